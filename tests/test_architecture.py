@@ -37,6 +37,7 @@ SANS_IO = (
     "bridge/tidegate_bridge/uplink/producer_progress.py",
     "cli/tidegate_cli/dev/control.py",
     "cli/tidegate_cli/dev/state.py",
+    "core/tidegate_core/cluster/groups/consumer/*.py",
     "core/tidegate_core/cluster/groups/coordinator.py",
     "core/tidegate_core/cluster/groups/group.py",
     "core/tidegate_core/cluster/groups/member.py",

@@ -12,13 +12,13 @@ import structlog
 
 from tidegate_core.cluster.groups.coordinator import CoordinatorLimits
 from tidegate_core.cluster.groups.coordinator_link import CoordinatorLink
-from tidegate_core.cluster.groups.group import GroupRules
+from tidegate_core.cluster.groups.rules import GroupRules
 from tidegate_core.cluster.groups.service import GroupService
 from tidegate_core.cluster.membership import ClusterOffsetsTopic, Membership
 from tidegate_core.cluster.metadata.assignments import METADATA_CONFIG, config_before_metadata
 from tidegate_core.cluster.metadata.controller import Controller, ControllerRules
 from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds
-from tidegate_core.cluster.metadata.image import NodeInfo
+from tidegate_core.cluster.metadata.image import MetadataImage, NodeInfo
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
 from tidegate_core.cluster.replication.election.vote_store import VoteStore
 from tidegate_core.cluster.replication.placement.leader_balancer import LeaderBalancer, hand_over_all
@@ -141,7 +141,7 @@ class ClusterNode:
             stack.push_async_callback(membership.close)
             link = ControllerLink(controller, replicas.leaders, membership.forward)
             groups = GroupService(
-                _group_rules(settings, random, clock_ms),
+                _group_rules(settings, metadata.image, random, clock_ms),
                 _group_limits(settings),
                 ClusterOffsetsTopic(metadata.image, replicas.leaders, link, settings.offsets_partitions),
                 metadata.image.is_deleted,
@@ -293,12 +293,17 @@ def _rules(settings: CoreSettings) -> ReplicationRules:
     )
 
 
-def _group_rules(settings: CoreSettings, random: Random, clock_ms: Callable[[], int]) -> GroupRules:
+def _group_rules(
+    settings: CoreSettings, image: MetadataImage, random: Random, clock_ms: Callable[[], int]
+) -> GroupRules:
     return GroupRules(
         initial_delay_ms=settings.group_initial_delay_ms,
         members_max=settings.group_members_max,
         new_member_id=lambda prefix: f"{prefix}-{uuid.UUID(int=random.getrandbits(128), version=4)}",
         wall_clock_ms=clock_ms,
+        heartbeat_interval_ms=settings.group_consumer_heartbeat_interval_ms,
+        session_timeout_ms=settings.group_consumer_session_timeout_ms,
+        image=image,
     )
 
 

@@ -292,6 +292,17 @@ class CoreSettings(BaseModel):
         validation_alias=AliasChoices("group_session_timeout_ms_max", "group_session_timeout_max_ms"),
         description="The longest session timeout a member may ask for, as in Kafka.",
     )
+    group_consumer_heartbeat_interval_ms: int = Field(
+        default=3_000,
+        ge=1,
+        lt=2**31,
+        description="How often a member with group.protocol=consumer (KIP-848) sends a heartbeat.",
+    )
+    group_consumer_session_timeout_ms: int = Field(
+        default=45_000,
+        ge=1,
+        description="A member with group.protocol=consumer is removed after this long without a heartbeat.",
+    )
     offsets_retention_minutes: int = Field(
         default=10_080,
         ge=1,
@@ -373,4 +384,6 @@ class CoreSettings(BaseModel):
     def _check_session_timeouts(self) -> CoreSettings:
         if self.group_session_timeout_ms_min > self.group_session_timeout_ms_max:
             raise ValueError("group_session_timeout_ms_min is above group_session_timeout_ms_max")
+        if self.group_consumer_heartbeat_interval_ms >= self.group_consumer_session_timeout_ms:
+            raise ValueError("group_consumer_heartbeat_interval_ms must be below group_consumer_session_timeout_ms")
         return self

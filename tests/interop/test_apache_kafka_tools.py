@@ -141,8 +141,6 @@ def properties(path: Path, values: Mapping[str, object]) -> None:
 
 def test_what_is_not_there_is_refused_with_a_word(cluster: Cluster, kafka: KafkaTools) -> None:
     cluster.create_topic("refusing", 1)
-    new_protocol = ("--topic", "refusing", "--consumer-property", "group.protocol=consumer", "--timeout-ms", "30000")
-    assert "Set group.protocol=classic" in kafka.run("kafka-console-consumer", *new_protocol, fails=True)
     records = ("--topic", "refusing", "--num-records", "1", "--record-size", "1", "--throughput", "-1")
     transactional = kafka.run("kafka-producer-perf-test", *records, "--transactional-id", "t", fails=True)
     assert "Transactional Id authorization failed" in transactional

@@ -52,7 +52,9 @@ def check_new_batch(batch: memoryview, config: LogConfig, now_ms: int) -> BatchH
     if header.is_control:
         raise InvalidRecord("only the core may write control batches")
     if header.is_transactional:
-        raise TransactionRefused("transactions are not supported", hint="produce without transactional.id")
+        raise TransactionRefused(
+            "transactions are not supported", hint="produce without transactional.id, or use Apache Kafka as the core"
+        )
     if header.record_count == 0 or header.has_gaps:
         raise InvalidRecord(
             f"the batch has {header.record_count} records, but spans {header.last_offset_delta + 1} offsets"

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import structlog
 
 from tidegate_core.errors import InvalidLogConfig, PartitionError, PartitionExists
 from tidegate_wire.kafka.messages import ErrorCode
+
+NO_TRANSACTIONS: Final = (
+    "transactions are not supported by Tidegate's built-in core; remove transactional.id, or use Apache Kafka as "
+    "the core (docs/how-to/kafka.md)"
+)
 
 _log = structlog.get_logger()
 

@@ -178,17 +178,14 @@ THIS_NODE: Final = ""
 _LENGTH_BYTES: Final = 4
 
 
-def request_frame(api: Api, fields: Mapping[str, Any]) -> memoryview:
-    """A request in the newest version, without its length."""
-    request = compose(request_type(api, newest(api)), fields)
+def request_frame(api: Api, fields: Mapping[str, Any], version: int | None = None) -> memoryview:
+    """Encode a request without its length, by default in the newest version."""
+    request = compose(request_type(api, newest(api) if version is None else version), fields)
     return memoryview(encode_request(request, 0, None))[_LENGTH_BYTES:]
 
 
-def read_answer(api: Api, frame: bytes | memoryview) -> Any:
-    """The response to `request_frame`, in the newest version's dataclass.
-
-    Raises:
-        MessageError: it is none.
-    """
-    _, response = decode_response(response_type(api, newest(api)), memoryview(frame)[_LENGTH_BYTES:])
+def read_answer(api: Api, frame: bytes | memoryview, version: int | None = None) -> Any:
+    """Decode the response to a `request_frame` of the same version. Raise MessageError if it is malformed."""
+    schema = response_type(api, newest(api) if version is None else version)
+    _, response = decode_response(schema, memoryview(frame)[_LENGTH_BYTES:])
     return response

@@ -51,6 +51,8 @@ class Api(IntEnum):
     BROKER_REGISTRATION = 62
     UNREGISTER_BROKER = 64
     ALLOCATE_PRODUCER_IDS = 67
+    CONSUMER_GROUP_HEARTBEAT = 68
+    CONSUMER_GROUP_DESCRIBE = 69
     DESCRIBE_TOPIC_PARTITIONS = 75
     ADD_RAFT_VOTER = 80
     REMOVE_RAFT_VOTER = 81
@@ -75,8 +77,8 @@ VERSIONS: Final[dict[int, VersionRange]] = {
     Api.FETCH: VersionRange(4, 12),  # 13 names topics by id only
     Api.LIST_OFFSETS: VersionRange(1, 10),
     Api.METADATA: VersionRange(0, 12),
-    Api.OFFSET_COMMIT: VersionRange(2, 8),  # 9 is for the new group protocol (KIP-848)
-    Api.OFFSET_FETCH: VersionRange(1, 8),
+    Api.OFFSET_COMMIT: VersionRange(2, 9),
+    Api.OFFSET_FETCH: VersionRange(1, 9),
     Api.FIND_COORDINATOR: VersionRange(0, 4),
     Api.JOIN_GROUP: VersionRange(0, 9),
     Api.HEARTBEAT: VersionRange(0, 4),
@@ -84,6 +86,8 @@ VERSIONS: Final[dict[int, VersionRange]] = {
     Api.SYNC_GROUP: VersionRange(0, 5),
     Api.DESCRIBE_GROUPS: VersionRange(0, 5),
     Api.LIST_GROUPS: VersionRange(0, 5),
+    Api.CONSUMER_GROUP_HEARTBEAT: VersionRange(0, 1),
+    Api.CONSUMER_GROUP_DESCRIBE: VersionRange(0, 1),
     Api.API_VERSIONS: VersionRange(0, 4),
     Api.CREATE_TOPICS: VersionRange(2, 7),
     Api.DELETE_TOPICS: VersionRange(1, 6),

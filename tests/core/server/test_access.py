@@ -80,6 +80,8 @@ REQUESTS: dict[Api, dict[str, Any]] = {
     Api.LEAVE_GROUP: {"group_id": GROUP, "members": [{"member_id": "m"}]},
     Api.SYNC_GROUP: MEMBER,
     Api.DESCRIBE_GROUPS: {"groups": (GROUP,)},
+    Api.CONSUMER_GROUP_HEARTBEAT: {"group_id": GROUP, "member_id": "m", "subscribed_topic_names": (TOPIC,)},
+    Api.CONSUMER_GROUP_DESCRIBE: {"group_ids": (GROUP,)},
     Api.LIST_GROUPS: {},
     Api.API_VERSIONS: {"client_software_name": "raw", "client_software_version": "1"},
     Api.CREATE_TOPICS: {"topics": [{"name": TOPIC, "num_partitions": 1, "replication_factor": 1}]},

@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs" / "reference" / "kafka.md").read_text(encoding="utf-8")
 TESTS = "".join(
     (ROOT / "tests" / "interop" / name).read_text(encoding="utf-8")
-    for name in ("test_apache_kafka_tools.py", "test_kafka_acls.py")
+    for name in ("test_apache_kafka_tools.py", "test_kafka_acls.py", "test_consumer_protocol.py")
 )
 
 

@@ -1,8 +1,8 @@
 """Holds the groups and committed offsets of one partition of `__consumer_offsets`, without I/O.
 
-Membership changes go through `Group` and come out as effects. An offset change is validated first, then written by the
-owner (`begin_write`), and applied here only when it is committed (`end_write`), in log order. So memory never holds
-anything that the next coordinator would not find in the log.
+Membership changes go through `Group` (the classic protocol) or `ConsumerGroup` (KIP-848), and come out as effects. An
+offset change is validated first, then written by the owner (`begin_write`), and applied here only when it is committed
+(`end_write`), in log order. So memory never holds an offset that the next coordinator would not find in the log.
 
 A coordinator serves one leader epoch of its partition. The next leader starts with an empty one and replays the log.
 """
@@ -14,34 +14,49 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from tidegate_core.cluster.groups.group import Group, GroupRules, GroupState
+from tidegate_core.cluster.groups.consumer import heartbeats, migration
+from tidegate_core.cluster.groups.consumer.classic_members import ClassicMembers
+from tidegate_core.cluster.groups.consumer.group import ConsumerGroup
+from tidegate_core.cluster.groups.consumer.member import JOIN_EPOCH
+from tidegate_core.cluster.groups.consumer.records import member_tombstone, read_group
+from tidegate_core.cluster.groups.group import Group
 from tidegate_core.cluster.groups.messages import (
+    CONSUMER_PROTOCOL_TYPE,
     NO_MEMBER,
+    ConsumerHeartbeat,
     Effect,
+    HeartbeatReply,
+    HeartbeatResult,
     JoinReply,
     JoinRequest,
     JoinResult,
     LeavingMember,
+    StoreRecords,
     SyncReply,
     SyncRequest,
     SyncResult,
 )
 from tidegate_core.cluster.groups.records import (
     CommittedOffset,
+    MemberKey,
     OffsetKey,
     decode_group,
     decode_key,
     decode_offset,
+    encode_group,
     encode_group_key,
     encode_offset,
     encode_offset_key,
 )
+from tidegate_core.cluster.groups.rules import GroupRules, GroupState
+from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_wire.kafka.messages import ErrorCode
 
 OFFSET_METADATA_BYTES_MAX: Final = 4096
 """Kafka's default (offset.metadata.max.bytes). The client's metadata stays in memory as long as the offset does."""
 
 TopicPartition = tuple[str, int]
+AnyGroup = Group | ConsumerGroup
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,13 +101,15 @@ class Coordinator:
     """Holds groups by id, and offsets by group and partition. The owner empties `effects` after each call."""
 
     def __init__(self, rules: GroupRules, limits: CoordinatorLimits) -> None:
-        self.groups: dict[str, Group] = {}
+        self.groups: dict[str, AnyGroup] = {}
         self.offsets: dict[str, dict[TopicPartition, CommittedOffset]] = {}
-        self.effects: list[tuple[Group | None, Effect]] = []
+        self.effects: list[tuple[AnyGroup | None, Effect]] = []
         self._rules = rules
         self._limits = limits
         self._replayed: dict[str, bytes] = {}
         """The newest record of each group. These are decoded only at the end of the replay."""
+        self._replayed_members: dict[str, dict[str, bytes]] = {}
+        """The newest record of each member of a KIP-848 group, by group and member id."""
         self._in_flight: dict[OffsetKey, int] = {}
         """Offset commits that are appended but not yet committed. Their entries in `offsets` may be about to change."""
         self._due: list[tuple[int, str]] = []
@@ -115,6 +132,12 @@ class Coordinator:
                 self._forget_offset(named)
             else:
                 self._set_offset(named, decode_offset(value))
+        elif isinstance(named, MemberKey):
+            members = self._replayed_members.setdefault(named.group_id, {})
+            if value is None:
+                members.pop(named.member_id, None)
+            else:
+                members[named.member_id] = value
         elif value is None:
             self._replayed.pop(named.group_id, None)
         else:
@@ -127,15 +150,29 @@ class Coordinator:
         GroupRecordError if a group can't be decoded.
         """
         for group_id, value in self._replayed.items():
-            group = Group.restore(decode_group(group_id, value), self._rules, now_ms())
-            self.groups[group_id] = group
+            group = self.groups[group_id] = self._restore(group_id, value, now_ms())
             self._after(group)
             yield
         self._replayed.clear()
+        for group_id, obsolete in self._replayed_members.items():
+            if obsolete:  # left by a failed write, or by an earlier version that coordinated the group in between
+                tombstones = tuple(member_tombstone(group_id, member_id) for member_id in obsolete)
+                self.effects.append((None, StoreRecords(records=tombstones)))
+        self._replayed_members.clear()
         for group_id in self.offsets:
             if group_id not in self.groups:
                 self.groups[group_id] = Group(group_id, self._rules)
                 yield
+
+    def _restore(self, group_id: str, value: bytes, now_ms: int) -> AnyGroup:
+        stored = decode_group(group_id, value)
+        if not stored.extension:
+            return Group.restore(stored, self._rules, now_ms)
+        values = self._replayed_members.get(group_id, {})
+        header, members = read_group(stored, values)
+        for member in members:
+            del values[member.member_id]
+        return ConsumerGroup(header, members, self._rules, now_ms)
 
     # Writing.
 
@@ -183,7 +220,7 @@ class Coordinator:
             del self.groups[group_id]
             self._due_ms.pop(group_id, None)
 
-    # Members.
+    # Members of the classic protocol.
 
     def join(self, request: JoinRequest, token: object, now_ms: int) -> None:
         """Handle JoinGroup. The response comes through `effects`."""
@@ -195,7 +232,8 @@ class Coordinator:
         group = self.groups.get(request.group_id)
         if group is None:
             group = self.groups[request.group_id] = Group(request.group_id, self._rules)
-        group.join(request, token, now_ms)
+        group = self._classic_if_possible(group, now_ms)
+        _classic_requests(group).join(request, token, now_ms)
         self._after(group)
         if group.generation == 0:
             self._remove(request.group_id)  # in case the group was created only for this request, which was refused
@@ -218,7 +256,7 @@ class Coordinator:
             result = SyncResult(error=ErrorCode.unknown_member_id)
             self.effects.append((None, SyncReply(token=token, result=result)))
             return
-        group.sync(request, token, now_ms)
+        _classic_requests(group).sync(request, token, now_ms)
         self._after(group)
 
     def heartbeat(
@@ -228,19 +266,73 @@ class Coordinator:
         group = self.groups.get(group_id)
         if group is None:
             return ErrorCode.unknown_member_id
-        return group.heartbeat(member_id, instance_id, generation, now_ms)
+        if group.members:
+            group = self._classic_if_possible(group, now_ms)
+        error = _classic_requests(group).heartbeat(member_id, instance_id, generation, now_ms)
+        if isinstance(group, ConsumerGroup):  # in a classic group, a heartbeat has no effects
+            self._after(group)
+        return error
 
     def leave(self, group_id: str, leaving: list[LeavingMember], now_ms: int) -> list[ErrorCode]:
         """Handle LeaveGroup, and return an error code for each member."""
         group = self.groups.get(group_id)
         if group is None:
             return [ErrorCode.unknown_member_id] * len(leaving)
-        errors = group.leave(leaving, now_ms)
+        errors = _classic_requests(group).leave(leaving, now_ms)
         self._after(group)
         return errors
 
-    def stored(self, group: Group, number: int, error: ErrorCode, now_ms: int) -> None:
-        """Tell the group that its `StoreGroup` write has finished, or has failed with `error`."""
+    def _classic_if_possible(self, group: AnyGroup, now_ms: int) -> AnyGroup:
+        """Convert a KIP-848 group to the classic protocol if none of its members needs the new one."""
+        if isinstance(group, Group) or not migration.can_become_classic(group):
+            return group
+        stored = migration.to_classic(group)
+        # Nothing waits for this write. Until it or the next generation is committed, the old records are still true.
+        tombstones = [member_tombstone(group.group_id, member_id) for member_id in group.members]
+        record = encode_group_key(group.group_id), encode_group(stored)
+        self.effects.append((None, StoreRecords(records=(*tombstones, record))))
+        classic = self.groups[group.group_id] = Group.restore(stored, self._rules, now_ms)
+        self._after(classic)
+        return classic
+
+    # Members of the consumer protocol (KIP-848).
+
+    def consumer_heartbeat(self, request: ConsumerHeartbeat, token: object, now_ms: int) -> None:
+        """Handle ConsumerGroupHeartbeat. The response comes through `effects`."""
+        try:
+            heartbeats.check_request(request)
+            group = self._consumer_group(request, now_ms)
+            result = heartbeats.heartbeat(group, request, now_ms)
+        except KafkaError as error:
+            result = HeartbeatResult(error=error.code, message=str(error))
+            self.effects.append((None, HeartbeatReply(token=token, result=result)))
+            return
+        self.groups[request.group_id] = group
+        group.reply(HeartbeatReply(token=token, result=result))
+        self._after(group)
+
+    def _consumer_group(self, request: ConsumerHeartbeat, now_ms: int) -> ConsumerGroup:
+        """Return the request's group. A new or converted one is kept only if the member is admitted."""
+        group = self.groups.get(request.group_id)
+        if isinstance(group, ConsumerGroup):
+            return group
+        if request.epoch != JOIN_EPOCH:
+            raise heartbeats.unknown_member(request)
+        if group is None and len(self.groups) >= self._limits.groups_max:
+            reason = "the coordinator has no room for another group; delete unused groups, or raise groups_max"
+            raise KafkaError(ErrorCode.policy_violation, reason)
+        return migration.from_classic(group or Group(request.group_id, self._rules), self._rules, now_ms)
+
+    def outdated_pattern(self, group_id: str, member_id: str) -> str | None:
+        """Return a member's regular expression if it has one, and the metadata has changed since it was matched."""
+        group = self.groups.get(group_id)
+        member = group.members.get(member_id) if isinstance(group, ConsumerGroup) else None
+        if member is None or member.matched_version == self._rules.image.version:
+            return None
+        return member.profile.pattern or None
+
+    def stored(self, group: AnyGroup, number: int, error: ErrorCode, now_ms: int) -> None:
+        """Tell the group that its write has finished, or has failed with `error`."""
         group.stored(number, error, now_ms)
         self._after(group)
 
@@ -258,6 +350,13 @@ class Coordinator:
                 return ErrorCode.unknown_member_id
             return ErrorCode.policy_violation if len(self.groups) >= self._limits.groups_max else ErrorCode.none
         return group.check_commit(generation, member_id, instance_id, now_ms)
+
+    def check_fetch(self, group_id: str, member_id: str | None, epoch: int) -> ErrorCode:
+        """Check whether an OffsetFetch is allowed. Only one from a member of a KIP-848 group can be refused."""
+        group = self.groups.get(group_id)
+        if not member_id or epoch < 0 or not isinstance(group, ConsumerGroup):
+            return ErrorCode.none
+        return group.check_epoch(epoch, member_id, None)
 
     def committed(self, group_id: str) -> Mapping[TopicPartition, CommittedOffset]:
         """Everything the group committed."""
@@ -279,7 +378,7 @@ class Coordinator:
         group = self.groups.get(group_id)
         if group is None:
             return ErrorCode.group_id_not_found
-        if group.state is not GroupState.EMPTY and group.protocol_type != "consumer":
+        if group.state is not GroupState.EMPTY and group.protocol_type != CONSUMER_PROTOCOL_TYPE:
             return ErrorCode.non_empty_group
         changes: list[Change] = []
         answers: dict[TopicPartition, ErrorCode] = {}
@@ -376,7 +475,7 @@ class Coordinator:
     def _oldest_ms(self) -> int:
         return self._rules.wall_clock_ms() - self._limits.offsets_retention_ms
 
-    def _after(self, group: Group) -> None:
+    def _after(self, group: AnyGroup) -> None:
         self.effects += [(group, effect) for effect in group.effects]
         group.effects.clear()
         deadline_ms = group.next_deadline_ms()
@@ -386,3 +485,8 @@ class Coordinator:
         if due_ms is None or deadline_ms < due_ms:
             self._due_ms[group.group_id] = deadline_ms
             heapq.heappush(self._due, (deadline_ms, group.group_id))
+
+
+def _classic_requests(group: AnyGroup) -> Group | ClassicMembers:
+    """Return what serves JoinGroup, SyncGroup, Heartbeat and LeaveGroup for a group."""
+    return ClassicMembers(group) if isinstance(group, ConsumerGroup) else group

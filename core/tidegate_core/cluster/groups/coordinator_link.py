@@ -18,12 +18,12 @@ from tidegate_core.cluster.replication.transport.messages import Channel, Forwar
 from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import THIS_NODE, read_answer, request_frame
-from tidegate_core.protocol.versions import Api
+from tidegate_core.protocol.versions import Api, newest
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
 if TYPE_CHECKING:
-    from kio.schema.offset_fetch.v8.request import OffsetFetchRequestGroup
+    from kio.schema.offset_fetch.v9.request import OffsetFetchRequestGroup
 
 COORDINATOR_WAIT_S: Final = 1.0
 """How long a request waits for a coordinator, and then again for its response.
@@ -31,6 +31,12 @@ COORDINATOR_WAIT_S: Final = 1.0
 The connection's other requests wait too, including the heartbeat that would tell the client to look for a new
 coordinator.
 """
+
+_VERSION_WITHOUT_MEMBER: Final = 8
+"""The last version of OffsetFetch without a member epoch. A node that is not upgraded yet serves no later one."""
+
+_FINAL_ERRORS: Final = (ErrorCode.none, ErrorCode.unknown_member_id, ErrorCode.stale_member_epoch)
+"""The coordinator's responses that are passed on to the client."""
 
 RETRY_S: Final = 0.02
 """The pause between two attempts to find the coordinator."""
@@ -68,12 +74,13 @@ class CoordinatorLink:
 
     async def _ask(self, node: NodeId, asked: OffsetFetchRequestGroup) -> Any:
         """Ask `node` for a group's offsets. Return None if it is not the coordinator or does not answer."""
-        frame = request_frame(Api.OFFSET_FETCH, {"groups": [asked]})
+        version = newest(Api.OFFSET_FETCH) if asked.member_id and asked.member_epoch >= 0 else _VERSION_WITHOUT_MEMBER
+        frame = request_frame(Api.OFFSET_FETCH, {"groups": [asked]}, version)
         try:  # use the full timeout even near the deadline, because a timeout closes the shared connection
             answer = await self._network.request(node, Channel.FORWARD, Forward(frame, THIS_NODE), COORDINATOR_WAIT_S)
         except PeerError as error:
             _log.debug("coordinator_not_reached", error=str(error))
             return None
         assert isinstance(answer, Forwarded)
-        (group,) = read_answer(Api.OFFSET_FETCH, answer.frame).groups
-        return None if group.error_code else group
+        (group,) = read_answer(Api.OFFSET_FETCH, answer.frame, version).groups
+        return group if group.error_code in _FINAL_ERRORS else None

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from enum import StrEnum
 from typing import Final
 
 from tidegate_core.cluster.groups.member import Member, Members, subscribed_topics
@@ -35,7 +34,10 @@ from tidegate_core.cluster.groups.messages import (
     SyncRequest,
     SyncResult,
 )
+from tidegate_core.cluster.groups.rules import GroupRules, GroupState
 from tidegate_wire.kafka.messages import ErrorCode
+
+__all__ = ["NEW_MEMBER_TIMEOUT_MS", "Group", "GroupRules", "GroupState"]
 
 NEW_MEMBER_TIMEOUT_MS: Final = 300_000
 """How long a new member is kept while its JoinGroup waits.
@@ -45,29 +47,6 @@ timeout.
 """
 
 _GENERATION_MAX: Final = 2**31 - 1
-
-
-class GroupState(StrEnum):
-    """The state of a group, named as in DescribeGroups."""
-
-    EMPTY = "Empty"
-    PREPARING_REBALANCE = "PreparingRebalance"
-    COMPLETING_REBALANCE = "CompletingRebalance"
-    STABLE = "Stable"
-    DEAD = "Dead"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class GroupRules:
-    """The settings that all groups of a coordinator share."""
-
-    initial_delay_ms: int
-    """How long an empty group waits for more members before its first generation (KIP-134)."""
-    members_max: int
-    new_member_id: Callable[[str], str]
-    """Returns a new, unique member id that starts with the given prefix."""
-    wall_clock_ms: Callable[[], int]
-    """Unix time."""
 
 
 @dataclass(slots=True)
@@ -164,6 +143,11 @@ class Group:
     def is_idle(self) -> bool:
         """Whether the group has no members, pending joins or pending writes."""
         return self.state is GroupState.EMPTY and not self._pending_ids and not self._stores
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether no rebalance or write is in progress."""
+        return self.state in (GroupState.EMPTY, GroupState.STABLE) and not self._stores
 
     def subscribes_to(self, topic: str) -> bool:
         """Whether a consumer of the group reads `topic`, as far as the subscriptions can be read."""

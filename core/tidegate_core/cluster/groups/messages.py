@@ -5,10 +5,15 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
+from tidegate_core.cluster.groups.consumer.partitions import Partitions
 from tidegate_wire.kafka.messages import ErrorCode
 
 NO_GENERATION: Final = -1
 NO_MEMBER: Final = ""
+CONSUMER_PROTOCOL_TYPE: Final = "consumer"
+
+LogRecord = tuple[bytes, bytes | None]
+"""A key and a value. A value of None is a tombstone."""
 
 Protocols = tuple[tuple[str, bytes], ...]
 """The protocols that a member supports, preferred first: each an assignor's name and its metadata (subscription)."""
@@ -91,6 +96,47 @@ class LeavingMember:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PatternMatches:
+    """The topics that match a member's regular expression, and that the member may describe."""
+
+    pattern: str
+    names: frozenset[str]
+    image_version: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsumerHeartbeat:
+    """ConsumerGroupHeartbeat (KIP-848). A field is None if it has not changed since the member's last request."""
+
+    group_id: str
+    member_id: str
+    epoch: int
+    client_id: str
+    client_host: str
+    instance_id: str | None = None
+    rack_id: str | None = None
+    rebalance_timeout_ms: int | None = None
+    topic_names: frozenset[str] | None = None
+    matches: PatternMatches | None = None
+    """Set if the request has a regular expression, or if the metadata has changed since the member's was matched."""
+    assignor: str | None = None
+    owned: Partitions | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeartbeatResult:
+    """The response to a ConsumerGroupHeartbeat."""
+
+    error: ErrorCode = ErrorCode.none
+    message: str | None = None
+    member_id: str | None = None
+    epoch: int = 0
+    interval_ms: int = 0
+    assignment: Partitions | None = None
+    """None if the member already knows its partitions."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StoredMember:
     """The persisted form of a member."""
 
@@ -116,6 +162,8 @@ class StoredGroup:
     """None if the group is empty, or if this generation has no assignment yet."""
     state_since_ms: int
     members: tuple[StoredMember, ...]
+    extension: bytes = b""
+    """The bytes after the members, in which a KIP-848 group keeps its state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -125,6 +173,10 @@ class JoinReply:
     token: object
     result: JoinResult
 
+    def failed(self, error: ErrorCode) -> JoinReply:
+        """Return a response to the same request that reports `error`."""
+        return JoinReply(token=self.token, result=JoinResult(error=error, member_id=self.result.member_id))
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncReply:
@@ -132,6 +184,22 @@ class SyncReply:
 
     token: object
     result: SyncResult
+
+    def failed(self, error: ErrorCode) -> SyncReply:
+        """Return a response to the same request that reports `error`."""
+        return SyncReply(token=self.token, result=SyncResult(error=error))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeartbeatReply:
+    """Effect: send this response to the ConsumerGroupHeartbeat that came with `token`."""
+
+    token: object
+    result: HeartbeatResult
+
+    def failed(self, error: ErrorCode) -> HeartbeatReply:
+        """Return a response to the same request that reports `error`."""
+        return HeartbeatReply(token=self.token, result=HeartbeatResult(error=error))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,4 +210,13 @@ class StoreGroup:
     group: StoredGroup
 
 
-Effect = JoinReply | SyncReply | StoreGroup
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StoreRecords:
+    """Effect: persist the records as one batch. If a group has caused the effect, call its `stored(number, ...)`."""
+
+    number: int = 0
+    records: tuple[LogRecord, ...]
+
+
+Reply = JoinReply | SyncReply | HeartbeatReply
+Effect = Reply | StoreGroup | StoreRecords

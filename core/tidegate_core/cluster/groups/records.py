@@ -6,7 +6,7 @@
            group, version 3: protocol type, generation, protocol, leader, state since, members
 
 A null value is a tombstone. Only these value versions are written and read. An offset whose topic id is unknown is
-written in version 3.
+written in version 3. `consumer/records.py` extends the group's key and value for the groups of KIP-848.
 """
 
 from __future__ import annotations
@@ -104,6 +104,14 @@ class GroupKey:
     group_id: str
 
 
+@dataclass(frozen=True, slots=True)
+class MemberKey:
+    """The key of a member's record in a KIP-848 group."""
+
+    group_id: str
+    member_id: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommittedOffset:
     """How far a group has read a partition."""
@@ -150,6 +158,11 @@ def encode_group_key(group_id: str) -> bytes:
     return _INT16.pack(_GROUP_KEY) + encode_string(group_id)
 
 
+def encode_member_key(group_id: str, member_id: str) -> bytes:
+    """Return the key of a member of a KIP-848 group."""
+    return encode_group_key(group_id) + member_id.encode()
+
+
 def encode_group(group: StoredGroup) -> bytes:
     """The value of a group."""
     parts = [
@@ -173,11 +186,11 @@ def encode_group(group: StoredGroup) -> bytes:
             _INT32.pack(len(member.assignment)),
             member.assignment,
         )
-    return b"".join(parts)
+    return b"".join((*parts, group.extension))
 
 
-def decode_key(key: bytes) -> OffsetKey | GroupKey:
-    """Decode a record key. Raise GroupRecordError if it is neither an offset's nor a group's."""
+def decode_key(key: bytes) -> OffsetKey | GroupKey | MemberKey:
+    """Decode a record key. Raise GroupRecordError if it is not that of an offset, a group or a member."""
     view = memoryview(key)
     try:
         (version,) = _INT16.unpack_from(view)
@@ -186,7 +199,8 @@ def decode_key(key: bytes) -> OffsetKey | GroupKey:
             topic, offset = read_string(view, offset)
             return OffsetKey(group_id, topic, _INT32.unpack_from(view, offset)[0])
         if version == _GROUP_KEY:
-            return GroupKey(read_string(view, 2)[0])
+            group_id, offset = read_string(view, 2)
+            return MemberKey(group_id, key[offset:].decode()) if offset < len(key) else GroupKey(group_id)
     except (struct.error, MessageError, UnicodeDecodeError) as error:
         raise GroupRecordError(f"not a key of __consumer_offsets: {error}") from error
     raise GroupRecordError(f"key version {version} of __consumer_offsets is unknown here")
@@ -264,6 +278,7 @@ def decode_group(group_id: str, value: bytes) -> StoredGroup:
         leader_id=leader_id,
         state_since_ms=state_since_ms,
         members=tuple(members),
+        extension=bytes(view[offset:]),
     )
 
 

@@ -10,7 +10,6 @@ from uuid import UUID
 import structlog
 
 from tidegate_core.cluster.groups.coordinator import Coordinator, CoordinatorLimits
-from tidegate_core.cluster.groups.group import GroupRules
 from tidegate_core.cluster.groups.records import (
     OFFSETS_TOPIC,
     CommittedOffset,
@@ -18,7 +17,9 @@ from tidegate_core.cluster.groups.records import (
     OffsetsTopic,
     partition_of,
 )
+from tidegate_core.cluster.groups.rules import GroupRules
 from tidegate_core.cluster.groups.shard import GroupShard, ShardState
+from tidegate_core.cluster.groups.topic_patterns import TopicPatterns
 from tidegate_core.errors import PartitionError
 from tidegate_core.log.identity import id_of_old_topic
 from tidegate_core.partition.partition import Partition
@@ -43,6 +44,7 @@ class GroupService:
         topic: OffsetsTopic,
         is_deleted: Callable[[UUID], bool],
     ) -> None:
+        self.patterns = TopicPatterns(rules.image)
         self._rules = rules
         self._limits = limits
         self._topic = topic
@@ -121,6 +123,10 @@ class GroupService:
         del self._tasks[task]
         if not task.cancelled() and task.exception() is not None:
             _log.error("groups_task_failed", task=task.get_name(), exc_info=task.exception())
+
+    def new_member_id(self, prefix: str) -> str:
+        """Return a unique member id, for a client that does not create its own."""
+        return self._rules.new_member_id(prefix)
 
     # Finding groups.
 

@@ -17,14 +17,18 @@ from typing import Final
 
 import structlog
 
-from tidegate_core.cluster.groups.coordinator import Change, Coordinator, TopicPartition
-from tidegate_core.cluster.groups.group import Group
+from tidegate_core.cluster.groups.coordinator import AnyGroup, Change, Coordinator, TopicPartition
 from tidegate_core.cluster.groups.messages import (
+    ConsumerHeartbeat,
+    HeartbeatReply,
+    HeartbeatResult,
     JoinReply,
     JoinRequest,
     JoinResult,
     LeavingMember,
+    LogRecord,
     StoreGroup,
+    StoreRecords,
     SyncReply,
     SyncRequest,
     SyncResult,
@@ -53,9 +57,6 @@ LOADED_AT_ONCE: Final = 500
 
 It is a count and not a time, so that simulated runs are deterministic.
 """
-
-LogRecord = tuple[bytes, bytes | None]
-"""A key and a value. A value of None is a tombstone."""
 
 _COORDINATOR_ERRORS: Final = {
     ErrorCode.not_leader_or_follower: ErrorCode.not_coordinator,
@@ -89,6 +90,7 @@ class GroupShard:
         self._committer = asyncio.create_task(self._follow_commits(), name=f"groups-{partition.index}")
         self._joins: dict[asyncio.Future[JoinResult], JoinRequest] = {}
         self._syncs: dict[asyncio.Future[SyncResult], SyncRequest] = {}
+        self._heartbeats: dict[asyncio.Future[HeartbeatResult], None] = {}
 
     async def load(self) -> None:
         """Replay the partition. The shard serves requests once this returns.
@@ -109,7 +111,7 @@ class GroupShard:
                 await asyncio.sleep(0)
         assert self.state is ShardState.LOADING
         self.state = ShardState.ACTIVE
-        self._set_timer()
+        self._settle()
         if count:
             groups = len(self.coordinator.groups)
             _log.info("groups_loaded", partition=self.partition.index, epoch=self._epoch, records=count, groups=groups)
@@ -149,6 +151,9 @@ class GroupShard:
         for sync in self._syncs:
             if not sync.done():
                 sync.set_result(SyncResult(error=ErrorCode.not_coordinator))
+        for heartbeat in self._heartbeats:
+            if not heartbeat.done():
+                heartbeat.set_result(HeartbeatResult(error=ErrorCode.not_coordinator))
 
     async def ended(self) -> None:
         """Wait until the unloaded shard's task has ended."""
@@ -184,7 +189,20 @@ class GroupShard:
 
     def heartbeat(self, group_id: str, member_id: str, instance_id: str | None, generation: int) -> ErrorCode:
         """Heartbeat."""
-        return self.coordinator.heartbeat(group_id, member_id, instance_id, generation, self.now_ms())
+        error = self.coordinator.heartbeat(group_id, member_id, instance_id, generation, self.now_ms())
+        self._settle()
+        return error
+
+    async def consumer_heartbeat(self, request: ConsumerHeartbeat) -> HeartbeatResult:
+        """Handle ConsumerGroupHeartbeat, and return once everything that the response depends on is persisted."""
+        answer: asyncio.Future[HeartbeatResult] = self._loop.create_future()
+        self._heartbeats[answer] = None
+        try:
+            self.coordinator.consumer_heartbeat(request, answer, self.now_ms())
+            self._settle()
+            return await answer
+        finally:
+            del self._heartbeats[answer]
 
     def leave(self, group_id: str, leaving: list[LeavingMember]) -> list[ErrorCode]:
         """LeaveGroup."""
@@ -266,31 +284,33 @@ class GroupShard:
         while effects:
             group, effect = effects.pop(0)
             match effect:
-                case JoinReply(token=token, result=result) | SyncReply(token=token, result=result):
-                    assert isinstance(token, asyncio.Future)
-                    if not token.done():  # its connection may be gone
-                        token.set_result(result)
-                case StoreGroup():
-                    assert group is not None
-                    self._store(group, effect)
+                case JoinReply() | SyncReply() | HeartbeatReply():
+                    assert isinstance(effect.token, asyncio.Future)
+                    if not effect.token.done():  # its connection may be gone
+                        effect.token.set_result(effect.result)
+                case StoreGroup(number=number, group=stored):
+                    self._store(group, number, [(encode_group_key(stored.group_id), encode_group(stored))])
+                case StoreRecords(number=number, records=records):
+                    self._store(group, number, records)
         self._set_timer()
 
-    def _store(self, group: Group, effect: StoreGroup) -> None:
+    def _store(self, group: AnyGroup | None, number: int, records: Sequence[LogRecord]) -> None:
         def on_committed(error: Exception | None) -> None:
             if self.state is ShardState.UNLOADED:
                 return  # its members are told that the coordinator moved
+            if group is None:
+                return  # the records only tidy up, and the next coordinator repeats that if they are lost
             code = ErrorCode.none
             if error is not None:
                 code = _code_of(error)
                 # NOT_COORDINATOR only means that the shard is about to be unloaded
                 if code is not ErrorCode.not_coordinator:
                     _log.error("group_not_stored", group=group.group_id, error=str(error))
-            self.coordinator.stored(group, effect.number, code, self.now_ms())
+            self.coordinator.stored(group, number, code, self.now_ms())
             self._settle()
 
-        record = encode_group_key(effect.group.group_id), encode_group(effect.group)
         try:
-            self._append([record], on_committed)
+            self._append(records, on_committed)
         except Exception as error:  # the members need a response after any error
             self._loop.call_soon(on_committed, error)
 

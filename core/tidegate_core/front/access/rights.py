@@ -49,6 +49,8 @@ NEEDS: Final[dict[int, Needs]] = {
     Api.SYNC_GROUP: Needs(group=READ),
     Api.HEARTBEAT: Needs(group=READ),
     Api.LEAVE_GROUP: Needs(group=READ),
+    Api.CONSUMER_GROUP_HEARTBEAT: Needs(group=READ, topic=DESCRIBE),
+    Api.CONSUMER_GROUP_DESCRIBE: Needs(group=DESCRIBE, topic=DESCRIBE),
     Api.OFFSET_COMMIT: Needs(group=READ, topic=READ),
     Api.OFFSET_FETCH: Needs(group=DESCRIBE, topic=DESCRIBE),
     Api.OFFSET_DELETE: Needs(group=DELETE, topic=READ),

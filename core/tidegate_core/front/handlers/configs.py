@@ -179,6 +179,8 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "group.max.size": (str(settings.group_members_max), _Type.LONG),
         "group.min.session.timeout.ms": (str(settings.group_session_timeout_ms_min), _Type.LONG),
         "group.max.session.timeout.ms": (str(settings.group_session_timeout_ms_max), _Type.LONG),
+        "group.consumer.heartbeat.interval.ms": (str(settings.group_consumer_heartbeat_interval_ms), _Type.LONG),
+        "group.consumer.session.timeout.ms": (str(settings.group_consumer_session_timeout_ms), _Type.LONG),
         "tidegate.version": (_VERSION, _Type.STRING),
         "tidegate.restored.ms": (str(restored_ms(settings.data_dir)), _Type.LONG),
         ERASES: ("true", _Type.BOOLEAN),

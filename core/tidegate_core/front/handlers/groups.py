@@ -7,21 +7,24 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
-from tidegate_core.cluster.groups.coordinator import OFFSET_METADATA_BYTES_MAX, OffsetChange
+from tidegate_core.cluster.groups.consumer.group import ConsumerGroup
+from tidegate_core.cluster.groups.consumer.migration import as_classic_member
+from tidegate_core.cluster.groups.coordinator import OFFSET_METADATA_BYTES_MAX, AnyGroup, OffsetChange
 from tidegate_core.cluster.groups.coordinator_link import COORDINATOR_WAIT_S
-from tidegate_core.cluster.groups.group import Group, GroupState
 from tidegate_core.cluster.groups.messages import (
     JoinRequest,
     JoinResult,
     LeavingMember,
+    StoredMember,
     SyncRequest,
     SyncResult,
 )
 from tidegate_core.cluster.groups.records import CommittedOffset, OffsetKey
+from tidegate_core.cluster.groups.rules import GroupState
 from tidegate_core.cluster.groups.shard import ShardState
 from tidegate_core.cluster.metadata.image import Topic
 from tidegate_core.front.node import Client, Node
-from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, refusal_of
+from tidegate_core.protocol.error_codes import ACCEPTED, NO_TRANSACTIONS, KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields, milliseconds
 from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
@@ -36,9 +39,9 @@ if TYPE_CHECKING:
     from kio.schema.join_group.v9.request import JoinGroupRequest
     from kio.schema.leave_group.v5.request import LeaveGroupRequest
     from kio.schema.list_groups.v5.request import ListGroupsRequest
-    from kio.schema.offset_commit.v8.request import OffsetCommitRequest, OffsetCommitRequestPartition
+    from kio.schema.offset_commit.v9.request import OffsetCommitRequest, OffsetCommitRequestPartition
     from kio.schema.offset_delete.v0.request import OffsetDeleteRequest
-    from kio.schema.offset_fetch.v8.request import (
+    from kio.schema.offset_fetch.v9.request import (
         OffsetFetchRequest,
         OffsetFetchRequestGroup,
         OffsetFetchRequestTopics,
@@ -52,11 +55,16 @@ It is kept in memory and sent to the group leader. A subscription to a thousand 
 of it.
 """
 
+OPERATIONS_NOT_ASKED: Final = -(2**31)
+"""The authorized operations in a response whose request did not ask for them."""
+
 _GROUP: Final = 0
-_NOT_TOLD: Final = -(2**31)
 _NO_OFFSET: Final = -1
 _NOBODY: Final = NodeId(-1), Address("", -1)
-_GROUP_TYPE: Final = "classic"
+_CLASSIC_STATES: Final = {
+    GroupState.ASSIGNING: GroupState.PREPARING_REBALANCE,
+    GroupState.RECONCILING: GroupState.COMPLETING_REBALANCE,
+}
 
 
 # Finding the coordinator.
@@ -100,7 +108,7 @@ def _address_of(node: Node, node_id: NodeId, listener: str) -> Address:
 
 def _check_key_type(key_type: int) -> None:
     if key_type != _GROUP:
-        raise KafkaError(ErrorCode.transactional_id_authorization_failed, "transactions are not supported")
+        raise KafkaError(ErrorCode.transactional_id_authorization_failed, NO_TRANSACTIONS)
 
 
 # Members.
@@ -294,8 +302,11 @@ async def _group_offsets(node: Node, group: OffsetFetchRequestGroup, client: Cli
                 "error_code": passed_on.error_code,
             }
         shard = node.groups.shard_of(group.group_id)
+        code = shard.coordinator.check_fetch(group.group_id, group.member_id, group.member_epoch)
     except Exception as error:  # becomes this group's answer
-        return {"group_id": group.group_id, "topics": [], "error_code": refusal_of(error).code}
+        code = refusal_of(error).code
+    if code is not ErrorCode.none:
+        return {"group_id": group.group_id, "topics": [], "error_code": code}
     committed = shard.coordinator.committed(group.group_id)
     asked: Iterable[tuple[str, Iterable[int]]]
     if group.topics is None:
@@ -389,23 +400,30 @@ async def list_groups(node: Node, request: ListGroupsRequest, client: Client) ->
             "group_id": group.group_id,
             "protocol_type": group.protocol_type or "",
             "group_state": str(group.state),
-            "group_type": _GROUP_TYPE,
+            "group_type": _type_of(group),
         }
         for shard in shards
         if shard.state is ShardState.ACTIVE
         for group in shard.coordinator.groups.values()
-        if (not states or group.state.lower() in states) and (not types or _GROUP_TYPE in types)
+        if (not states or group.state.lower() in states) and (not types or _type_of(group) in types)
         if sees_all or client.may_group(group.group_id)
     ]
     error = ErrorCode.coordinator_load_in_progress if is_loading else ErrorCode.none
     return {"error_code": error, "groups": groups}
 
 
+def _type_of(group: AnyGroup) -> str:
+    return "consumer" if isinstance(group, ConsumerGroup) else "classic"
+
+
 async def describe_groups(node: Node, request: DescribeGroupsRequest, client: Client) -> Fields:
-    """The state and members of groups; one that does not exist is Dead."""
+    """Return the state and members of groups. A group that does not exist is Dead.
+
+    Kafka also reports a KIP-848 group as Dead. The core describes it in the classic terms, so that older tools work.
+    """
     groups = []
     for group_id in request.groups:
-        error, group, operations = ErrorCode.none, None, _NOT_TOLD
+        error, group, operations = ErrorCode.none, None, OPERATIONS_NOT_ASKED
         try:
             client.check_group(group_id)
             if request.include_authorized_operations:
@@ -418,7 +436,7 @@ async def describe_groups(node: Node, request: DescribeGroupsRequest, client: Cl
     return {"groups": groups}
 
 
-def _described(group_id: str, group: Group | None, error: ErrorCode) -> dict[str, Any]:
+def _described(group_id: str, group: AnyGroup | None, error: ErrorCode) -> dict[str, Any]:
     if group is None:
         return {
             "error_code": error,
@@ -426,23 +444,32 @@ def _described(group_id: str, group: Group | None, error: ErrorCode) -> dict[str
             "group_state": "" if error else str(GroupState.DEAD),
             "members": [],
         }
-    is_stable = group.state is GroupState.STABLE
+    members: Iterable[StoredMember]
+    if isinstance(group, ConsumerGroup):
+        protocol = group.assignor if group.members else ""
+        members = [as_classic_member(member, group.rules.image) for member in group.members.values()]
+    elif group.state is GroupState.STABLE:
+        protocol = group.protocol_name or ""
+        members = [member.to_stored(protocol) for member in group.members]
+    else:
+        protocol = ""
+        members = [replace(member.to_stored(None), assignment=b"") for member in group.members]
     return {
         "error_code": ErrorCode.none,
         "group_id": group_id,
-        "group_state": str(group.state),
+        "group_state": str(_CLASSIC_STATES.get(group.state, group.state)),
         "protocol_type": group.protocol_type or "",
-        "protocol_data": (group.protocol_name or "") if is_stable else "",
+        "protocol_data": protocol,
         "members": [
             {
                 "member_id": member.member_id,
                 "group_instance_id": member.instance_id,
                 "client_id": member.client_id,
                 "client_host": member.client_host,
-                "member_metadata": member.metadata(group.protocol_name) if is_stable else b"",
-                "member_assignment": member.assignment if is_stable else b"",
+                "member_metadata": member.metadata,
+                "member_assignment": member.assignment,
             }
-            for member in group.members
+            for member in members
         ],
     }
 

@@ -15,7 +15,7 @@ from tidegate_core.front.access.rights import NEEDS, Rights
 from tidegate_core.front.node import Node
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.storage import AppendResult
-from tidegate_core.protocol.error_codes import KafkaError, refusal_of
+from tidegate_core.protocol.error_codes import NO_TRANSACTIONS, KafkaError, refusal_of
 from tidegate_core.protocol.produce import (
     ProduceRequest,
     ProduceResult,
@@ -140,5 +140,5 @@ def _refusal_of_all(request: ProduceRequest) -> KafkaError | None:
     if request.acks not in _ACKS:
         return KafkaError(ErrorCode.invalid_required_acks, f"acks must be -1, 0 or 1, not {request.acks}")
     if request.transactional_id is not None:
-        return KafkaError(ErrorCode.transactional_id_authorization_failed, "transactions are not supported")
+        return KafkaError(ErrorCode.transactional_id_authorization_failed, NO_TRANSACTIONS)
     return None

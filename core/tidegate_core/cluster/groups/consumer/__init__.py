@@ -1,0 +1,1 @@
+"""Implements the consumer group protocol of KIP-848, in which the coordinator assigns the partitions."""
