@@ -12,6 +12,7 @@ from confluent_kafka.admin import AdminClient
 from tests.sinks.rig import page
 from tests.support.gateway import Gateway
 from tests.support.markdown import programs_of
+from tidegate_cli.contexts import Context, ContextFile
 
 
 def run(*command):
@@ -21,11 +22,13 @@ def run(*command):
     return result.stdout.splitlines()
 
 
-def test_metrics_have_names_before_and_after_the_births_are_deleted(tmp_path):
+def test_metrics_have_names_before_and_after_the_births_are_deleted(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
         core = gateway.address("core")
         text = page("sparkplug", {"127.0.0.1:11883": gateway.address("edge"), "127.0.0.1:19092": core})
+        ContextFile.of_user().save(Context(name="gateway", core=core), use=True)
         lines = run("sh", "-ec", programs_of(text, "sh")[1])
         for printed, line in zip(programs_of(text, "text")[0].splitlines(), lines, strict=False):
             assert printed.removeprefix("...").removesuffix("21.4") in line

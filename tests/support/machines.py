@@ -20,8 +20,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from tests.support.homes import clean_environment
+from tests.support.homes import clean_environment, private_home
 from tests.support.processes import Process, wait_until
+from tidegate_cli.contexts import Context, ContextFile
 
 UNITS: Final = Path(__file__).parents[2] / "packaging" / "systemd"
 INSTALLED: Final = "/opt/tidegate/bin/tidegate"
@@ -97,7 +98,11 @@ class Machines:
         self._environment = clean_environment() | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "COLUMNS": "120",
+            **private_home(directory),
         }
+        # The pages assume a current context, as `tidegate server install` saves one.
+        core = ",".join(f"{self._network}.0.{node}:9092" for node in (1, 2, 3))
+        ContextFile.of_machine(directory).save(Context(name="gateway", core=core), use=True)
 
     def __enter__(self) -> Self:
         return self

@@ -16,6 +16,8 @@ from hypothesis import strategies as st
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.homes import private_home
+from tests.support.machines import is_quoted, steps_of
+from tests.support.markdown import how_to, programs_of
 from tests.support.processes import TidegatePart
 from tidegate_cli import contexts
 from tidegate_cli.contexts import Context, ContextFile
@@ -232,6 +234,18 @@ def test_a_sink_takes_the_context_unless_its_settings_name_another_cluster(prod)
     saved = explained()
     assert (saved["core"], saved["tls_key"]) == (prod.core.split(","), prod.login["tls_key"])
     assert explained("--core", "127.0.0.1:9")["tls_key"] is None
+
+
+@pytest.mark.slow
+def test_the_page_works_as_printed():
+    Authority(Path("pki")).identity("admin", role="admin")
+    for block in programs_of(how_to("contexts"), "console"):
+        for step in steps_of(block):
+            printed = ""
+            for command in step.command.split(" | "):
+                result = in_process(*command.removeprefix("sudo ").split()[1:], typed=printed)
+                printed = result.output
+            assert (result.exit_code, is_quoted(step.quoted, printed)) == (0, True), printed
 
 
 @pytest.mark.slow
