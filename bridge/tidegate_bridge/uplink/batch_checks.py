@@ -13,6 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_wire.kafka.topic_settings import ANY_EVENT_TIME
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, CorruptBatch, check_batch
 from tidegate_wire.records.compression import portable_zstd_bytes
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -23,13 +24,6 @@ _TOPIC_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 _FROM_EDGES: Final = frozenset({LOSS_STREAM})
 """The streams named `tidegate.` that edges write themselves; the others are the bridge's own."""
-
-_ANY_TIME: Final = {"message.timestamp.after.max.ms": str(2**63 - 1)}
-"""A topic setting that allows any timestamp.
-
-Apache Kafka 4 refuses a whole batch for one event that is an hour ahead, and device clocks are often wrong. Until 3.5
-it had neither this setting nor the limit.
-"""
 
 
 class StreamPolicy:
@@ -59,7 +53,7 @@ class StreamPolicy:
         The loss stream has one partition, which keeps its few records in order.
         """
         partitions = 1 if stream == LOSS_STREAM else self._partitions
-        return TopicSpec(partitions=partitions, configs={}, configs_if_known=_ANY_TIME)
+        return TopicSpec(partitions=partitions, configs={}, configs_if_known=ANY_EVENT_TIME)
 
 
 MALFORMED: Final = "malformed_batch"

@@ -9,23 +9,15 @@ from typing import Final
 from tidegate.errors import RefusedError, UnknownStreamError
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin, leader_of, try_again
-from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate.kafka_admin.groups import commit_offsets, describe_group, require_no_members
 from tidegate.kafka_admin.values import LATEST, ClusterInfo, PartitionInfo, Place
-from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.kafka.messages import ErrorCode
 
 MOVE_TIMEOUT_S: Final = 10.0
 """How long to wait for the new leader. An in-sync replica takes over in well under a second."""
 
 _POLL_S: Final = 0.1
-_NOT_EMPTY: Final = frozenset(
-    {
-        ErrorCode.unknown_member_id,
-        ErrorCode.non_empty_group,
-        ErrorCode.illegal_generation,
-        ErrorCode.rebalance_in_progress,
-    }
-)
 
 
 async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms: int) -> Mapping[Place, int]:
@@ -42,7 +34,7 @@ async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms
     """
     partitions = _partitions(await admin.describe_cluster(), stream)
     places = [Place(stream, partition.partition) for partition in partitions]
-    await _check_empty(admin, group)
+    require_no_members(await describe_group(admin, group), "its offsets can't be reset")
     found = await admin.list_offsets(places, timestamp_ms)
     offsets: dict[Place, int] = {}
     for place in places:
@@ -57,33 +49,8 @@ async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms
     if late:
         ends = await admin.list_offsets(late, LATEST)
         offsets |= {place: ends[place].offset for place in late if place in ends}
-    await try_again(lambda: _commit(admin, group, offsets))
+    await commit_offsets(admin, group, offsets)
     return offsets
-
-
-async def _check_empty(admin: KafkaAdmin, group: str) -> None:
-    """Refuse if the group has members. The coordinator would refuse too, but without saying how many there are."""
-
-    async def describe() -> int:
-        node = await admin.find_coordinator(group)
-        described = (await admin.describe_groups({group: node})).get(group)
-        return 0 if described is None else len(described.members)
-
-    members = await try_again(describe)
-    if members:
-        raise RequestRefused(
-            f"group {group} has {members} member{'s' if members > 1 else ''}, so its offsets can't be reset",
-            ErrorCode.non_empty_group,
-            hint="stop the consumers of the group, then try again",
-        )
-
-
-async def _commit(admin: KafkaAdmin, group: str, offsets: Mapping[Place, int]) -> None:
-    response = await admin.call_coordinator(group, requests.commit_request(group, offsets))
-    code = requests.read_commit(response)
-    hint = "stop the consumers of the group, then try again" if code in _NOT_EMPTY else ""
-    needs = Right("read", tuple(sorted({place.topic for place in offsets})), group)
-    requests.check(code, f"the offsets of group {group}", hint=hint, needs=needs)
 
 
 async def move_leader(admin: KafkaAdmin, place: Place, node: int) -> int | None:
