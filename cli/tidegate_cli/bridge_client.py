@@ -9,9 +9,12 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from tidegate_runtime.address import Address
+from cryptography import x509
+
+from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.enrolment import ask
-from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, pem
+from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 PAUSES_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)
 """The pauses between rounds over all bridges. They add up to longer than an election in the core takes."""
@@ -28,6 +31,11 @@ class BridgeClient:
         self._bridges = list(dict.fromkeys(bridges))
         self._context = context
         self._pauses_s = tuple(pauses_s)
+
+    @property
+    def preferred(self) -> Address:
+        """The bridge that gave the last answer."""
+        return self._bridges[0]
 
     def ask(self, question: Mapping[str, object]) -> dict[str, Any]:
         """Return the first answer. The bridge that gave it is asked first the next time.
@@ -69,3 +77,50 @@ class BridgeClient:
             if isinstance(failure, RefusedError):
                 raise failure
         raise UnreachableError("\n".join(map(str, failures)), hint=failures[0].hint)
+
+
+def join_address(text: str) -> Address:
+    """Parse the address of a join listener. Raises `ConfigError` if it is not HOST:PORT."""
+    try:
+        address = Address.parse(text)
+    except AddressError as error:
+        raise ConfigError(str(error)) from error
+    host_name(address.host)
+    return address
+
+
+def pinned_bridge(token: str) -> tuple[BridgeClient, bytes]:
+    """Verify a token and the bridge that it names. Return a client of that bridge, and the gateway's CAs as PEM.
+
+    Raises:
+        RefusedError, UnreachableError: the token is damaged, or the bridge has another CA or does not answer.
+    """
+    claimed = Statement.unverified(token)
+    address = join_address(claimed.join)
+    bridge = BridgeClient([address], _pinned(address, claimed.authority))
+    authorities = bridge.ask({"ask": "authorities"})["authorities"].encode()
+    try:
+        Statement.verified(token, x509.load_pem_x509_certificates(authorities))
+    except RefusedError as error:
+        raise RefusedError(
+            "the token is incomplete or was changed: its signature is wrong", hint="copy the whole line again"
+        ) from error
+    return bridge, authorities
+
+
+def _pinned(bridge: Address, wanted: str) -> ssl.SSLContext:
+    """Return a TLS context that trusts only the CA whose fingerprint is in the token.
+
+    The CA certificate is fetched over an unverified connection, on which no secret is sent.
+    """
+    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    offered = str(BridgeClient([bridge], anybody).ask({"ask": "authorities"}).get("authorities"))
+    with suppress(ValueError):
+        for certificate in x509.load_pem_x509_certificates(offered.encode()):
+            if fingerprint(certificate) == wanted:
+                return ssl.create_default_context(cadata=pem(certificate).decode())
+    raise RefusedError(
+        f"{bridge} uses a different CA than the one that issued the token",
+        hint="check that this name resolves to your bridge",
+    )

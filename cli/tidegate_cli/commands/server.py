@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_cli.commands import server_growth as growth
 from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
 from tidegate_cli.commands.machine import SYSTEM, Root, parse_settings, prepare_root
@@ -21,8 +22,9 @@ if TYPE_CHECKING:
 HELP = """\b
 Examples:
   sudo tidegate server install --host gw.example.com
+  sudo tidegate server add node --host core-2.example.com
 
-Set up the servers of a secured gateway.
+Set up and grow the servers of a secured gateway.
 """
 
 INSTALL_HELP = """\b
@@ -43,6 +45,8 @@ def make_app() -> typer.Typer:
     """Build the `tidegate server` command group."""
     app = command_group(HELP)
     app.command("install", help=INSTALL_HELP, short_help="Install a secured gateway on this machine.")(_install)
+    app.command("add", help=growth.ADD_HELP, short_help="Print the command with which a server joins.")(growth.add)
+    app.command("join", help=growth.JOIN_HELP, short_help="Make this machine a core node or a bridge.")(growth.join)
     return app
 
 

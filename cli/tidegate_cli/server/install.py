@@ -161,12 +161,15 @@ def _settings_texts(
 
 
 def _defaults(layout: ServerLayout, host: str, chosen: Settings) -> dict[str, dict[str, str]]:
-    bridge = bridge_settings(layout, BRIDGE, host, core=None)
+    bridge = bridge_settings(layout, BRIDGE, host, core=None, given=chosen["bridge"])
     if "core" not in chosen:
         return {"bridge": bridge}
     join = public_address(host, chosen["bridge"].get("join_listen", bridge["join_listen"]), "join_listen")
     node = node_settings(layout, NODE, host, node_id=1, join=str(join), given=chosen["core"])
-    return {"core": node, "bridge": bridge_settings(layout, BRIDGE, host, core=node["advertise"])}
+    return {
+        "core": node,
+        "bridge": bridge_settings(layout, BRIDGE, host, core=node["advertise"], given=chosen["bridge"]),
+    }
 
 
 def _check_addresses(host: str, services: Mapping[str, Installation], texts: Mapping[str, str]) -> dict[str, list[int]]:
@@ -235,10 +238,11 @@ def _save_context(layout: ServerLayout, record: ServerRecord, core: str, rollbac
         file.save(Context(name=name, core=core, login=login, ca_dir=layout.pki), use=True)
 
 
-def _wait_until_edges_are_admitted(
-    layout: ServerLayout, join: Address, *, is_new: bool, report: Callable[[str], None]
-) -> None:
-    """The bridge admits edges once it has read the site list, which shows that it reaches the core and may use it."""
+def obstacle_to_edges(layout: ServerLayout, join: Address) -> str:
+    """Wait for a bridge to admit edges. Return an empty text once it does, or else the reason why it does not.
+
+    A bridge admits edges once it has read the site list, which shows that it reaches the core and may use it.
+    """
     bridge = BridgeClient([join], TlsTrust(layout.tls / f"{pki.AUTHORITY}.crt").client_context(), pauses_s=())
     deadline_s = time.monotonic() + _READY_TIMEOUT_S
     while True:
@@ -246,11 +250,16 @@ def _wait_until_edges_are_admitted(
             obstacle = str(bridge.ask({"ask": "status"})["closed"])
         except UnreachableError as error:
             obstacle = str(error)
-        if not obstacle:
-            return
-        if time.monotonic() > deadline_s:
-            break
+        if not obstacle or time.monotonic() > deadline_s:
+            return obstacle
         time.sleep(0.2)
+
+
+def _wait_until_edges_are_admitted(
+    layout: ServerLayout, join: Address, *, is_new: bool, report: Callable[[str], None]
+) -> None:
+    if not (obstacle := obstacle_to_edges(layout, join)):
+        return
     message, hint = f"the bridge admits no edge: {obstacle}", "journalctl -u tidegate-bridge -u tidegate-core -n 40"
     if is_new:
         raise UnreachableError(message, hint=hint)

@@ -41,19 +41,25 @@ def node_settings(
         "listeners": listeners,
         "advertised_listeners": ",".join(advertised),
         "join": join,
+        "voters_file": str(layout.root / "var/lib/tidegate/core-tls/voters.json"),
         "metrics_listen": "127.0.0.1:9103",
         **layout.tls_settings(name),
     }
 
 
-def bridge_settings(layout: ServerLayout, name: str, host: str, *, core: str | None) -> dict[str, str]:
+def bridge_settings(
+    layout: ServerLayout, name: str, host: str, *, core: str | None, given: Mapping[str, Any] = _NOTHING
+) -> dict[str, str]:
     """The settings of a bridge that sites reach at `host`. Without `core`, it uses the saved client properties."""
     everywhere = all_interfaces(host)
+    listen = Address(everywhere, PORTS["uplink"])
+    nodes = {"core": str(core), "core_nodes_file": str(layout.root / "var/lib/tidegate/bridge/core-nodes.json")}
     return {
         "bridge_id": name,
-        "listen": str(Address(everywhere, PORTS["uplink"])),
+        "listen": str(listen),
+        "advertise": str(public_address(host, given.get("listen", listen), "listen")),
         "join_listen": str(Address(everywhere, PORTS["join"])),
-        **({"core": core} if core else {"client_properties": str(layout.client_properties)}),
+        **(nodes if core else {"client_properties": str(layout.client_properties)}),
         "site_authority": str(layout.site_authority),
         "metrics_listen": "127.0.0.1:9102",
         **layout.tls_settings(name),

@@ -1,0 +1,169 @@
+"""Tests `server add` and `server join` with real services: mistakes, and a grown cluster that loses its first node."""
+
+import json
+import os
+import re
+import select
+import shutil
+import signal
+import socket
+from contextlib import ExitStack, suppress
+
+import pytest
+
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S, Machine
+from tidegate_cli.server import join
+from tidegate_cli.server.invitation import invite
+from tidegate_cli.server.layout import ServerLayout
+from tidegate_cli.server.token import ServerToken
+from tidegate_cli.sites import SiteOffice, enrol
+from tidegate_runtime.enrolment.signing import pem, read_key, read_pem
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+class Gateway:
+    def __init__(self, directory, stack):
+        self.directory, self.stack = directory, stack
+        self.server = self.machine("server")
+        self.server.must(*self.server.server_install("--set=bridge.streams=events,alarms"))
+        self.pki = self.server.etc / "pki"
+
+    def machine(self, name):
+        return self.stack.enter_context(Machine(self.directory / name))
+
+    def add(self, role):
+        """Return the token, and a descriptor that becomes readable when its signer exits."""
+        done = self.server.must("server", "add", role, "--host", "127.0.0.1")
+        signer = os.pidfd_open(int(re.search(r"process (\d+)", done.stderr)[1]))
+        self.stack.callback(end, signer)
+        return done.stdout.split()[-1], signer
+
+    def invite(self, role="node", hours=1, host="127.0.0.1"):
+        """Return a token for which no signer waits."""
+        return invite(self.pki, role, [host], hours=hours).text
+
+    def health(self):
+        return json.loads(self.server.run("cluster", "health", "--json").stdout)
+
+
+def end(process):
+    with suppress(ProcessLookupError):
+        signal.pidfd_send_signal(process, signal.SIGKILL)
+    os.close(process)
+
+
+def free_settings(machine, role):
+    at = {name: f"127.0.0.1:{port}" for name, port in machine.ports.items()}
+    node = {"listen": at["core"], "listeners": f"readers=sasl_ssl://{at['readers']}"}
+    return (node if role == "node" else {"listen": at["uplink"], "join_listen": at["join"]}) | {
+        "metrics_listen": at["metrics"]
+    }
+
+
+def joined(machine, role, token):
+    options = (f"--set={name}={value}" for name, value in free_settings(machine, role).items())
+    return machine.must("server", "join", token, *options).stderr
+
+
+def refusal(directory, token, role="node", **given):
+    """Try to join in this process. It has to fail, and to leave the machine empty."""
+    machine = Machine(directory, systemd=False)
+    with pytest.raises(TidegateError) as caught:  # noqa: PT012 # either line may refuse
+        joining = join.Joining(ServerLayout(machine.root), ServerToken.parse(token), print)
+        joining.install(free_settings(machine, role) | given, None)
+    assert list(machine.root.iterdir()) == []
+    assert caught.value.hint
+    return caught.value
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory):
+    with ExitStack() as stack:
+        yield Gateway(tmp_path_factory.mktemp("growth"), stack)
+
+
+def test_a_token_with_a_changed_signature_is_refused(gateway, tmp_path):
+    body, signature, secret = gateway.invite().split(".")
+    assert "signature is wrong" in str(refusal(tmp_path, f"{body}.{signature[::-1]}.{secret}"))
+
+
+def test_an_expired_token_is_refused(gateway, tmp_path):
+    error = refusal(tmp_path, gateway.invite(hours=-1))
+    assert ("the token expired" in str(error), "server add" in error.hint) == (True, True)
+
+
+def test_a_token_whose_signer_is_gone_is_explained(gateway, tmp_path, monkeypatch):
+    monkeypatch.setattr(join, "SIGNER_TIMEOUT_S", 0.3)
+    error = refusal(tmp_path, gateway.invite())
+    assert (type(error), "has not signed" in str(error)) == (UnreachableError, True)
+
+
+def test_a_host_name_that_does_not_resolve_is_named_on_both_machines(gateway, tmp_path, monkeypatch):
+    token, resolve = gateway.invite(host="127.0.0.9"), socket.getaddrinfo
+
+    def resolve_others(host, *more, **options):
+        if host in ("127.0.0.9", "core-2.example"):
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        return resolve(host, *more, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_others)
+    assert "127.0.0.9 does not resolve" in str(refusal(tmp_path, token))
+    with pytest.raises(ConfigError, match=r"core-2\.example does not resolve"):
+        gateway.invite(host="core-2.example")
+    (gateway.pki / "servers" / ServerToken.parse(token).statement.name).unlink()
+
+
+def test_a_node_that_the_gateway_cannot_reach_does_not_join(gateway, tmp_path):
+    with socket.create_server(("127.0.0.2", 0)) as free:
+        elsewhere = f"127.0.0.2:{free.getsockname()[1]}"
+    assert "can't connect to 127.0.0.1" in str(refusal(tmp_path, gateway.invite(), listen=elsewhere))
+
+
+def test_a_bridge_joins_without_a_copied_key_and_its_token_works_once(gateway, tmp_path):
+    token, signer = gateway.add("bridge")
+    taken = f"127.0.0.1:{gateway.server.ports['uplink']}"
+    error = refusal(tmp_path / "busy", token, "bridge", listen=taken)
+    assert (type(error), "which is in use" in str(error)) == (RefusedError, True)
+
+    machine = gateway.machine("bridge-2")
+    assert "bridge-2 has joined" in joined(machine, "bridge", token)
+    assert select.select([signer], [], [], PATIENCE_S)[0]
+    assert "already used" in str(refusal(tmp_path / "second", token, "bridge"))
+
+    (key,) = (name for name, content in machine.installed().items() if b"PRIVATE KEY" in (content or b""))
+    own = read_key(machine.root / key)
+    assert own.public_key() == read_pem(gateway.pki / "bridge-2.crt")[0].public_key()
+    assert not any(pem(own) in (content or b"") for content in gateway.server.installed().values())
+    assert "alarms" in (machine.etc / "bridge.toml").read_text()
+
+    office = SiteOffice(gateway.pki, bridges=[f"127.0.0.1:{machine.ports['join']}"])
+    enrol(office.token("plant-1", hosts=(), hours=1), tmp_path / "plant-1")
+    office.revoke("plant-1", remove=False, force=False)
+    assert office.states() == {"plant-1": "revoked"}
+
+
+def test_three_nodes_survive_a_new_disk_in_the_first_and_a_bridge_starts_without_it(gateway):
+    server, (second, third) = gateway.server, map(gateway.machine, ("core-2", "core-3"))
+    assert "add a third one now" in joined(second, "node", gateway.add("node")[0])
+    assert [one["votes"] for one in gateway.health()["nodes"]] == [True, False]
+    token = gateway.add("node")[0]
+    for _ in range(2):  # the command can be repeated
+        assert "3 nodes and 3 voters, and every partition has three replicas" in joined(third, "node", token)
+
+    state = server.root / "var/lib/tidegate"
+    for file in (state / "core-tls/voters.json", state / "bridge/core-nodes.json"):
+        wait_until(lambda file=file: len(json.loads(file.read_text())["addresses"]) == 3, PATIENCE_S, file.name)
+    server.must("core", "uninstall")
+    server.must("bridge", "install")
+    first_bridge = SiteOffice(gateway.pki, bridges=[f"localhost:{server.ports['join']}"])
+    assert "core-2" not in first_bridge.states()  # it answers only once it has read the core
+
+    shutil.rmtree(state / "core")
+    server.must("core", "install")
+    wait_until(lambda: gateway.health()["problems"] == [], PATIENCE_S, "the cluster is healthy")
+    health = gateway.health()
+    assert (health["fragile"], [one["votes"] for one in health["nodes"]]) == (0, [True, True, True])
+    assert (server.root / "tidegate-core.log").read_text().count("cluster_founded") == 1
