@@ -10,12 +10,10 @@ DIR/removed/SITE              marks a removed site, so that the removal can be r
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import shlex
 import shutil
-import ssl
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -24,9 +22,8 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
-from cryptography import x509
-
-from tidegate_cli.bridge_client import PAUSES_S, BridgeClient
+from tidegate_cli.bridge_addresses import BridgeAddresses
+from tidegate_cli.bridge_client import PAUSES_S, BridgeClient, join_address, pinned_bridge
 from tidegate_cli.inventory.folder import Inventory
 from tidegate_cli.inventory.lists import ListedSite, read_devices, read_sites
 from tidegate_cli.pki import AUTHORITY, CLOCK_SLACK, check_name, read_authority, site_authority
@@ -36,7 +33,7 @@ from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.enrolment import EST_PATH, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, new_key, pem, read_key, read_pem
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
-from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_runtime.tls.identity import TlsTrust, read_certificate
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
@@ -59,7 +56,7 @@ class SiteOffice:
         """With `bridges`, ask only these join listeners. `warn` receives problems that don't stop a command."""
         self._directory = directory
         self._signer = read_authority(directory)
-        self._given_bridges, self._warn, self._pauses_s = [*map(_join_address, bridges)], warn, pauses_s
+        self._given_bridges, self._warn, self._pauses_s = [*map(join_address, bridges)], warn, pauses_s
 
     def open(self, *, join: str, uplink: str) -> Path:
         """Add a bridge, at which new sites join from now on. Create the site CA if needed, and return its file."""
@@ -72,11 +69,10 @@ class SiteOffice:
                 "--uplink must be mqtts://HOST:PORT without a password, because sites authenticate with certificates"
             )
         host_name(url.address.host)
-        bridges = [_join_address(join)]
+        bridges = [join_address(join)]
         with suppress(ConfigError):
-            bridges += self._addresses()[0]
-        noted = {"join": str(bridges[0]), "uplink": uplink.strip(), "bridges": [*dict.fromkeys(map(str, bridges))]}
-        replace_file(self._directory / "sites.json", json.dumps(noted).encode(), mode=0o644)
+            bridges += BridgeAddresses.read(self._directory).joins
+        BridgeAddresses(bridges, uplink.strip()).write(self._directory)
         return site_authority(self._directory)
 
     def token(self, name: str, *, hosts: Sequence[str], hours: float, labels: Mapping[str, str] | None = None) -> str:
@@ -112,15 +108,15 @@ class SiteOffice:
         return tokens
 
     def _join_token(self, name: str, hosts: Sequence[str], hours: float) -> str:
-        (join, *_), uplink = self._addresses()
+        bridges = BridgeAddresses.read(self._directory)
         token = Statement(
             kind="join",
             name=name,
             starts_s=starts_now_s(),
             expires_s=int(time.time() + hours * 3_600),
             hosts=[str(host_name(host).value) for host in hosts],
-            join=str(join),
-            uplink=uplink,
+            join=str(bridges.joins[0]),
+            uplink=bridges.uplink,
             authority=fingerprint(self._signer.certificate),
             nonce=secrets.token_hex(8),
         )
@@ -148,7 +144,7 @@ class SiteOffice:
             nonce=secrets.token_hex(8),
         )
         (self._directory / "sites" / f"{token.name}.added").touch()
-        url = f"https://{self._addresses()[0][0]}{EST_PATH}simpleenroll"
+        url = f"https://{BridgeAddresses.read(self._directory).joins[0]}{EST_PATH}simpleenroll"
         files = ["--cacert", f"{AUTHORITY}.crt", "--data-binary", f"@{device}.csr", "-o", f"{device}.crt"]
         login = f"{device}:{self._signer.state(token)}"
         return shlex.join(["curl", "-sS", "--fail-with-body", "--retry", "5", *files, url, "-u", login])
@@ -163,7 +159,8 @@ class SiteOffice:
         for part in name.split("/", 1):
             check_name(part)
         places = (f"{name}.crt", f"sites/{name}", f"sites/{name}.crt", f"sites/{name}.added", f"removed/{name}")
-        if not force and not any((self._directory / place).exists() for place in places):
+        is_invited = (self._directory / "servers" / name).exists()
+        if not force and not is_invited and not any((self._directory / place).exists() for place in places):
             raise ConfigError(
                 f"the CA in {self._directory} has no record of {name}",
                 hint="`tidegate site list` shows the sites; write a device as SITE/DEVICE; --force accepts any name",
@@ -259,16 +256,6 @@ class SiteOffice:
         names = [path.stem for path in self._directory.glob("*.crt")]
         return {name.casefold(): name for name in (*names, *(path.name for path in self._directory.glob("sites/*")))}
 
-    def _addresses(self) -> tuple[list[Address], str]:
-        """The bridges' join listeners, the newest first, and the uplink of new sites."""
-        try:
-            noted = json.loads(read_text(self._directory / "sites.json"))
-            return [Address.parse(one) for one in (noted["join"], *noted.get("bridges", ()))], noted["uplink"]
-        except (ConfigError, ValueError, KeyError, TypeError, AttributeError) as error:
-            raise ConfigError(
-                f"{self._directory} has no bridge address: {error}", hint="run `tidegate site init`"
-            ) from error
-
     @cached_property
     def _site_list(self) -> SiteListSync:
         remembered = StoredSiteList(self._directory / SITE_LIST_FILE)
@@ -277,7 +264,7 @@ class SiteOffice:
         bridges = self._given_bridges
         if not bridges:  # an older sites.json has only the last bridge, but each token names the one where it was used
             in_tokens = {SiteRecord.decode(value, None).statement.join for value in remembered.records.values()}
-            bridges = [*self._addresses()[0], *map(Address.parse, sorted(in_tokens - {""}))]
+            bridges = [*BridgeAddresses.read(self._directory).joins, *map(Address.parse, sorted(in_tokens - {""}))]
         authorities = self._directory / f"{AUTHORITY}.crt"
         client = BridgeClient(bridges, TlsTrust(authorities).client_context(), self._pauses_s)
         return SiteListSync(remembered, self._signer, read_pem(authorities), client)
@@ -289,15 +276,6 @@ def _check_site(known: Mapping[str, str], name: str, hosts: Sequence[str]) -> No
         raise ConfigError(f"the site {other} already exists, and names must differ in more than letter case")
     for host in hosts:
         host_name(host)
-
-
-def _join_address(text: str) -> Address:
-    try:
-        address = Address.parse(text)
-    except AddressError as error:
-        raise ConfigError(str(error)) from error
-    host_name(address.host)
-    return address
 
 
 def site_settings(token: str, directory: Path) -> dict[str, str]:
@@ -323,16 +301,8 @@ def enrol(token: str, directory: Path) -> None:
         RefusedError, UnreachableError: the bridge has another CA than the token, refuses, or does not answer.
         OSError: the directory can't be written.
     """
-    claimed = Statement.unverified(token)
-    address = _join_address(claimed.join)
-    bridge = BridgeClient([address], _pinned(address, claimed.authority))
-    authorities = bridge.ask({"ask": "authorities"})["authorities"].encode()
-    try:
-        nonce = Statement.verified(token, x509.load_pem_x509_certificates(authorities)).nonce
-    except RefusedError as error:
-        raise RefusedError(
-            "the token is incomplete or was changed: its signature is wrong", hint="copy the whole line again"
-        ) from error
+    bridge, authorities = pinned_bridge(token)
+    nonce = Statement.unverified(token).nonce
     pending = directory / f"token-{nonce}.key"
     with Rollback(on=RefusedError) as rollback:  # after any other failure, the token may be bound to this key
         rollback.protect(directory, pending)
@@ -350,21 +320,3 @@ def enrol(token: str, directory: Path) -> None:
         owner = directory.parent.stat()
         for path in (directory, *directory.iterdir()):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
-
-
-def _pinned(bridge: Address, wanted: str) -> ssl.SSLContext:
-    """Return a TLS context that trusts only the CA whose fingerprint is in the token.
-
-    The CA certificate is fetched over an unverified connection, on which no secret is sent.
-    """
-    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
-    offered = str(BridgeClient([bridge], anybody).ask({"ask": "authorities"}).get("authorities"))
-    with suppress(ValueError):
-        for certificate in x509.load_pem_x509_certificates(offered.encode()):
-            if fingerprint(certificate) == wanted:
-                return ssl.create_default_context(cadata=pem(certificate).decode())
-    raise RefusedError(
-        f"{bridge} uses a different CA than the one that issued the token",
-        hint="check that this name resolves to your bridge",
-    )

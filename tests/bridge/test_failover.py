@@ -10,9 +10,11 @@ from tests.support.ports import free_port
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status import bridge_directory
 from tidegate_bridge.status.bridge_directory import FORGOTTEN_MS, Advertisement, BridgeDirectory, current_bridges
+from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.uplink import service
 from tidegate_edge.uplink import failover, window
 from tidegate_wire.uplink.bridge_list import BridgeAddresses
+from tidegate_wire.uplink.status_report import StatusReport
 
 
 @pytest.fixture
@@ -101,3 +103,19 @@ def test_bridges_are_forgotten_after_a_week_or_soon_after_a_revocation():
 def test_an_address_that_edges_cannot_use_is_not_advertised(settings, reason):
     with pytest.raises(ValidationError, match=reason):
         BridgeSettings(core=("core:9092",), **settings)
+
+
+def test_a_bridge_stops_exporting_an_edge_that_has_failed_over_until_it_returns():
+    def report(session, *, online=True):
+        return StatusReport(edge="plant-7", online=online, session=session, time_ms=1, started_ms=1)
+
+    roster = EdgeRoster()
+    roster.note(report("first"), 10.0)
+    roster.note(report("first", online=False), 20.0)
+    roster.note_written(report("earlier"), 5.0)
+    roster.note_written(report("first"), 10.0)
+    assert list(roster.edges) == ["plant-7"]
+    roster.note_written(report("elsewhere"), 21.0)
+    assert list(roster.edges) == []
+    roster.note(report("back"), 30.0)
+    assert list(roster.edges) == ["plant-7"]

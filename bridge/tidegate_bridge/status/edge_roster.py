@@ -34,6 +34,8 @@ class EdgeState:
     """The last report that the edge wrote itself. A last will has no figures."""
     heard_s: float | None = None
     """When it was last known to be online."""
+    has_moved: bool = False
+    """Whether the edge has failed over to another bridge, which then has the current figures."""
 
     @property
     def can_be_called(self) -> bool:
@@ -92,8 +94,8 @@ class EdgeRoster:
 
     @property
     def edges(self) -> dict[str, EdgeState]:
-        """The edges that were not removed, by id, in the order in which they joined."""
-        return {name: state for name, state in self._edges.items() if name not in self._removed}
+        """The edges that were not removed and have not moved, by id, in the order in which they joined."""
+        return {name: one for name, one in self._edges.items() if name not in self._removed and not one.has_moved}
 
     @property
     def removed(self) -> list[str]:
@@ -110,7 +112,7 @@ class EdgeRoster:
         presence = replace(presence, streams=(), devices=())
         state = self._edges.get(presence.edge) or _put(self._edges, presence.edge, EdgeState(presence, presence))
         state.heard_s = now_s if presence.online else state.last_online_s(now_s)
-        state.last = presence
+        state.last, state.has_moved = presence, False
         if presence.time_ms > 0:  # a last will was written before the edge knew when it would die
             state.figures = presence
         if presence.online:
@@ -125,6 +127,9 @@ class EdgeRoster:
         """Record a status report that any bridge has written to `tidegate.edges`."""
         if not presence.online or presence.started_ms is None:
             return
+        state = self._edges.get(presence.edge)
+        if state is not None and not state.last.online and presence.session != state.last.session:
+            state.has_moved |= time_s >= (state.heard_s or 0)  # an older report is from an earlier connection
         known = self._reporters.get(presence.edge) or _put(self._reporters, presence.edge, _Reporters())
         process = str(presence.started_ms)
         if process != next(reversed(known.addresses), process):

@@ -6,6 +6,7 @@ process waits where the CA's folder is. It listens on no port: it fetches the ma
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import time
@@ -36,7 +37,6 @@ CERTIFICATE_DAYS: Final = 365
 _PART_CHARS: Final = 2_500
 """JSON may double a part's length, and the request also holds two statements."""
 _RETRY_S: Final = 1.0
-_READY: Final = "ready"
 
 
 class ServerSigner:
@@ -128,36 +128,34 @@ def start_in_background(directory: Path, token: ServerToken) -> int:
     Raises:
         ConfigError: it does not start.
     """
-    process = subprocess.Popen(
+    started = subprocess.run(
         [sys.executable, "-P", "-m", __name__, str(directory.absolute()), token.statement.name],
-        stdin=subprocess.PIPE,  # other users can see a process's arguments, so the token is not one
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
+        input=token.text,  # other users can see a process's arguments, so the token is not one
+        capture_output=True,
         text=True,
         start_new_session=True,
+        check=False,
     )
-    assert process.stdin is not None
-    assert process.stdout is not None
-    with process.stdin:
-        process.stdin.write(token.text)
-    with process.stdout:
-        said = process.stdout.readline().strip()
-    if said != _READY:
-        raise ConfigError(f"the signer did not start: {said or 'it exited'}", hint="--wait runs it in this terminal")
-    return process.pid
+    if started.returncode:
+        reason = started.stderr.strip().rpartition("\n")[2]
+        raise ConfigError(f"the signer did not start: {reason}", hint="--wait runs it in this terminal")
+    return int(started.stdout)
 
 
-def _main() -> int:
+def _main() -> None:
+    """Print the signer's process id and exit, while the signer continues as a daemon."""
     try:
         signer = ServerSigner(Path(sys.argv[1]), ServerToken.parse(sys.stdin.read()))
     except (TidegateError, OSError) as error:
-        sys.stdout.write(f"{error}\n")
-        return 1
-    sys.stdout.write(f"{_READY}\n")
-    sys.stdout.flush()
+        sys.exit(str(error))
+    if process_id := os.fork():
+        sys.stdout.write(f"{process_id}\n")
+        return
+    nowhere = os.open(os.devnull, os.O_RDWR)
+    for descriptor in range(3):
+        os.dup2(nowhere, descriptor)
     signer.run()
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(_main())
+    _main()
