@@ -70,6 +70,8 @@ _NO_LONGER_OURS: Final = frozenset(
         KafkaError.UNKNOWN_MEMBER_ID,
         KafkaError.REBALANCE_IN_PROGRESS,
         KafkaError.FENCED_INSTANCE_ID,
+        KafkaError.FENCED_MEMBER_EPOCH,
+        KafkaError.STALE_MEMBER_EPOCH,
         KafkaError._ASSIGNMENT_LOST,
     }
 )
@@ -123,7 +125,7 @@ def is_unreadable(error: KafkaError) -> bool:
 
 def is_rebalance(error: KafkaError) -> bool:
     """Whether a commit failed because a rebalance is in progress. The member still has its partitions."""
-    return error.code() == KafkaError.REBALANCE_IN_PROGRESS
+    return error.code() in (KafkaError.REBALANCE_IN_PROGRESS, KafkaError.STALE_MEMBER_EPOCH)
 
 
 def may_pass(error: KafkaError) -> bool:

@@ -36,6 +36,9 @@ _NEVER: Final = 2**63
 _GROUP_SETTLES_S: Final = 3.0
 """Moving a partition takes two rebalances. A member with `until_end` waits this long for the second one."""
 
+_CONSUMER_GROUP_SETTLES_S: Final = 12.0
+"""With `group.protocol=consumer`, it takes a heartbeat of each of the two members, which Kafka sets 5 s apart."""
+
 _FIRST_ANSWER_S: Final = 0.5
 """How long to wait for the first answer before checking whether the core has refused the client."""
 
@@ -91,6 +94,8 @@ class KafkaReader:
             self._client = KafkaConsumer(
                 self._configuration | {"error_cb": self._on_error}, logger=kafka_settings.LibrdkafkaLog()
             )
+        self._before_joining: bytes | None = None
+        """With `group.protocol=consumer`: the client's group metadata without a member epoch."""
         self._offsets = OffsetLookup(self._client, options, self.stop, lambda: bool(self._positions))
         self._group_offsets = GroupOffsets(self._client, options, self._offsets)
         self._discovery = StreamDiscovery(self._client, options, self._identity, wait_for_streams=wait_for_streams)
@@ -121,6 +126,8 @@ class KafkaReader:
                 if self._options.start == "latest":  # "latest" means now, not when the group join completes
                     with kafka_errors.unless_it_may_pass():
                         kafka_errors.patiently(lambda: self._offsets.resolve(partitions), self._options.timeout_s)
+                if not kafka_settings.is_classic(self._options):
+                    self._before_joining = self._client.consumer_group_metadata()
                 self._subscribe()
                 return
             # This comes last, because the core answers a connection's requests in order, and a Fetch may wait for half
@@ -294,7 +301,14 @@ class KafkaReader:
             return False
         if self._ends.keys() <= self._positions.keys():
             return True
-        return self._rebalanced_s is not None and time.monotonic() - self._rebalanced_s > _GROUP_SETTLES_S
+        if self._rebalanced_s is None and self._has_joined_without_partitions():
+            self._rebalanced_s = time.monotonic()
+        settles_s = _GROUP_SETTLES_S if kafka_settings.is_classic(self._options) else _CONSUMER_GROUP_SETTLES_S
+        return self._rebalanced_s is not None and time.monotonic() - self._rebalanced_s > settles_s
+
+    def _has_joined_without_partitions(self) -> bool:
+        """With `group.protocol=consumer`, librdkafka calls no callback for an empty first assignment."""
+        return self._before_joining is not None and self._client.consumer_group_metadata() != self._before_joining
 
     def _check_if_past_end(self, partition: StreamPartition) -> None:
         """Mark a position beyond the end as invalid.

@@ -79,12 +79,12 @@ class LibrdkafkaLog:
 def configuration(options: ReaderOptions) -> dict[str, Any]:
     """The whole librdkafka configuration. It names the group protocol, because librdkafka will change its default."""
     defaults: dict[str, Any] = {"client.id": "tidegate", "group.protocol": "classic"}
-    if _is_classic(options):
+    if is_classic(options):
         defaults["heartbeat.interval.ms"] = _HEARTBEAT_INTERVAL_MS
     return defaults | dict(options.client_options) | required(options)
 
 
-def _is_classic(options: ReaderOptions) -> bool:
+def is_classic(options: ReaderOptions) -> bool:
     """Whether the classic group protocol is used.
 
     With the newer protocol, the cluster chooses the assignor and the heartbeat interval, and librdkafka rejects those
@@ -96,7 +96,7 @@ def _is_classic(options: ReaderOptions) -> bool:
 def required(options: ReaderOptions) -> dict[str, Any]:
     """Return the settings that the consumer's guarantees and limits depend on. `client_options` can't override them."""
     limits = options.limits
-    assignor = {"partition.assignment.strategy": "cooperative-sticky"} if _is_classic(options) else {}
+    assignor = {"partition.assignment.strategy": "cooperative-sticky"} if is_classic(options) else {}
     return {
         **assignor,
         "bootstrap.servers": options.core,

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
@@ -23,6 +24,10 @@ from tidegate.group_offsets import GroupOffsets
 from tidegate_runtime.address import Address
 
 TIMEOUT_S = 40
+NEW_PROTOCOL = {"group.protocol": "consumer"}
+both_protocols = pytest.mark.parametrize(
+    "protocol", [{}, pytest.param(NEW_PROTOCOL, marks=pytest.mark.slow)], ids=["classic", "consumer"]
+)
 
 
 async def take(consumer: Consumer, count: int) -> list[Event]:
@@ -231,13 +236,17 @@ async def reading(consumer: Consumer) -> AsyncIterator[Reader]:
                 await reader.task
 
 
-async def test_a_new_member_takes_over_without_loss_or_double(core: Core) -> None:
+@both_protocols
+async def test_a_new_member_takes_over_without_loss_or_double(core: Core, protocol) -> None:
     stream = core.new_stream(partitions=4)
     core.produce(stream, 2000)
-    async with asyncio.timeout(TIMEOUT_S), reading(member(core, stream, auto_commit=True)) as first:
+    async with (
+        asyncio.timeout(TIMEOUT_S),
+        reading(member(core, stream, auto_commit=True, client_options=protocol)) as first,
+    ):
         first.pause_s = 0.02
         await until(lambda: bool(first.events))  # or the second, if it is let in first, reads all
-        async with reading(member(core, stream, auto_commit=True)) as second:
+        async with reading(member(core, stream, auto_commit=True, client_options=protocol)) as second:
             await until(lambda: bool(first.events and second.events))
             first.pause_s = 0.0
             core.produce(stream, 2000, first=2001)
@@ -254,13 +263,17 @@ async def test_a_new_member_takes_over_without_loss_or_double(core: Core) -> Non
         assert max(before, default=-1) < min(after)
 
 
-async def test_a_member_that_leaves_hands_over_without_loss_or_double(core: Core) -> None:
+@both_protocols
+async def test_a_member_that_leaves_hands_over_without_loss_or_double(core: Core, protocol) -> None:
     stream = core.new_stream(partitions=4)
     core.produce(stream, 1000)
-    async with asyncio.timeout(TIMEOUT_S), reading(member(core, stream, auto_commit=True)) as first:
+    async with (
+        asyncio.timeout(TIMEOUT_S),
+        reading(member(core, stream, auto_commit=True, client_options=protocol)) as first,
+    ):
         first.pause_s = 0.02
         await until(lambda: bool(first.events))  # or the second, if it is let in first, reads all
-        async with reading(member(core, stream, auto_commit=True)) as second:
+        async with reading(member(core, stream, auto_commit=True, client_options=protocol)) as second:
             await until(lambda: bool(first.events and second.events))
         first.pause_s = 0.0
         await until(lambda: len(first.events) + len(second.events) >= 1000)
@@ -269,12 +282,13 @@ async def test_a_member_that_leaves_hands_over_without_loss_or_double(core: Core
     assert len(seen) - 1000 <= 1  # the event that was being handled when its member was cancelled
 
 
-async def test_a_commit_for_a_partition_that_was_taken_away_is_refused(core: Core) -> None:
+@both_protocols
+async def test_a_commit_for_a_partition_that_was_taken_away_is_refused(core: Core, protocol) -> None:
     stream = core.new_stream(partitions=2)
     core.produce(stream, 200, partitions=2)
-    async with asyncio.timeout(TIMEOUT_S), reading(member(core, stream)) as first:
+    async with asyncio.timeout(TIMEOUT_S), reading(member(core, stream, client_options=protocol)) as first:
         await until(lambda: len({event.partition for event in first.events}) >= 2)
-        async with reading(member(core, stream)) as second:
+        async with reading(member(core, stream, client_options=protocol)) as second:
             await until(lambda: bool(second.events))
             taken = second.events[0].partition
             lost = next(event for event in first.events if event.partition == taken)
@@ -390,3 +404,32 @@ async def test_a_member_that_commits_all_the_time_keeps_its_partitions_while_oth
             events += await take(consumer, 1)
             await consumer.commit(events[-1])
     assert_in_order(events)
+
+
+@pytest.mark.slow
+async def test_a_commit_that_crosses_a_new_member_epoch_is_repeated(core: Core, stream: str) -> None:
+    """The response with the new epoch is on its way, so the coordinator refuses the commit as stale."""
+    async with member(core, stream, client_options=NEW_PROTOCOL) as consumer:
+        (event,) = await take(consumer, 1)
+        real, errors = GroupOffsets.commit, [KafkaError(KafkaError.STALE_MEMBER_EPOCH)]
+
+        def stale_at_first(offsets: GroupOffsets, positions: Any) -> None:
+            if errors:
+                raise KafkaException(errors.pop())
+            real(offsets, positions)
+
+        with mock.patch.object(GroupOffsets, "commit", stale_at_first):
+            await consumer.commit(event)
+    assert (errors, await asyncio.to_thread(_committed, core, stream)) == ([], 1)
+
+
+@pytest.mark.slow
+async def test_members_of_the_new_protocol_read_until_the_end_even_if_one_gets_no_partition(
+    core: Core, stream: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tidegate.kafka_reader._CONSUMER_GROUP_SETTLES_S", 1.0)
+    async with asyncio.timeout(TIMEOUT_S), member(core, stream, client_options=NEW_PROTOCOL, until_end=True) as first:
+        events = await take(first, 1)
+        async with member(core, stream, client_options=NEW_PROTOCOL, until_end=True) as second:
+            assert [event async for event in second] == []
+        assert numbers(events + [event async for event in first]) == list(range(1, 21))

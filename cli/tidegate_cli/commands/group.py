@@ -222,6 +222,7 @@ def _summary(group: GroupReport) -> dict[str, Any]:
 def _details(group: GroupReport) -> dict[str, Any]:
     return _summary(group) | {
         "coordinator": group.coordinator,
+        "protocol": group.protocol,
         "members": [{"name": one.name, "client_id": one.client_id, "host": one.host} for one in group.members],
         "partitions": [dataclasses.asdict(one) | {"lag": one.lag} for one in group.positions],
     }
@@ -250,5 +251,6 @@ def _description(group: GroupReport) -> str:
         parts.append(table(header, rows, right=header[1:5]))
     if group.members:
         members = [(one.name, one.client_id, one.host, len(one.partitions)) for one in group.members]
+        parts.append(f"group.protocol={group.protocol}")
         parts.append(table(("member", "client", "host", "partitions"), members, right={"partitions"}))
     return "\n\n".join(parts)

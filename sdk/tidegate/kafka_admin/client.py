@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from tidegate.errors import TidegateError
-from tidegate.kafka_admin import requests
+from tidegate.kafka_admin import consumer_protocol, requests
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.values import (
     Allowed,
@@ -257,7 +257,7 @@ class KafkaAdmin:
             by_node.setdefault(node, []).append(group)
         answers = await asyncio.gather(
             *(
-                self.call_node(node, requests.describe_groups_request(names[start : start + GROUPS_ASKED_MAX]))
+                self._describe_groups(node, names[start : start + GROUPS_ASKED_MAX])
                 for node, names in by_node.items()
                 for start in range(0, len(names), GROUPS_ASKED_MAX)
             ),
@@ -265,7 +265,19 @@ class KafkaAdmin:
         )
         found: dict[str, GroupInfo] = {}
         for answer in _some(answers):
-            found |= requests.read_described_groups(answer)
+            found |= answer
+        return found
+
+    async def _describe_groups(self, node: int, names: list[str]) -> dict[str, GroupInfo]:
+        """Ask for groups of the consumer protocol first, and then for the others as classic groups."""
+        found: dict[str, GroupInfo] = {}
+        request = consumer_protocol.describe_request(names)
+        if await self.speaks(node, request):
+            found = consumer_protocol.read_described(await self.call_node(node, request))
+        if others := [name for name in names if name not in found]:
+            found |= requests.read_described_groups(
+                await self.call_node(node, requests.describe_groups_request(others))
+            )
         return found
 
     async def find_coordinator(self, group: str) -> int:

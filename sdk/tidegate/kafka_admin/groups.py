@@ -69,6 +69,8 @@ class GroupReport:
     coordinator: int
     members: tuple[MemberInfo, ...]
     positions: tuple[Position, ...]
+    protocol: str | None = None
+    """classic or consumer (KIP-848), or None if the coordinator did not describe the group."""
 
     @property
     def exists(self) -> bool:
@@ -125,6 +127,7 @@ async def _describe(admin: KafkaAdmin, coordinators: Mapping[str, int]) -> list[
             state=infos[name].state if name in infos and name in committed else UNKNOWN,
             coordinator=coordinator,
             members=infos[name].members if name in infos else (),
+            protocol=infos[name].protocol if name in infos else None,
             positions=tuple(
                 Position(
                     stream=place.topic,

@@ -119,12 +119,14 @@ class MemberInfo:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupInfo:
-    """A DescribeGroups answer."""
+    """The state and the members of a group."""
 
     name: str
     state: str
-    """Kafka's name of the state: Stable, Empty, PreparingRebalance, CompletingRebalance or Dead."""
+    """Kafka's name of the state, such as Stable, Empty, PreparingRebalance, Reconciling or Dead."""
     members: tuple[MemberInfo, ...]
+    protocol: str = "classic"
+    """The `group.protocol` that the coordinator uses for it: classic, or consumer (KIP-848)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

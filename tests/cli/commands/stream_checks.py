@@ -98,13 +98,17 @@ def check_groups(core: str):
     assert operator.json("stream describe pumps")["groups"] == [{"name": "boards", "lag": 4}]
 
     settings = {"bootstrap.servers": core, "group.id": "boards", "enable.auto.commit": False, "client.id": "a\x1b[2J"}
-    with closing(Consumer(settings)) as consumer:
-        consumer.subscribe(["pumps"])
-        assert consumer.poll(60).offset() == 4
-        assert all(one["member"] for one in operator.json("group describe boards")["partitions"])
-        assert r"a\x1b[2J" in run("group describe boards").stdout
-        for refused in ("reset boards --to start --yes", "delete boards --yes"):
-            assert "has 1 member" in run(f"group {refused}", 4).stderr
+    for protocol in ("classic", "consumer"):
+        with closing(Consumer(settings | {"group.protocol": protocol})) as consumer:
+            consumer.subscribe(["pumps"])
+            assert consumer.poll(60).offset() == 4
+            described = operator.json("group describe boards")
+            assert (described["state"], described["protocol"]) == ("Stable", protocol)
+            assert all(one["member"] for one in described["partitions"])
+            assert r"a\x1b[2J" in run("group describe boards").stdout
+            for refused in ("reset boards --to start --yes", "delete boards --yes"):
+                assert "has 1 member" in run(f"group {refused}", 4).stderr
+        run("group reset boards --yes --to 4")
 
     Core(core).delete_before("pumps", 0, 5)
     assert "expired before the group read" in run("group describe boards").stderr

@@ -157,13 +157,17 @@ async def test_nobody_at_the_address_is_said_and_ends_at_once() -> None:
 
 
 @pytest.mark.slow
-async def test_a_groups_lag_is_shown_and_reset_but_only_while_it_has_no_members(gateway: Gateway) -> None:
+@pytest.mark.parametrize("protocol", ["classic", pytest.param("consumer", marks=pytest.mark.slow)])
+async def test_a_groups_lag_is_shown_and_reset_but_only_while_it_has_no_members(
+    gateway: Gateway, protocol: str
+) -> None:
     core = gateway.address("core")
     fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=1)
     await asyncio.to_thread(fleet.wait, 30)
     await asyncio.to_thread(gateway.wait_drained, 30)
     published = gateway.published()
-    consumer = KafkaConsumer({"bootstrap.servers": core, "group.id": "dashboards", "enable.auto.commit": False})
+    settings = {"group.id": "dashboards", "group.protocol": protocol, "enable.auto.commit": False}
+    consumer = KafkaConsumer({"bootstrap.servers": core} | settings)
     try:
         consumer.subscribe([DEFAULT_STREAM])
         async with watching(core) as feed:
