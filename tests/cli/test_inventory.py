@@ -11,6 +11,7 @@ from tidegate_cli.configuration.fleet import FleetFile
 from tidegate_cli.configuration.loading import read_toml
 from tidegate_cli.inventory.folder import Inventory
 from tidegate_cli.inventory.labels import Selector
+from tidegate_cli.inventory.lists import read_devices
 from tidegate_cli.sites import SiteOffice
 from tidegate_edge.configuration.desired import mistake_in
 from tidegate_runtime.enrolment.signing import Statement
@@ -45,9 +46,10 @@ def tokens_in(result):
             "cp1252"
         ),
         "#\tRegion\tSITE\tLink_Type\n1\tNord-Süd\ta\tlte\n2\twest\tb\t\n3\t\tc\t\n2\twest\tb\t\n".encode("utf-16"),
+        ",site,region,link type\n0,a,Nord-Süd,lte\n1,b,west,\n2,c,,\n",
         '\ufeffname,labels\na,"region=Nord-Süd, link type=lte"\nb,region=west\nname,labels\nc,\n',
     ],
-    ids=["plain", "excel", "unicode text", "one column"],
+    ids=["plain", "excel", "unicode text", "row numbers", "one column"],
 )
 def test_a_list_is_read_as_it_was_saved(pki, content):
     assert {name: token.name for name, token in tokens_in(add(pki, content)).items()} == {name: name for name in LABELS}
@@ -73,6 +75,21 @@ def test_a_mistake_is_named_with_its_line_and_adds_no_site(pki, content, reason)
     assert (result.exit_code, result.stdout) == (2, "")
     assert reason in result.stderr
     assert Inventory(pki).sites() == {}
+
+
+@pytest.mark.parametrize(
+    ("row", "reason"),
+    [
+        ("a,pump,wet\xa0cold,x", "invisible character"),
+        ("a,pump,wet,x,y", "without a heading"),
+        ("a,fan,other,x", "also in an earlier line"),
+        ("aa,pump,wet,x", "did you mean a"),
+    ],
+)
+def test_a_doubtful_row_of_devices_is_refused(tmp_path, row, reason):
+    (file := tmp_path / "devices.csv").write_text(f"site,device,password,publish\na,fan,dry,x\n{row}\n")
+    with pytest.raises(ConfigError, match=f":3: .*{reason}"):
+        read_devices(file, ["a"], lambda _name, _row: None, hint="")
 
 
 def test_a_second_run_updates_labels_and_makes_tokens_only_for_new_sites(pki):

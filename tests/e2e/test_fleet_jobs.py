@@ -1,6 +1,7 @@
 """Types the pages on many sites, device accounts, diagnosis and cancelling, on a secured gateway of real processes."""
 
 import csv
+import itertools
 import os
 import re
 import shlex
@@ -11,7 +12,10 @@ from pathlib import Path
 import pytest
 
 from tests.cli.commands.tidegate import in_process
+from tests.support import commits
+from tests.support import gateway as plain
 from tests.support.certificates import tls_options
+from tests.support.device import Device
 from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import blocks_of, how_to
@@ -19,9 +23,14 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway
+from tidegate_bridge.commands.outcome_shares import ALLOWANCE_BYTES
 from tidegate_cli.contexts import Context, ContextFile
 from tidegate_cli.sites import enrol
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.mqtt.packets import Publish, Suback, Subscribe, Subscription
+from tidegate_wire.uplink.commands import OUTCOMES_STREAM, Outcome, Poll, Status
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.topics import UplinkKind, client_id, topic
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -152,3 +161,55 @@ def test_the_pages_work_as_printed(operator):
     assert not any(password.encode() in contents for password in ("wet and cold", meters["plant-7"]))
     operator.check("tidegate site remove plant-8", 0, "removed")
     assert "plant-8" not in operator.run("tidegate device list")[1] + operator.run("tidegate site label")[1]
+
+
+@pytest.mark.parametrize("commit", [commits.RELEASED, "75df0a4"])
+def test_an_older_edge_is_reported_as_too_old(tmp_path, commit):
+    (tmp_path / "source").mkdir()
+    try:
+        source = commits.unpack(commit, tmp_path / "source")
+    except LookupError as error:
+        pytest.skip(str(error))
+    with plain.Gateway(tmp_path, plain.Wiring()) as gateway:
+        gateway.start("core", "bridge")
+        with commits.parts_of(source):
+            gateway.start("edge")
+        wait_until(lambda: gateway.read(EDGES_STREAM), PATIENCE_S, "the edge reports")
+        for line in ("site doctor edge-1", "site logs edge-1", f"device add edge-1/pump --dir {tmp_path}"):
+            result = in_process(*line.split(), "--core", gateway.address("core"))
+            assert (result.exit_code, "too old for this (tidegate-edge 0." in result.stderr) == (4, True), result.output
+
+
+def test_a_bridge_stops_storing_the_outcomes_of_commands_that_nobody_sent(tmp_path):
+    def poll(edge, name, answer):
+        outcome = Outcome(
+            edge=name, device="d", id=f"n{next(numbers)}", status=Status.ANSWERED, final=True, time_ms=1, answer=answer
+        )
+        edge.publish(
+            Poll(word=outcome.id, outcomes=(outcome,)).encode(), None, qos=0, topic=topic(name, UplinkKind.POLL)
+        )
+
+    def connect(edge, name):
+        edge.connect()
+        edge.send(Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter=topic(name, UplinkKind.COMMAND)),)))
+        edge.receive(Suback)
+
+    numbers, answer = itertools.count(), b"x" * 65_000
+    with plain.Gateway(tmp_path, plain.Wiring()) as gateway:
+        gateway.start("core", "bridge")
+        port = gateway.ports["bridge"]
+        with Device(port, client_id("loud")) as loud, Device(port, client_id("quiet")) as quiet:
+            connect(loud, "loud")
+            connect(quiet, "quiet")
+            for _ in range(admitted := ALLOWANCE_BYTES // len(answer)):
+                poll(loud, "loud", answer)
+                loud.receive(Publish)
+
+            def is_delayed():
+                poll(loud, "loud", answer)
+                return "command_outcomes_delayed" in gateway.part("bridge").output()
+
+            wait_until(is_delayed, PATIENCE_S, "the share is used up")
+            poll(quiet, "quiet", b"")
+            quiet.receive(Publish)
+        assert admitted < len(gateway.read(OUTCOMES_STREAM)) <= admitted + 3

@@ -6,6 +6,7 @@ import asyncio
 import json
 import sys
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
@@ -64,6 +65,7 @@ cancelled, 3 if the cancellation is still pending, and 4 if it came too late.
 """
 
 _SHOWN_BYTES = 60
+_SHOWN_ANSWER_BYTES = 200
 _WARNINGS_MAX = 10
 _LOOK_UP_AFTER_S = 1.0
 """A command that is fetched sooner has a known edge, and needs no status reports."""
@@ -287,6 +289,8 @@ def _line(command: Command, outcomes: list[Outcome]) -> str:
     who = printable(f"{command.id} {command.sender or '-'} {command.edge} {command.device or '-'}")
     payload = printable(command.payload[:_SHOWN_BYTES]) + "..." * (len(command.payload) > _SHOWN_BYTES)
     latest = [outcome for outcome in outcomes if outcome.final] or outcomes
+    if latest and len(answer := latest[-1].answer) > _SHOWN_ANSWER_BYTES:
+        latest = [replace(latest[-1], answer=answer[:_SHOWN_ANSWER_BYTES] + b"...")]
     return f"{time} {who} {payload} {_in_words(latest[-1]) if latest else 'queued in the core'}"
 
 

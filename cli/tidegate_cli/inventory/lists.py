@@ -59,8 +59,7 @@ class _Table:
 
     def check_width(self, row: Row) -> None:
         """Refuse cells to the right of the last heading, because an unquoted separator has shifted them."""
-        last = max(column for column, text in enumerate(self.header.cells) if text)
-        if any(row.cells[last + 1 :]):
+        if _width(row) > _width(self.header):
             raise ConfigError("the row has a cell without a heading; name that column, or quote the cell before it")
 
     def finish(self, found: int, what: str, hint: str) -> None:
@@ -72,7 +71,7 @@ class _Table:
 
 
 def _width(row: Row) -> int:
-    return sum(map(bool, row.cells))
+    return 1 + max(column for column, text in enumerate(row.cells) if text)
 
 
 def _items(cell: str | None) -> tuple[str, ...]:
@@ -171,6 +170,8 @@ def read_devices(
             listed = ListedDevice(table.cell(row, "password") or "", filters)
             if filters or listed.password:
                 table.check_width(row)
+            if not listed.password.isprintable():
+                raise ConfigError("the password has an invisible character, such as a tab or a no-break space")
             check(name, listed)
             if devices.setdefault((site, name), listed) != listed:
                 raise ConfigError(f"{site}/{name} is also in an earlier line, with other values")

@@ -7,6 +7,7 @@ process can report why it exited.
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import threading
 import traceback
@@ -133,6 +134,6 @@ def recent_logs_kept(data_dir: Path) -> Iterator[RecentLogs]:
     finally:
         logging.getLogger().removeHandler(logs)
         processors[:] = [one for one in processors if one is not logs]
-        if may_save:
-            with suppress(OSError):
+        with suppress(OSError):
+            if may_save and data_dir.stat().st_uid == os.geteuid():  # the service could not replace a file of root
                 replace_file(path, logs.latest(LogsRequest(lines=SAVED_LINES)).encode(), mode=0o600)

@@ -37,7 +37,7 @@ from tidegate_wire.identifiers import EventSequence
 FILE_NAME: Final = "event-log.db"
 _LOCK_NAME: Final = "event-log.lock"
 _SUSPECT_NAME: Final = "event-log.check"
-_OWN_NAMES: Final = re.compile(r"event-log\..+|wanted-settings\.json.*|(damaged|replaced)-\d+")
+_OWN_NAMES: Final = re.compile(r"event-log\..+|(wanted-settings|device-accounts|last-log)\..+|(damaged|replaced)-\d+")
 
 SMALL_BYTES_MAX: Final = 16 * 1024 * 1024
 """A log up to this size is fully checked at every start (a second on an SD card).
