@@ -9,8 +9,8 @@ from tidegate_wire.uplink.status_report import StatusReport
 
 
 def takes_no_commands(report: StatusReport | None) -> bool:
-    """Whether the edge is of version 0.1, which never fetches a command. Only its reports lack `watched`."""
-    return report is not None and report.online and report.watched is None
+    """Whether the edge is of version 0.1, which never fetches a command. Only its reports lack `linger_ms`."""
+    return report is not None and report.online and report.linger_ms is None
 
 
 def too_old(report: StatusReport | None) -> str:

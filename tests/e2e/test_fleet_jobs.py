@@ -88,6 +88,8 @@ class Operator:
                 f"127.0.0.1:{self.port}",
             ]
             gateway.words[name] = ["edge", "--id", name, "--data-dir", str(home), *links, *tls_options(identity)]
+        else:  # with a fixed interval, its status reports leave out a field
+            gateway.words[name] += ["--presence-interval-s", "5"]
         gateway.start(name).wait_ready(PATIENCE_S)
         wait_until(lambda: self.run(f"tidegate site logs {name} -n 1 --wait 5")[0] == 0, PATIENCE_S, f"{name} answers")
 
