@@ -72,7 +72,7 @@ def test_a_new_node_takes_the_vote_and_the_partitions_of_one_that_never_comes_ba
             under.recovered(under.hit(), led)
             cluster.replace(gone, new)
             assert f"node {gone} does not answer" in tidegate(cluster, "cluster", "health", code=3)
-            assert f"node {new} votes" in tidegate(cluster, "node", "drain", str(gone))
+            assert f"node {new} is now a voter" in tidegate(cluster, "node", "drain", str(gone))
             under.healed()
             other = chance.choice([node_id for node_id in cluster.node_ids if node_id != new])
             cluster.kill(other)  # with the votes of the beginning, nobody could be elected now
@@ -95,7 +95,7 @@ def test_a_node_is_added_the_controller_drained_and_all_restarted_by_the_command
         tidegate(cluster, "node", "drain", str(leaving))
         cluster.stop(leaving)
         cluster.node_ids = cluster.running()
-        assert "exit code 7" in tidegate(cluster, "cluster", "restart", "--command", "exit 7", code=4)
+        assert "exited with code 7" in tidegate(cluster, "cluster", "restart", "--command", "exit 7", code=4)
         restarted = []
         with Process([*TIDEGATE, "cluster", "restart", "--core", cluster.bootstrap], tmp_path / "restart.log") as guide:
 
