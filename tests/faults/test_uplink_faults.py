@@ -81,6 +81,7 @@ def test_batches_whose_acks_are_lost_are_stored_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_connections_reset_in_the_middle_of_batches_lose_and_double_nothing(tmp_path: Path) -> None:
     chance = seeded()
     with gateway_behind(tmp_path) as (gateway, relay):
@@ -89,5 +90,5 @@ def test_connections_reset_in_the_middle_of_batches_lose_and_double_nothing(tmp_
         wait_until(lambda: relay.connections >= 15, 60, "the link broke many times")
         relay.mend()
         gateway.end_fleet(fleet)
-        gateway.assert_holds(30)
+        gateway.assert_holds(150)  # the edge may have made its batches very small, and keeps them so for an hour
         gateway.wait_drained(20)

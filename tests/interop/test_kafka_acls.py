@@ -155,7 +155,7 @@ def test_librdkafkas_admin_sets_acls_and_each_part_says_which_one_it_lacks(
             def monitor_says_why() -> bool:
                 watched = tidegate("tui", "--screenshot", str(picture), "--seconds", "3", "--screen", "edges", *options)
                 assert watched.returncode == 0, watched.stderr
-                return "an&#160;ACL&#160;has&#160;to&#160;allow&#160;Read" in picture.read_text(encoding="utf-8")
+                return "an&#160;ACL&#160;that&#160;allows&#160;Read" in picture.read_text(encoding="utf-8")
 
             wait_until(monitor_says_why, 2 * TIMEOUT_S, "the monitor says what it lacks")
 

@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(900)]
 def test_each_sink_copies_a_stream_and_continues_where_it_stopped(tmp_path):
     with ApacheKafka(tmp_path) as kafka, Postgres() as postgres, broker(tmp_path) as port, subscriber(port) as messages:
         core = Core(str(kafka.address))
-        stream = core.new_stream()
+        stream = core.new_stream(retention_ms="-1")  # Kafka would delete the events, whose timestamps are old
         for first in (1, 101):
             core.produce(stream, 100, first=first)
             copy_to_end("postgres", core, stream, "--dsn", postgres.dsn())

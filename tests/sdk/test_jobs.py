@@ -125,6 +125,7 @@ asyncio.run(main())
 
 @pytest.mark.slow
 async def test_sigterm_commits_what_was_handled_and_leaves_the_group(core: Core) -> None:
+    handler = signal.getsignal(signal.SIGTERM)
     stream = core.new_stream(1)
     core.produce(stream, 9, partitions=1)
     service = await asyncio.create_subprocess_exec(
@@ -136,7 +137,7 @@ async def test_sigterm_commits_what_was_handled_and_leaves_the_group(core: Core)
     assert service.returncode == -signal.SIGTERM
     async with asyncio.timeout(30), Consumer(stream, core=core.address, group=stream) as consumer:  # a session is 45 s
         assert (await anext(consumer)).offset == 3
-    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+    assert signal.getsignal(signal.SIGTERM) == handler
 
 
 @pytest.mark.parametrize("chosen", [{}, {"group.protocol": "consumer"}])
