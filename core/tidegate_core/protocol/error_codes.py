@@ -26,7 +26,7 @@ class KafkaError(Exception):
 
 
 class Refusal(NamedTuple):
-    """An error as it stands in a response."""
+    """An error code and message, as a response carries them."""
 
     code: ErrorCode
     message: str | None

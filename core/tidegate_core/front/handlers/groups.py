@@ -115,7 +115,7 @@ def _check_key_type(key_type: int) -> None:
 
 
 async def join_group(node: Node, request: JoinGroupRequest, client: Client) -> Fields:
-    """Become, or stay, a member; answered when the next generation begins."""
+    """Join or rejoin a group. The response is sent when the next generation begins."""
     session_timeout_ms = milliseconds(request.session_timeout)
     rebalance_timeout_ms = milliseconds(request.rebalance_timeout)
     protocols = tuple((protocol.name, bytes(protocol.metadata)) for protocol in request.protocols)
@@ -185,7 +185,7 @@ async def sync_group(node: Node, request: SyncGroupRequest, client: Client) -> F
 
 
 async def heartbeat(node: Node, request: HeartbeatRequest, client: Client) -> Fields:
-    """Stay a member."""
+    """Handle a member's heartbeat."""
     try:
         client.check_group(request.group_id)
         shard = node.groups.shard_of(request.group_id)
@@ -196,7 +196,7 @@ async def heartbeat(node: Node, request: HeartbeatRequest, client: Client) -> Fi
 
 
 async def leave_group(node: Node, request: LeaveGroupRequest, client: Client) -> Fields:
-    """Take members out."""
+    """Remove members from a group."""
     leaving = [
         LeavingMember(member_id=member.member_id, instance_id=member.group_instance_id) for member in request.members
     ]
