@@ -1,4 +1,4 @@
-"""What ARCHITECTURE.md says of the code's shape, held by tests."""
+"""Tests that the code has the structure that ARCHITECTURE.md describes."""
 
 from __future__ import annotations
 

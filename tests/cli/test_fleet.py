@@ -1,4 +1,4 @@
-"""The file of wanted settings."""
+"""Tests the fleet's file of desired configuration."""
 
 import re
 from pathlib import Path

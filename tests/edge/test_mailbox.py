@@ -1,4 +1,6 @@
-"""An edge's mailbox against a bridge's ledger, without I/O: lost, late and doubled messages, power cuts, backups."""
+"""Tests an edge's mailbox against a bridge's ledger without I/O, with lost, late and duplicated messages, power cuts
+and backups.
+"""
 
 import json
 import sys

@@ -1,4 +1,4 @@
-"""What one seed of whole nodes does: a cluster is founded, used and disturbed, then left in peace, and checked."""
+"""Runs one seed with whole nodes: a cluster is created, used and disturbed, and then left to recover and checked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What must hold after every step, whatever happened. Sans-IO: the simulations tell what they see.
+"""What must hold after every step, whatever happened. It does no I/O: the simulations report what they see.
 
 Source: Ongaro's thesis, figure 3.2 (election safety, leader completeness, state machine safety) and section 3.6.2
 (commitment of entries from earlier terms).

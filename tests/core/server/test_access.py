@@ -1,4 +1,4 @@
-"""ACLs in force: each API refuses who is allowed nothing, and serves who is allowed what the table says."""
+"""Tests that each API refuses a client without ACLs, and serves one with the rights that the table lists."""
 
 from __future__ import annotations
 
