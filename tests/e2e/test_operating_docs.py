@@ -9,6 +9,7 @@ import sqlite3
 import tomllib
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -20,11 +21,13 @@ from tidegate_edge.event_log.schema import PAGE_BYTES
 
 ROOT = Path(__file__).parents[2]
 PAGES = {
-    name: next(ROOT.glob(f"docs/*/{name}.md")).read_text(encoding="utf-8")
+    name: next(chain(ROOT.glob(f"docs/*/{name}.md"), ROOT.glob(f"tests/e2e/pages/{name}.md"))).read_text(
+        encoding="utf-8"
+    )
     for name in (
         "sizing",
         "install",
-        "private-gateway",
+        "plain-cluster",
         "streams-and-groups",
         "removal",
         "add-node",

@@ -1,4 +1,4 @@
-"""Runs the commands of the pages on TLS, accounts and access control in order, and compares their output."""
+"""Sets up TLS and ACLs by hand, runs the page on password files there, and compares the commands' output."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.markdown import blocks_of, how_to
 from tests.support.peers import require_peer
 
 ROOT = Path(__file__).parents[2]
-TEXT = how_to("tls", "password-files", "replace-certificate", "access-control")
+TEXT = how_to("manual-tls", "password-files", "manual-access")
 
 _FILE = re.compile(r"# (?:(?P<machine>[\w-]+): )?(?P<path>[\w/.-]+)(?P<appended>, appended)?\n")
 

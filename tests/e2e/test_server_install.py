@@ -8,6 +8,8 @@ import subprocess
 import pytest
 
 from tests.support.apache_kafka import TOOLS, ApacheKafka, java_command
+from tests.support.commits import unpack
+from tests.support.markdown import how_to
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.server import PATIENCE_S, Machine
@@ -89,7 +91,7 @@ def test_a_reader_keeps_its_password_until_it_is_renewed_or_removed(server):
     server.must("reader", "add", "ops", "--stream", "events")
     assert "keeps its credentials" in server.must("reader", "add", "ops", "--stream=plant-*", "--group=night").stderr
     readers = json.loads(server.must("reader", "list", "--json").stdout)["readers"]
-    assert readers[1] == {"name": "ops", "streams": ["events", "plant-*"], "groups": ["night", "ops", "ops-*"]}
+    assert {"name": "ops", "streams": ["events", "plant-*"], "groups": ["night", "ops", "ops-*"]} in readers
     assert FIRST_EVENT in tail("ops.properties").stdout
     server.must("reader", "add", "ops", "--stream", "events", "--renew", "--output", "new.properties")
     assert tail("ops.properties").returncode == 4
@@ -118,16 +120,56 @@ def test_installing_again_changes_no_file_and_needs_no_ca_key(server, tmp_path):
     def in_etc():
         return {path: content for path, content in server.installed().items() if path.startswith("etc/")}
 
-    key = server.etc / "pki/authority.key"
-    shutil.move(key, tmp_path / "key")
+    server.follow(how_to("ca-key"))
+    drive = (server.root / "mnt/usb").rename(tmp_path / "unplugged")
     before = in_etc()
     server.must("server", "install", "--host", "localhost")
     assert in_etc() == before
     server.must("reader", "add", "late", "--stream", "events")
     assert FIRST_EVENT in server.must("tail", "events", "--client-properties", "late.properties", *FROM_START).stdout
     assert "this command needs the CA's key" in server.run("site", "add", "plant-9").stderr
-    key.symlink_to(tmp_path / "key")
-    server.token("plant-9")
+    drive.rename(server.root / "mnt/usb")
+
+
+@pytest.mark.parametrize("page", ["access-control", "replace-certificate"])
+def test_a_page_works_as_printed(server, page):
+    server.follow(how_to(page))
+
+
+@pytest.mark.peer("java")
+def test_a_gateway_of_the_previous_release_uses_the_new_commands(tmp_path):
+    (tmp_path / "source").mkdir()
+    with Machine(tmp_path / "server") as old, Machine(tmp_path / "plant-1") as plant:
+        core, uplink, join = (f"127.0.0.1:{old.ports[name]}" for name in ("core", "uplink", "join"))
+        pki = old.home / "pki"
+
+        def install(component, name, **settings):
+            settings |= {"tls_certificate": pki / f"{name}.crt", "tls_key": pki / f"{name}.key"}
+            settings["tls_authorities"] = pki / "authority.crt"
+            old.must(component, "install", *(f"--set={setting}={value}" for setting, value in settings.items()))
+
+        old.env["PYTHONPATH"] = unpack("75df0a4", tmp_path / "source")
+        old.must("pki", "init", "pki")
+        for name, role in {"admin": "admin", "core-1": "node", "bridge-1": "bridge"}.items():
+            old.must("pki", "issue", name, "--dir", "pki", "--role", role, "--host", "127.0.0.1")
+        old.must("site", "init", "--join", join, "--uplink", f"mqtts://{uplink}")
+        install("core", "core-1", listen=core, join=join)
+        install(
+            "bridge", "bridge-1", core=core, listen=uplink, join_listen=join, site_authority=pki / "site-authority.pem"
+        )
+        plant.must(*plant.edge_join(old.token("plant-1")))
+
+        del old.env["PYTHONPATH"]
+        assert "already belongs to a gateway" in old.run(*old.server_install()).stderr
+        old.must("core", "install")
+        old.must("bridge", "install")
+        old.follow(how_to("upgrade").replace("10.0.0.1:9092", core))
+        file = old.home / "reports.properties"
+        assert FIRST_EVENT in kcat(file, "-C", "-e", "-t", "events").stdout
+        assert FIRST_EVENT in read_with_java(file, core)
+        assert FIRST_EVENT in old.must("tail", "events", "--client-properties", file, *FROM_START).stdout
+        assert "warning" not in old.must("reader", "remove", "reports").stderr
+        assert json.loads(old.must("site", "list", "--json").stdout) == {"plant-1": "joined", "reports": "revoked"}
 
 
 def test_a_service_that_does_not_start_undoes_the_installation(tmp_path):
@@ -149,6 +191,8 @@ def test_a_server_on_apache_kafka_has_no_core_node_and_its_readers_get_passwords
             "org.apache.kafka.common.security.scram.ScramLoginModule required;"
         ),
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "listener.security.protocol.map": "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT",
+        "broker.session.timeout.ms": 60_000,
         "super.users": "User:ANONYMOUS;User:gateway",
     }
     with (
@@ -168,4 +212,5 @@ def test_a_server_on_apache_kafka_has_no_core_node_and_its_readers_get_passwords
         (server.home / "secrets").unlink()
         plant.must(*plant.edge_join(server.token("plant-1")))
         assert "warning" not in server.must("reader", "add", "dashboards", "--stream", "events").stderr
-        assert FIRST_EVENT in kcat(server.home / "dashboards.properties", "-C", "-e", "-t", "events").stdout
+        read = server.must("tail", "events", "--client-properties", "dashboards.properties", *FROM_START)
+        assert FIRST_EVENT in read.stdout

@@ -23,9 +23,10 @@ class Block:
 
 
 def how_to(*names: str) -> str:
-    """The text of these pages of docs/how-to, in this order."""
-    folder = Path(__file__).parents[2] / "docs" / "how-to"
-    return "\n".join((folder / f"{name}.md").read_text(encoding="utf-8") for name in names)
+    """The text of these pages, in this order: of docs/how-to, or else of the set-ups that only tests use."""
+    root = Path(__file__).parents[2]
+    files = (root / "docs/how-to" / f"{name}.md" for name in names)
+    return "\n".join((one if one.exists() else root / "tests/e2e/pages" / one.name).read_text("utf-8") for one in files)
 
 
 def blocks_of(text: str) -> list[Block]:

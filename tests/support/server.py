@@ -1,13 +1,19 @@
 """A machine on which the install commands run: a directory as its root, with tests/support/systemctl.py for systemd."""
 
 import os
+import re
+import shlex
 import signal
+import subprocess
 import sys
-from contextlib import suppress
+from contextlib import chdir, suppress
 from pathlib import Path
+from unittest.mock import patch
 
-from tests.cli.commands.tidegate import tidegate
+from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support.homes import private_home
+from tests.support.machines import is_quoted, steps_of
+from tests.support.markdown import programs_of
 from tests.support.ports import free_ports
 
 PATIENCE_S = 240
@@ -37,7 +43,27 @@ class Machine:
                 os.kill(int(file.read_text()), signal.SIGKILL)
 
     def run(self, *words):
-        return tidegate(*map(str, words), env=self.env, cwd=self.home, timeout_s=PATIENCE_S)
+        """Commands run in this process to save time, except those that need a real stdout or another commit's code."""
+        words = [str(word) for word in words]
+        if words[0] in ("tail", "sink") or "PYTHONPATH" in self.env:
+            return tidegate(*words, env=self.env, cwd=self.home, timeout_s=PATIENCE_S)
+        with patch.dict(os.environ, self.env), chdir(self.home):
+            result = in_process(*words)
+        return subprocess.CompletedProcess(words, result.exit_code, result.stdout, result.stderr)
+
+    def follow(self, page):
+        """Type a page's commands once each, and compare their output with what it quotes."""
+        (self.root / "mnt/usb").mkdir(parents=True, exist_ok=True)
+        for step in (step for block in programs_of(page, "console") for step in steps_of(block)):
+            program, *words = shlex.split(
+                re.sub(r" /(etc|mnt)/", rf" {self.root}/\1/", step.command.removeprefix("sudo "))
+            )
+            if program == "tidegate":
+                done = self.run(*words)
+            else:
+                done = subprocess.run([program, *words], cwd=self.home, capture_output=True, text=True, check=False)
+            printed, is_error = done.stdout + done.stderr, any(line.startswith("error: ") for line in step.quoted)
+            assert (bool(done.returncode), is_quoted(step.quoted, printed)) == (is_error, True), f"{step}\n{printed}"
 
     def must(self, *words):
         done = self.run(*words)

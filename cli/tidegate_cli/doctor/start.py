@@ -126,7 +126,7 @@ def judge_service(component: str, config: Path, settings: Mapping[str, Any]) -> 
     command = component.replace("-", " ")
     remedy = (
         f"`sudo tidegate {command} install` passes private keys to the service; other files need a group"
-        " (docs/how-to/tls.md)"
+        " (docs/reference/manual-setup.md)"
     )
     found = [failed("service", f"{name} runs as a user who may not read {place}", remedy) for place in closed]
     data_dir = settings.get("data_dir")
