@@ -139,7 +139,7 @@ def read_metadata(response: MetadataResponse) -> ClusterInfo:
                         leader=_node(part.leader_id),
                         leader_epoch=part.leader_epoch,
                         replicas=part.replica_nodes,
-                        in_sync=part.isr_nodes,
+                        in_step=part.isr_nodes,
                     )
                     for part in sorted(topic.partitions, key=lambda part: part.partition_index)
                 ),

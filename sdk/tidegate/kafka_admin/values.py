@@ -31,13 +31,13 @@ class PartitionInfo:
     leader_epoch: int
     """The leader epoch, or -1 if the cluster does not report it."""
     replicas: tuple[int, ...]
-    in_sync: tuple[int, ...]
-    """The in-sync replicas (Kafka's ISR)."""
+    in_step: tuple[int, ...]
+    """The released name of `in_sync`, which the constructor still takes."""
 
     @property
-    def in_step(self) -> tuple[int, ...]:
-        """The earlier name of `in_sync`."""
-        return self.in_sync
+    def in_sync(self) -> tuple[int, ...]:
+        """The in-sync replicas (Kafka's ISR)."""
+        return self.in_step
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
