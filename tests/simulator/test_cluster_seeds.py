@@ -53,6 +53,7 @@ def test_a_cluster_keeps_its_promises(first: int) -> None:
         _run(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, VOTERS_SEEDS, SEEDS_OF_A_TEST))
 def test_a_cluster_keeps_its_promises_while_its_voters_change(first: int) -> None:
     for seed in range(first, first + SEEDS_OF_A_TEST):
@@ -63,11 +64,13 @@ def test_a_cluster_keeps_its_promises_while_its_voters_change(first: int) -> Non
             raise
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", ONCE_BROKEN)
 def test_what_was_broken_once_is_not_broken_again(seed: int) -> None:
     _run(seed)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_each_kind_of_fault_does_happen_and_is_repaired(fault: str) -> None:
     """A plan to break something is not enough."""
@@ -79,6 +82,7 @@ def test_each_kind_of_fault_does_happen_and_is_repaired(fault: str) -> None:
     pytest.fail(f"in {FAULTS_SEEDS_MAX} seeds there was no {missing}")
 
 
+@pytest.mark.slow
 def test_without_the_seal_a_disk_from_the_past_is_noticed_by_a_leader_or_costs_records() -> None:
     is_noticed = is_lost = False
     with mutants.copies_are_not_noticed():
@@ -98,6 +102,7 @@ def test_the_same_seed_does_the_same_again() -> None:
     assert run_cluster_seed(6) == run_cluster_seed(6)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mutant", mutants.CLUSTER_MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_planted_bug_is_found(mutant: Callable[[], AbstractContextManager[None]]) -> None:
     with mutant():

@@ -407,6 +407,7 @@ async def test_hostile_names_reach_the_terminal_as_plain_text(keys: str) -> None
                     assert not any("click" in key for key in segment.style.meta), segment
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [*"1234567890", "2 enter", "3 enter", "4 enter", "2 slash", "question_mark", "ctrl+p"])
 async def test_with_ascii_nothing_else_reaches_the_terminal(keys: str) -> None:
     app = monitor(pictures.hostile_picture(), ascii_only=True)

@@ -69,6 +69,7 @@ def test_someone_looks_at_a_kafka_cluster_without_tidegate(snap_compare: Snap) -
     assert snap_compare(monitor(pictures.another_kafka_picture()), terminal_size=ROOMY, press=["2"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", ["1", "2", "3", "4", "8", "2 enter", "3 enter", "4 enter"])
 def test_a_terminal_of_80x24_shows_what_matters(keys: str, snap_compare: Snap) -> None:
     assert snap_compare(monitor(pictures.outage_picture()), terminal_size=SMALL, press=keys.split())

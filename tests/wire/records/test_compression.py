@@ -82,6 +82,7 @@ def test_output_up_to_the_limit_is_read_and_a_byte_more_is_not(form: str, data: 
         decompress(codec, compressed, size - 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 def test_a_bomb_is_refused_without_taking_its_memory(form: str) -> None:
     codec, compress = FORMS[form]

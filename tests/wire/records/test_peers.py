@@ -40,6 +40,7 @@ def test_a_peer_reads_what_we_build(peer: str, compression: Compression, records
     assert _seen_by_peer(peer, build(records, compression)) == records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("peer", "codec"), WRITTEN_BY_PEERS)
 @given(records=record_lists, repeat=st.integers(min_value=1, max_value=40))
 def test_we_read_what_a_peer_builds(peer: str, codec: Compression, records: list[Fields], repeat: int) -> None:
