@@ -206,7 +206,9 @@ def cancel(  # one parameter per option
         ends = [end for end in sent.last.values() if end.final]
         if late := sum(not end.ok for end in ends):
             raise RefusedError(f"command {name} was not cancelled at {late} of {len(sent.edges)} edges")
-        if wait and (pending := set(sent.edges) - {end.edge for end in ends}):
+        if not wait:
+            say(f"the cancellation is queued as command {sent.id}")
+        elif pending := set(sent.edges) - {end.edge for end in ends}:
             more = f" and {len(pending) - 1} more edges" * (len(pending) > 1)
             raise UnreachableError(
                 f"the cancellation has no result yet at {min(pending)}{more}. An edge that has already fetched the"
