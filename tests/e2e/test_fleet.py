@@ -1,8 +1,8 @@
-"""Runs the pages on a secured gateway while the sites take events. No event may be lost, duplicated or reordered."""
+"""Types the pages that set up, grow and run a gateway while events flow. None may be lost, duplicated or reordered."""
 
 import json
 import re
-import shlex
+import threading
 import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +10,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from paho.mqtt import client as mqtt
 
 from tests.observability.scrape import values_in
 from tests.observability.time_lapse import RULES, Camera, Scene
@@ -20,41 +21,84 @@ from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import how_to, programs_of
 from tests.support.peers import require_peer
 from tests.support.tmpfs import small_disk
+from tidegate_cli.pki import certify, issue, read_authority
+from tidegate_runtime.enrolment.signing import hosts_of, read_pem
+from tidegate_runtime.files import replace_file
+from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_runtime.tls.identity import read_certificate
 
-PAGE = how_to("secured-gateway", "sites", "device-certificates", "readers", "maintain-gateway", "revoke", "remove-site")
-MACHINES = {
-    f"{kind}-{number}": f"10.0.{network}.{number}"
-    for network, (kind, count) in enumerate({"core": 4, "plant": 10, "bridge": 2}.items())
-    for number in range(1, count + 1)
-} | {"boiler": "10.0.3.1", "pump": "10.0.3.2"}
+FIRST_PAGE, SECOND_PAGE = how_to("secured-gateway"), how_to("grow-gateway")
+LATER_PAGES = how_to("sites", "device-certificates", "readers", "maintain-gateway", "revoke", "remove-site")
+FIRST_PAGE_COMMANDS_MAX = 6
+SERVERS = {
+    "server": "10.0.0.1",
+    "core-2": "10.0.0.2",
+    "core-3": "10.0.0.3",
+    "core-4": "10.0.0.4",
+    "bridge-2": "10.0.2.2",
+}
+SITES = {f"plant-{number}": f"10.0.1.{number}" for number in range(1, 11)}
+MACHINES = SERVERS | SITES | {"boiler": "10.0.3.1", "pump": "10.0.3.2"}
+HOSTS = {f"{'gw' if machine == 'server' else machine}.example.com": machine for machine in SERVERS}
+NODES, BRIDGES = ("server", "core-2", "core-4"), ("server", "bridge-2")
+"""The machines of the nodes and bridges, once node 3 has been replaced."""
+PKI = "server/etc/tidegate/pki"
 STAYING = [f"plant-{number}" for number in range(3, 11)]
 PATIENCE_S = 180
 EAGER = {"TIDEGATE_EDGE_RECONNECT_DELAY_S_MAX": 2, "TIDEGATE_EDGE_PRESENCE_INTERVAL_S": 2}
-SCRAPED = {"core-1": 9103, "core-2": 9103, "core-4": 9103, "bridge-1": 9102, "bridge-2": 9102}
+SCRAPED = {"core-1": "server", "core-2": "core-2", "core-4": "core-4", "bridge-1": "server", "bridge-2": "bridge-2"}
+METRICS_PORTS = {"core": 9103, "bridge": 9102}
 OF_THE_HOST = ("disk_size_bytes", "elections_won_total", "produce_seconds_bucket")
 """Metrics that tell how full and how busy this machine is; test_alert_causes.py has their alerts."""
-SECTIONS = dict(section.split("\n", 1) for section in re.split(r"\n##? ", PAGE))
+SECTIONS = dict(section.split("\n", 1) for section in re.split(r"\n##? ", LATER_PAGES))
 TROUBLES = dict(re.findall(r"(?m)^\| (.*) \| (.*) \|$(?!\n\|-)", SECTIONS["When something is wrong"]))
 """By cause, what the page says comes of it."""
 
-LOOKS = re.compile(r"journalctl |tidegate (cluster health|doctor|site list|tail|version) ")
+LOOKS = re.compile(r"journalctl |(sudo )?tidegate (cluster health|doctor|site list|tail|version)\b")
 """Commands that change nothing, and are typed until they show what the page does. All others are typed once."""
 KCAT = (
-    "kcat -b 10.0.0.1:9092 -C -e -q -X security.protocol=ssl -X ssl.ca.location=pki/authority.crt "
-    "-X ssl.certificate.location=pki/admin.crt -X ssl.key.location=pki/admin.key"
+    f"kcat -b gw.example.com:9092 -C -e -q -X security.protocol=ssl -X ssl.ca.location={PKI}/authority.crt "
+    f"-X ssl.certificate.location={PKI}/admin.crt -X ssl.key.location={PKI}/admin.key"
 )
-PUBLISH = "mosquitto_pub -h 10.0.1.1 --cafile site-authority.crt --cert {0}.crt --key {0}.key -q 1 -t more -m 1"
+PUBLISH = "mosquitto_pub -h 10.0.1.2 --cafile site-authority.crt --cert {0}.crt --key {0}.key -q 1 -t more -m 1"
+
+
+class Pump:
+    """The device of the first page. It logs in with its password, and publishes numbered events until it is stopped."""
+
+    def __init__(self, fleet, password):
+        self.published, self._stopping = [], threading.Event()
+        self._client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id="pump")
+        self._client.username_pw_set("pump", password)
+        self._thread = threading.Thread(target=self._publish, daemon=True)
+        with fleet.inside():
+            self._client.connect(MACHINES["plant-1"], keepalive=600)
+            self._client.loop_start()
+        self._thread.start()
+
+    def _publish(self):
+        while not self._stopping.wait(0.25):
+            self.published.append(self._client.publish("sensors/pump", str(len(self.published)), qos=1))
+
+    def stop(self):
+        self._stopping.set()
+        self._thread.join()
+        for message in self.published:
+            message.wait_for_publish(PATIENCE_S)
+        self._client.disconnect()
+        self._client.loop_stop()
 
 
 class Operator:
     def __init__(self, fleet):
         self.fleet, self.rounds, self.has_traffic = fleet, 0, False
-        self.took_s, self.troubles_seen = {}, set()
+        self.took_s, self.troubles_seen, self.pump = [], set(), None
         self._copied = {}
         """What was printed, by how the page shortens it."""
 
     def follow(self, section):
+        """Type the commands of a page or a section, and return how many there were."""
+        typed_before = len(self.took_s)
         for block in programs_of(section, "console"):
             for step in steps_of(block):
                 for words, happens in BEFORE.items():
@@ -64,21 +108,22 @@ class Operator:
                     self.publish()
                 began_s = time.monotonic()
                 self.type(step)
-                self.took_s[step.command] = time.monotonic() - began_s
+                self.took_s.append((step.command, time.monotonic() - began_s))
+        return len(self.took_s) - typed_before
 
     def type(self, step):
         command = step.command
         for short, whole in self._copied.items():
             command = command.replace(short, whole)
-        if "tidegate pki " in command:  # so that renewals are due
-            command = f"faketime -f -130d bash -ec {shlex.quote(command)}"
         if LOOKS.match(command):
             self.look(command, lambda printed: is_quoted(step.quoted, printed), step.machine)
             return
         printed = self.fleet.must(command, step.machine)
         assert is_quoted(step.quoted, printed), f"{command}\n{printed}"
-        if command.startswith("tidegate site add"):
-            self._copied[step.quoted[0]] = printed.strip()
+        if re.match(r"sudo tidegate (site|server) add", command):
+            self._copied[step.quoted[0]] = next(one for one in printed.splitlines() if is_quoted(step.quoted[:1], one))
+        if command == "sudo tidegate device add plant-1/pump":
+            self.pump = Pump(self.fleet, re.search(r"(?m)^\S{12,}$", printed)[0])
 
     def look(self, command, is_so, machine=""):
         deadline_s = time.monotonic() + PATIENCE_S
@@ -101,8 +146,10 @@ class Operator:
         return read
 
     def logs(self, machine, *words):
-        unit = "edge" if machine == "pump" else machine.split("-")[0].replace("plant", "edge")
-        self.look(f"journalctl -u tidegate-{unit}", lambda log: re.search(".*".join(words), log), machine)
+        """Wait for a line in the log of an edge, or with "bridges" in that of either bridge."""
+        unit, machines = ("bridge", BRIDGES) if machine == "bridges" else ("edge", [machine])
+        command = "; ".join(f"ssh {one} journalctl -u tidegate-{unit}" for one in machines)
+        self.look(command, lambda log: re.search(".*".join(words), log))
 
     def doctor(self, mistake, command, machine="", verdict="failed"):
         """It gives the page's line, and fails in nothing else."""
@@ -124,9 +171,9 @@ class Operator:
         deadline_s = time.monotonic() + PATIENCE_S
         while True:
             values = {}
-            for machine, port in SCRAPED.items():
-                code, text = self.fleet.type(f"curl -s {MACHINES[machine]}:{port}/metrics")
-                labels = frozenset({("job", f"tidegate-{machine[:-2]}"), ("instance", machine)})
+            for instance, machine in SCRAPED.items():
+                code, text = self.fleet.type(f"curl -s 127.0.0.1:{METRICS_PORTS[instance[:-2]]}/metrics", machine)
+                labels = frozenset({("job", f"tidegate-{instance[:-2]}"), ("instance", instance)})
                 values["up", labels] = float(code == 0)
                 for (name, has), value in values_in("" if code else text).items():
                     if dict(has).get("edge") in (None, *sites) and not name.endswith(OF_THE_HOST):
@@ -144,21 +191,65 @@ class Operator:
         self.troubles_seen.add(cause)
 
 
+def the_gateway_is_closed(operator):
+    fleet = operator.fleet
+    assert fleet.type(f"mosquitto_pub -h {MACHINES['plant-1']} -q 1 -t anonymous -m 1")[0] != 0
+    fleet.must("tidegate tail events --client-properties dashboards.properties --from earliest --count 2", "server")
+    fleet.must("kcat -F dashboards.properties -G dashboards -o beginning -c 2 -q events", "server")
+
+
+def the_gateway_has_grown(operator):
+    fleet, pump = operator.fleet, operator.pump
+    pump.stop()
+    expected = [str(number) for number in range(len(pump.published))]
+    read = operator.look(f"{KCAT} -t events -f '%k %s\\n'", lambda read: f"pump {expected[-1]}" in read.splitlines())
+    assert re.findall(r"(?m)^pump (\d+)$", read) == expected
+
+    topics = json.loads(fleet.must(KCAT.replace("-C -e -q", "-L -J")))["topics"]
+    assert {"events", "tidegate.sites", "__consumer_offsets"} <= {topic["topic"] for topic in topics}
+    assert {len(partition["replicas"]) for topic in topics for partition in topic["partitions"]} == {3}
+
+    def private_keys(machine):
+        files = (file for file in (fleet.directory / machine / "etc").rglob("*") if file.is_file())
+        return {key for file in files for key in pem_blocks(file.read_bytes(), "PRIVATE KEY")}
+
+    added = [private_keys(machine) for machine in ("core-2", "core-3", "bridge-2")]
+    assert [len(keys) for keys in added] == [1, 1, 1]
+    assert len(set().union(*added) - private_keys("server")) == 3
+
+
 def sites_run(operator):
-    assert operator.fleet.must("tidegate site list").count("joined") == len(STAYING) + 2
+    assert operator.fleet.must("tidegate site list", "server").count("joined") == len(STAYING) + 2
     state = "var/lib/tidegate/edge/tls"
     stolen = f"--tls-certificate {state}/site.crt --tls-key {state}/site.key --tls-authorities {state}/authority.crt"
-    assert operator.fleet.type(f"tidegate acl list --core 10.0.0.1:9092 {stolen}", "plant-2")[0] != 0
-    operator.look("journalctl -u tidegate-core", lambda log: "(it names 'plant-2')" in log, "core-1")
+    assert operator.fleet.type(f"tidegate acl list --core gw.example.com:9092 {stolen}", "plant-1")[0] != 0
+    operator.look("journalctl -u tidegate-core", lambda log: "(it names 'plant-1')" in log, "server")
     doctor = "tidegate doctor edge --config /etc/tidegate/edge.toml"
-    operator.look(doctor, lambda told: "MB received a day" in told and "a new SD card" in told, "plant-1")
+    operator.look(doctor, lambda told: "MB received a day" in told and "a new SD card" in told, "plant-2")
+    later = json.loads(operator.fleet.must(KCAT.replace("-C -e -q", "-L -J -t plant-2")))["topics"][0]
+    assert {len(partition["replicas"]) for partition in later["partitions"]} == {3}
     operator.has_traffic = True
 
 
+def renewals_become_due(operator):
+    """Each node and bridge gets a certificate for its key that was issued 130 days ago."""
+    home = operator.fleet.directory
+    authority, long_ago = read_authority(home / PKI), datetime.now(UTC) - timedelta(days=130)
+    for name, machine in SCRAPED.items():
+        files = [home / machine / f"etc/tidegate/tls/{name}.crt"]
+        files.append(home / machine / f"var/lib/tidegate/{name[:-2]}-tls/certificate.crt")
+        own, role = read_pem(files[0])[0], read_certificate(files[0]).role
+        old = certify(
+            authority, home / PKI, name, own.public_key(), hosts=hosts_of(own), days=365, starts=long_ago, role=role
+        )
+        for file in files:
+            replace_file(file, old, mode=0o644)
+
+
 def all_show_new_certificates(operator):
-    for machine in ("core-1", "core-2", "core-3", "bridge-1", "bridge-2"):
-        address = f"{MACHINES[machine]}:{9092 if 'core' in machine else 8883}"
-        shown = f"openssl s_client -connect {address} -cert pki/admin.crt -key pki/admin.key 2>/dev/null"
+    for name, machine in SCRAPED.items():
+        address = f"{MACHINES[machine]}:{9092 if 'core' in name else 8883}"
+        shown = f"openssl s_client -connect {address} -cert {PKI}/admin.crt -key {PKI}/admin.key 2>/dev/null"
         operator.look(f"{shown} | openssl x509 -checkend {350 * 86_400}", lambda told: "will not expire" in told)
     renewed = read_certificate(operator.fleet.directory / "plant-10/var/lib/tidegate/edge/tls/site.crt")
     assert renewed.ends > datetime.now(UTC) + timedelta(days=720)
@@ -166,11 +257,13 @@ def all_show_new_certificates(operator):
 
 def an_edge_has_a_backlog(operator):
     operator.read_all()
-    operator.fleet.must("ip route add blackhole 10.0.2.2", "plant-10")
+    for bridge in BRIDGES:
+        operator.fleet.must(f"ip route add blackhole {MACHINES[bridge]}", "plant-10")
 
 
 def the_edges_backup_grows_old(operator):
-    operator.fleet.must("ip route del blackhole 10.0.2.2", "plant-10")
+    for bridge in BRIDGES:
+        operator.fleet.must(f"ip route del blackhole {MACHINES[bridge]}", "plant-10")
     traffic_rests(operator)
 
 
@@ -201,44 +294,46 @@ def mistakes_are_named(operator):
     fleet, home = operator.fleet, operator.fleet.directory
     right = tomllib.loads((home / "plant-9/etc/tidegate/edge.toml").read_text())
     right |= {"listen": "127.0.0.1:0", "metrics_listen": "127.0.0.1:0", "data_dir": home / "unused"}
-    fleet.must("faketime -f -2d tidegate pki issue plant-9 --dir pki --role edge --days 1")
-    fleet.must("ip addr add 10.0.1.101/16 dev net0", "plant-1")
-    believed = home / "pki/site-authority.crt"
+    expired = issue(home / PKI, "plant-9", role="edge", days=1, starts=datetime.now(UTC) - timedelta(days=2))
+    analyst = issue(home / PKI, "analyst", days=1)
+    without_rights = f"--core gw.example.com:9092 --tls-certificate {analyst.certificate} --tls-key {analyst.key}"
+    fleet.must("ip addr add 10.0.1.101/16 dev net0", "plant-2")
+    site_ca = home / PKI / "site-authority.crt"
     cases = []
-    with small_disk(home / "plant-9", 2**20) as small, small_disk(home / "core-1", 2**32) as frozen:
+    with small_disk(home / "plant-9", 2**20) as small, small_disk(home / "server", 2**32) as frozen:
         fleet.must(f"mount -o remount,ro {frozen.path}")
         for mistake, wrong in {
-            "a misspelt setting": {"uplnk": right["uplink"]},
-            "a wrong port": {"uplink": "mqtts://10.0.2.2:8833"},
-            "a name that resolves elsewhere": {"uplink": "mqtts://localhost:8883"},
-            "an address of IPv6 that is not there": {"listen": "[fd00::9]:1883"},
-            "plain text towards TLS": {"uplink": "mqtt://10.0.2.2:8883"},
-            "TLS towards plain text": {"uplink": "mqtts://10.0.1.8:1883"},
-            "a foreign authority": {"tls_authorities": Authority(home / "foreign").certificate},
+            "a misspelled setting": {"uplnk": right["uplink"]},
+            "a wrong port": {"uplink": "mqtts://gw.example.com:8833"},
+            "a host name that resolves to the wrong address": {"uplink": "mqtts://localhost:8883"},
+            "an IPv6 address that the machine does not have": {"listen": "[fd00::9]:1883"},
+            "plain text to a TLS port": {"uplink": "mqtt://gw.example.com:8883"},
+            "TLS to a plain-text port": {"uplink": "mqtts://10.0.1.8:1883"},
+            "the wrong CA": {"tls_authorities": Authority(home / "foreign").certificate},
             "an address that is not in the certificate": {
                 "uplink": "mqtts://10.0.1.101:8883",
-                "tls_authorities": believed,
+                "tls_authorities": site_ca,
             },
-            "a certificate that has expired": {"tls_certificate": "pki/plant-9.crt", "tls_key": "pki/plant-9.key"},
-            "an id that is not the certificate's": {"id": "plant-19"},
+            "a certificate that has expired": {"tls_certificate": expired.certificate, "tls_key": expired.key},
+            "an edge id that differs from the certificate's name": {"id": "plant-19"},
             "another edge's data": {"data_dir": home / "plant-8/var/lib/tidegate/edge"},
             "a disk that is nearly full": {"data_dir": small.path},
             "a read-only disk": {"data_dir": frozen.path},
         }.items():
             file = home / f"mistake-{len(cases)}.toml"
             file.write_text("".join(f'{name} = "{value}"\n' for name, value in (right | wrong).items()))
-            cases.append((mistake, f"tidegate doctor edge --config {file}"))  # where TIDEGATE_TLS_* is the operator's
+            cases.append((mistake, f"tidegate doctor edge --config {file}"))
         fleet.must("chmod o= /etc/tidegate/tls/authority.crt", "core-2")
         cases += [
-            ("a port in use", "env -u TIDEGATE_EDGE_CONFIG tidegate doctor edge --listen 10.0.0.1:9092", "core-1"),
-            ("another node's data", "tidegate doctor core --node-id 5", "core-1"),
+            ("a port in use", "env -u TIDEGATE_EDGE_CONFIG tidegate doctor edge --listen 10.0.0.1:9092", "server"),
+            ("another node's data", "tidegate doctor core --node-id 5", "server"),
             ("a file that the service may not read", "tidegate doctor core", "core-2"),
             (
                 "missing rights on the core",
-                "tidegate doctor bridge --listen 127.0.0.1:0 $READER --tls-authorities pki/authority.crt",
+                f"tidegate doctor bridge --listen 127.0.0.1:0 {without_rights} --tls-authorities {PKI}/authority.crt",
             ),
-            ("a client without TLS", "tidegate doctor --core 10.0.0.1:9092", "pump"),
-            ("nobody reads of losses", "tidegate doctor --core $CORE", "", "warning"),
+            ("a client without TLS", "tidegate doctor --core gw.example.com:9092", "pump"),
+            ("no consumer reads the loss records", "tidegate doctor --core gw.example.com:9092", "server", "warning"),
         ]
         with ThreadPoolExecutor(2) as pool:
             list(pool.map(lambda case: operator.doctor(*case), cases))
@@ -257,7 +352,7 @@ def is_whole(now):
 
 def sites_get_into_trouble(operator):
     """Each into its own."""
-    fleet, pki = operator.fleet, operator.fleet.directory / "pki"
+    fleet, pki = operator.fleet, operator.fleet.directory / PKI
 
     def seen(site, holds=bool):
         return operator.scrape(lambda now: is_whole(now) and now("bridge_edge_online") and holds(now), [site])
@@ -265,25 +360,27 @@ def sites_get_into_trouble(operator):
     def install(site, **settings):
         fleet.must("tidegate edge install" + "".join(f" --set {name}={text}" for name, text in settings.items()), site)
 
-    well = seen("plant-1")
-    install("plant-1", default_stream="not-allowed")
-    fleet.must("head -c 500000 /dev/urandom | mosquitto_pub -q 1 -t stuck -s", "plant-1")
+    well = seen("plant-2")
+    install("plant-2", default_stream="not-allowed")
+    fleet.must("head -c 500000 /dev/urandom | mosquitto_pub -q 1 -t stuck -s", "plant-2")
     stuck = seen(
-        "plant-1",
+        "plant-2",
         lambda now: (
             now("bridge_edge_backlog_events") and now("bridge_edge_backlog_bytes") > well("bridge_edge_backlog_bytes")
         ),
     )
     operator.is_woken("a backlog does not drain", well, stuck.lasting(60, "bridge_edge_backlog_bytes"))
 
-    fleet.must("""ssh plant-2 systemctl stop tidegate-edge; cp -a plant-2/{etc,var} pump
-        sed -i s,/plant-2/,/pump/, pump/etc/tidegate/edge.toml pump/etc/systemd/system/*.service
-        for m in plant-2 pump; do ssh $m systemctl start tidegate-edge; done""")
-    operator.is_woken("two edges have one id", seen("plant-2", lambda now: now("bridge_edge_has_twin")).lasting(60))
-    for machine, other in (("plant-2", "pump"), ("pump", "plant-2"), ("bridge-1", "pump")):
+    fleet.must("""ssh plant-1 systemctl stop tidegate-edge; cp -a plant-1/{etc,var} pump
+        sed -i s,/plant-1/,/pump/, pump/etc/tidegate/edge.toml pump/etc/systemd/system/*.service
+        for m in plant-1 pump; do ssh $m systemctl start tidegate-edge; done""")
+    operator.is_woken(
+        "two edges have the same id", seen("plant-1", lambda now: now("bridge_edge_has_twin")).lasting(60)
+    )
+    for machine, other in (("plant-1", "pump"), ("pump", "plant-1"), ("bridges", "pump")):
         operator.logs(machine, "another edge has this id", MACHINES[other])
     fleet.must("systemctl stop tidegate-edge", "pump")
-    operator.doctor("a cloned card", "tidegate doctor edge", "plant-2")
+    operator.doctor("a cloned SD card", "tidegate doctor edge", "plant-1")
 
     clock = JumpingClock(fleet.directory / "clock")
     clock.jump(3_600)
@@ -298,21 +395,21 @@ def sites_get_into_trouble(operator):
     fleet.must("mosquitto_pub -q 1 -t wear -m 1 --repeat 5", "plant-5")
     budget, written = "bridge_edge_disk_write_budget_bytes_per_day", "bridge_edge_disk_written_bytes_per_day"
     worn = seen("plant-5", lambda now: 0 < now(budget) < 2_000 < now(written))
-    operator.is_woken("a card wears too fast", worn.lasting(370))
+    operator.is_woken("an SD card wears too fast", worn.lasting(370))
 
     well = seen("plant-6", lambda now: not now("bridge_edge_backlog_events"))
-    install("plant-6", uplink="mqtt://10.0.2.2:8883", backlog_events_max=2, when_full="drop_oldest")
+    install("plant-6", uplink="mqtt://gw.example.com:8883", backlog_events_max=2, when_full="drop_oldest")
     fleet.must("mosquitto_pub -q 1 -t dropped -m 1 --repeat 10", "plant-6")
     operator.logs("plant-6", "it speaks TLS")
-    install("plant-6", uplink="mqtts://10.0.2.2:8883", backlog_events_max=1_000)
+    install("plant-6", uplink="mqtts://gw.example.com:8883", backlog_events_max=1_000)
     lost = seen("plant-6", lambda now: now("bridge_edge_lost_events_total") and not now("bridge_edge_backlog_events"))
     operator.is_woken("an edge has dropped events", well, lost.lasting(60))
 
-    fleet.must("tidegate pki issue plant-7 --dir pki --role edge --days 20")
+    fleet.must("tidegate pki issue plant-7 --role edge --days 20", "server")
     install("plant-7", tls_certificate=pki / "plant-7.crt", tls_key=pki / "plant-7.key")
     ends_s = read_certificate(pki / "plant-7.crt").ends.timestamp()
     ending = seen("plant-7", lambda now: now("bridge_edge_certificate_expiry_timestamp_seconds") == ends_s)
-    operator.is_woken("a certificate ends within a month", ending)
+    operator.is_woken("a certificate expires within a month", ending)
 
 
 def parts_die(operator):
@@ -329,15 +426,15 @@ def parts_die(operator):
     well = seen(lambda now: is_whole(now) and now("bridge_edge_online"))
     fleet.must("systemctl stop tidegate-edge", "plant-3")
     silent = seen(lambda now: is_whole(now) and not now("bridge_edge_online"))
-    operator.is_woken("a site is silent", well, silent.lasting(60))
+    operator.is_woken("a site is offline", well, silent.lasting(60))
     fleet.must("systemctl start tidegate-edge", "plant-3")
 
     kill = "kill -9 $(cat tidegate-core.pid); rm tidegate-core.pid"
     fleet.must(kill, "core-4")
     operator.publish()
-    operator.look("tidegate quorum describe --core $CORE", lambda told: "10.0.0.4:9092  does not answer" in told)
+    operator.look("tidegate quorum describe", lambda told: "core-4.example.com:9092  does not answer" in told, "server")
     dead = seen(lacks_a_replica)
-    operator.is_woken("a node is dead, so partitions lack a replica", well, dead.lasting(60))
+    operator.is_woken("a node is down, so partitions lack a replica", well, dead.lasting(60))
     day = [well.lasting(10), silent.lasting(20), well.lasting(10), dead.lasting(1)]
     counters = {key: value for key, value in dead.values.items() if key[0].endswith("_total")}  # they never go back
     assert operator.alerts(*7 * [replace(scene, values=scene.values | counters) for scene in day]) == []
@@ -345,8 +442,8 @@ def parts_die(operator):
     fleet.must(kill, "core-2")
     operator.publish()
     alone = seen(lambda now: now("core_is_cut_off") and not now("core_is_controller") + now("core_hears_controller"))
-    operator.is_woken("two nodes are dead", well, alone.lasting(60))
-    operator.doctor("a core without a majority", "tidegate doctor --core $CORE")
+    operator.is_woken("two nodes are down", well, alone.lasting(60))
+    operator.doctor("a core without a majority", "tidegate doctor --core gw.example.com:9092", "server")
     fleet.must("for n in 2 4; do ssh core-$n systemctl start tidegate-core & done; wait")
     operator.read_all()
     seen(is_whole)
@@ -363,30 +460,36 @@ def all_goes_wrong(operator):
 
 def the_revoked_are_out(operator):
     fleet = operator.fleet
-    operator.look("journalctl -u tidegate-bridge", lambda log: "is revoked (it names 'plant-2')" in log, "bridge-1")
-    operator.look("cat var/lib/tidegate/edge/revoked.json", lambda names: "plant-1/boiler" in names, "plant-1")
+    for bridge in BRIDGES:  # the edge tries both
+        operator.look("journalctl -u tidegate-bridge", lambda log: "is revoked (it names 'plant-1')" in log, bridge)
+    operator.look("cat var/lib/tidegate/edge/revoked.json", lambda names: "plant-2/boiler" in names, "plant-2")
     assert fleet.type(PUBLISH.format("boiler"), "boiler")[0] != 0
-    for node in ("core-1", "core-2", "core-4"):
-        operator.look("cat var/lib/tidegate/core/revoked.json", lambda names: "dashboards" in names, node)
-    assert fleet.type(f"{KCAT.replace('admin', 'dashboards')} -m 2 -t plant-1")[0] != 0
+    fleet.must("tidegate acl add analyst --allow read --stream plant-2", "server")
+    read = f"{KCAT.replace('admin', 'analyst')} -t plant-2"
+    operator.look(read, lambda values: values.splitlines()[1:3] == ["71", "12"])
+    fleet.must("tidegate site revoke analyst", "server")
+    for node in NODES:
+        operator.look("cat var/lib/tidegate/core/revoked.json", lambda names: "analyst" in names, node)
+    assert fleet.type(f"{read} -m 2")[0] != 0
 
 
 def nothing_of_the_site_is_left(operator):
-    for bridge in ("bridge-1", "bridge-2"):
-        gone = 'tidegate_bridge_edge_removed{edge="plant-1"} 1'
-        operator.look(f"curl -s {MACHINES[bridge]}:9102/metrics", lambda metrics, gone=gone: gone in metrics)
-    operator.look(f"{KCAT} -t plant-1 && echo end", lambda read: read == "end\n")
-    operator.look(f"{KCAT} -t events -f '%h,'", lambda read: "edge=plant-3," in read and "edge=plant-2," not in read)
-    assert not (operator.fleet.directory / "pki/sites/plant-1").exists()
-    assert operator.alerts(operator.scrape(is_whole, ["plant-1"]).lasting(60)) == []
+    for bridge in BRIDGES:
+        gone = 'tidegate_bridge_edge_removed{edge="plant-2"} 1'
+        operator.look("curl -s 127.0.0.1:9102/metrics", lambda metrics, gone=gone: gone in metrics, bridge)
+    operator.look(f"{KCAT} -t plant-2 && echo end", lambda read: read == "end\n")
+    operator.look(f"{KCAT} -t events -f '%h,'", lambda read: "edge=plant-3," in read and "edge=plant-1," not in read)
+    assert not (operator.fleet.directory / PKI / "sites/plant-2").exists()
+    assert operator.alerts(operator.scrape(is_whole, ["plant-2"]).lasting(60)) == []
 
 
 BEFORE = {
+    "cluster restart": renewals_become_due,
     "edge backup": an_edge_has_a_backlog,
     "stop tidegate-edge": the_edges_backup_grows_old,
     "sudo tidegate cluster backup": traffic_goes_on,
     "$n tidegate cluster backup": traffic_rests,  # of two nodes, one has all that was acknowledged
-    "$m systemctl stop": the_clusters_backup_grows_old,
+    "$m systemctl stop tidegate-bridge": the_clusters_backup_grows_old,
     "cluster restore": traffic_goes_on,
 }
 """What happens before the command that has these words; below, after a section."""
@@ -406,18 +509,29 @@ def test_an_operator_sets_up_ten_sites_and_runs_them_by_the_page(tmp_path, capsy
     for program in ("curl", "faketime", "kcat", "mosquitto_pub", "nsenter", "openssl", "promtool"):
         require_peer(program)
     assert AFTER.keys() <= SECTIONS.keys()
-    assert all(PAGE.count(words) == 1 for words in BEFORE)
-    with fleet_of(tmp_path, MACHINES) as fleet:
+    assert all((FIRST_PAGE + SECOND_PAGE + LATER_PAGES).count(words) == 1 for words in BEFORE)
+    with fleet_of(tmp_path, MACHINES, HOSTS) as fleet:
         operator = Operator(fleet)
         for machine in MACHINES:
             fleet.drop_in(machine, "tidegate-edge", EAGER)
+        fleet.drop_in("server", "tidegate-bridge", {"TIDEGATE_BRIDGE_STREAMS": "events,plant-2"})
+        first_commands = operator.follow(FIRST_PAGE)
+        assert first_commands <= FIRST_PAGE_COMMANDS_MAX
+        the_gateway_is_closed(operator)
+        second_commands = operator.follow(SECOND_PAGE)
+        the_gateway_has_grown(operator)
         for title, section in SECTIONS.items():
             operator.follow(section)
             if title in AFTER:
                 AFTER[title](operator)
         operator.read_all()
 
-    add_s, join_s = (took_s for typed, took_s in operator.took_s.items() if re.search(r"add plant-1 |edge join", typed))
-    record_property("new_site_s", round(add_s + join_s, 1))
+    new_site_s = sum(took_s for _, took_s in operator.took_s[1:3])
+    record_property("new_site_s", round(new_site_s, 1))
+    record_property("first_page_commands", first_commands)
     with capsys.disabled():
-        print(f"\na new site took {add_s + join_s:.1f} s, from `site add` to its first event in the core")  # noqa: T201 # the figure
+        print(  # noqa: T201 # the figures
+            f"\nthe first page took {first_commands} commands, and the second {second_commands} with its checks; "
+            f"{len(operator.pump.published)} events were sent meanwhile, and none was lost"
+            f"\na new site took {new_site_s:.1f} s, from `site add` to its first event in the core"
+        )

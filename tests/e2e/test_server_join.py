@@ -11,7 +11,8 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from tests.support.processes import wait_until
+from tests.support import site_gateway
+from tests.support.processes import TidegatePart, wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tidegate_cli.server import join
 from tidegate_cli.server.invitation import invite
@@ -35,11 +36,7 @@ class Gateway:
         return self.stack.enter_context(Machine(self.directory / name))
 
     def add(self, role):
-        """Return the token, and a descriptor that becomes readable when its signer exits."""
-        done = self.server.must("server", "add", role, "--host", "127.0.0.1")
-        signer = os.pidfd_open(int(re.search(r"process (\d+)", done.stderr)[1]))
-        self.stack.callback(end, signer)
-        return done.stdout.split()[-1], signer
+        return added(self.server, self.stack, role)
 
     def invite(self, role="node", hours=1, host="127.0.0.1"):
         """Return a token for which no signer waits."""
@@ -47,6 +44,14 @@ class Gateway:
 
     def health(self):
         return json.loads(self.server.run("cluster", "health", "--json").stdout)
+
+
+def added(operator, stack, role, *options):
+    """Return a token, and a descriptor that becomes readable when its signer exits."""
+    done = operator.must("server", "add", role, "--host", "127.0.0.1", *options)
+    signer = os.pidfd_open(int(re.search(r"process (\d+)", done.stderr)[1]))
+    stack.callback(end, signer)
+    return done.stdout.split()[-1], signer
 
 
 def end(process):
@@ -63,9 +68,9 @@ def free_settings(machine, role):
     }
 
 
-def joined(machine, role, token):
+def joined(machine, role, token, *more):
     options = (f"--set={name}={value}" for name, value in free_settings(machine, role).items())
-    return machine.must("server", "join", token, *options).stderr
+    return machine.must("server", "join", token, *options, *more).stderr
 
 
 def refusal(directory, token, role="node", **given):
@@ -167,3 +172,25 @@ def test_three_nodes_survive_a_new_disk_in_the_first_and_a_bridge_starts_without
     health = gateway.health()
     assert (health["fragile"], [one["votes"] for one in health["nodes"]]) == (0, [True, True, True])
     assert (server.root / "tidegate-core.log").read_text().count("cluster_founded") == 1
+
+
+def test_a_node_joins_a_gateway_that_was_set_up_by_hand(tmp_path):
+    with ExitStack() as stack:
+        by_hand = site_gateway.Gateway(tmp_path, stack, nodes=1)
+        operator, machine = (stack.enter_context(Machine(tmp_path / name)) for name in ("operator", "new"))
+        token, _ = added(operator, stack, "node", "--dir", by_hand.pki)
+        assert "the cluster has 2 nodes" in joined(machine, "node", token)
+
+
+def test_a_gateway_on_another_cluster_takes_no_node_and_its_bridges_need_a_login(tmp_path):
+    with ExitStack() as stack:
+        server, machine = (stack.enter_context(Machine(tmp_path / name)) for name in ("server", "bridge-2"))
+        words = ["core", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data")]
+        cluster = stack.enter_context(TidegatePart(words, tmp_path)).wait_ready(PATIENCE_S)["listen"]
+        (properties := tmp_path / "client.properties").write_text(f"bootstrap.servers={cluster}\n")
+        server.must(*server.server_install("--client-properties", properties, core=False))
+        with pytest.raises(RefusedError, match="takes no core node"):
+            invite(server.etc / "pki", "node", ["127.0.0.1"], hours=1)
+        token, _ = added(server, stack, "bridge")
+        assert "--client-properties" in refusal(tmp_path / "without", token, "bridge").hint
+        assert "bridge-2 has joined" in joined(machine, "bridge", token, "--client-properties", properties)

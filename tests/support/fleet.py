@@ -18,10 +18,10 @@ from tests.support.netns import CLIENTS, Network
 COMMAND_TIMEOUT_S = 600
 
 _PROGRAMS = {
-    "ssh": """home=$FLEET/$1; shift; line=$*; cd "$home"; unset ${!TIDEGATE_*}
+    "ssh": """home=$(realpath "$FLEET/$1"); shift; line=$*; cd "$home"; unset ${!TIDEGATE_*}
         export TIDEGATE_EDGE_CONFIG=$home/etc/tidegate/edge.toml TIDEGATE_CORE_CONFIG=$home/etc/tidegate/core.toml
         export XDG_CONFIG_HOME=$home/home/.config XDG_STATE_HOME=$home/home/.local/state
-        line=${line//\\/mnt\\//$FLEET/mnt/}
+        line=${line// \\/mnt\\// $FLEET/mnt/}
         TIDEGATE_ROOT=$home exec nsenter --net=netns bash -ec "${line//\\/etc\\//$home/etc/}" """,
     "scp": 'to=${!#}; cp "${@:1:$#-1}" "$FLEET/${to/://}"',
     "sudo": 'exec "$@"',
@@ -29,9 +29,15 @@ _PROGRAMS = {
     "journalctl": 'cat "$TIDEGATE_ROOT/$2.log"',
 }
 
+_WITH_OWN_HOSTS = (
+    *("unshare", "--mount", "--propagation", "slave"),
+    *("sh", "-ec", 'mount --no-mtab --bind "$FLEET/hosts" /etc/hosts; exec "$@"', "sh"),
+)
+"""Runs a command, and all that it starts, with the fleet's host names. The machine's own file is not touched."""
+
 
 class Fleet:
-    def __init__(self, directory, network, addresses):
+    def __init__(self, directory, network, addresses, hosts):
         self.directory, self._network, self._profile = directory, network, ""
         own = {name: value for name, value in os.environ.items() if not re.match(r"(?i)TIDEGATE_|.*_proxy$", name)}
         path = f"{directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -40,6 +46,10 @@ class Fleet:
         for name, text in _PROGRAMS.items():
             (directory / "bin" / name).write_text(f"#!/bin/bash -e\n{text}\n")
             (directory / "bin" / name).chmod(0o755)
+        lines = [f"{addresses[machine]} {host}\n" for host, machine in hosts.items()]
+        (directory / "hosts").write_text("".join(["127.0.0.1 localhost\n", *lines]))
+        for host, machine in hosts.items():
+            (directory / host).symlink_to(machine)  # for ssh
         self.must("ip addr add 10.0.9.9/16 dev switch")
         for place, (name, address) in enumerate(addresses.items(), 1):
             (directory / name / "run/systemd/system").mkdir(parents=True)
@@ -52,7 +62,7 @@ class Fleet:
         if re.match(r"export |\w+\(\)", command):
             self._profile += f"{command}\n"
         done = subprocess.run(
-            [*self._network.wrapper(CLIENTS), *words],
+            [*self._network.wrapper(CLIENTS), *_WITH_OWN_HOSTS, *words],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -63,6 +73,10 @@ class Fleet:
             timeout=COMMAND_TIMEOUT_S,
         )
         return done.returncode, done.stdout.replace(f"{self.directory / machine}/", "/")
+
+    def inside(self):
+        """A context in which this thread, and those that it starts, are on the operator's machine."""
+        return self._network.inside(CLIENTS)
 
     def drop_in(self, machine, unit, environment):
         """Variables of a service, from its next start on."""
@@ -78,13 +92,18 @@ class Fleet:
 
 
 @contextmanager
-def fleet_of(directory, addresses):
-    """Machines by name; whatever runs in their namespaces at the end is killed."""
+def fleet_of(directory, addresses, hosts):
+    """`addresses` has the machines by name, and `hosts` their names by DNS name.
+
+    Whatever runs in their namespaces at the end is killed.
+    """
     with Network(len(addresses)) as network:
         try:
-            yield Fleet(directory, network, addresses)
+            yield Fleet(directory, network, addresses, hosts)
         except BaseException:
             for log in sorted(directory.glob("*/*.log")):
+                if log.parent.is_symlink():
+                    continue
                 sys.stderr.write(f"--- {log}\n{log.read_text()[-2000:]}\n")
             raise
         finally:

@@ -45,5 +45,6 @@ def start(root, unit):
 
 if __name__ == "__main__":
     verbs = {"start": [start], "stop": [stop], "restart": [stop, start], "disable": [stop]}
-    for action in (verbs | {"daemon-reload": [], "enable": []})[sys.argv[1]]:
-        action(Path(os.environ["TIDEGATE_ROOT"]), sys.argv[-1].removesuffix(".service"))
+    for unit in (word.removesuffix(".service") for word in sys.argv[2:] if not word.startswith("-")):
+        for action in (verbs | {"enable": []})[sys.argv[1]]:
+            action(Path(os.environ["TIDEGATE_ROOT"]), unit)
