@@ -97,6 +97,8 @@ def test_a_reader_keeps_its_password_until_it_is_renewed_or_removed(server):
     assert tail("ops.properties").returncode == 4
     server.must("reader", "remove", "ops")
     assert tail("new.properties").returncode == 4
+    assert "already exists" in server.run("reader", "add", "eve", "--stream=events", "--output=ops.properties").stderr
+    server.must("reader", "add", "ops", "--stream", "events")  # replaces the file of the removed reader
     assert "not a reader" in server.run("reader", "add", "bridge-1", "--stream", "events", "--renew").stderr
 
 
@@ -125,6 +127,7 @@ def test_installing_again_changes_no_file_and_needs_no_ca_key(server, tmp_path):
     before = in_etc()
     server.must("server", "install", "--host", "localhost")
     assert in_etc() == before
+    server.must("device", "add", "plant-1/pump")
     server.must("reader", "add", "late", "--stream", "events")
     assert FIRST_EVENT in server.must("tail", "events", "--client-properties", "late.properties", *FROM_START).stdout
     assert "this command needs the CA's key" in server.run("site", "add", "plant-9").stderr

@@ -18,12 +18,13 @@ from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.access import add_acls, list_acls, list_users, remove_acls, remove_user, set_password
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, LoginRefused
 from tidegate_cli import pki
-from tidegate_cli.readers.properties import ReaderLogin, companion_paths, reader_files
+from tidegate_cli.readers.properties import ReaderLogin, companion_paths, group_prefix, reader_files
 from tidegate_cli.readers.rights import Reader, principal, readers_in
 from tidegate_cli.rollback import Rollback
 from tidegate_cli.server.settings import READERS_LISTENER
 from tidegate_cli.sites import SiteOffice
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.kafka_client.client_files import GROUP_PREFIX_KEY, ClientProperties
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
@@ -73,8 +74,8 @@ class ReaderOffice:
         if has_credentials and not renew:
             await add_acls(self._admin, acls)
             return []
-        _check_output(output, replaces=renew)
         login = await self._way_to_log_in(name)
+        _check_output(output, replaces=renew or _is_earlier_file(output, login))
         try:
             await add_acls(self._admin, acls)  # first, so that the name counts as a reader's if this is interrupted
             paths = await self._issue(login, output)
@@ -209,6 +210,15 @@ def _check_output(output: Path, *, replaces: bool) -> None:
     companion_paths(output)
     if output.exists() and not replaces:
         raise ConfigError(f"{output} already exists", hint="move it away, or give another file with --output")
+
+
+def _is_earlier_file(output: Path, login: ReaderLogin) -> bool:
+    """Whether the file was written for a reader of this name and cluster, which has since been removed."""
+    with suppress(ConfigError):
+        earlier = ClientProperties.read(output)
+        is_same_cluster = not set(earlier.get("bootstrap.servers").split(",")).isdisjoint(login.servers.split(","))
+        return is_same_cluster and earlier.get(GROUP_PREFIX_KEY) == group_prefix(login.name)
+    return False
 
 
 def _write_for_caller(path: Path, content: str) -> None:
