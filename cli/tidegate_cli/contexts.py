@@ -23,6 +23,7 @@ from typing import Any, Final, Self
 from tidegate_cli.dev.discovery import running_core
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.kafka_client.login import PASSWORD_VARIABLE
 from tidegate_wire.errors import ConfigError, UnreachableError
 
 DEV: Final = "dev"
@@ -98,6 +99,8 @@ class Context:
         is_other_identity = bool(given.keys() - {"tls_authorities", "sasl_password_file"})
         wanted = () if "client_properties" in given else ("tls_authorities",) if is_other_identity else LOGIN_OPTIONS
         added = {name: value for name, value in self.login.items() if name in wanted and name not in given}
+        if os.environ.get(PASSWORD_VARIABLE):
+            added.pop("sasl_password_file", None)
         self.require_readable(*(Path(value) for name, value in added.items() if name in FILE_OPTIONS))
         return added | dict(given)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from tidegate_cli.commands.terminal import number, printable, table
@@ -30,7 +31,13 @@ def attention(snapshot: Snapshot) -> list[Alert]:
         for source in _NEEDED
         if (error := snapshot.freshness[source].error)
     ]
-    return [*unread, *snapshot.alerts]
+    lagging = [alert for alert in snapshot.alerts if alert.kind == "behind" and alert.subject.startswith("stream:")]
+    if len(lagging) < 2:
+        return [*unread, *snapshot.alerts]
+    # One slow node makes every stream lag, and a line for each would hide the other alerts.
+    text = f"{number_of(len(lagging), 'streams')} have lagging replicas. Run `tidegate stream describe` to see where."
+    summary = replace(lagging[0], subject="stream:", text=text)
+    return [*unread, *(summary if one is lagging[0] else one for one in snapshot.alerts if one not in lagging[1:])]
 
 
 def to_text(snapshot: Snapshot, cluster: str, *, everything: bool) -> str:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from tidegate_cli import stream_changes
+from tidegate_cli.commands.cluster import ANSWER_S
 from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm
 from tidegate_cli.commands.failures import extra_required, failures_reported, say
@@ -107,7 +108,7 @@ def _list(*, core: Core, as_json: Json = False, login: LoginOptions, debug: Debu
     with _running(debug=debug):
         from tidegate.kafka_admin import groups
 
-        found = ask_core(core, login, groups.describe_all_groups)
+        found = ask_core(core, login, groups.describe_all_groups, ANSWER_S)
         if as_json:
             typer.echo(json.dumps({"groups": [*map(_summary, found)]}))
         elif found:
@@ -121,7 +122,7 @@ def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOpti
     with _running(name, debug=debug):
         from tidegate.kafka_admin import groups
 
-        group = ask_core(core, login, partial(groups.find_group, name=name))
+        group = ask_core(core, login, partial(groups.find_group, name=name), ANSWER_S)
         typer.echo(json.dumps(_details(group)) if as_json else _description(group))
         if expired := sum(one.expired for one in group.positions):
             say(f"warning: {number_of(expired, 'events')} expired before the group read them")

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from tidegate_cli import stream_changes
+from tidegate_cli.commands.cluster import ANSWER_S
 from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm
 from tidegate_cli.commands.failures import extra_required, failures_reported, say
@@ -147,7 +148,7 @@ def _list(
     with _running(debug=debug):
         from tidegate.kafka_admin import streams
 
-        found = ask_core(core, login, read)
+        found = ask_core(core, login, read, ANSWER_S)
         if as_json:
             typer.echo(json.dumps({"streams": [_summary(one) for one in found]}))
         elif found:
@@ -167,7 +168,7 @@ def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOpti
             return report, {}
 
     with _running(name, debug=debug):
-        report, lags = ask_core(core, login, read)
+        report, lags = ask_core(core, login, read, ANSWER_S)
         if as_json:
             typer.echo(json.dumps(_details(report) | {"groups": [{"name": key, "lag": lags[key]} for key in lags]}))
             return

@@ -72,6 +72,31 @@ def test_a_mistake_is_named(run, line, exit_code, words):
 
 
 @pytest.mark.slow
+def test_stream_and_group_commands_name_the_right_that_a_user_lacks(run, monkeypatch):
+    monkeypatch.setenv("TIDEGATE_SASL_PASSWORD", "the same")
+    dora = "--core 127.0.0.1:9094 --security-protocol SASL_PLAINTEXT --sasl-username dora"
+    for line in (
+        "user add dora",
+        "stream create open",
+        "stream create shut",
+        "acl add dora --allow read --stream open",
+    ):
+        assert run(line, "the same\n").exit_code == 0
+    assert run(f"stream list {dora}").stdout.splitlines()[1:] == ["open             4         1       0     -  -"]
+    for line, right in {
+        "stream describe shut": "describe --stream shut",
+        "stream create new": "create --stream new",
+        "stream alter open --retention 1d --yes": "alter-configs --stream open",
+        "stream delete open --yes": "delete --stream open",
+        "group reset g --stream open --to end --yes": "describe --group g",
+    }.items():
+        result = run(f"{line} {dora}")
+        assert (result.exit_code, f"tidegate acl add dora --allow {right}" in result.stderr) == (4, True), result.output
+    assert "sites    not known" in run(f"status {dora}").stdout
+    assert run("acl remove dora --all").exit_code == run("user remove dora").exit_code == 0
+
+
+@pytest.mark.slow
 def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_path, monkeypatch):
     monkeypatch.setenv("TIDEGATE_SASL_PASSWORD", "the same")
     login = "--security-protocol SASL_PLAINTEXT --sasl-username"

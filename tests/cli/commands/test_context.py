@@ -27,6 +27,7 @@ from tidegate_cli.dev.options import USUAL, default_data_dir
 from tidegate_cli.dev.state import DevState
 from tidegate_cli.local import topology
 from tidegate_cli.local.processes import identify, own_identity
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError
 
 pytestmark = pytest.mark.usefixtures("home")
@@ -211,6 +212,23 @@ def test_an_import_is_a_private_copy_without_the_key_of_the_ca(prod, authority):
     assert not key.exists()
     assert contexts.find() == prod
     assert "--system" in refused("context", "remove", "prod")
+
+
+def test_an_import_brings_the_files_that_a_properties_file_names(authority):
+    shutil.copy(authority.certificate, "ca.pem")
+    Path("c.properties").write_text("bootstrap.servers=127.0.0.1:7\nsecurity.protocol=SSL\nssl.ca.location=ca.pem\n")
+    ok("context", "add", "kafka", "--client-properties", "c.properties")
+    exported = ok("context", "export")
+    Path("ca.pem").unlink()
+    refused("context", "import", typed=exported.replace("client_file_", "../client_file_"))
+    ok("context", "import", "--name", "copy", typed=exported)
+    assert Login.from_settings(contexts.find("copy").login).believed.certificates() == authority.certificate.read_text()
+
+
+def test_the_password_in_the_environment_wins(monkeypatch):
+    context = Context(name="a", core="127.0.0.1:1", login={"sasl_username": "ann", "sasl_password_file": "/none"})
+    monkeypatch.setenv("TIDEGATE_SASL_PASSWORD", "hers")
+    assert Login.from_settings(context.completed({})).secret() == "hers"
 
 
 def test_the_folder_of_the_ca_comes_from_the_flag_then_pki_then_the_context(prod):
