@@ -58,14 +58,24 @@ def test_a_heartbeat_or_a_new_coordinator_writes_nothing_if_nothing_has_changed(
 
 
 def test_a_response_waits_until_the_changes_before_it_are_committed(driver: Driver) -> None:
-    driver.two_members()
     driver.commits_at_once = False
-    leaving, taking, unchanged = driver.send("b", -1), driver.send("a", 2), driver.send("a", 2)
-    assert not {leaving, taking, unchanged} & driver.answers.keys()
+    first, unchanged, second = driver.send("a", 0), driver.send("a", 1), driver.send("b", 0)
+    assert not driver.answers
     driver.end_write()
-    assert {leaving, taking, unchanged} & driver.answers.keys() == {leaving}
+    assert driver.answers.keys() == {first, unchanged}
     driver.end_write()
-    assert driver.answers[taking].assignment == driver.answers[unchanged].assignment == ALL
+    assert driver.answers[second].error is ErrorCode.none
+
+
+def test_members_that_join_during_a_write_share_one_run_of_the_assignor(driver: Driver) -> None:
+    driver.commits_at_once = False
+    tokens = [driver.send(member_id, 0) for member_id in "abcd"]
+    driver.commits_at_once = True
+    driver.settle()
+    assert driver.group.state is GroupState.ASSIGNING
+    assert [driver.answers[token].interval_ms for token in tokens] == [3000, 1000, 1000, 1000]
+    assert driver.beat("a", 1).assignment == of_t(0)
+    assert [len(member.target) for member in driver.group.members.values()] == [1, 1, 1, 1]
 
 
 def test_a_failed_write_is_reported_and_repeated_by_the_next_request(driver: Driver) -> None:
@@ -179,6 +189,7 @@ def test_a_static_member_that_does_not_return_loses_its_partitions(driver: Drive
     driver.beat("a", 2)
     if by_administrator:
         assert driver.coordinator.leave("g", [LeavingMember(member_id="", instance_id="i")], 0) == [ErrorCode.none]
+        driver.settle()
     else:
         driver.advance(1)
     assert driver.beat("a", 2).assignment == ALL

@@ -69,6 +69,17 @@ async def test_a_member_joins_commits_and_is_described(client: RawClient, versio
         assert [(one.group_id, one.group_type) for one in listed.groups] == [(name, kind.lower())]
 
 
+async def test_a_consumer_that_has_not_joined_commits_with_its_id_to_an_empty_group(
+    client: RawClient,
+) -> None:
+    """It has assigned its partitions by itself."""
+    assert await commit(client, 1, 9, member_id="outsider") is ErrorCode.none
+    await beat(client, 0, subscribed_topic_names=("t",))
+    assert await commit(client, 2, 9, member_id="outsider") is ErrorCode.unknown_member_id
+    await beat(client, -1)
+    assert await commit(client, 3, 9, member_id="outsider", group_instance_id="i") is ErrorCode.none
+
+
 async def test_a_regular_expression_matches_whole_names_and_follows_new_topics(client: RawClient) -> None:
     await client.create_topic("plant-1")
     await client.create_topic("plant-1-old")
@@ -83,7 +94,15 @@ async def test_a_regular_expression_matches_whole_names_and_follows_new_topics(c
 
 async def test_a_bad_subscription_is_explained_and_does_not_affect_the_member(client: RawClient) -> None:
     await beat(client, 0, subscribed_topic_regex="t")
-    for pattern in ("(", r"(t)\1", "(?=t)t", "(.{1000}){1000}", ".{1000}" * 100, "t" * (PATTERN_CHARS_MAX + 1)):
+    for pattern in (
+        "(",
+        r"(t)\1",
+        "(?=t)t",
+        r"(?i)\PL",
+        "(.{1000}){1000}",
+        "t{0,600}t{600,}",
+        "t" * (PATTERN_CHARS_MAX + 1),
+    ):
         refused = await beat(client, 1, subscribed_topic_regex=pattern)
         assert refused.error_code is ErrorCode.invalid_regular_expression, pattern
         assert "regular expression" in refused.error_message

@@ -7,6 +7,7 @@ the length of the name. Both are limited here, and the event loop runs between s
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Any, Final
@@ -21,9 +22,13 @@ from tidegate_wire.kafka.messages import ErrorCode
 PATTERN_CHARS_MAX: Final = 4096
 """The longest regular expression. That is enough to list a hundred topics in it."""
 
+REPEATS_MAX: Final = 1000
+"""The largest sum of the counts in `{n}` and `{m,n}`. A topic's name has at most 249 characters."""
+
 PATTERNS_CACHED_MAX: Final = 64
 """How many expressions keep their results. Any other one is matched against all topics when the metadata changes."""
 
+_REPEAT_COUNT: Final = re.compile(r"[{,]([0-9]{1,9}),?}")
 _COMPILED_BYTES_MAX: Final = 256 * 1024
 _STEPS_AT_ONCE: Final = 200_000
 """How many of RE2's steps may run before the event loop does. They take a few milliseconds at most."""
@@ -83,10 +88,21 @@ class TopicPatterns:
         return pattern
 
 
-def _compile(text: str) -> Any:
+def _check_cost(text: str) -> None:
+    """Refuse what RE2 would take long to compile. Its memory limit does not cover that work, and it can't be sliced."""
     if len(text) > PATTERN_CHARS_MAX:
-        reason = f"the regular expression has {len(text):,} characters, and at most {PATTERN_CHARS_MAX:,} are allowed"
-        raise KafkaError(ErrorCode.invalid_regular_expression, reason)
+        fault = f"has {len(text):,} characters, and at most {PATTERN_CHARS_MAX:,} are allowed"
+    elif "\\p" in text.lower():  # a thousand of these take half a minute if they ignore case
+        fault = "has a Unicode class (\\p); topic names are ASCII, so use a class such as [a-zA-Z]"
+    elif sum(map(int, _REPEAT_COUNT.findall(text))) > REPEATS_MAX:
+        fault = f"has repeat counts that add up to more than {REPEATS_MAX:,}; use * or + instead"
+    else:
+        return
+    raise KafkaError(ErrorCode.invalid_regular_expression, f"the regular expression {fault}")
+
+
+def _compile(text: str) -> Any:
+    _check_cost(text)
     options = re2.Options()
     options.encoding = re2.Options.Encoding.LATIN1  # topic names are ASCII, and this compiles to fewer steps
     options.max_mem = _COMPILED_BYTES_MAX

@@ -12,6 +12,7 @@ from tidegate_core.cluster.groups.consumer.migration import as_classic_member
 from tidegate_core.cluster.groups.coordinator import OFFSET_METADATA_BYTES_MAX, AnyGroup, OffsetChange
 from tidegate_core.cluster.groups.coordinator_link import COORDINATOR_WAIT_S
 from tidegate_core.cluster.groups.messages import (
+    NO_MEMBER,
     JoinRequest,
     JoinResult,
     LeavingMember,
@@ -226,9 +227,11 @@ async def offset_commit(node: Node, request: OffsetCommitRequest, client: Client
     try:
         client.check_group(group_id)
         shard = node.groups.shard_of(group_id)
-        group_error = shard.check_commit(
-            group_id, request.generation_id_or_member_epoch, request.member_id, request.group_instance_id
-        )
+        epoch = request.generation_id_or_member_epoch
+        if epoch < 0 and client.api_version >= 9:  # a KIP-848 client has a member id even if it has not joined
+            group_error = shard.check_commit(group_id, epoch, NO_MEMBER, None)
+        else:
+            group_error = shard.check_commit(group_id, epoch, request.member_id, request.group_instance_id)
         for topic in request.topics:
             known = node.image.topics.get(topic.name)
             topic_error = group_error or client.topic_error(topic.name)

@@ -215,7 +215,12 @@ class ConsumerGroup:
     # Partitions.
 
     def update_target(self) -> None:
-        """Run the assignor if members, subscriptions or topics have changed."""
+        """Run the assignor if members, subscriptions or topics have changed.
+
+        It does not run while a write is in flight. So a burst of joins costs a few runs, and not one for each member.
+        """
+        if self._writing is not None:
+            return
         is_current = self.assignment_epoch == self.generation
         if is_current and self._image_version == self.rules.image.version:
             return

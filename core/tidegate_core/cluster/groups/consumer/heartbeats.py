@@ -142,9 +142,10 @@ def _result(group: ConsumerGroup, member: ConsumerMember, request: ConsumerHeart
         member.matched_version = request.matches.image_version
     is_full = request.rebalance_timeout_ms is not None  # a client sends all fields when it joins, and after an error
     interval_ms = group.rules.heartbeat_interval_ms
+    is_waiting = member.assigned != member.target or group.assignment_epoch < group.generation
     return HeartbeatResult(
         member_id=member.member_id,
         epoch=member.epoch,
-        interval_ms=interval_ms if member.assigned == member.target else min(interval_ms, WAITING_INTERVAL_MS),
+        interval_ms=min(interval_ms, WAITING_INTERVAL_MS) if is_waiting else interval_ms,
         assignment=member.assigned if is_full or not member.knows_assignment else None,
     )
