@@ -70,9 +70,11 @@ simulate: $(VENV)/installed
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS) --first $(FIRST)
 
 # Lint, all tests, and 500 seeds of simulated clusters in the time that they leave idle.
+# The seeds of consumer groups take longer, so only the tests run a few of them.
+CHECKED_LEVELS = $(addprefix --level ,raft raft-voters cluster voters)
 check: lint
 	mkdir -p build
-	nice -n 19 $(BIN)/python -m tests.simulator --seeds 125 >build/simulation.log 2>&1 & simulation=$$!; \
+	nice -n 19 $(BIN)/python -m tests.simulator --seeds 125 $(CHECKED_LEVELS) >build/simulation.log 2>&1 & simulation=$$!; \
 	trap "kill $$simulation 2>/dev/null" INT TERM; \
 	$(MAKE) test-all; status=$$?; \
 	wait $$simulation || status=1; cat build/simulation.log; exit $$status

@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Final
 
+from tests.simulator import group_members
 from tests.simulator.clients import Clients, Place, events_of, seconds
 from tests.simulator.cluster import Cluster, SimulatedNode, temporary_base
 from tests.simulator.disk import Loss
@@ -18,6 +19,7 @@ from tests.simulator.virtual_loop import VirtualLoop, virtual_time
 from tests.support.history import check
 from tests.support.linearizability import explain
 from tests.support.topics_history import ABSENT, topic_step
+from tidegate_core.cluster.groups.records import OFFSETS_TOPIC
 from tidegate_core.cluster.metadata.metadata_log import encode_snapshot
 from tidegate_core.cluster.replication.transport.messages import METADATA_KEY
 from tidegate_core.partition.partition import Partition
@@ -76,6 +78,8 @@ class Plan:
     fills_disks: bool = False
     moves_partitions: bool = False
     changes_voters: bool = False
+    members: int = 0
+    """How many members of a consumer group run at once. They replace the other clients."""
     only: tuple[str, ...] = ()
     """The faults to choose from, by the names that they are counted under; by default all that the plan allows."""
 
@@ -115,6 +119,22 @@ def run_voters_seed(seed: int, show: Callable[[str], None] | None = None) -> Clu
     return run_cluster_seed(seed, show, Plan.draw(chance).with_other_voters(chance))
 
 
+def run_groups_seed(seed: int, show: Callable[[str], None] | None = None) -> ClusterRun:
+    """As `run_cluster_seed`, with a consumer group whose coordinator is the target of most faults."""
+    chance = Random(f"groups {seed}")
+    nodes = chance.choice((1, 3))  # one node is cheaper to simulate, and each restart is a change of coordinator
+    plan = Plan(
+        nodes=nodes,
+        voters=nodes,
+        rounds=chance.randint(5, 10) * (3 if nodes == 1 else 1),
+        partitions=1,
+        fails_disks=chance.random() < 0.2,
+        fills_disks=chance.random() < 0.2,
+        members=chance.randint(2, 5),
+    )
+    return run_cluster_seed(seed, show, plan)
+
+
 def run_cluster_seed(seed: int, show: Callable[[str], None] | None = None, plan: Plan | None = None) -> ClusterRun:
     """Run one seed to its end.
 
@@ -129,6 +149,8 @@ def run_cluster_seed(seed: int, show: Callable[[str], None] | None = None, plan:
         "topic_defaults": {"segment.bytes": str(chance.choice((4096, 16384, 65536)))},
         "shutdown_timeout_s": 2.0,
     }
+    if plan.members:
+        settings |= group_members.SETTINGS | {"offsets_partitions": 1}
     with temporary_base() as base, virtual_time(chance.getrandbits(32)) as loop:
         cluster = Cluster(
             loop,
@@ -169,6 +191,9 @@ class _Run:
         self.replicas = min(3, plan.nodes)
         places = [Place(TOPIC, index) for index in range(plan.partitions)]
         self.clients = Clients(cluster, Random(chance.random()), places=places, admin_topics=("a", "b"))
+        self.members = (
+            group_members.GroupMembers(cluster, self.clients, Random(chance.random())) if plan.members else None
+        )
         self._checked_s = 0.0
         self._actions_done: Counter[str] = Counter()
 
@@ -177,6 +202,8 @@ class _Run:
         counts = Counter(self._actions_done)
         for node in self.cluster.nodes.values():
             counts += node.disk.faults
+        if self.members is not None:
+            counts += self.members.happened
         for what in OUTCOMES:
             counts[what] += self.cluster.said[what]
         return dict(+counts)
@@ -190,7 +217,10 @@ class _Run:
         producers, admins, committers = self.chance.randint(1, 4), self.chance.randint(0, 2), self.chance.choice((0, 1))
         if self.plan.changes_voters:  # it is the metadata that is to be busy
             producers, admins, committers = 1, 2, 0
-        self.clients.start(producers=producers, readers=1, admins=admins, committers=committers)
+        if self.members is None:
+            self.clients.start(producers=producers, readers=1, admins=admins, committers=committers)
+        else:
+            await self.members.start(self.plan.members, self.replicas)
         await asyncio.sleep(self.chance.uniform(0, 3))
         for _ in range(self.plan.rounds):
             action = self.chance.choice(self._actions())
@@ -199,6 +229,7 @@ class _Run:
             self.cluster.trace(f"--- {what}")
             await action()
             await asyncio.sleep(self.chance.expovariate(1) * self.chance.choice((0.1, 1, 3)))
+        await self._converge_members()
         await self._converge()
         self.cluster.observer.check_all()
         await self._check_histories()
@@ -263,17 +294,23 @@ class _Run:
             actions += [self._change_voters] * 6
         if self.plan.moves_partitions:
             actions += [self._move_a_partition] * 4
+        if self.plan.members:
+            actions += [self._restart_leader, self._let_members_work] * 10
         return actions
 
     def _any_node(self) -> SimulatedNode:
         return self.chance.choice(list(self.cluster.nodes.values()))
 
     def _leader(self) -> SimulatedNode:
-        """Of some partition, as it thinks itself."""
+        """Return a node that believes that it leads some partition, or the group's if there is a group."""
         leaders = [
             node
             for node in self.cluster.alive
-            if node.replicas is not None and any(one.replica.is_leader for one in node.replicas.hosted_replicas)
+            if node.replicas is not None
+            and any(
+                one.replica.is_leader and (not self.plan.members or one.partition.topic == OFFSETS_TOPIC)
+                for one in node.replicas.hosted_replicas
+            )
         ]
         return self.chance.choice(leaders) if leaders else self._any_node()
 
@@ -296,6 +333,16 @@ class _Run:
         if self.chance.random() < 0.5:
             await asyncio.sleep(self.chance.choice((0.0, 0.05, 1.0)))
             await node.start()
+
+    async def _restart_leader(self) -> None:
+        await self._heal_links()
+        await self._kill_leader()
+        await asyncio.sleep(self.chance.uniform(0, 2))
+        await self._start_all()
+
+    async def _let_members_work(self) -> None:
+        await self._heal()
+        await asyncio.sleep(self.chance.uniform(0, 1.5 * group_members.SESSION_S))
 
     async def _cut_power_of_one_in_the_middle(self) -> None:
         node = self._any_node()
@@ -485,6 +532,19 @@ class _Run:
             await asyncio.sleep(0.1)
         self.clients.may_ask.set()
         return self._is_whole()
+
+    async def _converge_members(self) -> None:
+        if self.members is None:
+            return
+        self.members.is_calm = True
+        end_s = self.loop.time() + CONVERGED_WITHIN_S
+        while not self.members.is_settled():
+            if self.loop.time() > end_s:
+                owners = {member.name: sorted(member.owned) for member in self.members.running.values()}
+                raise Violation(CONVERGES, f"the group does not settle: {owners}")
+            await self._heal()
+            await asyncio.sleep(0.1)
+        await self.members.cancel()
 
     async def _converge(self) -> None:
         """The faults are over."""

@@ -20,6 +20,8 @@ LEADER_COMPLETE: Final = "a leader has everything that was committed before its 
 ON_A_MAJORITY: Final = "what is committed is on a majority of disks"
 STABLE_LEADER: Final = "a leader that a majority hears goes on leading"
 ACKNOWLEDGED_STAYS: Final = "what was acknowledged is there, once and in order"
+ONE_OWNER: Final = "no partition has two owners in a consumer group"
+ZOMBIES_ARE_FENCED: Final = "a member can't commit a partition that another member has taken"
 CONVERGES: Final = "when the faults are over, all is well again"
 NO_EXCEPTIONS: Final = "no exception that the code did not expect"
 

@@ -10,12 +10,16 @@ from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 
+from tests.simulator.invariants import ONE_OWNER, ZOMBIES_ARE_FENCED
+from tidegate_core.cluster.groups.consumer import records
+from tidegate_core.cluster.groups.consumer.group import ConsumerGroup
 from tidegate_core.cluster.replication.rollback.marker import RollbackMarker
 from tidegate_core.log.flusher import SyncJob
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.raft.messages import Role, VoteRequest, VoteResponse
 from tidegate_core.raft.replica import Replica, majority_offset
 from tidegate_wire.identifiers import Offset
+from tidegate_wire.kafka.messages import ErrorCode
 
 
 @contextmanager
@@ -145,3 +149,35 @@ CLUSTER_MUTANTS = (
     producers_are_not_recognised,
 )
 """Found by whole nodes."""
+
+
+@contextmanager
+def partitions_are_free_before_their_revocation_is_confirmed() -> Iterator[None]:
+    real = ConsumerGroup._set_partitions
+
+    def set_partitions(self: ConsumerGroup, member: Any, assigned: Any, _revoking: Any) -> None:
+        real(self, member, assigned, frozenset())
+
+    with patch.object(ConsumerGroup, "_set_partitions", set_partitions):
+        yield
+
+
+@contextmanager
+def the_next_coordinator_forgets_pending_revocations() -> Iterator[None]:
+    real = records._read_member
+    with patch.object(records, "_read_member", lambda name, fields: real(name, fields | {"revoking": {}})):
+        yield
+
+
+@contextmanager
+def commits_are_not_fenced() -> Iterator[None]:
+    with patch.object(ConsumerGroup, "check_commit", lambda *_arguments: ErrorCode.none):
+        yield
+
+
+GROUP_MUTANTS = {
+    partitions_are_free_before_their_revocation_is_confirmed: ONE_OWNER,
+    the_next_coordinator_forgets_pending_revocations: ONE_OWNER,
+    commits_are_not_fenced: ZOMBIES_ARE_FENCED,
+}
+"""Found by the members of a consumer group, each through this invariant."""
