@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import threading
 import time
 import tomllib
@@ -208,6 +209,7 @@ def the_gateway_has_grown(operator):
     topics = json.loads(fleet.must(KCAT.replace("-C -e -q", "-L -J")))["topics"]
     assert {"events", "tidegate.sites", "__consumer_offsets"} <= {topic["topic"] for topic in topics}
     assert {len(partition["replicas"]) for topic in topics for partition in topic["partitions"]} == {3}
+    assert "dashboards" in fleet.must("tidegate group delete dashboards --yes", "server")  # or its lag raises an alert
 
     def private_keys(machine):
         files = (file for file in (fleet.directory / machine / "etc").rglob("*") if file.is_file())
@@ -405,9 +407,9 @@ def sites_get_into_trouble(operator):
     lost = seen("plant-6", lambda now: now("bridge_edge_lost_events_total") and not now("bridge_edge_backlog_events"))
     operator.is_woken("an edge has dropped events", well, lost.lasting(60))
 
-    fleet.must("tidegate pki issue plant-7 --role edge --days 20", "server")
-    install("plant-7", tls_certificate=pki / "plant-7.crt", tls_key=pki / "plant-7.key")
-    ends_s = read_certificate(pki / "plant-7.crt").ends.timestamp()
+    issued, home = issue(pki, "plant-7", role="edge", days=20), fleet.directory / "plant-7"
+    install("plant-7", tls_certificate=shutil.copy(issued.certificate, home), tls_key=shutil.copy(issued.key, home))
+    ends_s = read_certificate(issued.certificate).ends.timestamp()
     ending = seen("plant-7", lambda now: now("bridge_edge_certificate_expiry_timestamp_seconds") == ends_s)
     operator.is_woken("a certificate expires within a month", ending)
 

@@ -92,6 +92,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         self.mqtt = ClientConnection(connect, packet_bytes_max=INBOUND_BYTES_MAX)
         self.local_address = ""
         self.liveness = Liveness(connect.keep_alive_s, patience)
+        self.was_taken_over = False
         self.may_have_refused_size = False
         """Whether the connection ended as it does when a packet is too large."""
         self._loop = asyncio.get_running_loop()
@@ -239,6 +240,7 @@ class BrokerClient(asyncio.BufferedProtocol):
                 self._connected(packet)
             case Disconnect():
                 self.may_have_refused_size = packet.reason_code is ReasonCode.PACKET_TOO_LARGE
+                self.was_taken_over = packet.reason_code is ReasonCode.SESSION_TAKEN_OVER
                 self._fail(f"the other side ended the connection: {_reason(packet)}")
             case _:
                 self._fail(f"it sent an unexpected {type(packet).__name__.upper()} packet")

@@ -171,7 +171,7 @@ class Uplink:
             while True:
                 self._session = secrets.token_hex(8)
                 bridge = self.condition.bridge = self._failover.current
-                was_welcomed = self._has_left_bridge = False
+                has_answered = self._has_left_bridge = False
                 try:
                     client = await self._connector.open(bridge, self._status.will(self._session).encode())
                 except BrokerUnreachable as error:
@@ -181,8 +181,10 @@ class Uplink:
                     if was_welcomed := await self._serve(client):
                         failures = unsteady if time.monotonic() - self._connected_s < STEADY_S else 0
                         unsteady = failures + 1
+                    # Two edges with one id stay at one bridge, where the duplicate is detected at once.
+                    if has_answered := was_welcomed or client.was_taken_over:
                         self._failover.answered()
-                if (self._has_left_bridge or not was_welcomed) and self._failover.failed():
+                if (self._has_left_bridge or not has_answered) and self._failover.failed():
                     await self._pause(random.uniform(0, RECONNECT_FIRST_S))
                     continue
                 delay_max_s = min(self._options.reconnect_delay_max_s, RECONNECT_FIRST_S * 2 ** min(failures, 16))
