@@ -51,7 +51,13 @@ PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["
 ALERTS = re.findall(r"- alert: (\w+)", (ROOT / "docs" / "prometheus" / "alerts.yml").read_text(encoding="utf-8"))
 
 SECTIONS = re.split(r"^(?=#{2,3} |# [A-Z])", TEXT, flags=re.MULTILINE)
-TYPED = [section for section in SECTIONS if any(block.language == "console" for block in blocks_of(section))]
+NEEDS_TLS = "## A gateway that was set up by hand"
+"""test_server_install.py types this section, on a gateway that has a CA."""
+TYPED = [
+    section
+    for section in SECTIONS
+    if any(block.language == "console" for block in blocks_of(section)) and not section.startswith(NEEDS_TLS)
+]
 OF_MOSQUITTO = {"max_packet_size", "max_queued_messages"}
 
 PEERS = ("mosquitto_pub", "kcat", "curl", "sqlite3")
