@@ -73,7 +73,8 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
     assert all("another machine" in str(tries[name].exception()) for name in tries.keys() - {winner})
     enrol(token, tmp_path / winner)  # as after an answer that was lost
 
-    loser = read_key(next((tmp_path / min(tries.keys() - {winner})).glob("token-*.key")))
+    assert [path.name for path in tmp_path.iterdir()] == [winner], "a refused machine keeps nothing"
+    loser = new_key()
     other = SiteOffice(Authority(tmp_path / "other").directory)
     other.open(join=gateway.join, uplink=f"mqtts://{gateway.uplink}")
     foreign = other.token("twins", hosts=[], hours=1)
@@ -90,7 +91,7 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
     for bad, words in (
         (foreign, "a different CA"),
         (gateway.office.token("late", hosts=[], hours=0), "the token expired"),
-        (token[:-9], "not signed|not a token"),
+        (token[:-9], "signature is wrong|not a token"),
         (token[:99], "not a token"),
     ):
         with pytest.raises(RefusedError, match=words):
