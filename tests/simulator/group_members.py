@@ -8,6 +8,7 @@ still believes that it owns its partitions, and its commits must be refused once
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections import Counter
 from random import Random
 from typing import Any, Final
@@ -119,7 +120,7 @@ class GroupMembers:
         return is_complete and self._tasks[-1].done() and sorted(owned) == sorted(wanted)
 
 
-class Member:
+class Member(ABC):
     """What members of both protocols have in common."""
 
     def __init__(self, group: GroupMembers, instance_id: str | None) -> None:
@@ -144,11 +145,13 @@ class Member:
     def has_lease(self) -> bool:
         return self.group.cluster.loop.time() < self._lease_until_s
 
+    @abstractmethod
     async def step(self) -> None:
-        raise NotImplementedError
+        """Send the next request, and act on its response."""
 
+    @abstractmethod
     async def leave(self) -> None:
-        raise NotImplementedError
+        """Tell the coordinator that the member stops."""
 
     async def ask(self, api: Api, **fields: Any) -> Any:
         """Return the coordinator's response, or None if the request has to be repeated."""

@@ -12,7 +12,7 @@ from tidegate_core.cluster.groups.consumer import group as consumer_group
 from tidegate_core.cluster.groups.consumer.classic_format import encode_assignment
 from tidegate_core.cluster.groups.consumer.group import ConsumerGroup
 from tidegate_core.cluster.groups.group import Group
-from tidegate_core.cluster.groups.messages import LeavingMember
+from tidegate_core.cluster.groups.messages import LeavingMember, PatternMatches
 from tidegate_core.cluster.groups.records import GroupRecordError, decode_group, encode_group_key, encode_member_key
 from tidegate_core.cluster.groups.rules import GroupState
 from tidegate_core.cluster.metadata.image import MetadataImage, topic_deleted
@@ -133,6 +133,20 @@ def test_new_partitions_and_topics_are_assigned_and_deleted_ones_are_revoked(dri
     assert driver.beat("a", 1).assignment == of_t(0, 1, 2, 3, 4) | later
     driver.rules.image.apply(*topic_deleted("t"))
     assert driver.beat("a", 2).assignment == later
+
+
+@pytest.mark.parametrize("b_may_describe", [True, False])
+def test_a_new_topic_that_matches_is_split_at_once_among_those_who_may_describe_it(
+    driver: Driver, b_may_describe: bool
+) -> None:
+    def matches(names: str, version: int) -> PatternMatches:
+        return PatternMatches(pattern="t", names=frozenset(names), image_version=version)
+
+    for member_id in "ab":
+        driver.beat(member_id, 0, topic_names=None, matches=matches("", 1))
+    assert driver.beat("a", 1, matches=matches("t", 2)).assignment == of_t(0, 2)
+    of_b = driver.beat("b", 2, matches=matches("t" if b_may_describe else "", 2)).assignment
+    assert (of_b, driver.beat("a", 3).assignment) == ((of_t(1, 3), of_t(0, 2)) if b_may_describe else (of_t(), ALL))
 
 
 def test_the_assignor_that_most_members_ask_for_is_used(driver: Driver) -> None:

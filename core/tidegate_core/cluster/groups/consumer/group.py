@@ -15,13 +15,21 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable
+from dataclasses import replace
 from typing import Final
 
 from tidegate_core.cluster.groups.consumer.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, Subscriber, TopicShape
 from tidegate_core.cluster.groups.consumer.member import JOIN_EPOCH, STATIC_LEAVE_EPOCH, ConsumerMember, Profile
 from tidegate_core.cluster.groups.consumer.partitions import PartitionId, Partitions
 from tidegate_core.cluster.groups.consumer.records import GroupHeader, header_record, member_record, member_tombstone
-from tidegate_core.cluster.groups.messages import CONSUMER_PROTOCOL_TYPE, NO_MEMBER, Effect, Reply, StoreRecords
+from tidegate_core.cluster.groups.messages import (
+    CONSUMER_PROTOCOL_TYPE,
+    NO_MEMBER,
+    Effect,
+    PatternMatches,
+    Reply,
+    StoreRecords,
+)
 from tidegate_core.cluster.groups.rules import GroupRules, GroupState
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_wire.kafka.messages import ErrorCode
@@ -169,6 +177,32 @@ class ConsumerGroup:
             member.profile = profile
             self.mark_changed(member)
         self.renew_session(member, now_ms)
+
+    def share_matches(self, matches: PatternMatches, before: frozenset[str]) -> None:
+        """Add one member's new matches to the members that had the same ones, so that a new topic is assigned once.
+
+        This is only a guess, since their ACLs may differ. Each member's own next heartbeat corrects it before that
+        member is given any partition.
+        """
+        added = matches.names - before
+        others = [
+            member
+            for member in (self.members.values() if added else ())
+            if (member.profile.pattern, member.profile.matched_names) == (matches.pattern, before)
+            and member.matched_version < matches.image_version
+        ]
+        if not others:
+            return
+        names = before | added
+        profiles = [replace(member.profile, matched_names=names) for member in others]
+        growth_bytes = (profiles[0].size_bytes - others[0].profile.size_bytes) * len(others)
+        if sum(member.profile.size_bytes for member in self.members.values()) + growth_bytes > PROFILES_BYTES_MAX:
+            return
+        for member, profile in zip(others, profiles, strict=True):
+            member.profile = profile
+            self.mark_changed(member)
+        if self.assignment_epoch == self.generation:
+            self._next_epoch()
 
     def remove(self, member: ConsumerMember) -> None:
         """Remove a member, and release its partitions."""

@@ -72,7 +72,10 @@ def heartbeat(group: ConsumerGroup, request: ConsumerHeartbeat, now_ms: int) -> 
     if request.epoch != member.epoch and not _has_missed_response(member, request):
         reason = f"the member's epoch is {member.epoch}, not {request.epoch}; give up all partitions and join again"
         raise KafkaError(ErrorCode.fenced_member_epoch, reason)
-    group.update(member, _updated(member.profile, request), now_ms)
+    before = member.profile
+    group.update(member, _updated(before, request), now_ms)
+    if request.matches is not None:
+        group.share_matches(request.matches, before.matched_names)
     if request.epoch == member.epoch:
         member.knows_epoch = True
         if request.owned is not None:
