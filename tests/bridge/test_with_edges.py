@@ -293,7 +293,7 @@ def test_a_clock_that_is_off_is_said_once_and_a_slow_answer_is_not_taken_for_one
 async def test_an_idle_edge_finds_a_cut_before_its_keep_alive(site, monkeypatch, sign):
     def shows():
         if sign == "somebody waits":
-            edge.uplink.attention.asked(time.monotonic())
+            edge.uplink.fast_pings.asked(time.monotonic())
         return edge.uplink.condition.trouble == health.STALLED
 
     monkeypatch.setattr(link, "STALL_S", 0.1)
@@ -307,7 +307,7 @@ async def test_an_idle_edge_finds_a_cut_before_its_keep_alive(site, monkeypatch,
             await until(lambda: edge.uplink.is_up)
             if sign == "a monitor looks":
                 await site.write(WATCHES_STREAM, "a monitor", Watch(edges=(EDGE,), for_ms=600_000).encode())
-                await until(lambda: edge.uplink.attention.take_ping(time.monotonic()))
+                await until(lambda: edge.uplink.fast_pings.take_ping(time.monotonic()))
             relay.swallow(up=True, down=True)
             if sign == "the route is gone":
                 monkeypatch.setattr(broker_client, "_source_address", lambda _: "")
