@@ -117,7 +117,7 @@ async def test_a_connection_closed_by_the_core_fails_what_is_on_it_and_whatever_
 @pytest.mark.parametrize(
     ("garbage", "complaint"),
     [
-        (b"\0\0\0\x08" + (999).to_bytes(4) + b"\0\0\0\0", "answer 999 where 2 was next"),
+        (b"\0\0\0\x08" + (999).to_bytes(4) + b"\0\0\0\0", "got response 999, but expected 2"),
         (b"\xff\xff\xff\xff", "a response of -1 bytes"),
         ((RESPONSE_BYTES_MAX + 1).to_bytes(4), "a response of"),
         (b"\0\0\0\x05" + (2).to_bytes(4) + b"\0", "not a MetadataResponse"),

@@ -186,4 +186,4 @@ def test_words_that_are_no_call_are_answered_with_one_that_works(
     said, hint = result.stderr.splitlines()
     assert said.startswith(error)
     assert hint.startswith(f"hint: for example {example}")
-    assert hint.endswith("--help` says more")
+    assert hint.endswith("--help` shows the usage")
