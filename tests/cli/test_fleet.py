@@ -50,7 +50,7 @@ def test_a_site_wins_over_its_groups_and_they_over_all(tmp_path):
         ("[groups.g]\nsites = 'a'", ":1: groups.g needs a list of sites"),
         ("sites = ['a']", ":1: sites is not a table"),
         ("[sites.'truck-*']", "put patterns in a group"),
-        ("[all]\ndevices.d = 1", "device d are no table"),
+        ("[all]\ndevices.d = 1", "device d are not a table"),
         ("[all]\ndevices.d.day = 2020-01-01", "date"),
         pytest.param(f"[all]\ndevices.d.x = '{'x' * 70_000}'", "the limit is 65536", id="large"),
     ],
