@@ -26,7 +26,7 @@ ROUNDS = 3
 
 LIMIT = """\
 The sink spends more CPU time on an event than PostgreSQL does, and encodes rows while the server inserts. So the
-ratio depends on a free core for each. On a machine that is busy with other work, it was between 0.41 and 0.53.
+ratio depends on a free core for each.
 """
 
 

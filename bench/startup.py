@@ -28,8 +28,7 @@ For Python, that is about a Raspberry Pi 4.
 _CGROUPS = Path("/sys/fs/cgroup")
 
 LIMIT = """A start is mostly imports, two thirds of them of the standard library and of packages such as typer and
-pydantic. The row of the slow core moves with the load on the host, between 2.6 and 3.5 s; it needs the right to make a
-control group.
+pydantic. The row of the slow core moves with the load on the host. It needs the right to make a control group.
 """
 
 
