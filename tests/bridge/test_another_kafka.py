@@ -35,6 +35,7 @@ def mock_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Address]]:
     del producer  # the cluster goes with it
 
 
+@pytest.mark.slow
 async def test_batches_go_to_the_leaders_of_a_cluster_of_three(stage: Stage, mock_cluster: list[Address]) -> None:
     port = await stage.bridge_port(mock_cluster[0], window_batches_max=25 * PARTITIONS)
     async with FakeEdge("edge-1", port) as edge:

@@ -74,6 +74,7 @@ async def accepted(*sents):
     await until(lambda: all(EDGE in sent.last and sent.last[EDGE].status == "accepted" for sent in sents))
 
 
+@pytest.mark.slow
 async def test_commands_wait_in_the_core_and_on_the_disk_and_arrive_once_and_in_order(site):
     bridge = await site.bridge()
     async with sender(site) as gateway:
@@ -175,6 +176,7 @@ async def test_an_edge_from_a_backup_repeats_nothing_and_fetches_what_it_lacks(s
             assert pump.got == [b"lost", b"new"]
 
 
+@pytest.mark.slow
 async def test_a_core_from_a_backup_repeats_nothing_and_is_told_again(site, tmp_path):
     await site.bridge()
     async with sender(site) as gateway:
@@ -212,6 +214,7 @@ async def test_core_and_edge_from_backups_give_up_what_must_not_come_twice(site,
         assert (pump.got, outcomes[-1].status, outcomes[-1].in_doubt) == ([b"next"], "refused", True)
 
 
+@pytest.mark.slow
 async def test_commands_and_answers_need_not_one_free_byte(site, tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate_edge.event_log.writer.RETRY_MAX_S", 0.1)
     monkeypatch.setattr("tidegate_broker.listeners.endpoint._CLOSE_TIMEOUT_S", 0.5)

@@ -7,6 +7,8 @@ from collections.abc import AsyncIterator, Coroutine
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import pytest
+
 from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
@@ -67,6 +69,7 @@ class Gate:
             writer.close()
 
 
+@pytest.mark.slow
 async def test_a_bridge_killed_between_the_cores_answer_and_its_own_leaves_exactly_one_copy(
     stage: Stage, tmp_path: Path
 ) -> None:

@@ -83,6 +83,7 @@ async def test_a_backup_of_a_running_edge_and_an_empty_card_go_on_behind_the_cor
     assert [one.sequence for one in await events(site)] == list(range(1, 71))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("written_since", [0, 21])
 async def test_what_a_core_that_was_put_back_has_lost_comes_again_from_an_edges_backup(site, tmp_path, written_since):
     await site.bridge()  # it runs throughout, and remembers what the core forgets

@@ -46,6 +46,7 @@ async def test_a_busy_bridge_writes_some_journeys_of_a_second_and_says_so(stage:
     assert [fields["sampled"] for fields in written] == [True] * JOURNEYS_MAX + [False]
 
 
+@pytest.mark.slow
 async def test_a_bridge_whose_status_is_not_taken_says_so_once_and_goes_on(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -132,6 +132,7 @@ async def test_each_wrong_batch_is_refused_and_the_good_one_after_it_is_taken(st
         assert [record.value for record in await stage.read(core, "telemetry")] == [b"event"]
 
 
+@pytest.mark.slow
 async def test_a_gap_in_the_sequence_is_handed_back_to_be_rewound(stage: Stage) -> None:
     core = await stage.core()
     port = await stage.bridge_port(core, retry_ms=GAP_PATIENCE_MS + 500)
@@ -160,6 +161,7 @@ async def test_a_batch_that_overtook_its_producers_first_waits_for_it(stage: Sta
         assert [record.value for record in await stage.read(core, "telemetry")] == [b"event 0", b"event 1"]
 
 
+@pytest.mark.slow
 async def test_a_batch_whose_producers_first_does_not_come_is_told_that_the_producer_is_unknown(stage: Stage) -> None:
     core = await stage.core()
     port = await stage.bridge_port(core, retry_ms=GAP_PATIENCE_MS + 500)

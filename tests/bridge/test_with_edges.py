@@ -162,6 +162,7 @@ async def test_a_will_that_another_bridge_writes_late_does_not_stay_the_last_wor
         await site.presence(lambda presence: presence.online)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stored", [False, True], ids=["batch lost", "ack lost"])
 @pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
 async def test_a_bridges_limit_is_lowered_under_a_batch_on_its_way(site, is_stored, restarts):
@@ -214,6 +215,7 @@ async def test_through_a_broker_with_small_packets_only_an_event_that_is_larger_
             assert b"maximum packet size" in loss
 
 
+@pytest.mark.slow
 async def test_through_a_broker_without_mqtt_5(site, monkeypatch):
     monkeypatch.setattr("tidegate_edge.uplink.broker_client.GREETING_TIMEOUT_S", 2)
     monkeypatch.setattr("tidegate_bridge.uplink.broker_transport.HANDSHAKE_TIMEOUT_S", 2)
@@ -348,6 +350,7 @@ async def test_tls_with_a_login_only_and_the_mistakes_on_the_way_there(site, tmp
                 await until(lambda edge=edge, words=words: words in edge.uplink.condition.trouble)
 
 
+@pytest.mark.slow
 async def test_edges_go_on_when_the_core_is_put_back_to_an_older_state(site, tmp_path):
     await site.bridge()
     async with site.edge() as edge:

@@ -383,6 +383,7 @@ async def test_a_client_that_is_gone_unnoticed_can_be_taken_over() -> None:
             assert served.endpoint.stats.takeovers == 1
 
 
+@pytest.mark.slow
 async def test_packet_ids_go_round_and_round() -> None:
     log = Log()
     async with serve(log.append) as served:

@@ -44,6 +44,7 @@ def test_a_hash_is_read_as_it_was_written_and_matches_its_password_alone(
         assert not kept.matches(other)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(NAMES, st.binary(min_size=12, max_size=12)), max_size=12))
 def test_a_user_has_the_password_that_was_written_last(changes: list[tuple[str, bytes]]) -> None:
     text = "# by hand\n\n"

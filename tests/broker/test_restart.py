@@ -223,6 +223,7 @@ class Peer:
                 del self.sending[packet_id]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("topic", ["events", "local/a"])
 @pytest.mark.parametrize("qos", [1, 2])
 @pytest.mark.parametrize("seed", range(15))

@@ -128,6 +128,7 @@ def test_the_windows_of_a_log_of_format_1_are_taken_over():
     assert [message.packet_id for message in site.appended] == [3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_a_meter_that_says_the_same_at_each_wake_never_loses_a_pulse(seed):
     chance, site = random.Random(seed), Site()
@@ -145,6 +146,7 @@ def test_a_meter_that_says_the_same_at_each_wake_never_loses_a_pulse(seed):
         assert {message.packet_id for message in site.appended[before:]} >= wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 def test_a_device_that_counts_on_has_each_message_stored_once_over_a_bad_link(seed):
     chance, site = random.Random(seed), Site()

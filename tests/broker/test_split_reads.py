@@ -40,6 +40,7 @@ def story(seed, cut):
     return heard, site.appended, site.disk.tables(), asdict(site.stats)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_whole_or_in_two_pieces_it_comes_to_the_same(seed):
     assert story(seed, lambda data: [data]) == story(seed, lambda data: [data[:3], data[3:]])

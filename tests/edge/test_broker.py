@@ -35,6 +35,7 @@ def test_sessions_retained_messages_wills_and_the_names_of_devices_survive_a_kil
         assert site.query("SELECT device FROM devices") == [("pump",)]
 
 
+@pytest.mark.slow
 def test_below_the_disks_minimum_the_site_goes_on_and_no_event_is_acknowledged(tmp_path):
     with Site(tmp_path, 'local = ["lamp/#"]') as site:
         site.start("--disk-free-bytes-min", str(1 << 60))
@@ -65,6 +66,7 @@ def test_a_stop_without_room_writes_down_what_nobody_sends_again_and_calls_nobod
         assert site.client("later").listen("#").hear() == ("meter/status", "alive")
 
 
+@pytest.mark.slow
 def test_an_edge_starts_and_serves_its_site_on_a_disk_without_a_free_byte(tmp_path):
     with small_disk(tmp_path, 32 << 20) as disk, Site(tmp_path, 'local = ["lamp/#"]') as site:
         for topic, payload in (("lamp/folded", "1"), ("lamp/noted", "2" * 100_000)):
@@ -87,6 +89,7 @@ def test_an_edge_starts_and_serves_its_site_on_a_disk_without_a_free_byte(tmp_pa
         assert {later.hear()[0] for _ in range(3)} == {"lamp/folded", "lamp/noted", "lamp/set"}
 
 
+@pytest.mark.slow
 def test_what_goes_up_what_stays_and_what_is_too_large(tmp_path):
     config = 'forward = ["sensors/#"]\nlocal = ["sensors/+/log"]\nmessage_bytes_max = 1000\nsys_interval_s = 0.1'
     with Site(tmp_path, config) as site:
@@ -106,6 +109,7 @@ def test_what_goes_up_what_stays_and_what_is_too_large(tmp_path):
         wait_until(lambda: old.hear()[1] == "2", DEADLINE_S, "$SYS follows")
 
 
+@pytest.mark.slow
 def test_each_listener_has_its_rules_and_a_renewed_certificate_is_shown(tmp_path):
     identity = Authority(tmp_path / "first").identity("site")
     (tmp_path / "passwords").write_text(f"anna:{PasswordHash.of(b'secret', salt=bytes(12))}\n")

@@ -39,6 +39,7 @@ def test_they_become_the_same_records(arrivals, first):
         assert stored(arrivals, stream) == stored(messages_of(arrivals), stream)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(bursts(), st.integers(1, 20), st.sampled_from([{}, {"retain": True}, {"content_type": ""}]))))
 def test_long_runs_of_plain_messages_become_bursts_and_nothing_else_changes(runs):
     messages = [replace(one, **extra) for burst, times, extra in runs for one in [*burst] * times]

@@ -68,6 +68,7 @@ async def drain(log, **limits):
     ]
 
 
+@pytest.mark.slow
 async def test_every_unsent_event_gets_its_true_time_through_jumps_and_restarts(tmp_path, pi):
     chance, error_ms, expected = seeded(), WEEKS_MS, []
     for _ in range(4):

@@ -200,6 +200,7 @@ async def fill(log: EventLog) -> tuple[int, asyncio.Task[None]]:
         acknowledged += 1
 
 
+@pytest.mark.slow
 async def test_a_full_disk_acknowledges_nothing_and_resumes_by_itself(
     small_file_system: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -223,6 +224,7 @@ async def test_a_full_disk_acknowledges_nothing_and_resumes_by_itself(
         assert log.stats.streams["events"].events == 100
 
 
+@pytest.mark.slow
 async def test_a_log_can_be_closed_and_opened_while_the_disk_is_full(
     small_file_system: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -198,6 +198,7 @@ def test_every_command_ends_truthfully_in_order_and_is_not_doubled_where_it_must
         live(seed, faults)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_core_and_edge_from_backups_double_nothing_that_must_not_be(seed):
     with closing(World(seed)) as world:

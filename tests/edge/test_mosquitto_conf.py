@@ -320,6 +320,7 @@ def test_a_configuration_may_come_from_a_pipe():
         assert "127.0.0.1:1999" in convert(Path(f"/dev/fd/{reading}")).toml
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_any_configuration_is_imported_or_refused_with_a_reason(tmp_path, files, seed):
     rng = Random(seed)

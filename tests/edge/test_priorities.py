@@ -103,6 +103,7 @@ def test_an_alarm_passes_a_million_events_within_3_s_at_5_kb_a_second_and_the_li
     assert link.stored.total() * EVENT_BYTES > 0.8 * 5_000 * link.now_ms / 1000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bytes_per_s", [1_000, 5_000, 200_000])
 def test_the_lower_priorities_share_a_tenth_of_the_link(bytes_per_s):
     link = Link(priorities(high=9, middle=5, low=0), bytes_per_s)

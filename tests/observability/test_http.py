@@ -150,6 +150,7 @@ async def test_what_is_no_request_is_refused_and_the_next_client_is_served(reque
             assert await response(reader) == (200, BODY)
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(max_size=200), max_size=5))
 @settings(max_examples=25)
 def test_no_bytes_whatever_stop_the_server(pieces: list[bytes]) -> None:

@@ -35,6 +35,7 @@ def read(directory, text, encoding="utf-8", **settings):
     return Login.from_settings({"client_properties": path, **settings})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "latin-1"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize(

@@ -313,6 +313,7 @@ def flip_a_bit(directory: Path, near: bytes) -> None:
         file.write(bytes([near[0] ^ 1]))
 
 
+@pytest.mark.slow
 async def test_a_flipped_bit_of_an_only_copy_costs_its_batch_and_is_named(tmp_path: Path) -> None:
     arguments = ["core", "--node-id", "1", "--listen", "127.0.0.1:0", "--data-dir", str(tmp_path / "data")]
     with TidegatePart([*arguments, "--scrub-bytes-per-second", "0"], tmp_path) as part:  # so that the read finds it
@@ -351,6 +352,7 @@ async def test_partitions_that_are_added_are_read_from_their_first_event(
         assert sorted(numbers(await take(consumer, 30))) == list(range(1, 31))
 
 
+@pytest.mark.slow
 async def test_a_core_that_is_killed_and_comes_back_costs_no_event(tmp_path: Path) -> None:
     port = free_port()
     arguments = ["core", "--node-id", "1", "--listen", f"127.0.0.1:{port}", "--data-dir", str(tmp_path / "data")]

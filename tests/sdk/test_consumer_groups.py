@@ -189,6 +189,7 @@ async def test_a_core_that_is_gone_just_when_partitions_come_is_waited_for(
         assert numbers(await take(consumer, 2)) == [13, 14]
 
 
+@pytest.mark.slow
 async def test_a_member_that_is_refused_its_offsets_for_a_moment_goes_on_where_the_group_was(tmp_path: Path) -> None:
     """librdkafka asks once, and then reads nothing: Kafka answers so while a group's coordinator moves."""
     port, advertised = free_ports(2)
@@ -236,6 +237,7 @@ async def reading(consumer: Consumer) -> AsyncIterator[Reader]:
                 await reader.task
 
 
+@pytest.mark.slow
 @both_protocols
 async def test_a_new_member_takes_over_without_loss_or_double(core: Core, protocol) -> None:
     stream = core.new_stream(partitions=4)
@@ -263,6 +265,7 @@ async def test_a_new_member_takes_over_without_loss_or_double(core: Core, protoc
         assert max(before, default=-1) < min(after)
 
 
+@pytest.mark.slow
 @both_protocols
 async def test_a_member_that_leaves_hands_over_without_loss_or_double(core: Core, protocol) -> None:
     stream = core.new_stream(partitions=4)
@@ -299,6 +302,7 @@ async def test_a_commit_for_a_partition_that_was_taken_away_is_refused(core: Cor
             await first.consumer.commit()
 
 
+@pytest.mark.slow
 async def test_a_slow_application_takes_part_in_its_group_between_two_events(
     core: Core, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -376,6 +380,7 @@ async def test_a_busy_member_lets_others_in_and_gets_nothing_more_of_what_they_t
     assert_in_order(events)
 
 
+@pytest.mark.slow
 async def test_beyond_its_timeout_a_stuck_handler_loses_its_partitions(core: Core, stream: str) -> None:
     async with member(core, stream, client_options=IMPATIENT, handler_timeout_s=0.1) as stuck:
         (event,) = await take(stuck, 1)

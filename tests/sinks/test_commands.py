@@ -17,6 +17,7 @@ from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.postgres.settings import PostgresSettings
 
 
+@pytest.mark.slow
 def test_install_writes_private_settings_and_a_unit_that_hands_them_over(tmp_path):
     values = ("--set", "core=127.0.0.1:9092", "--set", "dsn=host=127.0.0.1 password=secret")
     done = tidegate("sink", "postgres", "install", "--root", tmp_path, *values)

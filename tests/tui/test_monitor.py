@@ -28,6 +28,7 @@ async def type_text(pilot: Pilot[None], text: str) -> None:
     await pilot.press(*("minus" if char == "-" else "slash" if char == "/" else char for char in text))
 
 
+@pytest.mark.slow
 async def test_each_digit_opens_its_screen_and_marks_its_tab() -> None:
     app = monitor(pictures.healthy_picture())
     async with app.run_test(size=ROOMY) as pilot:
@@ -297,6 +298,7 @@ async def test_ages_grow_while_no_picture_comes() -> None:
         await shown_within_a_moment(pilot, app, "cluster 1 min ago, stale")
 
 
+@pytest.mark.slow
 async def test_each_screen_shows_the_age_of_what_it_draws() -> None:
     stale = {source: Freshness(read_at_ms=pictures.NOW_MS - 60_000) for source in Source}
     app = monitor(replace(pictures.healthy_picture(), freshness=stale))
@@ -340,6 +342,7 @@ async def test_without_write_the_keys_that_change_something_say_why_they_do_not(
     assert feed_of(app).changes == []
 
 
+@pytest.mark.slow
 async def test_a_leader_moves_only_after_its_name_is_typed() -> None:
     app = monitor(pictures.healthy_picture(), write=True)
     async with app.run_test(size=ROOMY) as pilot:
@@ -392,6 +395,7 @@ async def test_what_the_cluster_refuses_is_shown_with_its_reason() -> None:
         await shown_within_a_moment(pilot, app, "node 2 is not in sync")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "keys", ["1", "2", "2 enter", "3", "3 enter", "4", "4 enter", "5", "6", "7", "8", "question_mark"]
 )

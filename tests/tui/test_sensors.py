@@ -139,6 +139,7 @@ async def test_the_screen_reads_the_side_stream_of_latest_values():
         await shows(app, "1 sensor", "711")
 
 
+@pytest.mark.slow
 async def test_a_user_searches_two_boilers_and_plots_them_over_an_hour():
     app = monitor(pictures.healthy_picture(), first="sensors")
     feed = feed_of(app)

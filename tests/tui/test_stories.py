@@ -84,6 +84,7 @@ def test_a_terminal_that_knows_ascii_alone_is_drawn_with_it(keys: str, snap_comp
     assert snap_compare(monitor(pictures.outage_picture(), ascii_only=True), terminal_size=SMALL, press=keys.split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("theme", ["ebb", "colour-blind", "high-contrast"])
 def test_a_theme_for_other_eyes(theme: str, snap_compare: Snap) -> None:
     assert snap_compare(monitor(pictures.outage_picture(), theme=theme), terminal_size=ROOMY)

@@ -57,6 +57,7 @@ def test_help_says_what_tidegate_is_and_groups_every_command_with_its_whole_summ
         assert re.fullmatch(r"[A-Z][^.]+\.", summary), f"the summary of {name} is not one whole sentence"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
 def test_each_command_shows_examples_first_and_that_call_itself(command: str) -> None:
     result = tidegate(command, "--help")
@@ -68,6 +69,7 @@ def test_each_command_shows_examples_first_and_that_call_itself(command: str) ->
     assert "Options:" in lines
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments", [["--help"], ["--version"], ["tail", "--help"], ["verify", "--help"], ["doctor", "--help"]]
 )
@@ -94,6 +96,7 @@ def test_no_command_shows_the_help_and_is_a_usage_error() -> None:
     assert "Try it:" in result.stdout + result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "nearest"),
     [
@@ -111,6 +114,7 @@ def test_a_slip_of_the_pen_is_answered_with_the_nearest(arguments: list[str], ne
     assert nearest in result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -135,6 +139,7 @@ def test_a_part_starts_without_what_its_libraries_load_for_others(arguments: lis
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["core", "bridge", "edge"])
 def test_a_missing_package_is_one_line_that_says_what_to_install(command: str) -> None:
     script = (
@@ -168,6 +173,7 @@ def test_a_missing_kafka_client_is_said_by_the_command_and_by_the_import() -> No
     assert "pip install 'tidegate[sdk]'" in result.stderr.splitlines()[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "error", "example"),
     [

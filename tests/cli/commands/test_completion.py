@@ -46,11 +46,13 @@ def test_bash_completes_the_options_of_a_command() -> None:
     assert completed_by_bash("tidegate", "verify", "--led") == ["--ledger"]
 
 
+@pytest.mark.slow
 def test_bash_completes_the_options_of_a_part_though_no_other_command_loads_it() -> None:
     assert completed_by_bash("tidegate", "edge", "--ling") == ["--linger-ms"]
     assert completed_by_bash("tidegate", "config", "explain", "edge", "--data") == ["--data-dir"]
 
 
+@pytest.mark.slow
 def test_bash_completes_parts_and_choices() -> None:
     sinks = ["sink-postgres", "sink-parquet", "sink-mqtt"]
     assert completed_by_bash("tidegate", "config", "explain", "") == ["core", "bridge", "edge", "sim", *sinks]

@@ -76,6 +76,7 @@ def test_every_setting_is_described(component: Component) -> None:
         assert field.description, f"{component.name}.{name}"
 
 
+@pytest.mark.slow
 def test_init_writes_a_file_and_never_over_another(tmp_path: Path) -> None:
     first = tidegate("init", "edge", cwd=tmp_path)
     assert (first.returncode, first.stdout) == (0, "")
@@ -93,6 +94,7 @@ def test_init_writes_a_file_and_never_over_another(tmp_path: Path) -> None:
     assert 'id = "plant-7"' in file.read_text()
 
 
+@pytest.mark.slow
 def test_init_to_stdout_and_to_a_place_that_is_not_there(tmp_path: Path) -> None:
     assert tidegate("init", "core", "--output", "-", cwd=tmp_path).stdout == template(COMPONENTS[0])
     assert tidegate("init", "core", "--output", "etc/tidegate/core.toml", cwd=tmp_path).returncode == 0
@@ -110,6 +112,7 @@ def explain(tmp_path: Path, *arguments: str, env: dict[str, str] | None = None) 
     return {setting["name"]: setting for setting in answer["settings"]}
 
 
+@pytest.mark.slow
 def test_each_value_comes_with_where_it_is_from(tmp_path: Path) -> None:
     (tmp_path / "edge.toml").write_text(EDGE)
     env = {"TIDEGATE_EDGE_LISTEN": "127.0.0.1:1999"}
@@ -197,6 +200,7 @@ def test_a_list_given_several_times_has_all_its_items(tmp_path):
     assert settings["streams"]["origin"] == "default"
 
 
+@pytest.mark.slow
 def test_a_command_looks_at_every_core_that_it_is_given():
     result = tidegate("quorum", "describe", "--core", "127.0.0.1:first", "--core", "127.0.0.1:second")
     assert result.returncode == 2
@@ -209,6 +213,7 @@ def test_names_end_in_their_unit_and_then_in_their_bound(component):
     assert [name for name in settings_model(component).model_fields if odd.search(name)] == []
 
 
+@pytest.mark.slow
 def test_a_former_name_works_and_is_not_shown(tmp_path):
     settings = explain(tmp_path, "core", "--data-dir", "x", "--heartbeat-ms", "77")
     assert settings["heartbeat_interval_ms"]["value"] == settings["heartbeat_ms"]["value"] == 77

@@ -108,6 +108,7 @@ def test_an_address_of_another_machine_can_not_be_listened_on() -> None:
     assert "no such address" in found["port 192.0.2.1:1883"]["found"]
 
 
+@pytest.mark.slow
 def test_nobody_at_the_port_is_unreachable() -> None:
     address = f"127.0.0.1:{free_port()}"
     found = examine("--uplink", f"mqtt://{address}", "--core", address, exit_code=3)
@@ -128,12 +129,14 @@ def test_a_broker_that_refuses_is_told_with_its_reason() -> None:
     assert "refuses: not authorized" in found[f"uplink 127.0.0.1:{port}"]["found"]
 
 
+@pytest.mark.slow
 def test_a_web_server_is_no_core() -> None:
     with answering(b"HTTP/1.1 400 Bad Request\r\n\r\n") as port:
         found = examine("--core", f"127.0.0.1:{port}", exit_code=3)
     assert found[f"core 127.0.0.1:{port}"]["verdict"] == "failed"
 
 
+@pytest.mark.slow
 def test_a_real_core_and_a_real_bridge_answer(core: Core, tmp_path: Path) -> None:
     core.new_stream()
     arguments = ["bridge", "--listen", "127.0.0.1:0", "--core", core.address]
@@ -160,6 +163,7 @@ def test_the_settings_of_a_file_are_checked_and_say_what_to_look_at(tmp_path: Pa
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 def test_an_edge_is_examined_with_the_wanted_settings_that_it_keeps(tmp_path: Path) -> None:
     own, applied = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
     (tmp_path / "edge.toml").write_text(f'id = "a"\nuplink = "mqtt://{own}"\ndata_dir = "."\nlisten = "127.0.0.1:0"\n')
@@ -199,6 +203,7 @@ def test_an_edges_doctor_needs_no_kafka_protocol() -> None:
     assert "skipped  core 127.0.0.1:1: the package kio is not installed" in result.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("no_color", [False, True])
 def test_on_a_terminal_it_says_what_it_waits_for_and_no_color_is_obeyed(tmp_path: Path, no_color: bool) -> None:
     main, terminal = os.openpty()

@@ -74,6 +74,7 @@ def test_rules_and_dashboard_are_written_but_not_over_ones_own(tmp_path):
     assert tidegate("monitoring", str(tmp_path)).returncode == 2
 
 
+@pytest.mark.slow
 def test_systemd_hears_that_a_part_is_ready_and_lives_and_its_certificate_is_watched(tmp_path):
     identity, metrics = Authority(tmp_path / "pki").identity("plant-7", age_days=27), f"127.0.0.1:{free_port()}"
     words = [*edge_words(tmp_path), *tls_options(identity), "--metrics-listen", metrics]

@@ -41,6 +41,7 @@ def test_a_missing_setting_is_one_line(tmp_path: Path) -> None:
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_flag_beats_environment_beats_file_in_the_running_part(tmp_path: Path) -> None:
     ports = [free_port(), free_port(), free_port()]
     file = tmp_path / "core.toml"
@@ -61,6 +62,7 @@ def test_flag_beats_environment_beats_file_in_the_running_part(tmp_path: Path) -
     assert listens_on([], {"TIDEGATE_CORE_CONFIG": str(file)}) == f"127.0.0.1:{ports[0]}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_a_signal_ends_a_part_cleanly(tmp_path: Path, number: signal.Signals) -> None:
     with TidegatePart(core_arguments(tmp_path), tmp_path) as core:

@@ -40,6 +40,7 @@ def test_mosquitto_lets_in_whom_it_gave_a_password(tmp_path: Path) -> None:
             assert (publish.returncode == 0) is is_right, user
 
 
+@pytest.mark.slow
 def test_a_new_file_is_its_owners_and_an_old_one_stays_as_it_was(tmp_path: Path) -> None:
     file = tmp_path / "passwords"
     set_password(file, "ann", "x")

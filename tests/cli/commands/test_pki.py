@@ -47,6 +47,7 @@ def test_openssl_accepts_what_is_issued_for_both_ends_of_a_connection(pki: Path)
             )
 
 
+@pytest.mark.slow
 def test_it_prints_the_settings_that_use_what_it_issued(pki: Path) -> None:
     issued = tidegate("pki", "issue", "plant-7", "--dir", pki.name, cwd=pki.parent)
     settings = tomllib.loads(issued.stdout)
@@ -68,6 +69,7 @@ def test_keys_are_for_their_owner_alone(pki: Path) -> None:
     }
 
 
+@pytest.mark.slow
 def test_nothing_is_written_over_unless_it_is_renewed(pki: Path) -> None:
     issue = ["pki", "issue", "core-1", "--dir", str(pki)]
     assert tidegate(*issue, "--renew").returncode == USAGE  # there is nothing yet
@@ -86,6 +88,7 @@ def test_nothing_is_written_over_unless_it_is_renewed(pki: Path) -> None:
     TlsIdentity(pki / "core-1.crt", pki / "core-1.key", pki / "authority.crt").server_context()
 
 
+@pytest.mark.slow
 def test_it_shows_whose_a_certificate_is_by_whom_and_until_when(pki: Path) -> None:
     tidegate("pki", "issue", "core-1", "--dir", str(pki), "--host", "10.0.0.1", "--days", "10")
     shown = tidegate("pki", "show", str(pki / "core-1.crt"))

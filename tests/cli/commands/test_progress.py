@@ -52,12 +52,14 @@ def test_quick_work_says_nothing_of_its_progress(monkeypatch, capsys) -> None:
     assert capsys.readouterr() == ("", "")
 
 
+@pytest.mark.slow
 def test_data_goes_to_stdout_and_nothing_but_progress_to_stderr(core: Core, tmp_path: Path) -> None:
     result = tidegate(*ledger_of(core, tmp_path, 100), "--json")
     assert (result.returncode, without_progress(result.stderr)) == (0, "")
     assert json.loads(result.stdout)["not_in_ledger"] == 100
 
 
+@pytest.mark.slow
 def test_on_a_terminal_there_is_a_bar_and_stdout_has_data_alone(core: Core, tmp_path: Path) -> None:
     main, terminal = os.openpty()
     environment = os.environ | {"TERM": "xterm", "COLUMNS": "120"}

@@ -39,6 +39,7 @@ def test_a_second_node_votes_and_votes_no_more(tmp_path: Path, core: Core) -> No
         assert second.terminate() == 0
 
 
+@pytest.mark.slow
 def test_a_node_that_is_not_there_or_is_needed_is_refused_with_what_to_do(core: Core) -> None:
     unknown = tidegate("quorum", "add", "9", "--core", core.address)
     assert unknown.returncode == REFUSED
@@ -48,6 +49,7 @@ def test_a_node_that_is_not_there_or_is_needed_is_refused_with_what_to_do(core: 
     assert (only.returncode, only.stderr) == (REFUSED, "error: voter 1: node 1 is the only voter\n")
 
 
+@pytest.mark.slow
 def test_a_core_that_is_not_there_is_said_so() -> None:
     result = tidegate("quorum", "describe", "--core", f"127.0.0.1:{free_port()}", "--timeout", "3")
     assert result.returncode == UNREACHABLE

@@ -88,6 +88,7 @@ def test_the_pages_are_up_to_date(tmp_path: Path) -> None:
         assert written == (tmp_path / name).read_text(encoding="utf-8"), f"docs/{name} is out of date: make docs"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("component", COMPONENTS, ids=lambda component: component.name)
 def test_every_setting_of_a_part_has_its_row_and_its_option(component: Any) -> None:
     page = (DOCS / "configuration.md").read_text(encoding="utf-8")

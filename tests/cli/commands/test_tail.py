@@ -62,6 +62,7 @@ def test_json_has_everything_of_an_event(core: Core) -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_json", [False, True])
 def test_nothing_a_device_sends_reaches_the_terminal_as_a_command(core: Core, as_json: bool) -> None:
     stream = core.new_stream(partitions=1)
@@ -98,6 +99,7 @@ def test_a_start_that_is_no_time_is_a_usage_error() -> None:
     assert result.stderr == "error: --from: 'yesterday' is not earliest, latest or a time such as 2026-05-01T06:00\n"
 
 
+@pytest.mark.slow
 def test_it_waits_for_what_comes_and_ctrl_c_ends_it_cleanly(core: Core) -> None:
     stream = core.new_stream(partitions=1)
     core.produce(stream, 1, partitions=1)
@@ -112,6 +114,7 @@ def test_it_waits_for_what_comes_and_ctrl_c_ends_it_cleanly(core: Core) -> None:
         assert process.stderr.read() == ""
 
 
+@pytest.mark.slow
 def test_sigterm_ends_it_without_a_word_while_it_still_looks_for_the_core() -> None:
     nobody = f"127.0.0.1:{free_port()}"
     command = [sys.executable, "-m", "tidegate", "tail", "telemetry", "--core", nobody]
@@ -150,6 +153,7 @@ def either_buffering(request, monkeypatch):
     monkeypatch.setenv("PYTHONUNBUFFERED", request.param)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_buffering")
 def test_no_line_is_lost_when_it_is_suspended_on_a_full_pipe(core: Core) -> None:
     stream = core.new_stream(partitions=1)
@@ -163,6 +167,7 @@ def test_no_line_is_lost_when_it_is_suspended_on_a_full_pipe(core: Core) -> None
     assert [json.loads(line)["offset"] for line in lines] == list(range(5000))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_buffering")
 def test_a_second_ctrl_c_ends_it_though_its_output_is_stuck(core: Core) -> None:
     stream = core.new_stream(partitions=1)
@@ -202,6 +207,7 @@ def test_an_unknown_stream_is_refused(core: Core) -> None:
     assert hint.startswith(f"hint: it has {stream}")
 
 
+@pytest.mark.slow
 def test_a_core_that_does_not_answer_is_exit_code_3() -> None:
     address = f"127.0.0.1:{free_port()}"
     result = tidegate("tail", "telemetry", "--core", address, "--timeout", "1")

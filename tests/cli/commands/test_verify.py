@@ -40,6 +40,7 @@ def ledger(tmp_path: Path) -> Path:
     return write_ledger(tmp_path / "ledger.jsonl", EVENTS)
 
 
+@pytest.mark.slow
 def test_a_stream_that_has_everything_once_and_in_order(core: Core, ledger: Path) -> None:
     stream = write_stream(core, EVENTS)
     result = tidegate("verify", "--core", core.address, "--ledger", str(ledger), "--stream", stream)
@@ -56,6 +57,7 @@ def test_a_stream_that_has_everything_once_and_in_order(core: Core, ledger: Path
     assert result.stdout.splitlines()[-1] == "Every acknowledged event was read exactly once, in order."
 
 
+@pytest.mark.slow
 def test_a_loss_a_double_and_a_swap_are_found_with_their_offsets(core: Core, ledger: Path) -> None:
     events = list(EVENTS)
     events.remove(("a", 17))
@@ -85,6 +87,7 @@ def test_a_loss_a_double_and_a_swap_are_found_with_their_offsets(core: Core, led
     assert f"out of order: b #8 at {stream}[1] offset 8, after #9 at offset 7" in result.stdout
 
 
+@pytest.mark.slow
 def test_several_ledgers_and_streams_are_taken_together(core: Core, tmp_path: Path) -> None:
     ledgers = [
         write_ledger(tmp_path / f"{device}.jsonl", [event for event in EVENTS if event[0] == device])
@@ -98,6 +101,7 @@ def test_several_ledgers_and_streams_are_taken_together(core: Core, tmp_path: Pa
     assert json.loads(result.stdout)["read"] == 100
 
 
+@pytest.mark.slow
 def test_events_of_others_do_not_count(core: Core, ledger: Path) -> None:
     stream = write_stream(core, [*EVENTS, ("stranger", 1), ("stranger", 1)])
     result = tidegate("verify", "--core", core.address, "--ledger", str(ledger), "--stream", stream, "--json")
@@ -105,6 +109,7 @@ def test_events_of_others_do_not_count(core: Core, ledger: Path) -> None:
     assert json.loads(result.stdout)["not_in_ledger"] == 2
 
 
+@pytest.mark.slow
 def test_a_ledger_that_is_not_there_or_not_one_is_a_usage_error(core: Core, tmp_path: Path) -> None:
     missing, broken = tmp_path / "missing.jsonl", tmp_path / "broken.jsonl"
     broken.write_text('{"device": "a", "sequence": 1, "state": "published"}\nhello\n')
@@ -119,6 +124,7 @@ def test_a_ledger_that_is_not_there_or_not_one_is_a_usage_error(core: Core, tmp_
     assert result.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_a_core_that_does_not_answer_is_exit_code_3(ledger: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     result = tidegate("verify", "--core", address, "--ledger", str(ledger), "--timeout", "1")

@@ -207,6 +207,7 @@ KEYS = st.sampled_from([b"a", b"b", b"c", b"d" * 40, b"e" * 40, b""])
 BATCHES = st.lists(st.lists(st.tuples(KEYS, st.one_of(st.none(), st.binary(max_size=80))), min_size=1, max_size=6))
 
 
+@pytest.mark.slow
 @settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     batches=BATCHES,

@@ -142,6 +142,7 @@ async def test_kill_9_at_any_instant_loses_nothing_committed(tmp_path: Path) -> 
     assert sum(committed.values()) > KILLS
 
 
+@pytest.mark.slow
 async def test_clean_end_leaves_nothing_to_scan(tmp_path: Path) -> None:
     data_dir = tmp_path / "data"
     with running(data_dir, 1, 50) as child:
@@ -186,6 +187,7 @@ async def test_eio_from_a_sync_fails_the_partition_and_what_was_committed_stays(
     await check_directory(data_dir, child.committed())
 
 
+@pytest.mark.slow
 async def test_file_size_limit_refuses_appends_and_loses_nothing(tmp_path: Path) -> None:
     """The limit stands for a full disk: a write is cut in the middle and then refused, again and again."""
     data_dir = tmp_path / "data"
@@ -218,6 +220,7 @@ def small_disk(path: Path, size_bytes: int) -> Iterator[Path]:
         subprocess.run(["umount", str(path)], check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a small tmpfs needs root")
 async def test_full_disk_refuses_and_goes_on_by_itself_when_there_is_room(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 2_500_000) as disk:

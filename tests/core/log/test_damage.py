@@ -78,6 +78,7 @@ async def check(directory, config, lost):
             kept.append((offset, b"new"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [0, 4, 8])
 @pytest.mark.parametrize(
     ("config", "end"),
@@ -252,6 +253,7 @@ async def test_a_flipped_epoch_of_a_change_of_voters_is_put_right(tmp_path):
         assert (partition.failure, partition.last_epoch, partition.client_span) == (None, 0, (0, END + 1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", [None, COMPACTED], ids=["dense", "compacted"])
 @pytest.mark.parametrize("was_read", [False, True])
 async def test_no_bit_that_flips_under_a_running_log_is_served_or_makes_a_reader_skip(tmp_path, config, was_read):

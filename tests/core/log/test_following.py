@@ -462,6 +462,7 @@ def check_anew(partition: Partition) -> None:
     assert batches_of(partition) == []
 
 
+@pytest.mark.slow
 async def test_reset_that_fails_at_any_call_leaves_the_old_log_or_the_new(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

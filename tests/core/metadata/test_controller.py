@@ -348,6 +348,7 @@ async def test_a_client_that_leaves_before_its_change_is_committed_leaves_no_con
         assert await code_of(again) is ErrorCode.not_controller
 
 
+@pytest.mark.slow
 async def test_a_change_is_not_waited_for_without_end(
     majority: Majority, controller: Controller, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -311,6 +311,7 @@ async def test_of_two_new_nodes_with_one_id_the_one_at_its_address_stays(is_firs
         assert twin.cluster_id is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 @virtual
 async def test_two_new_nodes_with_one_id_found_no_two_clusters_although_neither_reaches_its_address(seed: int) -> None:
@@ -383,6 +384,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300)
 @given(is_founded=st.booleans(), steps=STEPS, seed=st.integers(0, 2**32))
 def test_whatever_crashes_and_gets_lost_there_is_one_cluster_and_all_find_it(

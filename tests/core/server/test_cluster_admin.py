@@ -407,6 +407,7 @@ async def moves(client: RawClient, **fields: Any) -> list[Any]:
     return [(topic.name, part) for topic in response.topics for part in topic.partitions]
 
 
+@pytest.mark.slow
 async def test_a_partition_moves_with_its_records_while_it_is_written(admin: Admin) -> None:
     await admin.create("t", (1,))
     for number in range(20):
@@ -545,6 +546,7 @@ async def test_without_a_majority_changes_are_refused_and_what_is_known_is_told(
             assert response.topics[0].error_code is ErrorCode.none
 
 
+@pytest.mark.slow
 async def test_a_node_that_hears_no_controller_turns_clients_away_until_it_hears_one(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as nodes:
 
@@ -569,6 +571,7 @@ async def test_a_node_that_hears_no_controller_turns_clients_away_until_it_hears
         assert await eventually(lambda: answers(1, Api.METADATA, topics=[]))
 
 
+@pytest.mark.slow
 async def test_a_node_that_is_cut_off_serves_what_it_leads(tmp_path: Path) -> None:
     async with running_cluster(tmp_path) as nodes, RawClient.connect(nodes.addresses[1]) as client:
         assigned = {"name": "t", "num_partitions": -1, "replication_factor": -1, "configs": []}

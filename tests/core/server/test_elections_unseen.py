@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
@@ -37,6 +38,7 @@ def look(core):
         consumer.close()
 
 
+@pytest.mark.slow
 async def test_the_last_three_are_three_with_an_election_after_each(tmp_path):
     async with running_cluster(tmp_path) as nodes:
         core = {"bootstrap.servers": ",".join(map(str, nodes.addresses.values())), "log_level": 0}

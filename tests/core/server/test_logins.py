@@ -189,6 +189,7 @@ async def test_old_clients_log_in_with_bare_messages(office):
         assert (await raw.produce("events", batch_of(bytes(100_000)))).error_code is ErrorCode.none
 
 
+@pytest.mark.slow
 async def test_a_removed_user_loses_its_connections(core, office):
     async with admin_at(core) as admin, RawClient.connect(office) as raw:
         await log_in(raw)

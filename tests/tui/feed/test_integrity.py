@@ -180,6 +180,7 @@ def test_memory_is_bounded_and_gaps_that_were_given_up_still_count() -> None:
     assert _settled(integrity).doubles == 0
 
 
+@pytest.mark.slow
 def test_only_so_many_edges_and_streams_are_followed() -> None:
     integrity = Integrity()
     for number in range(PAIRS_MAX + 10):

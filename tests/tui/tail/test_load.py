@@ -71,6 +71,7 @@ async def test_at_full_rate_buffers_and_drawing_are_bounded(lines_drawn: list[in
         assert len(lines_drawn) <= draws * on.app.size.height
 
 
+@pytest.mark.slow
 async def test_a_line_costs_the_same_however_much_is_kept(lines_drawn: list[int]) -> None:
     async with stage() as on:
         await on.give(*readings(50))

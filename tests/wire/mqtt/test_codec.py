@@ -53,6 +53,7 @@ def decode(data: bytes, version: ProtocolVersion | None = V5, packet_bytes_max: 
     return Decoder(version=version, packet_bytes_max=packet_bytes_max).feed(data)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_every_packet_survives_encoding_and_decoding(data: st.DataObject) -> None:
     version = data.draw(versions)
@@ -61,6 +62,7 @@ def test_every_packet_survives_encoding_and_decoding(data: st.DataObject) -> Non
     assert received == sent
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_connect_tells_the_decoder_its_version(data: st.DataObject) -> None:
     version = data.draw(versions)
@@ -70,6 +72,7 @@ def test_connect_tells_the_decoder_its_version(data: st.DataObject) -> None:
     assert decoder.version is version
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_packets_fed_in_any_pieces_are_the_same_packets(data: st.DataObject) -> None:
     version = data.draw(versions)
@@ -92,6 +95,7 @@ def test_arbitrary_bytes_end_in_packets_or_an_mqtt_error(data: bytes, version: P
         decoder.feed(data)
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_a_flipped_byte_ends_in_packets_or_an_mqtt_error(data: st.DataObject) -> None:
     version = data.draw(versions)
@@ -126,6 +130,7 @@ def assert_next_message_agrees_with_next_packet(pieces, version):
                 assert as_publish(direct.next_message("c")) == packet
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_messages_are_decoded_like_packets(data: st.DataObject) -> None:
     version = data.draw(versions)

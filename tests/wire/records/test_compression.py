@@ -64,6 +64,7 @@ FORMS: dict[str, tuple[Compression, Callable[[bytes], bytes]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @given(data=st.binary(max_size=2000) | st.binary(max_size=10).map(lambda piece: piece * 20_000))
 def test_every_form_a_peer_may_write_is_read(form: str, data: bytes) -> None:
@@ -71,6 +72,7 @@ def test_every_form_a_peer_may_write_is_read(form: str, data: bytes) -> None:
     assert bytes(decompress(codec, compress(data), LIMIT)) == data
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @given(data=st.data())
 def test_output_up_to_the_limit_is_read_and_a_byte_more_is_not(form: str, data: st.DataObject) -> None:
@@ -125,6 +127,7 @@ def test_a_cut_stream_is_refused_or_yields_less(form: str, data: st.DataObject) 
     assert len(output) < 14 * 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @given(data=st.data())
 def test_a_damaged_stream_only_ever_raises_a_batch_error(form: str, data: st.DataObject) -> None:

@@ -102,6 +102,7 @@ def test_log_append_time_becomes_the_time_of_every_record() -> None:
     assert [record.timestamp_ms for record in read_records(batch)] == [BASE_TIME_MS + 77_777] * 2
 
 
+@pytest.mark.slow
 @given(st.lists(record_lists, min_size=1, max_size=4), st.data())
 def test_batches_back_to_back_are_split_and_a_torn_tail_is_found(
     parts: list[list[Fields]], data: st.DataObject

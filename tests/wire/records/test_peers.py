@@ -33,6 +33,7 @@ def _seen_by_peer(peer: str, batch: bytes) -> list[Fields]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peer", READERS)
 @pytest.mark.parametrize("compression", [Compression.NONE, Compression.ZSTD])
 @given(records=record_lists)

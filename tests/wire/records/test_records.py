@@ -42,6 +42,7 @@ def test_a_varint_that_never_ends_is_refused() -> None:
         decode_varint(b"\xff" * 100, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", CODECS)
 @given(records=record_lists)
 def test_records_are_read_back_as_they_were_appended(compression: Compression, records: list[Fields]) -> None:

@@ -116,6 +116,7 @@ def test_any_bytes_are_read_or_refused_never_a_crash(kind: Any, payload: bytes) 
         return
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Hello, Welcome, Ack, StatusReport])
 @given(
     fields=st.recursive(
