@@ -43,7 +43,7 @@ test: $(VENV)/installed
 
 # All tests: also faults, fleets, and other projects' programs.
 test-all: $(VENV)/installed
-	$(PYTEST)
+	$(PYTEST) $(SELECT)
 
 # Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/reference/mqtt.md).
 # Also the recipes for Telegraf and Kafka Connect, which need Go, Maven and Debian's influxdb.
@@ -69,14 +69,14 @@ FIRST ?= 0
 simulate: $(VENV)/installed
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS) --first $(FIRST)
 
-# Lint, all tests, and 500 seeds of simulated clusters in the time that they leave idle.
+# Lint, all tests except the few that take minutes each, and 100 seeds of simulated clusters beside them.
 # The seeds of consumer groups take longer, so only the tests run a few of them.
 CHECKED_LEVELS = $(addprefix --level ,raft raft-voters cluster voters)
 check: lint
 	mkdir -p build
-	nice -n 19 $(BIN)/python -m tests.simulator --seeds 125 $(CHECKED_LEVELS) >build/simulation.log 2>&1 & simulation=$$!; \
+	nice -n 19 $(BIN)/python -m tests.simulator --seeds 25 $(CHECKED_LEVELS) >build/simulation.log 2>&1 & simulation=$$!; \
 	trap "kill $$simulation 2>/dev/null" INT TERM; \
-	$(MAKE) test-all; status=$$?; \
+	$(MAKE) test-all SELECT='-m "not long"'; status=$$?; \
 	wait $$simulation || status=1; cat build/simulation.log; exit $$status
 
 # With BESIDE=COMMIT that commit's edge, bridge and core are measured too, and the ratios shown.

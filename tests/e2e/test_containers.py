@@ -148,12 +148,14 @@ def test_all_that_the_images_need_has_a_wheel_for_arm64(tmp_path):
     assert list(tmp_path.glob("zstandard-*aarch64*.whl"))
 
 
+@pytest.mark.long
 def test_the_image_of_an_edge_is_within_100_mb(images, record_property):
     size_bytes = int(run("du", "--summarize", "--bytes", images / "edge").split()[0])
     record_property("image_bytes", size_bytes)
     assert size_bytes <= 100e6
 
 
+@pytest.mark.long
 def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(images, tmp_path, record_property):
     with Network(len(SERVICES)) as network, network.inside(), ExitStack() as stack:
 

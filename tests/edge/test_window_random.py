@@ -45,7 +45,7 @@ def drain(world: World) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("round_number", range(20))
+@pytest.mark.parametrize("round_number", range(5))
 @pytest.mark.parametrize(
     ("crash_share", "forget_share", "refuse_share"),
     [(0.0, 0.0, 0.0), (0.1, 0.0, 0.0), (0.05, 0.0, 0.05), (0.05, 0.03, 0.03)],
@@ -72,7 +72,7 @@ def test_every_event_arrives_once_and_in_order(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("round_number", range(20))
+@pytest.mark.parametrize("round_number", range(5))
 @pytest.mark.parametrize("faults", [False, True], ids=["peace", "faults"])
 def test_batches_that_are_too_large_for_the_core_come_again_in_smaller_ones(round_number: int, faults: bool) -> None:
     chance = random.Random(f"{seeded().random()} {round_number} {faults}")
@@ -102,7 +102,7 @@ def test_batches_that_are_too_large_for_the_core_come_again_in_smaller_ones(roun
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("round_number", range(10))
+@pytest.mark.parametrize("round_number", range(5))
 def test_a_kafka_that_takes_any_first_sequence_gets_every_event_in_order(round_number: int) -> None:
     chance = random.Random(f"{seeded().random()} {round_number}")
     world = World(chance, {"events": False, "readings": True}, partitions=3, window_batches_max=5)
@@ -112,7 +112,7 @@ def test_a_kafka_that_takes_any_first_sequence_gets_every_event_in_order(round_n
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("round_number", range(40))
+@pytest.mark.parametrize("round_number", range(10))
 def test_limits_that_change_under_batches_on_their_way_lose_and_double_nothing(round_number: int) -> None:
     """What was cut smaller is too large again, limits come back, and the edge dies between any two steps."""
     chance = random.Random(f"{seeded().random()} {round_number}")

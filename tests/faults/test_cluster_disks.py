@@ -208,6 +208,7 @@ OTHER_FILES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.timeout(round_timeout_s(1, 120))
 def test_bits_of_a_log_that_flipped_while_a_node_was_down_are_found_and_repaired_from_the_others(
     tmp_path: Path,
@@ -251,6 +252,7 @@ def is_found(under: Trial, path: Path) -> bool:
     )
 
 
+@pytest.mark.long
 @pytest.mark.timeout(round_timeout_s(1, 120))
 def test_bits_of_other_files_that_flipped_while_a_node_was_down_do_no_harm(tmp_path: Path) -> None:
     chance = seeded()

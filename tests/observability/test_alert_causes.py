@@ -265,6 +265,7 @@ def test_a_core_that_can_store_nothing(rig):
     assert rig.alerts(well.without("core"), refused.without("core")) == ["BatchesRefused"]
 
 
+@pytest.mark.long
 def test_faults_that_last_are_one_alert_and_a_week_of_short_ones_is_none(rig):
     rig.start_bridge()
     well = rig.start_edge()
