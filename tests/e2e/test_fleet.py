@@ -7,6 +7,7 @@ import threading
 import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
@@ -505,28 +506,43 @@ AFTER = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(1_500)
-def test_an_operator_sets_up_ten_sites_and_runs_them_by_the_page(tmp_path, capsys, record_property):
+@contextmanager
+def grown_gateway(tmp_path):
+    """Types the two set-up pages. Yields the operator, and how many commands each page took."""
     for program in ("curl", "faketime", "kcat", "mosquitto_pub", "nsenter", "openssl", "promtool"):
         require_peer(program)
-    assert AFTER.keys() <= SECTIONS.keys()
-    assert all((FIRST_PAGE + SECOND_PAGE + LATER_PAGES).count(words) == 1 for words in BEFORE)
     with fleet_of(tmp_path, MACHINES, HOSTS) as fleet:
         operator = Operator(fleet)
         for machine in MACHINES:
             fleet.drop_in(machine, "tidegate-edge", EAGER)
         fleet.drop_in("server", "tidegate-bridge", {"TIDEGATE_BRIDGE_STREAMS": "events,plant-2"})
         first_commands = operator.follow(FIRST_PAGE)
-        assert first_commands <= FIRST_PAGE_COMMANDS_MAX
         the_gateway_is_closed(operator)
         second_commands = operator.follow(SECOND_PAGE)
         the_gateway_has_grown(operator)
+        yield operator, first_commands, second_commands
+
+
+def test_the_pages_have_what_the_long_test_looks_for():
+    assert AFTER.keys() <= SECTIONS.keys()
+    assert all((FIRST_PAGE + SECOND_PAGE + LATER_PAGES).count(words) == 1 for words in BEFORE)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3_600)
+def test_an_operator_sets_up_ten_sites_and_runs_them_by_the_page(tmp_path):
+    with grown_gateway(tmp_path) as (operator, _, _):
         for title, section in SECTIONS.items():
             operator.follow(section)
             if title in AFTER:
                 AFTER[title](operator)
         operator.read_all()
+
+
+@pytest.mark.timeout(1_500)
+def test_an_operator_sets_up_a_gateway_and_grows_it_by_the_pages(tmp_path, capsys, record_property):
+    with grown_gateway(tmp_path) as (operator, first_commands, second_commands):
+        assert first_commands <= FIRST_PAGE_COMMANDS_MAX
 
     new_site_s = sum(took_s for _, took_s in operator.took_s[1:3])
     record_property("new_site_s", round(new_site_s, 1))
