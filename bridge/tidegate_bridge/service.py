@@ -11,6 +11,7 @@ from random import SystemRandom
 import structlog
 
 from tidegate_bridge.errors import BridgeConfigError, Chance
+from tidegate_bridge.kafka.move_fence import MoveFence
 from tidegate_bridge.metrics import BridgeMetrics
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.admission import EdgeRoles, UplinkGate
@@ -33,6 +34,7 @@ async def run(settings: BridgeSettings) -> None:
     Raises:
         ConfigError: the address can't be listened on, or a file of the TLS identity can't be used.
         OSError: the ready file can't be written.
+        RefusedError: the gateway has moved to another cluster.
     """
     chance = SystemRandom().random
     if settings.tls_identity is not None:
@@ -52,8 +54,10 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
         tls=identity and replace(identity, site_authority=settings.site_authority),
         gate=gate,
     )
+    service = UplinkService(settings, transport.publish, chance=chance)
+    fence = MoveFence(service.client)
     async with (
-        UplinkService(settings, transport.publish, chance=chance) as service,
+        service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
         _sites(settings, service, transport.forget, gate) as further,
     ):
@@ -71,7 +75,7 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
             core = list(settings.core)
             announce_ready(settings.ready_file, listen=str(listening), core=core, metrics=metrics_at, **further)
             _log.info("bridge_listens", address=str(listening), core=settings.core)
-            await asyncio.Event().wait()
+            raise await fence.until_closed()
         finally:
             await service.drain()
             await transport.close()
@@ -87,8 +91,10 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
         chance=chance,
     )
 
+    service = UplinkService(settings, transport.publish, chance=chance)
+    fence = MoveFence(service.client)
     async with (
-        UplinkService(settings, transport.publish, chance=chance) as service,
+        service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
         _sites(settings, service, transport.forget, gate := UplinkGate()) as further,
     ):
@@ -99,11 +105,17 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
                 settings.ready_file, listen=None, broker=str(broker), core=core, metrics=metrics_at, **further
             )
 
-        await gate.opened.wait()
-        running = asyncio.create_task(transport.run(service, ready))
+        async def serve() -> None:
+            await gate.opened.wait()
+            await transport.run(service, ready)
+
+        running, closed = asyncio.create_task(serve()), asyncio.create_task(fence.until_closed())
         try:
-            await asyncio.shield(running)
+            await asyncio.wait((running, closed), return_when=asyncio.FIRST_COMPLETED)
+            if closed.done():
+                raise closed.result()
         finally:
+            closed.cancel()
             await service.drain()
             running.cancel()
             with contextlib.suppress(asyncio.CancelledError):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Self, TypeVar
@@ -127,6 +127,10 @@ class KafkaClient:
             request_timeout_ms=request_timeout_ms,
         )
         self.limits = ClusterLimits(batch_bytes_max)
+        self.before_use: Callable[[], Awaitable[None]] | None = None
+        """Awaited before topics are looked up for use. It raises `CoreUnreachable` to keep the bridge off them."""
+        self.inherited_restored_ms = 0
+        """When a cluster from which the gateway has moved here was restored from a backup."""
         self._request_timeout_ms = request_timeout_ms
         self._chance = chance
         self._view = ClusterView()
@@ -241,6 +245,8 @@ class KafkaClient:
         Raises:
             CoreUnreachable: the core does not answer, or new partitions got no leader in time.
         """
+        if self.before_use is not None:
+            await self.before_use()
         topics = (await self.refresh(specs)).topics
         missing = {
             name: spec
@@ -285,7 +291,7 @@ class KafkaClient:
             CoreUnreachable: the node does not answer.
         """
         node = self._view.node_at(connection.address)
-        return await node_setting(connection.call, node, _RESTORED) or 0
+        return max(await node_setting(connection.call, node, _RESTORED) or 0, self.inherited_restored_ms)
 
     async def is_built_in_core(self) -> bool:
         """Return whether the cluster is Tidegate's own core. One that hides its nodes' settings counts as another.
