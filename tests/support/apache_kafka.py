@@ -1,4 +1,4 @@
-"""Apache Kafka itself: its command-line tools, and a broker. Maven brings the jars, once for each pom.xml."""
+"""Runs Apache Kafka's command-line tools and clusters. Maven fetches the jars, once for each pom.xml."""
 
 from __future__ import annotations
 
@@ -7,16 +7,29 @@ import hashlib
 import json
 import shlex
 import shutil
+import signal
 import subprocess
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import Any, Final, Self
 
+from kio.schema.describe_quorum.v1.request import DescribeQuorumRequest, PartitionData, TopicData
+from kio.schema.types import TopicName
+from kio.static.primitive import i32
+
+from tests.support.kafka_requests import PartitionView, ask, view_cluster
 from tests.support.peers import peer_is_missing, require_peer
 from tests.support.ports import free_ports
 from tests.support.processes import Process, wait_until
-from tidegate_runtime.address import Address
+from tidegate_cli.local import apache_kafka
+from tidegate_cli.local.apache_kafka import STARTED, class_archive, plan_cluster
+from tidegate_wire.kafka.messages import MessageError
 
 ROOT: Final = Path(__file__).parents[2]
 POM: Final = ROOT / "tests" / "interop" / "apache_kafka" / "pom.xml"
@@ -28,10 +41,10 @@ DOWNLOAD_TRIES: Final = 3
 TOOL_TIMEOUT_S: Final = 60
 START_TIMEOUT_S: Final = 60.0
 
-BRIEF: Final = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m")
-"""For processes that live for seconds: start soon, take little."""
-_SERVER: Final = "kafka.server.KafkaRaftServer"
-_STARTED: Final = "Kafka Server started"
+RECOVERY_TIMEOUT_S: Final = 120.0
+"""For an election, or for a replica to catch up. It is far above what they take, so that only a hang fails."""
+
+BRIEF: Final = apache_kafka.SHORT_LIVED
 
 TOOLS: Final = {
     "kafka-acls": "org.apache.kafka.tools.AclCommand",
@@ -57,8 +70,34 @@ TOOLS: Final = {
 def java_command(main_class: str, *arguments: str, options: Sequence[str] = BRIEF) -> list[str]:
     """What starts a class of Apache Kafka; skips the test where there is no Java, or no way to the jars."""
     java = require_peer("java")
-    logging = "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"
-    return [java, *options, logging, "-cp", f"{maven_jars(POM, 'apache-kafka')}/*", main_class, *arguments]
+    return apache_kafka.java_command(kafka_jars(), main_class, *arguments, options=options, java=java)
+
+
+@cache
+def kafka_jars() -> Path:
+    """The folder with Apache Kafka's jars. The first caller also makes the archive that speeds up every later start."""
+    jars = maven_jars(POM, "apache-kafka")
+    with (jars.parent / "apache-kafka.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not class_archive(jars).exists():
+            _archive_classes(jars)
+    return jars
+
+
+def _archive_classes(jars: Path) -> None:
+    """Start and stop one node, which then writes the classes that it loaded."""
+    require_peer("java")
+    with TemporaryDirectory(dir=jars.parent) as temporary:
+        directory = Path(temporary)
+        (node,) = plan_cluster(jars, directory, free_ports(1), free_ports(1))
+        node.write_properties()
+        subprocess.run(node.format_command(), check=True, capture_output=True, timeout=TOOL_TIMEOUT_S)
+        archive = directory / "classes.jsa"
+        command = node.start_command([*BRIEF, f"-XX:ArchiveClassesAtExit={archive}"])
+        with Process(command, directory / "kafka.log") as process:
+            wait_until(lambda: STARTED in process.output() or not process.running(), START_TIMEOUT_S, "Kafka starts")
+            process.terminate(RECOVERY_TIMEOUT_S)
+            archive.rename(class_archive(jars))
 
 
 def maven_jars(pom: Path, name: str) -> Path:
@@ -135,73 +174,159 @@ class KafkaTools:
         return result.stdout
 
 
-class ApacheKafka:
-    """A cluster of one node, broker and controller in one; it keeps its data and its port over restarts."""
+class ApacheKafkaCluster:
+    """Nodes 1 to `size`, which run inside the `with`. Each keeps its data and its port over restarts.
 
-    def __init__(
-        self, directory: Path, *, java_options: Sequence[str] = BRIEF, listeners=None, properties=None, **settings: str
-    ) -> None:
-        """`properties` by Kafka's names, `settings` with _ for the dot; further `listeners` as ports by protocol."""
+    `settings` replace the safe settings of docs/how-to/kafka.md. With an empty mapping, Kafka's own defaults apply.
+    """
+
+    def __init__(self, directory: Path, size: int = 3, *, java_options: Sequence[str] = BRIEF, settings=None) -> None:
+        require_peer("java")
         self.directory = directory
         self._java_options = java_options
-        port, controller_port = free_ports(2)
-        self.address = Address("127.0.0.1", port)
-        self._config = directory / "server.properties"
-        ports = {"PLAINTEXT": port, "CONTROLLER": controller_port} | (listeners or {})
-        properties = {
-            "process.roles": "broker,controller",
-            "node.id": "1",
-            "listeners": ",".join(f"{name}://127.0.0.1:{number}" for name, number in ports.items()),
-            "controller.listener.names": "CONTROLLER",
-            "controller.quorum.voters": f"1@127.0.0.1:{controller_port}",
-            "log.dirs": str(directory / "data"),
-            "offsets.topic.replication.factor": "1",
-            "offsets.topic.num.partitions": "1",
-            "group.initial.rebalance.delay.ms": "0",
-            # After kill -9 a node is let in again when its last session is over.
-            "broker.heartbeat.interval.ms": "200",
-            "broker.session.timeout.ms": "1000",
-            **(properties or {}),
-        } | {name.replace("_", "."): value for name, value in settings.items()}
-        self._config.write_text("".join(f"{name}={value}\n" for name, value in properties.items()), encoding="utf-8")
-        self._process: Process | None = None
-        self._starts = 0
+        planned = plan_cluster(kafka_jars(), directory, free_ports(size), free_ports(size), settings)
+        self.nodes = {node.node_id: node for node in planned}
+        self.node_ids = tuple(self.nodes)
+        self.bootstrap = ",".join(str(node.address) for node in planned)
+        self._processes: dict[int, Process] = {}
+        self._starts: Counter[int] = Counter()
 
     def __enter__(self) -> Self:
-        cluster_id = "VGlkZWdhdGUtdGVzdHMtMQ"
-        storage = java_command(TOOLS["kafka-storage"], "format", "-t", cluster_id, "-c", str(self._config))
-        subprocess.run(storage, check=True, capture_output=True, timeout=TOOL_TIMEOUT_S)
-        self.start()
+        with ExitStack() as stack:
+            formatting = []
+            for node_id, node in self.nodes.items():
+                node.write_properties()
+                formatting.append(stack.enter_context(Process(node.format_command(), self._log_path(node_id))))
+            for process in formatting:
+                assert process.wait(TOOL_TIMEOUT_S) == 0
+            stack.push(self)  # to kill the nodes if one of them does not get ready
+            self.start()
+            stack.pop_all()
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._process is not None:
-            self._process.__exit__(kind, error, trace)
+        for process in self._processes.values():
+            process.__exit__(kind, error, trace)
 
-    def start(self) -> None:
-        """Start the node; returns when it takes requests."""
-        options = [*self._java_options, f"-Dorg.slf4j.simpleLogger.log.{_SERVER}=info"]
-        command = java_command("kafka.Kafka", str(self._config), options=options)
-        process = self._process = Process(command, self.directory / "kafka.log")
-        self._starts += 1
-        wait_until(
-            lambda: not process.running() or process.output().count(_STARTED) == self._starts,
-            START_TIMEOUT_S,
-            "Apache Kafka has started",
+    def start(self, *node_ids: int) -> None:
+        """Start these nodes, by default all that are down, and wait until they take requests."""
+        self.launch(*node_ids)
+        self.wait_started()
+
+    def launch(self, *node_ids: int) -> None:
+        """Start these nodes, by default all that are down, without waiting for them."""
+        for node_id in node_ids or set(self.node_ids) - set(self.running()):
+            assert node_id not in self.running(), f"node {node_id} runs"
+            self._starts[node_id] = self.output(node_id).count(STARTED)
+            command = self.nodes[node_id].start_command(self._java_options)
+            self._processes[node_id] = Process(command, self._log_path(node_id))
+
+    def wait_started(self) -> None:
+        """Wait until each node that was launched, and not killed since, takes requests."""
+
+        def have_started() -> bool:
+            for process in self._processes.values():
+                assert process.running(), process.output()[-4000:]
+            return all(self.output(node_id).count(STARTED) > self._starts[node_id] for node_id in self._processes)
+
+        wait_until(have_started, START_TIMEOUT_S * len(self.nodes), "Apache Kafka has started")
+
+    def running(self) -> tuple[int, ...]:
+        return tuple(sorted(node_id for node_id, process in self._processes.items() if process.running()))
+
+    def pid(self, node_id: int) -> int:
+        return self._processes[node_id].pid
+
+    def kill(self, *node_ids: int) -> None:
+        """kill -9 these nodes, by default all, at the same moment."""
+        doomed = [self._processes.pop(node_id) for node_id in node_ids or self.running()]
+        for process in doomed:
+            process.send_signal(signal.SIGKILL)
+        for process in doomed:
+            process.kill()
+
+    def restart_all(self) -> None:
+        """kill -9 all nodes, and start them again."""
+        self.kill()
+        self.start()
+
+    def output(self, *node_ids: int) -> str:
+        """The warnings and errors of these nodes, by default of all, over all their starts."""
+        paths = map(self._log_path, node_ids or self.node_ids)
+        return "".join(path.read_text(encoding="utf-8", errors="replace") for path in paths if path.exists())
+
+    def partitions(self, topic: str) -> dict[int, PartitionView]:
+        """A topic's partitions, as the first node that knows the topic reports them."""
+        for node_id in self.running():
+            with suppress(OSError, MessageError):
+                if partitions := view_cluster(self.nodes[node_id].address, topic).partitions:
+                    return partitions
+        return {}
+
+    def leader(self, topic: str, partition: int = 0) -> int:
+        """Wait until a running node leads the partition, and return that node."""
+        return self._wait_for_node(
+            lambda: found.leader if (found := self.partitions(topic).get(partition)) else None,
+            f"{topic}-{partition} has a leader",
         )
-        assert process.running(), process.output()[-4000:]
 
-    def kill(self) -> None:
-        """kill -9."""
-        assert self._process is not None
-        self._process.kill()
+    def controller(self) -> int:
+        """Wait for an active controller, and return it. Kafka's Metadata reports a random broker instead."""
+        metadata_log = TopicData(
+            topic_name=TopicName("__cluster_metadata"), partitions=(PartitionData(partition_index=i32(0)),)
+        )
 
-    def output(self) -> str:
-        """What it has said, over all its starts: warnings and errors."""
-        assert self._process is not None
-        return self._process.output()
+        def active() -> int | None:
+            with suppress(OSError, MessageError):
+                answer = ask(self.nodes[self.running()[0]].address, DescribeQuorumRequest(topics=(metadata_log,)), 5)
+                if answer.topics and not answer.topics[0].partitions[0].error_code:
+                    return int(answer.topics[0].partitions[0].leader_id)
+            return None
+
+        return self._wait_for_node(active, "Kafka has a controller")
+
+    def wait_in_sync(self, topic: str) -> None:
+        """Wait until all replicas of the topic run and are in sync."""
+
+        def in_sync() -> bool:
+            partitions, running = self.partitions(topic).values(), set(self.running())
+            return bool(partitions) and all(set(one.replicas) == set(one.in_sync) & running for one in partitions)
+
+        wait_until(in_sync, RECOVERY_TIMEOUT_S, f"all replicas of {topic} are in sync")
+
+    def _wait_for_node(self, find: Callable[[], int | None], what: str) -> int:
+        found = None
+
+        def is_running() -> bool:
+            nonlocal found
+            found = find()
+            return found in self.running()
+
+        wait_until(is_running, RECOVERY_TIMEOUT_S, what)
+        assert found is not None
+        return found
+
+    def _log_path(self, node_id: int) -> Path:
+        return self.directory / f"kafka-{node_id}.log"
+
+
+class ApacheKafka(ApacheKafkaCluster):
+    """A cluster of one node, with Kafka's own defaults."""
+
+    def __init__(
+        self, directory: Path, *, java_options: Sequence[str] = BRIEF, listeners=None, properties=None, **settings: str
+    ) -> None:
+        """`properties` by Kafka's names, `settings` with _ for the dot; further `listeners` as ports by protocol."""
+        chosen = (properties or {}) | {name.replace("_", "."): value for name, value in settings.items()}
+        super().__init__(directory, 1, java_options=java_options, settings=chosen)
+        node = self.nodes[1]
+        self.address = node.address
+        further = "".join(f",{name}://127.0.0.1:{port}" for name, port in (listeners or {}).items())
+        self.nodes[1] = replace(
+            node, properties={**node.properties, "listeners": node.properties["listeners"] + further}
+        )
 
 
 def json_lines(output: str) -> list[dict[str, Any]]:
