@@ -14,6 +14,7 @@ from bench import (
     drain,
     failover,
     fanout,
+    fleet,
     kafka,
     latency,
     link,
@@ -32,7 +33,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     for module in (
         *(puback, fanout, drain, wear, link),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
-        *(latency, commands, sdk, sink, startup, memory, monitor),
+        *(latency, commands, sdk, sink, startup, memory, monitor, fleet),
     )
 }
 """The benchmark modules.

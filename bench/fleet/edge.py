@@ -1,0 +1,321 @@
+"""Simulates the uplink of one edge, without its disk and its devices.
+
+The handshake, the retransmission timeout and all other timeouts are the real edge's own code and constants. The
+subscriptions, the last will, the reconnect backoff and the status reports follow `tidegate_edge.uplink`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import random
+import secrets
+import ssl
+import time
+from collections import Counter, deque
+from dataclasses import dataclass, field
+from functools import partial
+
+from bench.fleet.connection import Connection
+from bench.fleet.loop import Loop
+from tidegate_cli.local.topology import STREAM
+from tidegate_edge.uplink.broker_client import GREETING_TIMEOUT_S
+from tidegate_edge.uplink.link import RetransmissionTimeout
+from tidegate_edge.uplink.outputs import Reconnect
+from tidegate_edge.uplink.reports import LOOK_INTERVAL_S, QUIET_INTERVAL_S
+from tidegate_edge.uplink.sender import RETRY_MAX_MS, RETRY_MS, SILENT_ROUNDS_MAX
+from tidegate_edge.uplink.settings import UplinkSettings
+from tidegate_edge.uplink.uplink import RECONNECT_FIRST_S, STEADY_S
+from tidegate_edge.uplink.window import Handshake
+from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
+from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
+from tidegate_wire.records import Compression, RecordBatchBuilder, encode_headers, encode_record_body
+from tidegate_wire.uplink.event import (
+    HEADER_EDGE,
+    HEADER_RECEIVED,
+    HEADER_SEQUENCE,
+    HEADER_TOPIC,
+    LOSS_STREAM,
+    partition_for,
+)
+from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, Welcome
+from tidegate_wire.uplink.resumption import OPEN_END, Epoch, StreamLog
+from tidegate_wire.uplink.status_report import Call, DeviceStatus, StatusReport
+from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
+
+BATCH_INTERVAL_S = 10.0
+BATCH_EVENTS = 10
+DEVICES = 20
+
+_STREAMS = (STREAM, LOSS_STREAM)
+_KEEPALIVE_S = UplinkSettings.model_fields["keepalive_s"].default
+_RECONNECT_DELAY_S_MAX = UplinkSettings.model_fields["reconnect_delay_s_max"].default
+_EDGE, _TOPIC, _SEQUENCE, _RECEIVED = map(str.encode, (HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED))
+_REPORT = json.loads(
+    StatusReport(
+        edge="",
+        online=True,
+        software="tidegate-bench",
+        hears_bridge=True,
+        devices_connected=DEVICES,
+        devices_known=DEVICES,
+        devices=tuple(
+            DeviceStatus(name=f"sensor-{number}", connected=True, events=1, last_event_time_ms=time.time_ns() // 10**6)
+            for number in range(DEVICES)
+        ),
+    ).encode()
+)
+"""The fields that all status reports share. Encoding each report from its class would take ten times as long."""
+
+
+@dataclass(slots=True)
+class Tally:
+    """What all edges have seen."""
+
+    served: set[str] = field(default_factory=set)
+    """The edges whose handshake was answered, and whose waiting batches were acknowledged after that."""
+    watched: set[str] = field(default_factory=set)
+    latencies_s: list[float] = field(default_factory=list)
+    """For each batch, the time from when it was due until its acknowledgement."""
+    setbacks: Counter[str] = field(default_factory=Counter)
+    """Counts failed connections, repeated handshakes, retransmissions and errors."""
+
+
+class Edge:
+    """Sends a batch at a fixed interval. A batch waits while the one before it is unacknowledged."""
+
+    def __init__(
+        self, name: str, loop: Loop, tally: Tally, *, source: str, port: int, tls: ssl.SSLContext | None
+    ) -> None:
+        self.name = name
+        self.acknowledged_events = 0
+        self.due_s: deque[float] = deque()
+        """When each unacknowledged batch was due."""
+        self._source, self._port, self._tls, self._loop, self._tally = source, port, tls, loop, tally
+        self._topics = {kind: topic(name, kind) for kind in UplinkKind}
+        self._instance = secrets.token_hex(8)
+        self._started_ms = _wall_ms()
+        self._connection: Connection | None = None
+        self._version = ProtocolVersion.V5
+        self._is_v5_ignored = False
+        self._session = ""
+        self._handshake = Handshake("")
+        self._is_welcomed = False
+        self._began_s = 0.0
+        self._failures = self._unsteady = self._connects = 0
+        self._producer: tuple[ProducerId, ProducerEpoch] | None = None
+        self._partition = 0
+        self._record_batch = b""
+        self._timeout = RetransmissionTimeout()
+        self._transmissions = self._tries = self._retries = self._packet_id = 0
+        self._confirmed_s = 0.0
+        self._watched_until_s = -math.inf
+
+    def start(self) -> None:
+        self._plan_batch(time.monotonic() + random.uniform(0, BATCH_INTERVAL_S))
+        self._loop.at(time.monotonic() + LOOK_INTERVAL_S, self._report)  # once the devices are back
+        self._connect()
+
+    def close(self) -> None:
+        if self._connection is not None:
+            self._connection.close()
+
+    # Connecting
+
+    def _connect(self, version: ProtocolVersion = ProtocolVersion.V5) -> None:
+        self._version = ProtocolVersion.V311 if self._is_v5_ignored else version
+        self._session, self._began_s = secrets.token_hex(8), time.monotonic()
+        will = json.dumps({"edge": self.name, "online": False, "session": self._session}).encode()
+        connect = Connect(
+            client_id=client_id(self.name),
+            version=self._version,
+            keep_alive_s=_KEEPALIVE_S,
+            will=Will(topic=self._topics[UplinkKind.PRESENCE], payload=will, qos=1, retain=True),
+        )
+        self._connection = Connection(self._loop, self, connect, [self._topics[kind] for kind in TO_EDGE], self._tls)
+        self._connection.open(self._source, self._port)
+
+    def subscribed(self) -> None:
+        self._began_s, self._handshake = time.monotonic(), Handshake(self._session)
+        self._connects += 1
+        self._retries = 0
+        self._send_hello(self._connection)
+
+    def lost(self, reason: str) -> None:
+        assert self._connection is not None
+        stage, now_s = self._connection.stage, time.monotonic()
+        self._connection = None
+        self._transmissions += 1
+        self._tally.setbacks[f"{stage}: {reason}"] += 1
+        self._tally.served.discard(self.name)
+        if stage == "CONNACK" and self._version is ProtocolVersion.V5:
+            self._is_v5_ignored = now_s - self._began_s >= GREETING_TIMEOUT_S
+            self._connect(ProtocolVersion.V311)
+            return
+        if self._is_welcomed:
+            self._failures = self._unsteady if now_s - self._began_s < STEADY_S else 0
+            self._unsteady, self._is_welcomed = self._failures + 1, False
+        delay_max_s = min(_RECONNECT_DELAY_S_MAX, RECONNECT_FIRST_S * 2 ** min(self._failures, 16))
+        self._failures += 1
+        self._loop.at(now_s + random.uniform(0, delay_max_s), self._connect)
+
+    def _send_hello(self, connection: Connection | None) -> None:
+        if connection is None or connection.is_closed or self._is_welcomed:
+            return
+        is_repeated = self._handshake.pending is not None
+        output = self._handshake.next_output(1000 * time.monotonic(), wants_producer_id=self._producer is None)
+        if isinstance(output, Reconnect):
+            connection.fail("no handshake")
+            return
+        if output is not None:
+            log = StreamLog(1, False, (Epoch(self._instance, 1, OPEN_END),))
+            hello = Hello(
+                edge=self.name,
+                session=output.session,
+                streams=_STREAMS,
+                wants_producer_id=output.wants_producer_id,
+                features=tuple(Feature),
+                instance=self._instance,
+                address=self._source,
+                logs=dict.fromkeys(_STREAMS, log) if output.wants_producer_id else {},
+            )
+            connection.publish(self._topics[UplinkKind.HELLO], hello.encode())
+            self._tally.setbacks["handshake repeated"] += is_repeated
+        assert self._handshake.deadline_ms is not None
+        self._loop.at(self._handshake.deadline_ms / 1000, partial(self._send_hello, connection))
+
+    def received(self, topic: str, payload: bytes) -> None:
+        if topic == self._topics[UplinkKind.ACK]:
+            self._acknowledged(Ack.decode(payload))
+        elif topic == self._topics[UplinkKind.WELCOME]:
+            if b'"producer_epoch"' in payload:
+                self._welcomed(Welcome.decode(payload))
+            elif (call := Call.decode(payload)) is not None:
+                self._called(call)
+
+    def _welcomed(self, welcome: Welcome) -> None:
+        pending = self._handshake.pending
+        if pending is None or pending.session != welcome.session:
+            return
+        if pending.wants_producer_id:
+            assert welcome.producer_id is not None, welcome
+            self._producer = ProducerId(welcome.producer_id), ProducerEpoch(welcome.producer_epoch)
+            partitions = next(stream.partitions for stream in welcome.streams if stream.name == STREAM)
+            self._partition = partition_for(self.name, partitions)
+        self._handshake.welcomed()
+        self._is_welcomed = True
+        self._report()
+        self._send_next()
+
+    # Batches
+
+    def _plan_batch(self, due_s: float) -> None:
+        self._loop.at(due_s, partial(self._batch_is_due, due_s))
+
+    def _batch_is_due(self, due_s: float) -> None:
+        self.due_s.append(due_s)
+        self._plan_batch(due_s + BATCH_INTERVAL_S)
+        if len(self.due_s) == 1 and self._is_welcomed:
+            self._send_next()
+
+    def _send_next(self) -> None:
+        if not self.due_s:
+            self._tally.served.add(self.name)
+            return
+        assert self._connection is not None
+        now_ms = _wall_ms()
+        self._record_batch = self._record_batch or self._build(now_ms)
+        batch = Batch(stream=STREAM, partition=self._partition, record_batch=self._record_batch, sent_ms=now_ms)
+        self._packet_id = self._connection.publish(self._topics[UplinkKind.BATCH], batch.encode())
+        self._transmissions += 1
+        self._tries += 1
+
+    def _build(self, now_ms: int) -> bytes:
+        assert self._producer is not None
+        builder = RecordBatchBuilder(*self._producer, BatchSequence(self.acknowledged_events), Compression.ZSTD)
+        edge, received = (_EDGE, self.name.encode()), (_RECEIVED, b"%d" % now_ms)
+        for sequence in range(self.acknowledged_events + 1, self.acknowledged_events + 1 + BATCH_EVENTS):
+            headers = encode_headers((edge, (_TOPIC, b"temperature"), (_SEQUENCE, b"%d" % sequence), received))
+            value = b'{"value":%d,"unit":"Cel"}' % random.getrandbits(20)
+            builder.append_encoded(now_ms, encode_record_body(b"sensor-%d" % (sequence % DEVICES), value, headers))
+        return bytes(builder.build())
+
+    def confirmed(self, packet_id: int) -> None:
+        if packet_id == self._packet_id and self._record_batch and self._is_welcomed:
+            self._confirmed_s = time.monotonic()
+            self._resend_after(self._timeout.timeout_ms(self._retries))
+
+    def _resend_after(self, delay_ms: float) -> None:
+        self._loop.at(time.monotonic() + delay_ms / 1000, partial(self._resend, self._transmissions))
+
+    def _resend(self, transmission: int) -> None:
+        if transmission != self._transmissions or self._connection is None:
+            return
+        self._retries += 1
+        if self._retries >= SILENT_ROUNDS_MAX and self._confirmed_s:
+            self._connection.fail("no acknowledgement")
+        else:
+            self._tally.setbacks["batch repeated"] += 1
+            self._send_next()
+
+    def _acknowledged(self, ack: Ack) -> None:
+        if not (self._record_batch and self._is_welcomed) or ack.base_sequence != self.acknowledged_events:
+            return
+        self._transmissions += 1
+        if ack.error is not None:
+            assert ack.error.retriable, ack
+            self._tally.setbacks[ack.error.code] += 1
+            self._confirmed_s = 0.0  # The bridge is not silent.
+            self._resend_after(min(RETRY_MAX_MS, RETRY_MS * 2 ** min(self._retries, 16)))
+            return
+        now_s = time.monotonic()
+        if self._tries == 1:
+            self._timeout.measured(1000 * (now_s - max(self._confirmed_s, self.due_s[0])))
+        self._tally.latencies_s.append(now_s - self.due_s.popleft())
+        self.acknowledged_events += BATCH_EVENTS
+        self._record_batch, self._tries, self._retries = b"", 0, 0
+        self._send_next()
+
+    # Status reports
+
+    def _called(self, call: Call) -> None:
+        now_s = time.monotonic()
+        self._watched_until_s = max(self._watched_until_s, now_s + call.watched_for_ms / 1000)
+        if not call.watched_for_ms:
+            self._report()
+        elif self.name not in self._tally.watched:
+            self._tally.watched.add(self.name)
+            self._report_while_watched()
+
+    def _report_while_watched(self) -> None:
+        self._report()
+        if (now_s := time.monotonic()) < self._watched_until_s:
+            self._loop.at(now_s + LOOK_INTERVAL_S, self._report_while_watched)
+        else:
+            self._tally.watched.discard(self.name)
+
+    def _report(self) -> None:
+        if self._connection is None or not self._is_welcomed:
+            return
+        is_watched, waiting = time.monotonic() < self._watched_until_s, BATCH_EVENTS * len(self.due_s)
+        fields = _REPORT | {
+            "edge": self.name,
+            "session": self._session,
+            "time_ms": _wall_ms(),
+            "started_ms": self._started_ms,
+            "interval_ms": round(1000 * (LOOK_INTERVAL_S if is_watched else QUIET_INTERVAL_S)),
+            "watched": is_watched,
+            "connects": self._connects,
+            "address": self._source,
+            "backlog_events": waiting,
+            "received_events": self.acknowledged_events + waiting,
+            "streams": [
+                {"name": STREAM, "stored": self.acknowledged_events + waiting, "freed": self.acknowledged_events}
+            ],
+        }
+        payload = json.dumps(fields, separators=(",", ":")).encode()
+        self._connection.publish(self._topics[UplinkKind.PRESENCE], payload, retain=True)
+
+
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,149 @@
+"""Starts the gateway that the fleet connects to: one bridge, and one node of the built-in core or of Apache Kafka."""
+
+from __future__ import annotations
+
+import secrets
+import ssl
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from confluent_kafka import Consumer, Producer, TopicPartition
+from tests.support.apache_kafka import ApacheKafka
+from tests.support.certificates import Authority, tls_options
+from tests.support.ports import free_ports
+from tests.support.processes import Process, TidegatePart, wait_until
+
+from bench.apache_kafka import SERVER_OPTIONS, require_java
+from tidegate_bridge.settings import BridgeSettings
+from tidegate_cli.local import topology
+from tidegate_cli.local.processes import TIDEGATE
+from tidegate_cli.pki import read_authority
+from tidegate_cli.sites import SiteOffice
+from tidegate_runtime.enrolment import SITES_STREAM
+from tidegate_runtime.enrolment.signing import Signer, Statement, fingerprint, new_key, pem
+from tidegate_runtime.enrolment.site_list import SiteRecord
+from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_SEQUENCE
+
+VARIANTS = {"core": "built-in core", "kafka": "Apache Kafka", "tls": "built-in core, TLS"}
+START_S_MAX = 120.0
+
+
+class FleetGateway:
+    """With the variant `tls`, all connections use mutual TLS, and every site has joined and is in the site list."""
+
+    def __init__(self, variant: str, sites: Sequence[str], directory: Path, stack: ExitStack) -> None:
+        self._directory, self._stack = directory, stack
+        self.port, core_port, join_port = free_ports(3)
+        self.core = f"127.0.0.1:{core_port}"
+        self.contexts: dict[str, ssl.SSLContext] = {}
+        """Each site's TLS context. The sites don't verify the bridge, because that is work for their own machines."""
+        self.pids: dict[str, int] = {}
+        self._client: dict[str, str | int] = {"log_level": 0}
+        self._login: list[str] = []
+        self._bridge_options: list[str] = []
+        if len(sites) > BridgeSettings.model_fields["connections_max"].default:
+            self._bridge_options += ["--connections-max", str(len(sites))]
+        core_options = self._secure(f"127.0.0.1:{join_port}") if variant == "tls" else []
+        if variant == "kafka":
+            self._start_kafka()
+        else:
+            self._start("core", topology.core_node(1, self.core, directory / "core", *core_options)).wait_ready()
+        self._client["bootstrap.servers"] = self.core
+        self.start_bridge().wait_ready(START_S_MAX)
+        if variant == "tls":
+            self._enrol(sites)
+
+    def start_bridge(self) -> TidegatePart:
+        self.bridge = self._start("bridge", topology.bridge(f"127.0.0.1:{self.port}", self.core, *self._bridge_options))
+        return self.bridge
+
+    def start_monitor(self) -> Process:
+        """Start `tidegate tui` on its screen of edges. It draws as usual, but into no terminal."""
+        picture = ["--screenshot", str(self._directory / "monitor.svg"), "--seconds", "3600"]
+        command = [*TIDEGATE, "tui", "--core", self.core, "--screen", "edges", *picture, *self._login]
+        monitor = self._stack.enter_context(Process(command, self._directory / "monitor.log"))
+        self.pids["monitor"] = monitor.pid
+        return monitor
+
+    def stored_events(self) -> dict[str, int]:
+        """Count each edge's events in the stream, and check that they have no gap, no duplicate and are in order."""
+        consumer = Consumer(self._client | {"group.id": "bench-fleet", "enable.partition.eof": True})
+        stored: dict[bytes, int] = {}
+        try:
+            partitions = consumer.list_topics(topology.STREAM, timeout=30).topics[topology.STREAM].partitions
+            consumer.assign([TopicPartition(topology.STREAM, number, 0) for number in partitions])
+            unread, deadline_s = set(partitions), time.monotonic() + 5 * START_S_MAX
+            while unread:
+                assert time.monotonic() < deadline_s, f"partitions {unread} were not read to their end"
+                for message in consumer.consume(10_000, timeout=0.2):
+                    if message.error() is not None:
+                        unread.discard(message.partition())
+                        continue
+                    headers = dict(message.headers())
+                    edge, sequence = headers[HEADER_EDGE], int(headers[HEADER_SEQUENCE])
+                    assert sequence == stored.get(edge, 0) + 1, f"{edge!r}: {sequence} follows {stored.get(edge)}"
+                    stored[edge] = sequence
+        finally:
+            consumer.close()
+        return {edge.decode(): events for edge, events in stored.items()}
+
+    def _start(self, name: str, arguments: list[str]) -> TidegatePart:
+        home = self._directory / f"{name}-{time.monotonic_ns()}"
+        home.mkdir()
+        part = self._stack.enter_context(TidegatePart(arguments, home, name=name))
+        self.pids[name] = part.pid
+        return part
+
+    def _start_kafka(self) -> None:
+        require_java()
+        (self._directory / "kafka").mkdir()
+        kafka = self._stack.enter_context(ApacheKafka(self._directory / "kafka", java_options=SERVER_OPTIONS))
+        self.core, self.pids["core"] = str(kafka.address), kafka.pid(1)
+
+    def _secure(self, join: str) -> list[str]:
+        """Create the CAs and the servers' certificates, and return the core's options."""
+        authority = Authority(self._directory / "pki")
+        self._site_authority = SiteOffice(authority.directory).open(join=join, uplink=f"mqtts://127.0.0.1:{self.port}")
+        admin = authority.identity("admin", role="admin")
+        self._login = tls_options(admin)
+        self._client |= {
+            "security.protocol": "SSL",
+            "ssl.ca.location": str(admin.authorities),
+            "ssl.certificate.location": str(admin.certificate),
+            "ssl.key.location": str(admin.key),
+        }
+        self._bridge_options += [
+            *tls_options(authority.identity("bridge", role="bridge")),
+            *("--site-authority", str(self._site_authority), "--join-listen", join),
+            *("--site-list-file", str(self._directory / "site-list.jsonl")),
+        ]
+        return tls_options(authority.identity("core", role="node"))
+
+    def _enrol(self, sites: Sequence[str]) -> None:
+        """Give each site a certificate, and write its join into the site list, as a bridge does."""
+        signer = read_authority(self._directory / "pki")
+        site_signer = Signer.read(self._site_authority, self._site_authority)
+        starts = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=1)
+        producer = Producer(self._client | {"batch.num.messages": 50, "allow.auto.create.topics": False})
+        file, starts_s = self._directory / "site.pem", int(starts.timestamp())
+        for site in sites:
+            key = new_key()
+            token = Statement(kind="join", name=site, starts_s=starts_s, expires_s=starts_s, nonce=secrets.token_hex(8))
+            record = SiteRecord(token, signer.state(token), fingerprint(key.public_key()))
+            producer.produce(SITES_STREAM, record.encode(), site, partition=0)
+            ends = starts + timedelta(days=365)
+            certificate = site_signer.certify(site, key.public_key(), starts=starts, ends=ends, role="edge")
+            file.write_bytes(pem(certificate) + pem(key))
+            context = self.contexts[site] = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.load_cert_chain(file)
+        assert not producer.flush(START_S_MAX)
+        copy = self._directory / "site-list.jsonl"
+        wait_until(
+            lambda: copy.exists() and copy.read_bytes().count(b"\n") >= len(sites),
+            START_S_MAX,
+            "the bridge has read the site list",
+        )
