@@ -11,6 +11,8 @@ from datetime import timedelta
 from typing import Any, Final
 
 from kio.schema.create_topics.v5 import request as create_topics
+from kio.schema.create_topics.v5.response import CreateTopicsResponse
+from kio.schema.delete_records.v1 import request as delete_records
 from kio.schema.fetch.v11 import request as fetch
 from kio.schema.fetch.v11.response import FetchResponse
 from kio.schema.init_producer_id.v1 import request as init_producer_id
@@ -26,11 +28,18 @@ from kio.static.primitive import i8, i16, i32, i32Timedelta, i64
 from tidegate_bridge.kafka import produce
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.conversation import VersionRange
+from tidegate_runtime.kafka_client.stream_creation import Answer
 from tidegate_wire.identifiers import NodeId, Offset, ProducerEpoch, ProducerId
+from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
+from tidegate_wire.kafka.topic_settings import StreamOptions
 
 EARLIEST: Final = -2
 """The timestamp that asks ListOffsets for the log's start."""
+LATEST: Final = -1
+"""The timestamp that asks ListOffsets for the high watermark."""
+
+_NOT_REPORTED: Final = -(2**31)
 
 VERSIONS_NEEDED: Final = {
     produce.API_KEY: produce.API_VERSION,
@@ -55,6 +64,12 @@ class TopicMetadata:
     error_code: ErrorCode
     leaders: tuple[NodeId | None, ...]
     """The leader of each partition, or None where there is none now. It is empty if the topic does not exist."""
+    replicas: int = 0
+    """The number of replicas of the partition that has the fewest."""
+    topic_id: str = ""
+    """In hexadecimal. It is empty unless the request was a `topic_ids_request`."""
+    may_delete: bool = True
+    """False if the request asked for the allowed operations, and Delete is not among them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,26 +112,30 @@ def missing_versions(offered: Mapping[int, VersionRange]) -> dict[int, int]:
     }
 
 
-def metadata_request(topics: Iterable[str]) -> metadata.MetadataRequest:
-    """Asks for nodes, controller and `topics`; creates nothing."""
+def metadata_request(topics: Iterable[str] | None) -> metadata.MetadataRequest:
+    """Ask for the nodes, the controller and the topics (None means all of them), without creating any topic."""
+    asked = [metadata.MetadataRequestTopic(name=TopicName(name)) for name in topics or ()]
     return metadata.MetadataRequest(
-        topics=tuple([metadata.MetadataRequestTopic(name=TopicName(name)) for name in topics]),
+        topics=None if topics is None else tuple(asked),
         allow_auto_topic_creation=False,
         include_cluster_authorized_operations=False,
         include_topic_authorized_operations=False,
     )
 
 
-def topic_ids_request(topics: Iterable[str]) -> metadata_with_ids.MetadataRequest:
-    """Ask for topic ids.
+def topic_ids_request(
+    topics: Iterable[str] | None, *, with_operations: bool = False
+) -> metadata_with_ids.MetadataRequest:
+    """Ask for topic ids, and optionally for the operations that ACLs allow on the topics.
 
-    This is the only optional request, because Apache Kafka has topic ids only since 2.8 (KIP-516).
+    This request is optional, because Apache Kafka has topic ids only since 2.8 (KIP-516).
     """
+    asked = [metadata_with_ids.MetadataRequestTopic(topic_id=None, name=TopicName(name)) for name in topics or ()]
     return metadata_with_ids.MetadataRequest(
-        topics=tuple([metadata_with_ids.MetadataRequestTopic(topic_id=None, name=TopicName(name)) for name in topics]),
+        topics=None if topics is None else tuple(asked),
         allow_auto_topic_creation=False,
         include_cluster_authorized_operations=False,
-        include_topic_authorized_operations=False,
+        include_topic_authorized_operations=with_operations,
     )
 
 
@@ -130,7 +149,14 @@ def read_metadata(response: MetadataResponse) -> ClusterMetadata:
                 raise MessageError(f"Metadata: topic {topic.name} has no partition {len(leaders) - 1}")
             if partition.leader_id >= 0:
                 leaders[partition.partition_index] = NodeId(partition.leader_id)
-        topics[topic.name] = TopicMetadata(error_code=topic.error_code, leaders=tuple(leaders))
+        topic_id, operations = getattr(topic, "topic_id", None), topic.topic_authorized_operations
+        topics[topic.name] = TopicMetadata(
+            error_code=topic.error_code,
+            leaders=tuple(leaders),
+            replicas=min([len(partition.replica_nodes) for partition in topic.partitions], default=0),
+            topic_id="" if topic_id is None else topic_id.hex,
+            may_delete=operations == _NOT_REPORTED or bool(operations >> Operation.DELETE & 1),
+        )
     return ClusterMetadata(
         cluster_id=response.cluster_id or "",
         nodes={NodeId(broker.node_id): Address(broker.host, broker.port) for broker in response.brokers},
@@ -139,29 +165,28 @@ def read_metadata(response: MetadataResponse) -> ClusterMetadata:
     )
 
 
-def create_topics_request(specs: Mapping[str, TopicSpec], timeout_ms: int) -> create_topics.CreateTopicsRequest:
-    """Creates topics with the core's own replication factor."""
-    return create_topics.CreateTopicsRequest(
-        topics=tuple(
-            [
-                create_topics.CreatableTopic(
-                    name=TopicName(name),
-                    num_partitions=i32(spec.partitions),
-                    replication_factor=i16(-1),
-                    assignments=(),
-                    configs=tuple(
-                        [
-                            create_topics.CreatableTopicConfig(name=key, value=value)
-                            for key, value in {**spec.configs, **spec.configs_if_known}.items()
-                        ]
-                    ),
-                )
-                for name, spec in specs.items()
-            ]
+def create_topic_request(
+    name: str, partitions: int, options: StreamOptions, *, timeout_ms: int, only_check: bool
+) -> create_topics.CreateTopicsRequest:
+    """Create a topic, or with `only_check` ask whether the cluster would."""
+    topic = create_topics.CreatableTopic(
+        name=TopicName(name),
+        num_partitions=i32(partitions),
+        replication_factor=i16(options.replicas or -1),
+        assignments=(),
+        configs=tuple(
+            [create_topics.CreatableTopicConfig(name=key, value=text) for key, text in options.settings.items()]
         ),
-        timeout=_milliseconds(timeout_ms),
-        validate_only=False,
     )
+    return create_topics.CreateTopicsRequest(
+        topics=(topic,), timeout=_milliseconds(timeout_ms), validate_only=only_check
+    )
+
+
+def read_created(response: CreateTopicsResponse) -> Answer:
+    """Return the result for the one requested topic."""
+    topic = _only(response.topics)
+    return Answer(topic.error_code, topic.error_message)
 
 
 def init_producer_id_request() -> init_producer_id.InitProducerIdRequest:
@@ -176,12 +201,37 @@ def read_producer_id(response: InitProducerIdResponse) -> tuple[ErrorCode, Produ
 
 def earliest_offset_request(topic: str, partition: int) -> list_offsets.ListOffsetsRequest:
     """Asks where the partition's log begins."""
-    asked = list_offsets.ListOffsetsPartition(partition_index=i32(partition), timestamp=i64(EARLIEST))
-    return list_offsets.ListOffsetsRequest(
-        replica_id=BrokerId(-1),
-        isolation_level=i8(0),
-        topics=(list_offsets.ListOffsetsTopic(name=TopicName(topic), partitions=(asked,)),),
-    )
+    return offsets_request({topic: {partition: EARLIEST}})
+
+
+def offsets_request(asked: Mapping[str, Mapping[int, int]]) -> list_offsets.ListOffsetsRequest:
+    """Ask for offsets, given `EARLIEST` or `LATEST` for each topic and partition."""
+    schema: Any = list_offsets  # kio has a distinct type for every number
+    topics = [
+        schema.ListOffsetsTopic(
+            name=name,
+            partitions=tuple(
+                [schema.ListOffsetsPartition(partition_index=index, timestamp=which) for index, which in some.items()]
+            ),
+        )
+        for name, some in asked.items()
+    ]
+    return list_offsets.ListOffsetsRequest(replica_id=BrokerId(-1), isolation_level=i8(0), topics=tuple(topics))
+
+
+def delete_request(offsets: Mapping[str, Mapping[int, int]], timeout_ms: int) -> delete_records.DeleteRecordsRequest:
+    """Delete the records below an offset in each topic and partition."""
+    schema: Any = delete_records
+    topics = [
+        schema.DeleteRecordsTopic(
+            name=name,
+            partitions=tuple(
+                [schema.DeleteRecordsPartition(partition_index=index, offset=offset) for index, offset in some.items()]
+            ),
+        )
+        for name, some in offsets.items()
+    ]
+    return delete_records.DeleteRecordsRequest(topics=tuple(topics), timeout=_milliseconds(timeout_ms))
 
 
 def read_offset(response: ListOffsetsResponse) -> tuple[ErrorCode, Offset]:

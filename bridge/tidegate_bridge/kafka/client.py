@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Self, TypeVar
 
@@ -15,15 +14,18 @@ import structlog
 from tidegate_bridge.errors import Backoff, Chance, CoreRefused, CoreTooOld, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.api import ClusterView
-from tidegate_bridge.kafka.limits import ClusterLimits, node_setting
+from tidegate_bridge.kafka.limits import ClusterLimits, node_setting, read_node_settings
 from tidegate_bridge.kafka.produce import ProduceResult, decode_produce_response, encode_produce
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection, diagnosed
 from tidegate_runtime.kafka_client.conversation import ApiMissing, LoginRefused
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.stream_creation import Answer, create_with_safeguards
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset, ProducerEpoch, ProducerId
+from tidegate_wire.kafka import topic_settings
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
+from tidegate_wire.kafka.topic_settings import StreamOptions
 
 THROTTLE_TOLD_INTERVAL_S: Final = 600.0
 
@@ -134,8 +136,6 @@ class KafkaClient:
         self._request_timeout_ms = request_timeout_ms
         self._chance = chance
         self._view = ClusterView()
-        self._kind: tuple[str, bool] | None = None
-        """A cluster id, and whether that cluster is the built-in core."""
         self._pool = ConnectionPool(self._connect, lambda failures: RECONNECT.delay_ms(failures, chance) / 1000)
         self._watch: asyncio.Task[None] | None = None
         self._wanted_topics: set[str] = set()
@@ -228,7 +228,7 @@ class KafkaClient:
         async with self._refreshing:
             topics, self._wanted_topics = self._wanted_topics, set()
             self._next_refresh = None
-            response = await self._call_any(api.metadata_request(topics))
+            response = await self.call_any(api.metadata_request(topics))
             metadata = api.read_metadata(response)
             self._view.update(metadata)
             return metadata
@@ -257,9 +257,11 @@ class KafkaClient:
         missing = {name: spec for name, spec in missing.items() if name not in withheld}
         not_made: dict[str, int | CoreRefused] = {}
         if missing:
-            for name, refusal in (await self._create_topics(missing)).items():
-                self.limits.not_created(name, missing[name], refusal)
-                not_made[name] = refusal
+            defaults = None if await self.is_built_in_core() else await self._defaults()
+            for name, spec in missing.items():
+                if (refusal := await self._create_topic(name, spec, defaults)) is not None:
+                    self.limits.not_created(name, spec, refusal)
+                    not_made[name] = refusal
             created = missing.keys() - not_made.keys()
             topics = topics | await self._wait_for_leaders(created)
         found: dict[str, int | CoreRefused] = {}
@@ -269,7 +271,7 @@ class KafkaClient:
                 found[name] = len(topic.leaders)
             else:
                 found[name] = refused(f"topic {name}", topic.error_code)
-        await self._look_at_limits([name for name, partitions in found.items() if isinstance(partitions, int)])
+        await self._look_at_limits({name: topics[name].replicas for name in found if topics[name].leaders})
         return found | not_made
 
     async def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
@@ -279,7 +281,7 @@ class KafkaClient:
             CoreUnreachable: no node answered.
         """
         try:
-            response = await self._call_any(api.topic_ids_request(topics))
+            response = await self.call_any(api.topic_ids_request(topics))
         except ApiMissing:
             return {}
         return {topic.name: topic.topic_id.hex for topic in response.topics if topic.topic_id is not None}
@@ -294,65 +296,62 @@ class KafkaClient:
         return max(await node_setting(connection.call, node, _RESTORED) or 0, self.inherited_restored_ms)
 
     async def is_built_in_core(self) -> bool:
-        """Return whether the cluster is Tidegate's own core. One that hides its nodes' settings counts as another.
+        """Return whether the cluster is Tidegate's own core.
 
         Raises:
             CoreUnreachable: no node answered.
         """
-        cluster_id = self.cluster_id
-        if self._kind is not None and self._kind[0] == cluster_id:
-            return self._kind[1]
-        last_error: TidegateError = CoreUnreachable("the cluster has not named any of its nodes yet")
-        for address in self._candidates():
-            if (node := self._view.node_at(address)) is None:
-                continue
-            try:
-                is_built_in = await node_setting(partial(self._call, address), node, _RESTORED) is not None
-            except TidegateError as error:
-                last_error = error
-            else:
-                self._kind = cluster_id, is_built_in
-                return is_built_in
-        raise last_error
+        if not self._pool.open_ones():
+            await self.refresh(())
+        for connection in self._pool.open_ones():
+            return topic_settings.is_built_in_core(connection.conversation.versions)
+        raise CoreUnreachable("the core has closed the connection")
 
-    async def _look_at_limits(self, topics: Sequence[str]) -> None:
-        await self.limits.look_at_topics(self._call_any, topics)
+    async def _defaults(self) -> dict[str, str]:
+        """Return those of the cluster's defaults for new topics that it reveals. One node stands for all."""
+        failure = CoreUnreachable("the cluster has not named any of its nodes yet")
+        for address in self._candidates():
+            if (node := self._view.node_at(address)) is not None:
+                try:
+                    return await read_node_settings(partial(self._call, address), node, topic_settings.NODE_SETTINGS)
+                except CoreUnreachable as error:
+                    failure = error
+        raise failure
+
+    async def _look_at_limits(self, replicas: Mapping[str, int]) -> None:
+        await self.limits.look_at_topics(self.call_any, replicas, is_built_in=await self.is_built_in_core())
         for address in self._candidates():
             if (node := self._view.node_at(address)) is not None:
                 await self.limits.look_at_node(partial(self._call, address), node)
                 return
 
-    async def _create_topics(self, specs: Mapping[str, api.TopicSpec]) -> dict[str, CoreRefused]:
-        not_made = await self._ask_for_topics(specs)
-        plain = {
-            name: replace(specs[name], configs_if_known={})
-            for name, refusal in not_made.items()
-            if refusal.code in (ErrorCode.invalid_config, ErrorCode.policy_violation) and specs[name].configs_if_known
-        }
-        if not plain:
-            return not_made
-        return {name: refusal for name, refusal in not_made.items() if name not in plain} | (
-            await self._ask_for_topics(plain)
-        )
+    async def _create_topic(
+        self, name: str, spec: api.TopicSpec, defaults: Mapping[str, str] | None
+    ) -> CoreRefused | None:
+        """Create a topic, or return why the cluster refuses it. `defaults` is None for the built-in core."""
 
-    async def _ask_for_topics(self, specs: Mapping[str, api.TopicSpec]) -> dict[str, CoreRefused]:
-        request = api.create_topics_request(specs, self._request_timeout_ms)
-        controller = self._view.controller_address()
-        if controller is None:
-            response = await self._call_any(request)
-        else:
-            response = await self._call(controller, request)
-        not_made: dict[str, CoreRefused] = {}
-        for topic in response.topics:
-            if topic.error_code is ErrorCode.none:
-                _log.info("topic_created", topic=topic.name, partitions=specs[topic.name].partitions)
-            elif topic.error_code is ErrorCode.topic_already_exists:
-                continue  # another bridge was faster
-            elif topic.error_code.retriable:
-                raise CoreUnreachable(f"topic {topic.name} can't be created now: {topic.error_code.name}")
-            else:
-                not_made[topic.name] = refused(f"topic {topic.name}", topic.error_code, topic.error_message)
-        return not_made
+        async def create(options: StreamOptions, *, only_check: bool) -> Answer:
+            request = api.create_topic_request(
+                name, spec.partitions, options, timeout_ms=self._request_timeout_ms, only_check=only_check
+            )
+            controller = self._view.controller_address()
+            response = await (self.call_any(request) if controller is None else self._call(controller, request))
+            return api.read_created(response)
+
+        asked = StreamOptions(settings=spec.configs)
+        safeguards: list[topic_settings.Safeguard] = [
+            (StreamOptions(settings=dict([one])),) for one in spec.configs_if_known.items()
+        ]
+        if defaults is not None:
+            safeguards += topic_settings.safeguards(name, asked, node=defaults, nodes=len(self.nodes()))
+        code, message = await create_with_safeguards(create, asked, safeguards)
+        if code is ErrorCode.none:
+            self.limits.created(name, spec, defaults)
+        elif code.retriable:
+            raise CoreUnreachable(f"topic {name} can't be created now: {code.name}")
+        elif code is not ErrorCode.topic_already_exists:  # another bridge may have been faster
+            return refused(f"topic {name}", code, message)
+        return None
 
     async def _wait_for_leaders(self, names: Iterable[str]) -> dict[str, api.TopicMetadata]:
         wanted = set(names)
@@ -378,7 +377,7 @@ class KafkaClient:
             CoreUnreachable: no answer, or no producer id is available at the moment.
             CoreRefused: the core does not give one.
         """
-        response = await self._call_any(api.init_producer_id_request())
+        response = await self.call_any(api.init_producer_id_request())
         code, producer_id, producer_epoch = api.read_producer_id(response)
         _raise_for(code, "a producer id")
         return producer_id, producer_epoch
@@ -443,7 +442,12 @@ class KafkaClient:
         _raise_for(code, f"partition {partition} of {topic}")
         return answer
 
-    async def _call_any(self, request: Any) -> Any:
+    async def call_any(self, request: Any) -> Any:
+        """Send a request to one node after another, until one answers.
+
+        Raises:
+            CoreUnreachable: no node answered.
+        """
         last_error: TidegateError | None = None
         for address in self._candidates():
             try:

@@ -1,12 +1,12 @@
-"""Checks the cluster's limits before the first batch, and warns once about each that would affect the bridge.
+"""Checks the settings of the cluster and of each stream that the bridge uses, and warns once about each problem.
 
-If a cluster does not reveal its settings, the bridge assumes that they fit.
+`tidegate_wire.kafka.topic_settings` does the judging. A setting that the cluster does not reveal is assumed to fit.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import structlog
@@ -17,9 +17,8 @@ from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_runtime.kafka_client.conversation import ApiMissing
 from tidegate_wire.errors import TidegateError
-
-PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 3_600_000
-"""An edge's outage may last a weekend or longer."""
+from tidegate_wire.kafka import topic_settings
+from tidegate_wire.kafka.topic_settings import MESSAGE_BYTES, PRODUCER_EXPIRATION, REPLICATION, RETENTION, Problem
 
 BATCH_BYTES_MIN: Final = 1024
 """The lowest batch size limit that the bridge gives an edge."""
@@ -27,8 +26,6 @@ BATCH_BYTES_MIN: Final = 1024
 TOPICS_TOLD_MAX: Final = 1000
 
 _TOPIC, _BROKER = 2, 4
-_BATCH_BYTES: Final = "max.message.bytes"
-_EXPIRATION: Final = "producer.id.expiration.ms"
 
 Call = Callable[[Any], Awaitable[Any]]
 
@@ -36,12 +33,13 @@ _log = structlog.get_logger()
 
 
 class ClusterLimits:
-    """The cluster's limits, compared with one bridge's `batch_bytes_max`."""
+    """What one bridge has found out about the settings of the cluster and its topics."""
 
     def __init__(self, batch_bytes_max: int) -> None:
         self._wanted_bytes = batch_bytes_max
         self._topics: dict[str, int] = {}
         """The largest batch that each topic accepts, capped at the bridge's setting."""
+        self._problems: dict[str, list[Problem]] = {}
         self._not_created: set[str] = set()
         self._knows_node = False
 
@@ -53,25 +51,51 @@ class ClusterLimits:
         """
         return max(BATCH_BYTES_MIN, max(self._topics.values(), default=self._wanted_bytes))
 
-    async def look_at_topics(self, call: Call, names: Iterable[str]) -> None:
-        """Ask for the limits of the topics that were not checked yet.
+    @property
+    def retention_by_event_time(self) -> list[str]:
+        """The streams that this bridge uses, and from which Kafka would delete an old backlog."""
+        return sorted(name for name, found in self._problems.items() if RETENTION in {one.setting for one in found})
+
+    async def look_at_topics(self, call: Call, replicas: Mapping[str, int], *, is_built_in: bool) -> None:
+        """Check the topics that were not checked yet, given each one's number of replicas.
 
         Raises:
             CoreUnreachable: no answer; they are asked about again.
         """
-        new = set(names) - self._topics.keys()
-        if not new:
-            return
-        sizes = await _numbers(call, _TOPIC, new, _BATCH_BYTES)
-        for topic in sorted(new):
-            size_bytes = min(sizes.get(topic, self._wanted_bytes), self._wanted_bytes)
+        new = sorted(replicas.keys() - self._topics.keys())
+        settings = await read_topic_settings(call, new)
+        if not is_built_in:
+            self._problems = {topic: [] for topic in new} | self._problems
+        for topic in settings:
+            size_bytes = min(topic_settings.number(settings[topic], MESSAGE_BYTES) or 2**31, self._wanted_bytes)
             if size_bytes < self._wanted_bytes and size_bytes not in self._topics.values():
                 _log.warning(
                     "core_limit",
                     limit=f"{topic} takes batches of {size_bytes} bytes at most: a larger event can't be stored",
-                    remedy=f"raise {_BATCH_BYTES} to {self._wanted_bytes}, or set batch_bytes_max = {size_bytes}",
+                    remedy=f"raise {MESSAGE_BYTES} to {self._wanted_bytes}, or set batch_bytes_max = {size_bytes}",
                 )
             self._topics[topic] = size_bytes
+            self.judge(topic, settings[topic], replicas[topic])
+
+    def judge(self, topic: str, settings: Mapping[str, str], replicas: int) -> None:
+        """Warn about the new problems of a topic, if this bridge uses it. The settings may have changed."""
+        if topic not in self._problems:
+            return
+        # The size limit has its own warning, because the bridge adapts to it.
+        found = topic_settings.stream_problems(topic, settings, replicas=replicas, batch_bytes=0) if settings else []
+        if not settings:
+            found.append(Problem(setting="", text="its settings can't be checked, and its retention isn't enforced"))
+        for problem in found:
+            # Only a problem with retention is logged for every stream. The others usually affect all streams.
+            others = [self._problems[topic]] if problem.setting == RETENTION else self._problems.values()
+            if not any(problem in known for known in others):
+                _log.warning("core_limit", limit=f"stream {topic}: {problem.text}", remedy=_remedy(topic, problem))
+        self._problems[topic] = found
+
+    def forget_others(self, topics: Iterable[str]) -> None:
+        """Forget the problems of the topics that were deleted, given those that exist."""
+        for topic in self._problems.keys() - set(topics):
+            self._problems[topic] = []
 
     async def look_at_node(self, call: Call, node: int) -> None:
         """Ask for a node's limits, unless one has already answered. One node stands for all."""
@@ -79,16 +103,27 @@ class ClusterLimits:
             return
         self._knows_node = True
         try:
-            expiration_ms = await node_setting(call, node, _EXPIRATION)
+            expiration_ms = await node_setting(call, node, PRODUCER_EXPIRATION)
         except TidegateError:
             self._knows_node = False
             return
-        if expiration_ms is not None and expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
+        if problem := topic_settings.expiration_problem(expiration_ms):
+            remedy = (
+                f"set {PRODUCER_EXPIRATION} to {topic_settings.PRODUCER_EXPIRATION_MS_MAX}, or make consumers skip "
+                "duplicate sequence numbers"
+            )
+            _log.warning("core_limit", limit=problem.text, remedy=remedy)
+
+    def created(self, topic: str, spec: TopicSpec, node: Mapping[str, str] | None) -> None:
+        """This bridge has created a topic. `node` holds the cluster's defaults, or is None for the built-in core."""
+        _log.info("topic_created", topic=topic, partitions=spec.partitions)
+        if node is None or RETENTION in spec.configs or not topic_settings.has_event_times(topic):
+            return
+        if topic_settings.default_retention_ms(node) is None:
             _log.warning(
                 "core_limit",
-                limit=f"idle producers expire after {expiration_ms / 3_600_000:.3g} hours: an edge that is offline "
-                "for longer may store its last batches twice",
-                remedy=f"set {_EXPIRATION} to {2**31 - 1}, or make consumers skip duplicate sequence numbers",
+                limit=f"the cluster does not reveal its default retention, so stream {topic} keeps its events forever",
+                remedy=f"run `tidegate stream alter {topic} --retention 7d`, with the duration that you want",
             )
 
     def not_created(self, topic: str, spec: TopicSpec, refusal: CoreRefused) -> None:
@@ -100,24 +135,46 @@ class ClusterLimits:
             _log.warning("core_limit", limit=f"can't create {refusal}", remedy=remedy)
 
 
+def _remedy(topic: str, problem: Problem) -> str:
+    if not problem.setting:
+        return "allow this bridge DescribeConfigs on its topics and on the cluster (docs/how-to/kafka.md)"
+    if problem.setting == REPLICATION:
+        return "when the cluster has three nodes, run `tidegate stream fix`"
+    return f"run `tidegate stream fix {topic}`" if problem.setting == RETENTION else "run `tidegate stream fix`"
+
+
 async def node_setting(call: Call, node: int | None, setting: str) -> int | None:
     """Return a numeric setting of the node that `call` reaches, if the node reveals it."""
+    return topic_settings.number(await read_node_settings(call, node, [setting]), setting)
+
+
+async def read_node_settings(call: Call, node: int | None, settings: Sequence[str]) -> dict[str, str]:
+    """Return those of the settings that the node reveals. `call` must reach that node."""
     name = "" if node is None else str(node)
-    return (await _numbers(call, _BROKER, [name], setting)).get(name)
+    return (await _describe(call, _BROKER, [name], settings)).get(name, {})
 
 
-async def _numbers(call: Call, kind: int, names: Iterable[str], setting: str) -> dict[str, int]:
-    """Return one numeric setting of each topic or node that reveals it."""
+async def read_topic_settings(call: Call, topics: Sequence[str]) -> dict[str, dict[str, str]]:
+    """Return each topic's settings that matter to Tidegate. They are empty if the cluster does not reveal them.
+
+    A topic that the answering node has not heard of yet is left out.
+
+    Raises:
+        CoreUnreachable: no answer.
+    """
+    return await _describe(call, _TOPIC, topics, topic_settings.STREAM_SETTINGS)
+
+
+async def _describe(call: Call, kind: int, names: Sequence[str], settings: Sequence[str]) -> dict[str, dict[str, str]]:
     resources = tuple(
-        DescribeConfigsResource(resource_type=i8(kind), resource_name=name, configuration_keys=(setting,))
+        DescribeConfigsResource(resource_type=i8(kind), resource_name=name, configuration_keys=tuple(settings))
         for name in names
     )
-    results: Any = ()
+    found: dict[str, dict[str, str]] = {name: {} for name in names}
     with contextlib.suppress(ApiMissing):
-        results = (await call(DescribeConfigsRequest(resources=resources))).results
-    return {
-        result.resource_name: int(config.value)
-        for result in results
-        for config in result.configs
-        if config.name == setting and (config.value or "").isdecimal()
-    }
+        for result in (await call(DescribeConfigsRequest(resources=resources))).results if names else ():
+            if result.error_code.retriable:
+                found.pop(result.resource_name, None)
+                continue
+            found[result.resource_name] = {one.name: one.value for one in result.configs if one.value is not None}
+    return found

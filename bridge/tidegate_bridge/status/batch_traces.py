@@ -162,6 +162,8 @@ class BridgeReport:
     """The setting `advertise`, or empty if it is unset."""
     join_address: str = ""
     """The host of `advertise` with the port of `join_listen`, or empty unless both are set."""
+    warnings: tuple[str, ...] = ()
+    """Problems that an operator must act on, each with its remedy."""
 
     def encode(self) -> bytes:
         """The JSON value of the record."""

@@ -28,6 +28,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.dispatcher import Dispatcher
 from tidegate_bridge.kafka.internal_streams import CompactedWriter
 from tidegate_bridge.kafka.known_nodes import KnownNodes
+from tidegate_bridge.kafka.retention import Retention
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status.batch_traces import REPORT_INTERVAL_S, SOFTWARE, BatchTraces, BridgeReport, quantile_ms
 from tidegate_bridge.status.bridge_directory import BridgeDirectory
@@ -166,6 +167,7 @@ class UplinkService:
             retry_ms=settings.retry_ms,
             chance=chance,
         )
+        self._retention = Retention(self.client, partial(connect, request_timeout_ms=settings.request_timeout_ms))
         self._births = Births(self.client, chance=chance)
         self._latest = LatestValues(self.client, streams)
         self._admission = Admission(
@@ -198,6 +200,7 @@ class UplinkService:
             asyncio.create_task(self._report()),
             asyncio.create_task(self._journeys.run()),
             asyncio.create_task(self._births.run()),
+            asyncio.create_task(self._retention.run()),
             asyncio.create_task(self.downlink.run()),
             asyncio.create_task(self._nodes.follow(self.client.nodes)),
             asyncio.create_task(self._read_producers()),
@@ -435,6 +438,7 @@ class UplinkService:
             produce_p99_ms=quantile_ms(before, now, 0.99),
             uplink_address=self._advertised[0],
             join_address=self._advertised[1],
+            warnings=self._retention.warnings,
         )
 
     async def _read_producers(self) -> None:

@@ -1,4 +1,4 @@
-"""Implements `tidegate stream`, which lists, describes, creates, changes, moves and deletes streams."""
+"""Implements `tidegate stream`, which lists, describes, creates, changes, fixes, moves and deletes streams."""
 
 # ruff: noqa: PLC0415  # `tidegate --help` must not load a client
 from __future__ import annotations
@@ -73,6 +73,20 @@ Change a stream's settings, or add partitions. The command asks first if the cha
 undone.
 """
 
+FIX_HELP = """\b
+Examples:
+  tidegate stream fix --dry-run
+  tidegate stream fix
+  tidegate stream fix furnaces
+
+Give streams on Apache Kafka the settings that Tidegate's promises need: retention that counts from arrival, three
+replicas, and a disk sync before each acknowledgement. The command deletes no event, and is safe to repeat. It also
+lists what it can't change, and how to do that.
+
+Without names, it changes Tidegate's own streams, the stream `events`, and the streams that edges have reported. Other
+topics are left alone. Streams of the built-in core need no change.
+"""
+
 MOVE_HELP = """\b
 Examples:
   tidegate stream move events 0=4,2,3 1=2,1,3
@@ -112,6 +126,7 @@ def make_app() -> typer.Typer:
     app.command("describe", help=DESCRIBE_HELP, short_help="Show a stream's partitions and settings.")(_describe)
     app.command("create", help=CREATE_HELP, short_help="Create a stream.")(_create)
     app.command("alter", help=ALTER_HELP, short_help="Change a stream's retention or partitions.")(_alter)
+    app.command("fix", help=FIX_HELP, short_help="Make the settings of streams safe on Apache Kafka.")(_fix)
     app.command("move", help=MOVE_HELP, short_help="Move partitions to other nodes.")(_move)
     app.command("delete", help=DELETE_HELP, short_help="Delete streams with their events.")(_delete)
     return app
@@ -178,6 +193,7 @@ def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOpti
         if lags:
             parts.append(table(("group", "lag"), [(key, number(lag)) for key, lag in lags.items()], right={"lag"}))
         typer.echo("\n\n".join(parts))
+        _warn(report)
 
 
 async def _lags(admin: KafkaAdmin, stream: str) -> dict[str, int | None]:
@@ -279,6 +295,45 @@ def _alter(
         after = ask_core(core, login, partial(alter, only_check=False))
         say(f"stream {name} is changed")
         _show(after, as_json=as_json)
+
+
+@with_login
+def _fix(
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[NAME]...", help="The streams; by default, all of the gateway's.")
+    ] = None,
+    *,
+    core: Core,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without making them.")] = False,
+    as_json: Json = False,
+    login: LoginOptions,
+    debug: Debug = False,
+) -> None:
+    def progress(line: str) -> None:
+        if line not in shown:
+            shown.add(line)
+            say(f"adding replicas: {line}")
+
+    with _running(*names or (), debug=debug):
+        from tidegate_cli.stream_fix import FixReport, fix_streams
+
+        shown: set[str] = set()
+        report = ask_core(
+            core, login, partial(fix_streams, names=names or (), core=core, dry_run=dry_run, progress=progress)
+        )
+        if as_json:
+            typer.echo(json.dumps((report or FixReport([], [], [])).to_fields() | {"dry_run": dry_run}))
+        elif report is None:
+            say("nothing was changed: streams of the built-in core always have safe settings")
+        else:
+            if report.changes:
+                typer.echo(table(("stream", "setting", "new value"), map(dataclasses.astuple, report.changes)))
+            done = f"{number_of(len(report.changes), 'settings')} {'to change' if dry_run else 'changed'}"
+            say(f"{number_of(len(report.checked), 'streams')} checked, {done}")
+            for one in report.left:
+                where = f"{', '.join(one.streams)}: " if one.streams else ""
+                say(printable(f"warning: not fixed: {where}{one.problem}"))
+                say(printable(f"  remedy: {one.remedy}"))
 
 
 @with_login
@@ -389,11 +444,22 @@ def _summary(report: StreamReport) -> dict[str, Any]:
 
 
 def _details(report: StreamReport) -> dict[str, Any]:
-    return _summary(report) | {"partitions": [*map(dataclasses.asdict, report.partitions)], "settings": _values(report)}
+    return _summary(report) | {
+        "partitions": [*map(dataclasses.asdict, report.partitions)],
+        "settings": _values(report),
+        "problems": [{"setting": one.setting, "problem": one.text} for one in report.problems],
+    }
 
 
 def _show(report: StreamReport, *, as_json: bool) -> None:
     typer.echo(json.dumps(_details(report)) if as_json else _table([report]))
+    _warn(report)
+
+
+def _warn(report: StreamReport) -> None:
+    for problem in report.problems:
+        if problem.fix:
+            say(printable(f"warning: {problem.text}; run `tidegate stream fix {report.name}`"))
 
 
 def _size(size_bytes: int | None) -> str:

@@ -6,28 +6,26 @@ import asyncio
 import shlex
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
 from tidegate.damage import Damage, read_damage
 from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
-from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable
+from tidegate.kafka_admin.streams import read_defaults
 from tidegate.kafka_admin.values import EARLIEST, LATEST, Place
 from tidegate_cli.doctor.findings import EXIT_REFUSED, EXIT_SETTINGS, EXIT_UNREACHABLE, Finding, failed, ok, warning
+from tidegate_cli.doctor.kafka_settings import KafkaSettings, judge_settings, measure_settings, some
+from tidegate_cli.stream_fix import expiration_remedy
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
 from tidegate_wire.errors import IntegrityError, TidegateError
+from tidegate_wire.kafka.topic_settings import PRODUCER_EXPIRATION, expiration_problem, number
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 
-PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
-PRODUCER_EXPIRATION_MS_MAX: Final = 2**31 - 1
-"""The largest value that Apache Kafka accepts: 24 days."""
-PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 60 * 60 * 1000
-"""One week, because edges can be offline for a weekend or longer."""
-
 _HUNG_UP: Final = "closed by the core"
-_SHOWN_MAX: Final = 3
 _READ, _WRITE, _DESCRIBE = 3, 4, 8
 _BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, LOSS_STREAM)
 
@@ -61,6 +59,8 @@ class CoreReach:
     login: Login = field(default_factory=Login)
     producer_expiration_ms: int | None = None
     """How long the cluster remembers an idle producer; None if it has no such setting."""
+    settings: KafkaSettings | None = None
+    """None on the built-in core, which has no unsafe settings."""
     damage: tuple[Damage, ...] = ()
     losses: LossReading | None = None
     """None if the stream of loss records does not exist yet, or the client may not query it."""
@@ -78,7 +78,11 @@ async def measure_core(core: str, login: Login | None = None, *, component: str 
         nodes = list(cluster.nodes)
         answers = await asyncio.gather(*(admin.probe(node) for node in nodes), return_exceptions=True)
         allowed = await admin.allowed(_BRIDGE_STREAMS if component == "bridge" else ())
-        expiration_ms = await _producer_expiration_ms(admin, nodes)
+        expiration_ms = settings = None
+        with suppress(CoreUnreachable, ApiMissing):  # nodes that do not answer are reported below
+            if not await admin.is_built_in_core():
+                expiration_ms = number(await read_defaults(admin), PRODUCER_EXPIRATION)
+                settings = await measure_settings(admin, is_bridge=component == "bridge")
         heard = [node for node, answer in zip(nodes, answers, strict=True) if not isinstance(answer, BaseException)]
         damage = await read_damage(admin, heard)
         sees_all = len(heard) == len(nodes) and not cluster.missing_nodes and _DESCRIBE in allowed.cluster
@@ -98,6 +102,7 @@ async def measure_core(core: str, login: Login | None = None, *, component: str 
         component=component,
         login=login or Login(),
         producer_expiration_ms=expiration_ms,
+        settings=settings,
         damage=tuple(damage),
         losses=losses,
     )
@@ -120,17 +125,6 @@ async def _loss_reading(admin: KafkaAdmin, cluster: ClusterInfo) -> LossReading 
         read_to = max([starts[place].offset, *(offsets.get(place, 0) for offsets in committed.values())])
         unread += max(0, ends[place].offset - read_to)
     return LossReading(groups=tuple(sorted(readers)), unread=unread)
-
-
-async def _producer_expiration_ms(admin: KafkaAdmin, nodes: list[int]) -> int | None:
-    for node in nodes:
-        try:
-            settings = await admin.describe_settings(node, PRODUCER_EXPIRATION)
-        except TidegateError:  # the node is offline, or the request is not allowed
-            continue
-        value = settings.get(PRODUCER_EXPIRATION, "")
-        return int(value) if value.isdecimal() else None
-    return None
 
 
 def judge_core(reach: CoreReach) -> list[Finding]:
@@ -176,7 +170,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
         found.append(
             failed(
                 "core nodes",
-                f"{len(missing)} with replicas are offline: {_some([f'node {node}' for node in missing])}",
+                f"{len(missing)} with replicas are offline: {some([f'node {node}' for node in missing])}",
                 "start them, or run `tidegate node drain N` if they are permanently gone",
                 EXIT_UNREACHABLE,
             )
@@ -196,7 +190,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
         found.append(
             failed(
                 "partitions",
-                f"{len(leaderless)} of {len(partitions)} have no leader: {_some(leaderless)}",
+                f"{len(leaderless)} of {len(partitions)} have no leader: {some(leaderless)}",
                 "start the nodes that hold them",
                 EXIT_UNREACHABLE,
             )
@@ -206,30 +200,23 @@ def judge_core(reach: CoreReach) -> list[Finding]:
             warning(
                 "partitions",
                 f"{len(partitions)}, all with a leader; {len(behind)} have replicas that are out of sync:"
-                f" {_some(behind)}",
+                f" {some(behind)}",
                 f"tidegate tui --core {shlex.quote(reach.core)} --screen cluster",
             )
         )
     elif not away:
         found.append(ok("partitions", f"{len(partitions)}, all with a leader, all replicas in sync"))
-    if reach.producer_expiration_ms is not None and reach.producer_expiration_ms < PRODUCER_EXPIRATION_MS_MIN:
-        hours = reach.producer_expiration_ms / 3_600_000
-        found.append(
-            warning(
-                "producers",
-                f"idle producers expire after {hours:.0f} hours: an edge that is offline for longer may store its last"
-                " batches twice",
-                f"kafka-configs --bootstrap-server {shlex.quote(reach.core)} --alter --entity-type brokers "
-                f"--entity-default --add-config {PRODUCER_EXPIRATION}={PRODUCER_EXPIRATION_MS_MAX}",
-            )
-        )
+    if problem := expiration_problem(reach.producer_expiration_ms):
+        found.append(warning("producers", problem.text, expiration_remedy(reach.core)))
+    if reach.settings is not None:
+        found += judge_settings(reach.settings, reach.core, reach.login)
     return found
 
 
 def _judge_losses(reach: CoreReach) -> list[Finding]:
     if reach.losses is None:
         return []
-    groups, unread = _some(list(reach.losses.groups)), reach.losses.unread
+    groups, unread = some(list(reach.losses.groups)), reach.losses.unread
     if groups and not unread:
         return [ok("losses", f"{LOSS_STREAM} is read by {groups}")]
     who = f"{LOSS_STREAM} is read by {groups}, but" if groups else f"no consumer group reads {LOSS_STREAM}:"
@@ -266,7 +253,7 @@ def _judge_access(reach: CoreReach) -> list[Finding]:
     found = []
     unwritable = [stream for stream, operations in allowed.topics.items() if _WRITE not in operations]
     if unwritable:
-        words = f"{user} may not write {_some(unwritable)}"
+        words = f"{user} may not write {some(unwritable)}"
         found.append(failed("access", words, grant(["--role", "bridge"]), EXIT_REFUSED))
     elif _READ not in allowed.topics.get(PRODUCERS_STREAM, {_READ}):
         words = f"{user} may not read {PRODUCERS_STREAM}"
@@ -277,7 +264,3 @@ def _judge_access(reach: CoreReach) -> list[Finding]:
 def judge_core_address(core: str, why: str) -> Finding:
     """Report that the core's address is malformed."""
     return failed(f"core {core}", why, "--core HOST:PORT[,HOST:PORT...]", EXIT_SETTINGS)
-
-
-def _some(names: list[str]) -> str:
-    return ", ".join(names[:_SHOWN_MAX]) + (" ..." if len(names) > _SHOWN_MAX else "")

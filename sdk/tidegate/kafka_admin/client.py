@@ -26,6 +26,7 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import grant_hint
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.topic_settings import is_built_in_core
 
 CLIENT_ID: Final = "tidegate-admin"
 
@@ -131,6 +132,18 @@ class KafkaAdmin:
             CoreUnreachable: no node answers.
         """
         return self.cluster or await self.describe_cluster()
+
+    async def is_built_in_core(self) -> bool:
+        """Return whether the cluster is Tidegate's own core. This needs no permission.
+
+        Raises:
+            CoreUnreachable: no node answers.
+        """
+        if not self._pool.open_ones():
+            await self.describe_cluster()
+        for connection in self._pool.open_ones():
+            return is_built_in_core(connection.conversation.versions)
+        raise CoreUnreachable("the core has closed the connection")
 
     async def allowed(self, topics: Iterable[str]) -> Allowed:
         """Return the operations that ACLs allow this client on the cluster and on these topics.

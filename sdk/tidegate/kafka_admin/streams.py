@@ -2,6 +2,9 @@
 
 All functions raise `CoreUnreachable` if the cluster does not answer, and `RequestRefused` if it refuses. A function
 that changes something returns when the cluster shows the change, so that the next command sees it.
+
+`retention.ms` means the same on every cluster: how long events are kept after they have arrived. This module translates
+it to and from the value that is stored on Apache Kafka (see `tidegate_wire.kafka.topic_settings`).
 """
 
 from __future__ import annotations
@@ -26,8 +29,10 @@ from tidegate.kafka_admin.requests import check
 from tidegate.kafka_admin.values import EARLIEST, LATEST, Place, TopicInfo
 from tidegate.stream_hint import streams_hint
 from tidegate_runtime.kafka_client.rights import Right
+from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED, Answer, create_with_safeguards
+from tidegate_wire.kafka import topic_settings
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.kafka.topic_settings import ANY_EVENT_TIME
+from tidegate_wire.kafka.topic_settings import ANY_EVENT_TIME, RETENTION, Problem, StreamOptions
 
 VISIBLE_S: Final = 10.0
 """How long to wait until the cluster shows a change that its controller has accepted."""
@@ -68,6 +73,8 @@ class StreamReport:
     partitions: tuple[PartitionReport, ...]
     settings: Mapping[str, Setting]
     """It is empty if ACLs don't let this client read them."""
+    problems: tuple[Problem, ...] = ()
+    """The settings that break one of Tidegate's promises. A stream of the built-in core has none."""
 
     @property
     def replicas(self) -> int:
@@ -111,13 +118,17 @@ async def find_stream(admin: KafkaAdmin, name: str) -> TopicInfo:
 async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> list[StreamReport]:
     """Fetch the offsets, sizes and settings of streams."""
     places = [Place(topic.name, part.partition) for topic in topics for part in topic.partitions]
-    (starts, ends), sizes, settings = await asyncio.gather(
-        read_bounds(admin, places), _sizes(admin), _settings(admin, [topic.name for topic in topics])
+    (starts, ends), sizes, settings, is_built_in = await asyncio.gather(
+        read_bounds(admin, places),
+        _sizes(admin),
+        _settings(admin, [topic.name for topic in topics]),
+        admin.is_built_in_core(),
     )
     return [
         StreamReport(
             name=topic.name,
-            settings=settings.get(topic.name, {}),
+            settings=_effective(settings.get(topic.name, {})),
+            problems=() if is_built_in else _problems(topic, settings.get(topic.name, {})),
             partitions=tuple(
                 PartitionReport(
                     partition=part.partition,
@@ -133,6 +144,42 @@ async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> li
         )
         for topic in topics
     ]
+
+
+async def read_problems(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> dict[str, tuple[Problem, ...]]:
+    """Judge streams of a cluster other than the built-in core. Those whose settings are hidden are left out."""
+    settings = await _settings(admin, [topic.name for topic in topics], topic_settings.STREAM_SETTINGS)
+    return {topic.name: _problems(topic, settings[topic.name]) for topic in topics if settings.get(topic.name)}
+
+
+async def retained_by_arrival(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
+    """Return those of the streams from which the bridges delete old events."""
+    stored = await _settings(admin, names, keys=(RETENTION,))
+    return {name for name, settings in stored.items() if _effective(settings) != settings}
+
+
+def _problems(topic: TopicInfo, stored: Mapping[str, Setting]) -> tuple[Problem, ...]:
+    replicas = min((len(part.replicas) for part in topic.partitions), default=0)
+    values = {name: setting.value for name, setting in stored.items()}
+    return tuple(topic_settings.stream_problems(topic.name, values, replicas=replicas))
+
+
+def _effective(stored: Mapping[str, Setting]) -> Mapping[str, Setting]:
+    retention_ms = topic_settings.arrival_retention_ms({name: setting.value for name, setting in stored.items()})
+    return stored if retention_ms is None else {**stored, RETENTION: Setting(str(retention_ms), is_default=False)}
+
+
+async def read_defaults(admin: KafkaAdmin) -> dict[str, str]:
+    """Return those of the cluster's defaults that matter to Tidegate and that it reveals. One node stands for all."""
+    failure = None
+    for node in (await admin.known_cluster()).nodes:
+        try:
+            return await admin.describe_settings(node, *topic_settings.NODE_SETTINGS)
+        except (ApiMissing, RequestRefused):
+            return {}
+        except CoreUnreachable as error:
+            failure = error
+    raise failure or CoreUnreachable("the cluster has no nodes at the moment")
 
 
 async def read_bounds(admin: KafkaAdmin, places: Sequence[Place]) -> tuple[dict[Place, int], dict[Place, int]]:
@@ -159,10 +206,12 @@ async def _sizes(admin: KafkaAdmin) -> dict[Place, int]:
     return sizes
 
 
-async def _settings(admin: KafkaAdmin, names: Sequence[str]) -> dict[str, dict[str, Setting]]:
+async def _settings(
+    admin: KafkaAdmin, names: Sequence[str], keys: tuple[str, ...] | None = None
+) -> dict[str, dict[str, Setting]]:
     schema: Any = describe_configs  # kio has a distinct type for every number
     resources = tuple(
-        schema.DescribeConfigsResource(resource_type=_TOPIC, resource_name=name, configuration_keys=None)
+        schema.DescribeConfigsResource(resource_type=_TOPIC, resource_name=name, configuration_keys=keys)
         for name in names
     )
     response = await admin.call_any(schema.DescribeConfigsRequest(resources=resources))
@@ -179,26 +228,34 @@ async def _settings(admin: KafkaAdmin, names: Sequence[str]) -> dict[str, dict[s
 async def create_stream(
     admin: KafkaAdmin, name: str, *, partitions: int, replicas: int | None, settings: Mapping[str, str]
 ) -> None:
-    """Create a stream. Like the streams that bridges create, it accepts events whose time is in the future."""
+    """Create a stream with the same safeguards as a bridge would. `settings` take precedence over them."""
     schema: Any = create_topics
 
-    async def create(values: Mapping[str, str]) -> None:
+    async def create(options: StreamOptions, *, only_check: bool) -> Answer:
         topic = schema.CreatableTopic(
             name=name,
             num_partitions=partitions,
-            replication_factor=replicas or _CLUSTER_DEFAULT,
+            replication_factor=options.replicas or _CLUSTER_DEFAULT,
             assignments=(),
-            configs=tuple(schema.CreatableTopicConfig(name=key, value=value) for key, value in values.items()),
+            configs=tuple(schema.CreatableTopicConfig(name=key, value=text) for key, text in options.settings.items()),
         )
-        request = schema.CreateTopicsRequest(topics=(topic,), timeout=_timeout(admin), validate_only=False)
-        await _change(admin, request, "topics", f"stream {name} can't be created", Right("create", (name,)))
+        request = schema.CreateTopicsRequest(topics=(topic,), timeout=_timeout(admin), validate_only=only_check)
+        try:
+            await _change(admin, request, "topics", f"stream {name} can't be created", Right("create", (name,)))
+        except RequestRefused as error:
+            if error.code not in OPTION_REFUSED:
+                raise
+            return Answer(error.code, str(error))
+        return Answer(ErrorCode.none, None)
 
-    try:
-        await create({**ANY_EVENT_TIME, **settings})
-    except RequestRefused as error:
-        if error.code not in (ErrorCode.invalid_config, ErrorCode.policy_violation):
-            raise
-        await create(settings)
+    asked = StreamOptions(replicas=replicas, settings=settings)
+    safeguards: list[topic_settings.Safeguard] = [(StreamOptions(settings={**ANY_EVENT_TIME, **settings}),)]
+    if not await admin.is_built_in_core():
+        nodes = len((await admin.describe_cluster()).nodes)
+        safeguards = topic_settings.safeguards(name, asked, node=await read_defaults(admin), nodes=nodes)
+    answer = await create_with_safeguards(create, asked, safeguards)
+    if answer.code is not ErrorCode.none:
+        raise RequestRefused(answer.message or "", answer.code)
     await _until(lambda: _has_leaders(admin, name, partitions))
 
 
@@ -216,6 +273,20 @@ async def alter_settings(
     admin: KafkaAdmin, name: str, changes: Mapping[str, str | None], *, only_check: bool = False
 ) -> None:
     """Change these settings of a stream, and keep the others. None restores a default."""
+    if RETENTION in changes and topic_settings.has_event_times(name) and not await admin.is_built_in_core():
+        stored = topic_settings.stored_retention(changes[RETENTION], await read_defaults(admin))
+        try:
+            return await store_settings(admin, name, {**changes, RETENTION: stored}, only_check=only_check)
+        except RequestRefused as error:
+            if error.code not in OPTION_REFUSED:  # if a hosted service limits the retention, `problems` reports it
+                raise
+    return await store_settings(admin, name, changes, only_check=only_check)
+
+
+async def store_settings(
+    admin: KafkaAdmin, name: str, changes: Mapping[str, str | None], *, only_check: bool = False
+) -> None:
+    """Change settings as `alter_settings` does, but store `retention.ms` exactly as it is given."""
     schema: Any = alter_configs
     configs = tuple(
         schema.AlterableConfig(name=key, config_operation=_DELETE if value is None else _SET, value=value)

@@ -1,0 +1,280 @@
+"""Deletes the records that arrived longer ago than their stream's retention, on a cluster other than the built-in core.
+
+Kafka would count retention from each record's own timestamp, and so delete an old backlog as soon as it arrives. For
+streams whose `retention.ms` asks for it, the bridges therefore delete records instead (see `topic_settings`). Any
+failure here only keeps records for longer. Several bridges may do this side by side.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+import structlog
+
+from tidegate_bridge.errors import CoreUnreachable, refused
+from tidegate_bridge.kafka import api
+from tidegate_bridge.kafka.arrivals import CLOCK_KEY, Arrivals, Retained
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.internal_streams import BATCH_BYTES_MAX, StreamReader
+from tidegate_bridge.kafka.limits import read_topic_settings
+from tidegate_runtime.kafka_client.conversation import ApiMissing
+from tidegate_wire.errors import RefusedError, TidegateError
+from tidegate_wire.kafka import topic_settings
+from tidegate_wire.kafka.messages import ErrorCode, MessageError
+from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+
+ARRIVALS_STREAM: Final = "tidegate.arrivals"
+TOPIC: Final = api.TopicSpec(
+    partitions=1,
+    configs={"cleanup.policy": "compact", topic_settings.TIMESTAMP_TYPE: "LogAppendTime"},
+    configs_if_known={"segment.bytes": str(1024**2)},  # compaction leaves the newest segment alone
+)
+
+ROUND_S_MIN: Final = 1.0
+ROUND_S_MAX: Final = 5.0
+"""The pause between rounds is a tenth of the shortest retention, within these limits."""
+
+ROUND_S_PER_TOPIC: Final = 0.1
+"""A round reads the settings of every topic, so a cluster with many topics gets a longer pause."""
+
+TOPICS_ASKED_MAX: Final = 50
+"""The most topics in one DescribeConfigs, because events wait for the event loop while a response is decoded."""
+
+DELETE_TIMEOUT_MS: Final = 5_000
+
+_Offsets = dict[str, dict[int, int]]
+
+_log = structlog.get_logger()
+
+
+class Retention:
+    """Enforces retention by arrival. `run` does the work."""
+
+    def __init__(self, client: KafkaClient, connect: Callable[[], KafkaClient]) -> None:
+        """Deleting uses a client of its own from `connect`, so that it delays no Produce request of `client`."""
+        self._client = client
+        self._connect = connect
+        self._reader = StreamReader(client, ARRIVALS_STREAM, TOPIC)
+        self._arrivals = Arrivals()
+        self._reading = ""
+        """The topic id of the stream that `_reader` reads."""
+        self._clock_offset_ms: int | None = None
+        """The cluster's time minus the monotonic time. It decides when to act, but never what to delete."""
+        self._deleted: _Offsets = {}
+        """By topic id, the offsets up to which this bridge has deleted."""
+        self._pause_s = ROUND_S_MAX
+        self._obstacle: tuple[str, str] | None = None
+        """Why retention is not enforced, and the remedy."""
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The problems with retention that the monitor shows."""
+        found = [] if self._obstacle is None else ["; ".join(self._obstacle)]
+        if streams := self._client.limits.retention_by_event_time:
+            found.append(
+                f"Kafka counts the retention of {_some(streams)} from each event's own timestamp, so it deletes an old "
+                "backlog before it is read; run `tidegate stream fix`"
+            )
+        return tuple(found)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        own = self._connect()
+        try:
+            while True:
+                pause_s = await self._round_or_warn(own)
+                await asyncio.sleep(pause_s)
+        finally:
+            await own.close()
+
+    async def _round_or_warn(self, own: KafkaClient) -> float:
+        if not self._client.connections:
+            return ROUND_S_MIN
+        try:
+            if not await self._client.is_built_in_core():
+                await self.round(own)
+        except CoreUnreachable:  # the client logs an outage
+            self._deleted.clear()  # a node that crashes can forget the last deletions
+            return ROUND_S_MIN
+        except (TidegateError, MessageError) as error:
+            remedy = getattr(error, "hint", "") or "see docs/how-to/kafka.md"
+            obstacle = f"retention is not enforced, so the cluster's disks fill up: {error}", remedy
+            if obstacle != self._obstacle:
+                _log.warning("core_limit", limit=obstacle[0], remedy=obstacle[1])
+            self._obstacle = obstacle
+        else:
+            self._obstacle = None
+        return self._pause_s
+
+    async def round(self, own: KafkaClient) -> None:
+        """Take the checkpoints that are due and delete what has expired.
+
+        Raises:
+            CoreUnreachable: the cluster does not answer.
+            RefusedError: the cluster does not allow a step.
+        """
+        topics = await _describe(own, None)
+        self._client.limits.forget_others(topics)
+        streams = await self._retained(own, topics)
+        tenth_s = min((stream.retention_ms / 10_000 for stream in streams), default=ROUND_S_MAX)
+        self._pause_s = max(ROUND_S_MIN, min(tenth_s, ROUND_S_MAX), len(topics) * ROUND_S_PER_TOPIC)
+        if identified := [stream for stream in streams if stream.topic_id]:
+            await self._read(topics.get(ARRIVALS_STREAM))
+            await self._take_checkpoints(own, identified, topics)
+            await self._delete(own, [stream for stream in identified if topics[stream.name].may_delete])
+        if len(identified) < len(streams):
+            raise RefusedError("the cluster has no topic ids", hint="upgrade it to Apache Kafka 2.8 or later")
+        if forbidden := [stream.name for stream in streams if not topics[stream.name].may_delete]:
+            raise RefusedError(
+                f"this bridge may not delete records of {_some(forbidden)}",
+                hint=f"run `tidegate acl add BRIDGE --allow delete --stream {forbidden[0]}` for each of these streams",
+            )
+
+    async def _retained(self, own: KafkaClient, topics: Mapping[str, api.TopicMetadata]) -> list[Retained]:
+        """Read the topics' settings, have them checked again, and return the streams with retention by arrival."""
+        names, found = sorted(topics), []
+        for start in range(0, len(names), TOPICS_ASKED_MAX):
+            described = await read_topic_settings(own.call_any, names[start : start + TOPICS_ASKED_MAX])
+            for name, settings in described.items():
+                topic, retention_ms = topics[name], topic_settings.arrival_retention_ms(settings)
+                self._client.limits.judge(name, settings, topic.replicas)
+                if retention_ms is not None and topic_settings.deletes(settings):
+                    count = len(topic.leaders)
+                    found.append(
+                        Retained(name=name, topic_id=topic.topic_id, retention_ms=retention_ms, partitions=count)
+                    )
+        return found
+
+    async def _read(self, topic: api.TopicMetadata | None) -> None:
+        """Read new checkpoints. If their stream was deleted or replaced, start again."""
+        if topic is None or topic.topic_id != self._reading:
+            found = (await self._client.ensure_topics({ARRIVALS_STREAM: TOPIC}))[ARRIVALS_STREAM]
+            if not isinstance(found, int):
+                raise found
+            self._reader, self._arrivals = StreamReader(self._client, ARRIVALS_STREAM, TOPIC), Arrivals()
+            self._reading = "" if topic is None else topic.topic_id
+        await self._read_on()
+        if self._clock_offset_ms is None:
+            await self._write({})
+
+    async def _read_on(self, offset: int = -1) -> int:
+        """Read to the end, and return the timestamp of the record at `offset`, or -1 if it was not among them."""
+        time_ms = -1
+        async for records in self._reader.read_on():
+            for record in records:
+                if record.offset == offset and record.key == CLOCK_KEY.encode():
+                    time_ms = record.timestamp_ms
+                try:
+                    self._arrivals.learn(record)
+                except UplinkMessageError as error:
+                    self._reader.skips.record(record, str(error))
+        return time_ms
+
+    async def _write(self, records: Mapping[str, bytes | None]) -> int:
+        """Write records and read them back. Return the cluster's time."""
+        builder = RecordBatchBuilder()
+        for key, value in records.items():
+            if builder.size_bytes > BATCH_BYTES_MAX:
+                break  # the others are still due in the next round
+            builder.append(0, key.encode(), value)
+        if records:
+            await self._client.produce(ARRIVALS_STREAM, 0, builder.build())
+        builder = RecordBatchBuilder()
+        builder.append(0, CLOCK_KEY.encode(), b"{}")
+        now_ms = await self._read_on(await self._client.produce(ARRIVALS_STREAM, 0, builder.build()))
+        if now_ms < 0:
+            raise CoreUnreachable(f"a record of {ARRIVALS_STREAM} can't be read back yet")
+        if now_ms == 0:
+            raise RefusedError(
+                f"the cluster does not set the timestamps of {ARRIVALS_STREAM}",
+                hint=f"set message.timestamp.type=LogAppendTime on {ARRIVALS_STREAM}",
+            )
+        self._clock_offset_ms = now_ms - _monotonic_ms()
+        return now_ms
+
+    def _estimated_ms(self) -> int:
+        return _monotonic_ms() + (self._clock_offset_ms or 0)
+
+    async def _take_checkpoints(self, own: KafkaClient, streams: Sequence[Retained], topics: Iterable[str]) -> None:
+        now_ms = self._estimated_ms()
+        due = [stream for stream in streams if self._arrivals.is_due(stream, now_ms)]
+        ends: _Offsets = {stream.name: {} for stream in due}
+        asked = {stream.name: dict.fromkeys(range(stream.partitions), api.LATEST) for stream in due}
+        async for response in _ask_leaders(own, asked, api.offsets_request):
+            for topic in response.topics:
+                answered = [one for one in topic.partitions if one.error_code is ErrorCode.none and one.offset >= 0]
+                ends[topic.name] |= {one.partition_index: one.offset for one in answered}
+        records: dict[str, bytes | None] = {}
+        for stream in due:
+            records |= self._arrivals.checkpoint(stream, ends[stream.name], now_ms)
+        if unlisted := self._arrivals.streams - set(topics):
+            for name, one in (await own.refresh(unlisted)).topics.items():
+                if one.error_code is ErrorCode.unknown_topic_or_partition:  # and not merely hidden from this bridge
+                    records |= dict.fromkeys(self._arrivals.keys(name))
+        if records:
+            await self._write(records)
+
+    async def _delete(self, own: KafkaClient, streams: Sequence[Retained]) -> None:
+        self._deleted = {stream.topic_id: self._deleted.get(stream.topic_id, {}) for stream in streams}
+        due = [stream.name for stream in streams if self._to_delete(stream, self._estimated_ms())]
+        if not due:
+            return
+        now_ms = await self._write({})
+        # DeleteRecords names a topic without its id. So the ids and the retention are read again just before it.
+        current = {stream.name: stream for stream in await self._retained(own, await _describe(own, due))}
+        asked = {name: self._to_delete(stream, now_ms) for name, stream in current.items()}
+        refusal = None
+        async for response in _ask_leaders(own, asked, lambda some: api.delete_request(some, DELETE_TIMEOUT_MS)):
+            for topic in response.topics:
+                for one in topic.partitions:
+                    if one.error_code is ErrorCode.none:
+                        deleted = self._deleted.setdefault(current[topic.name].topic_id, {})
+                        deleted[one.partition_index] = asked[topic.name][one.partition_index]
+                    elif not one.error_code.retriable and one.error_code is not ErrorCode.offset_out_of_range:
+                        refusal = refused(f"deleting records of {topic.name}", one.error_code)
+        if refusal is not None:
+            raise refusal
+
+    def _to_delete(self, stream: Retained, now_ms: int) -> dict[int, int]:
+        deleted = self._deleted.get(stream.topic_id, {})
+        expired = self._arrivals.expired(stream, now_ms)
+        return {partition: end for partition, end in expired.items() if end != deleted.get(partition)}
+
+
+async def _describe(own: KafkaClient, names: Sequence[str] | None) -> dict[str, api.TopicMetadata]:
+    """Return those of the topics that exist, or all that this bridge may see, with their ids."""
+    try:
+        response = await own.call_any(api.topic_ids_request(names, with_operations=True))
+    except ApiMissing:
+        response = await own.call_any(api.metadata_request(names))
+    return {name: topic for name, topic in api.read_metadata(response).topics.items() if topic.leaders}
+
+
+async def _ask_leaders(own: KafkaClient, asked: _Offsets, request: Callable[[_Offsets], Any]) -> AsyncIterator[Any]:
+    """Send each leader one request about its partitions, and yield the responses. Silent leaders are left out."""
+    if not asked:
+        return
+    by_leader: dict[int, _Offsets] = {}
+    for name, topic in (await own.refresh(asked)).topics.items():
+        for partition, leader in enumerate(topic.leaders):
+            if leader is not None and partition in asked.get(name, ()):
+                by_leader.setdefault(leader, {}).setdefault(name, {})[partition] = asked[name][partition]
+    for some in by_leader.values():
+        name = next(iter(some))
+        try:
+            response = await (await own.leader(name, next(iter(some[name])))).call(request(some))
+        except CoreUnreachable:
+            continue
+        yield response
+
+
+def _monotonic_ms() -> int:
+    return time.monotonic_ns() // 1_000_000
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:3]) + (f" and {len(names) - 3} more" if len(names) > 3 else "")

@@ -1,0 +1,92 @@
+"""Finds the gateway's streams on a cluster other than the built-in core, and corrects their unsafe settings."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final
+
+from tidegate.kafka_admin import nodes, streams
+from tidegate.kafka_admin.client import KafkaAdmin
+from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.values import Place, TopicInfo
+from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED
+from tidegate_wire.identifiers import Offset
+from tidegate_wire.kafka.topic_settings import REPLICAS, Problem
+from tidegate_wire.records import read_fetched_records
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+from tidegate_wire.uplink.status_report import StatusReport
+
+DEFAULT_STREAM: Final = "events"
+"""The default of an edge's `default_stream`."""
+
+REPORTS_READ_MAX: Final = 20_000
+"""How many of the newest status reports are searched for the names of streams."""
+
+_FETCH_BYTES_MAX: Final = 4 * 1024 * 1024
+
+
+async def gateway_streams(admin: KafkaAdmin) -> list[TopicInfo]:
+    """Return Tidegate's own streams, and the streams of events.
+
+    A shared cluster also has topics of other applications, which must be left alone. So a topic counts as a stream of
+    events only if it has the default name, if an edge has reported it, or if its retention follows arrival.
+    """
+    topics = (await admin.describe_cluster()).topics
+    names = {DEFAULT_STREAM, *(name for name in topics if name.startswith("tidegate."))}
+    if others := [name for name in topics if name not in names and not name.startswith("__")]:
+        names |= await streams.retained_by_arrival(admin, others)
+    if EDGES_STREAM in topics and not names.issuperset(others):
+        with suppress(RequestRefused, CoreUnreachable):  # this client may not read the reports, or they have no leader
+            names |= await _reported_streams(admin, topics[EDGES_STREAM]) & set(others)
+    return [topics[name] for name in sorted(names & topics.keys())]
+
+
+async def _reported_streams(admin: KafkaAdmin, reports: TopicInfo) -> set[str]:
+    starts, ends = await streams.read_bounds(admin, [Place(reports.name, one.partition) for one in reports.partitions])
+    newest: dict[bytes | None, bytes] = {}
+    for place in starts.keys() & ends.keys():
+        offset = Offset(max(starts[place], ends[place] - REPORTS_READ_MAX))
+        while offset < ends[place]:
+            read = read_fetched_records(await admin.fetch_batches(place, offset, _FETCH_BYTES_MAX), offset)
+            # An edge's last will names no streams, so it must not replace the report before it.
+            newest |= {one.key: one.value for one in read.records if one.value and b'"stored"' in one.value}
+            if read.next_offset <= offset:
+                break
+            offset = read.next_offset
+    names: set[str] = set()
+    for value in newest.values():
+        with suppress(UplinkMessageError):
+            names |= {stream.name for stream in StatusReport.decode(value).streams}
+    return names
+
+
+async def plan_replicas(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> nodes.Placement:
+    """Plan three replicas for each partition that has fewer. The plan is empty unless three nodes are online."""
+    cluster = await admin.describe_cluster()
+    held = Counter(node for topic in cluster.topics.values() for part in topic.partitions for node in part.replicas)
+    plan: dict[Place, tuple[int, ...]] = {}
+    for topic in topics if len(cluster.nodes) >= REPLICAS else ():
+        for part in topic.partitions:
+            others = sorted(cluster.nodes.keys() - set(part.replicas), key=lambda node: (held[node], node))
+            if added := others[: max(REPLICAS - len(part.replicas), 0)]:
+                plan[Place(topic.name, part.partition)] = (*part.replicas, *added)
+                held.update(added)
+    return plan
+
+
+async def correct(admin: KafkaAdmin, stream: str, problem: Problem, *, only_check: bool) -> str:
+    """Apply the topic settings that correct a problem. Return why the cluster refuses them, or an empty string.
+
+    Raises:
+        RequestRefused: the client lacks a permission.
+    """
+    try:
+        await streams.store_settings(admin, stream, problem.fix, only_check=only_check)
+    except RequestRefused as error:
+        if error.code not in OPTION_REFUSED:
+            raise
+        return str(error)
+    return ""
