@@ -104,6 +104,7 @@ class _Cursor:
 
     async def _read(self, wait_ms: int) -> list[Record]:
         was_at_end_ms, self._at_end_ms, self.appended_ms = self._at_end_ms, None, None
+        await self._client.check_readable(self.stream, self._partition)
         connection = await self._client.leader(self.stream, self._partition)
         last = None
         if connection is not self._checked_on:

@@ -396,6 +396,27 @@ class KafkaClient:
             api.read_offset,
         )
 
+    async def end_offset(self, topic: str, partition: int) -> Offset:
+        """Return the offset after the partition's last acknowledged record.
+
+        Raises:
+            CoreUnreachable: no leader, no answer, or a new leader does not know that offset yet.
+            CoreRefused: the core does not say.
+        """
+        request = api.offsets_request({topic: {partition: api.LATEST}})
+        return await self._ask_leader(topic, partition, request, api.read_offset)
+
+    async def check_readable(self, topic: str, partition: int) -> None:
+        """Raise like `end_offset`, unless a Fetch from the partition's leader gets all acknowledged records.
+
+        Apache Kafka answers a Fetch with an outdated high watermark, and no error, on a new leader and on a node that
+        has become a follower. The bridge would then miss the newest producer ids, revocations and commands. Such a
+        node does refuse to list the end offset (KIP-207), so the bridge asks for that first.
+        """
+        connection = await self.leader(topic, partition)
+        if not topic_settings.is_built_in_core(connection.conversation.versions):
+            await self.end_offset(topic, partition)
+
     async def fetch(self, topic: str, partition: int, offset: Offset) -> api.Fetched:
         """What the partition has from `offset` on; OFFSET_OUT_OF_RANGE is left to the caller.
 
@@ -410,6 +431,7 @@ class KafkaClient:
             return code, fetched
 
         request = api.fetch_request(topic, partition, offset, FETCH_BYTES_MAX)
+        await self.check_readable(topic, partition)
         return await self._ask_leader(topic, partition, request, read)
 
     async def produce(self, topic: str, partition: int, batch: bytes) -> Offset:

@@ -14,13 +14,9 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from typing import Final
 
-from kio.static.primitive import i64
-
-from tidegate_bridge.errors import CoreRefused, CoreUnreachable
-from tidegate_bridge.kafka import api
+from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
@@ -47,9 +43,6 @@ TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact,delet
 
 LOOK_S: Final = 0.5
 """How often a bridge looks for progress that is to be written."""
-
-_LATEST: Final = i64(-1)
-"""The timestamp that asks ListOffsets for a log's end."""
 
 
 class ProducerTable:
@@ -174,23 +167,14 @@ class Producers:
 
         Without the right to read, only check that the log reaches that offset.
         """
-        if partition >= (self._client.partition_count(stream) or 0) or offset >= await self._end(stream, partition):
+        if partition >= (self._client.partition_count(stream) or 0):
+            return False
+        if offset >= await self._client.end_offset(stream, partition):
             return False
         with suppress(CoreRefused, BatchError):
             header = BatchHeader.parse((await self._client.fetch(stream, partition, offset)).records)
             return header.base_offset > offset or header.producer_id == producer_id
         return True
-
-    async def _end(self, stream: str, partition: int) -> Offset:
-        request = api.earliest_offset_request(stream, partition)
-        (topic,) = request.topics
-        latest = replace(topic, partitions=(replace(topic.partitions[0], timestamp=_LATEST),))
-        leader = await self._client.leader(stream, partition)
-        code, offset = api.read_offset(await leader.call(replace(request, topics=(latest,))))
-        if code.retriable:
-            self._client.forget_leader(stream, partition)
-            raise CoreUnreachable(f"partition {partition} of {stream}: {code.name}")
-        return offset
 
     async def close(self) -> None:
         """Stop reading."""
