@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo dev test test-all site-programs faults simulate check demo-lowest lint bench docs picture clean
+.PHONY: demo demo-kafka dev test test-all site-programs faults simulate check demo-lowest lint bench docs picture clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -25,6 +25,22 @@ $(VENV)/installed: pyproject.toml
 
 demo: $(VENV)/installed
 	$(BIN)/tidegate demo
+
+# The tests keep the jars in the same folder (tests/support/apache_kafka.py).
+KAFKA_POM := tests/interop/apache_kafka/pom.xml
+KAFKA_JARS := build/apache-kafka-$(shell sha256sum $(KAFKA_POM) 2>/dev/null | cut -c1-12)
+
+$(KAFKA_JARS):
+	@command -v java >/dev/null && command -v mvn >/dev/null || { \
+	  echo "error: make demo-kafka needs Java 17 or later to run Apache Kafka, and Maven to download it" >&2; \
+	  echo "hint: on Debian or Ubuntu, run: sudo apt install default-jre-headless maven" >&2; exit 2; }
+	rm -rf $@.part
+	mvn --quiet --batch-mode --file $(KAFKA_POM) dependency:copy-dependencies -DoutputDirectory="$(CURDIR)/$@.part"
+	mv $@.part $@
+
+# The demo on three Apache Kafka nodes. The first run downloads 45 MB from Maven Central.
+demo-kafka: $(KAFKA_JARS) $(VENV)/installed
+	$(BIN)/tidegate demo --apache-kafka $(KAFKA_JARS)
 
 # The demo with the lowest version of each dependency that pyproject.toml allows.
 demo-lowest: $(VENV)/installed

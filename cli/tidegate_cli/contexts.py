@@ -222,7 +222,7 @@ def visible() -> Saved:
     That is the first of: TIDEGATE_CONTEXT, the user's current context, the machine's, and a running `tidegate dev`.
     """
     machine, user = ContextFile.of_machine().read(), ContextFile.of_user().read()
-    dev = {DEV: Context(name=DEV, core=core)} if (core := running_core()) else {}
+    dev = {DEV: Context(name=DEV, core=core.addresses, login=core.login)} if (core := running_core()) else {}
     current = os.environ.get(CONTEXT_VARIABLE) or user.current or machine.current or next(iter(dev), None)
     return Saved(current, dev | machine.contexts | user.contexts)
 

@@ -12,10 +12,10 @@ from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.waiting import eventually
-from tests.support.brokers import amqtt_broker
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
+from tidegate_cli.local.amqtt_broker import amqtt_broker
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.topics import UplinkKind
 
@@ -69,7 +69,7 @@ async def test_two_bridges_that_both_take_every_batch_store_each_once(
 
 @pytest.mark.slow
 async def test_through_a_broker_without_mqtt_5_and_without_shared_subscriptions(stage: Stage) -> None:
-    async with amqtt_broker() as port:
+    async with amqtt_broker(rejects_mqtt_5=False) as port:
         assert await _send_and_count(stage, port, bridges=1) == EXPECTED
 
 

@@ -17,7 +17,6 @@ from tests.bridge.test_missing_acls import identity_settings
 from tests.bridge.waiting import eventually
 from tests.edge.support import event
 from tests.observability.scrape import scrape, value_of
-from tests.support.brokers import amqtt_broker
 from tests.support.certificates import Authority
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
@@ -29,6 +28,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.status import edge_reports
 from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
 from tidegate_broker.password_file import PasswordHash
+from tidegate_cli.local.amqtt_broker import amqtt_broker
 from tidegate_edge.agent import Agent
 from tidegate_edge.metrics import uplink_details
 from tidegate_edge.settings import EdgeSettings
@@ -219,7 +219,7 @@ async def test_through_a_broker_with_small_packets_only_an_event_that_is_larger_
 async def test_through_a_broker_without_mqtt_5(site, monkeypatch):
     monkeypatch.setattr("tidegate_edge.uplink.broker_client.GREETING_TIMEOUT_S", 2)
     monkeypatch.setattr("tidegate_bridge.uplink.broker_transport.HANDSHAKE_TIMEOUT_S", 2)
-    async with amqtt_broker() as broker:
+    async with amqtt_broker(rejects_mqtt_5=False) as broker:
         bridge = await site.bridge(broker, shared_subscription=False)
         async with site.edge(broker) as edge:
             await site.publish(edge, 10)

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.brokers import amqtt_broker
 from tests.support.gateway import DEFAULT_STREAM, Gateway, PartName, Wiring
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker, wait_until
 from tests.support.seeds import seeded
+from tidegate_cli.local.amqtt_broker import amqtt_broker
 
 BRIDGES: tuple[PartName, ...] = ("bridge", "bridge-2")
 QUICK = ["--keepalive-s", "2", "--reconnect-delay-max-s", "0.5"]
@@ -55,7 +55,7 @@ async def test_two_bridges_at_amqtt_lose_and_double_nothing(tmp_path: Path) -> N
     def run(gateway: Gateway) -> None:
         with gateway:
             gateway.start("core")
-            bridges = [gateway.launch(name) for name in BRIDGES]  # together: amqtt lets each wait for MQTT 5 in vain
+            bridges = [gateway.launch(name) for name in BRIDGES]
             for bridge in bridges:
                 bridge.wait_ready()
             gateway.start("edge")

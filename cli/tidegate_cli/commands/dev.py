@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from tidegate_cli.commands.failures import EXIT_INTERRUPTED, extra_required, failures_reported, run_until_stopped, say
+from tidegate_cli.commands.tls_options import LoginOptions, find_cluster, with_login
 from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate_cli.local.core_access import CoreAccess
 
 HELP = """\b
 Examples:
   tidegate dev
   tidegate dev --tui
   tidegate dev --devices 100 --rate 5 --data-dir ./data
+  tidegate dev --via-broker
+  tidegate dev --core 127.0.0.1:9092 --data-dir ./data
   tidegate dev kill-leader
   tidegate dev cut-uplink 10
   tidegate dev status --json
@@ -25,6 +32,8 @@ Examples:
 Run a complete Tidegate on this machine: three core nodes, a bridge, two sites with an edge each, and simulated
 devices. It prints the addresses and some commands to try. Ctrl+C stops it, and the next start continues with the same
 data and ports. Run the subcommands from another terminal.
+
+With --core, --client-properties or --context, it starts no nodes, and writes to a new stream in that cluster.
 
 \b
 Default data directory: $XDG_STATE_HOME/tidegate/dev, usually ~/.local/state/tidegate/dev.
@@ -38,6 +47,14 @@ Examples:
 Kill (kill -9) the core node that leads most partitions of a stream, and show the failover and the node's recovery.
 The exit code is 5 if no other node takes over, or if an event that dev-edge acknowledged is lost, duplicated or out of
 order.
+"""
+
+KILL_BROKER_HELP = """\b
+Examples:
+  tidegate dev kill-broker
+
+Kill (kill -9) the MQTT broker of `tidegate dev --via-broker`, restart it, and show the recovery. The exit code is 5 if
+an event that dev-edge acknowledged is lost, duplicated or out of order.
 """
 
 CUT_UPLINK_HELP = """\b
@@ -75,6 +92,15 @@ DataDirOption = Annotated[
         show_envvar=True,
     ),
 ]
+CoreOption = Annotated[
+    str | None,
+    typer.Option(
+        help="Use this running cluster, built-in or Kafka, and start no nodes.", metavar="HOST:PORT", show_default=False
+    ),
+]
+ViaBrokerOption = Annotated[
+    bool, typer.Option("--via-broker", help="Put an MQTT broker (amqtt) between the edges and the bridge.")
+]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 DebugOption = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 
@@ -86,6 +112,9 @@ def make_app() -> typer.Typer:
     app.command("kill-leader", help=KILL_LEADER_HELP, short_help="Kill the leading node and show the failover.")(
         kill_leader
     )
+    app.command("kill-broker", help=KILL_BROKER_HELP, short_help="Kill the broker in between and show the recovery.")(
+        kill_broker
+    )
     app.command("cut-uplink", help=CUT_UPLINK_HELP, short_help="Simulate an uplink outage and show the recovery.")(
         cut_uplink
     )
@@ -94,6 +123,7 @@ def make_app() -> typer.Typer:
     return app
 
 
+@with_login
 def dev(
     *,
     context: typer.Context,
@@ -104,6 +134,8 @@ def dev(
     rate: Annotated[float, typer.Option(min=0.01, max=1000, help="Events per second from each device.")] = 2.0,
     no_devices: Annotated[bool, typer.Option("--no-devices", help="Simulate no devices.")] = False,
     monitor: Annotated[bool, typer.Option("--tui", help="Open the monitor. Quitting it stops everything.")] = False,
+    via_broker: ViaBrokerOption = False,
+    core: CoreOption = None,
     kafka_ports: Annotated[
         str | None,
         typer.Option(
@@ -152,6 +184,7 @@ def dev(
     ] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Don't ask for confirmation.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
+    login: LoginOptions,
     debug: DebugOption = False,
 ) -> None:
     """Run a whole Tidegate on this machine."""
@@ -173,10 +206,12 @@ def dev(
             reset=reset,
             json_output=as_json,
             monitor=monitor,
+            via_broker=via_broker,
         )
+        external = _external_core(context, core, login, excludes="kafka_ports")
         if reset and not yes:
             _confirm_reset(options.data_dir)
-        run_until_stopped(environment.run(options))
+        run_until_stopped(environment.run(options, external))
 
 
 def kill_leader(
@@ -191,6 +226,14 @@ def kill_leader(
         with extra_required("dev", "all"):
             from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
         _end(run_until_stopped(faults.kill_leader(_data_dir(context, data_dir), stream)))
+
+
+def kill_broker(*, context: typer.Context, data_dir: DataDirOption = None, debug: DebugOption = False) -> None:
+    """Kill the broker in between and show the recovery."""
+    with failures_reported(debug=debug, prints_data=True):
+        with extra_required("dev", "all"):
+            from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
+        _end(run_until_stopped(faults.kill_broker(_data_dir(context, data_dir))))
 
 
 def cut_uplink(
@@ -236,6 +279,37 @@ def _data_dir(context: typer.Context, given: Path | None) -> Path:
     return (given or before or default_data_dir()).absolute()
 
 
+def _external_core(
+    context: typer.Context, core: str | None, login: LoginOptions, *, excludes: str
+) -> CoreAccess | None:
+    """Return the cluster that the command line names, if any. The option `excludes` can't be combined with one.
+
+    Neither the current context nor an environment variable chooses a cluster, so simulated events never reach one
+    by accident.
+    """
+    from tidegate_cli.local.core_access import CoreAccess  # noqa: PLC0415 # as above
+
+    def is_typed(name: str) -> bool:
+        source = context.get_parameter_source(name)
+        return source is not None and source.name == "COMMANDLINE"
+
+    if not any(map(is_typed, ("core", "context_name", *login.given))):
+        for name in login.given:  # the child processes must not use that login for the new nodes
+            os.environ.pop(f"TIDEGATE_{name.upper()}", None)
+        return None
+    if any(map(is_typed, ("core", "context_name", "client_properties"))):
+        if is_typed(excludes):
+            option = f"--{excludes.replace('_', '-')}"
+            raise ConfigError(f"{option} is for new nodes, so it can't be used with a running cluster")
+        if core is not None or login.context_name is not None:
+            core, login = find_cluster(core, login)
+        if core is not None:
+            return CoreAccess.from_options(core, login.given)
+    raise ConfigError(
+        "a login is given, but no cluster", hint="add --core HOST:PORT, or --client-properties with bootstrap.servers"
+    )
+
+
 def _kafka_ports(text: str | None) -> tuple[int, ...]:
     if not text:
         return ()
@@ -265,18 +339,41 @@ Examples:
   tidegate demo
   tidegate demo --seconds 60 --devices 500 --outage 20
   tidegate demo --json
+  tidegate demo --via-broker
+  tidegate demo --client-properties client.properties
 
 Run devices, two edges, a bridge and a three-node core on this machine. Kill a leader and an edge, interrupt the
 uplink, and then verify that every acknowledged event is read exactly once and in order. If not, the exit code is 5.
+
+With --core, --client-properties or --context, the demo runs on that cluster and kills no leader. It creates streams and
+a group named tidegate-demo-*, and deletes them at the end.
 """
 
 
+@with_login
 def demo(
     *,
-    seconds: Annotated[int, typer.Option(min=1, help="For how many seconds the devices publish.")] = 20,
+    context: typer.Context,
+    seconds: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="For how many seconds the devices publish.  [default: 20; 30 with --via-broker or --apache-kafka]",
+            show_default=False,
+        ),
+    ] = None,
     devices: Annotated[int, typer.Option(min=1, help="How many devices publish.")] = 50,
     outage: Annotated[int, typer.Option(min=0, help="The length of the uplink outage in seconds; 0 for none.")] = 6,
+    via_broker: ViaBrokerOption = False,
+    apache_kafka: Annotated[
+        Path | None,
+        typer.Option(
+            help="Start three Apache Kafka nodes from this folder of jars.", metavar="DIR", show_default=False
+        ),
+    ] = None,
+    core: CoreOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
+    login: LoginOptions,
     debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Run the whole path with an outage, and prove it."""
@@ -284,6 +381,14 @@ def demo(
         with extra_required("demo", "all"):
             # Imported here, because `tidegate --help` must load neither the components nor a Kafka client.
             from tidegate_cli import demo as demonstration  # noqa: PLC0415
-        options = demonstration.DemoOptions(seconds=seconds, devices=devices, outage_s=outage, json_output=as_json)
+        options = demonstration.DemoOptions(
+            seconds=seconds or (30 if via_broker or apache_kafka else 20),
+            devices=devices,
+            outage_s=outage,
+            json_output=as_json,
+            external_core=_external_core(context, core, login, excludes="apache_kafka"),
+            kafka_jars=apache_kafka,
+            via_broker=via_broker,
+        )
         exit_code = run_until_stopped(demonstration.run(options))
         raise typer.Exit(EXIT_INTERRUPTED if exit_code is None else exit_code)

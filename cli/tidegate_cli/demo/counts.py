@@ -18,6 +18,8 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
+from tidegate_cli.demo.lossy_broker import BrokerLoss
+from tidegate_cli.local.core_access import CoreAccess
 from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 from tidegate_cli.local.processes import ComponentFailedError
 from tidegate_wire.ledger import read_ledger
@@ -133,6 +135,8 @@ class Proof:
     duplicated: int
     out_of_order: int
     missed_by_group: int
+    broker: BrokerLoss | None = None
+    """What the broker in between lost, if there was one."""
 
     @property
     def holds(self) -> bool:
@@ -143,6 +147,10 @@ class Proof:
         """Return each row's name, count and meaning, and whether the count must be zero."""
         yield "published", self.published, "sent by the devices", False
         yield "acknowledged", self.acknowledged, "PUBACK: on an edge's disk", False
+        if (broker := self.broker) is not None:
+            meaning = f"batches ({broker.lost_events:,} events) that it had acknowledged"
+            yield "broker lost", broker.lost_batches, meaning, False
+            yield "sent again", broker.resent_batches, "of those batches, because no end-to-end ack came", False
         yield "read", self.read, "by a consumer that started afterwards", False
         yield "lost", self.lost, "acknowledged, and not read", True
         yield "duplicated", self.duplicated, "read more than once", True
@@ -157,19 +165,23 @@ class Proof:
         return "The check failed. See the counts above."
 
     def to_json(self) -> str:
-        """The six counts as one JSON object."""
+        """The six counts as one JSON object, with the field `broker` if there was a broker in between."""
         fields = asdict(self)
         del fields["missed_by_group"]
+        if self.broker is None:
+            del fields["broker"]
         return json.dumps(fields)
 
 
-async def prove(core: str, stream: str, ledger: Path, *, missed_by_group: int) -> Proof:
+async def prove(
+    core: CoreAccess, stream: str, ledger: Path, *, missed_by_group: int, broker: BrokerLoss | None
+) -> Proof:
     """Run `tidegate verify` as a process of its own.
 
     Raises:
         ComponentFailedError: it did not answer.
     """
-    arguments = ["-m", "tidegate", "verify", "--core", core, "--stream", stream, "--ledger", str(ledger), "--json"]
+    arguments = ["-m", "tidegate", "verify", *core.words(), "--stream", stream, "--ledger", str(ledger), "--json"]
     process = await asyncio.create_subprocess_exec(
         sys.executable, *arguments, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
@@ -193,6 +205,7 @@ async def prove(core: str, stream: str, ledger: Path, *, missed_by_group: int) -
         duplicated=counts["duplicated"],
         out_of_order=counts["out_of_order"],
         missed_by_group=missed_by_group,
+        broker=broker,
     )
 
 

@@ -1,34 +1,36 @@
 """Runs one member of the demo's consumer group, written like an ordinary application.
 
-`python -m tidegate_cli.demo.group_member CORE GROUP STREAM OUTPUT` appends a line `device sequence` for each event.
+`python -m tidegate_cli.demo.group_member CORE GROUP STREAM OUTPUT [LOGIN]` appends a line `device sequence` for each
+event. LOGIN is a JSON object with the settings for `Login.from_settings`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import sys
 from pathlib import Path
 from typing import Final
 
-from tidegate import Consumer
+from tidegate import Consumer, Login
 from tidegate.errors import CommitRefusedError, UnknownStreamError
 from tidegate_cli.commands.failures import run_until_stopped
 
 _RETRY_INTERVAL_S: Final = 0.2
 
 
-async def run(core: str, group: str, stream: str, output: Path) -> None:
+async def run(core: str, group: str, stream: str, output: Path, login: Login) -> None:
     """Read until cancelled. The stream is created by its first event, so wait for it."""
     while True:
         try:
-            await _consume(core, group, stream, output)
+            await _consume(core, group, stream, output, login)
         except UnknownStreamError:
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
 
-async def _consume(core: str, group: str, stream: str, output: Path) -> None:
-    async with Consumer(stream, core=core, group=group, start="earliest") as consumer:
+async def _consume(core: str, group: str, stream: str, output: Path, login: Login) -> None:
+    async with Consumer(stream, core=core, group=group, start="earliest", login=login) as consumer:
         with output.open("a", encoding="utf-8") as lines:
             async for events in consumer.batches():
                 for event in events:
@@ -40,4 +42,5 @@ async def _consume(core: str, group: str, stream: str, output: Path) -> None:
 
 
 if __name__ == "__main__":
-    run_until_stopped(run(sys.argv[1], sys.argv[2], sys.argv[3], Path(sys.argv[4])))
+    settings = json.loads(sys.argv[5]) if sys.argv[5:] else {}
+    run_until_stopped(run(sys.argv[1], sys.argv[2], sys.argv[3], Path(sys.argv[4]), Login.from_settings(settings)))

@@ -9,20 +9,14 @@ from typing import Final
 
 from tidegate import Consumer, Event
 from tidegate.latest import original_of
-from tidegate_cli.local.topology import STREAM
+from tidegate_cli.demo.plan import DemoNames
+from tidegate_cli.local.core_access import CoreAccess
 from tidegate_runtime.address import Address
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Publish
 from tidegate_wire.uplink.latest import latest_stream
 
-ALARMS: Final = "alarms"
-EDGE_CONFIG: Final = f"""
-streams = [
-  {{ name = "{ALARMS}", topics = ["alarm"], priority = 9 }},
-  {{ name = "{STREAM}", topics = ["#"], latest = true }},
-]
-"""
 SLOW_BYTES_PER_S: Final = 5_000
 SLOW_S_MAX: Final = 8.0
 """The link is fast again once both have arrived, or after this long."""
@@ -30,6 +24,17 @@ SLOW_S_MAX: Final = 8.0
 _RETRY_S: Final = 0.25
 _ANSWERS_BYTES: Final = 8
 """A CONNACK and a PUBACK of MQTT 3.1.1."""
+
+
+def edge_config(names: DemoNames) -> str:
+    """Return the edges' settings: alarms have priority, and the other events have latest values."""
+    return f"""
+default_stream = "{names.stream}"
+streams = [
+  {{ name = "{names.alarms}", topics = ["alarm"], priority = 9 }},
+  {{ name = "{names.stream}", topics = ["#"], latest = true }},
+]
+"""
 
 
 async def raise_alarm(edge: Address) -> None:
@@ -42,23 +47,25 @@ async def raise_alarm(edge: Address) -> None:
         await reader.readexactly(_ANSWERS_BYTES)
 
 
-async def _first_event(core: str, stream: str) -> Event | None:
+async def _first_event(core: CoreAccess, stream: str) -> Event | None:
     with contextlib.suppress(TidegateError):
-        async with Consumer(stream, core=core) as consumer:
+        async with Consumer(stream, core=core.addresses, login=core.login()) as consumer:
             return await anext(consumer)
     return None
 
 
-async def show_overtaking(core: str, say: Callable[[str], None], waiting: Callable[[], int]) -> None:
+async def show_overtaking(
+    core: CoreAccess, names: DemoNames, say: Callable[[str], None], waiting: Callable[[], int]
+) -> None:
     """Report the alarm and the first copy of a latest value as they arrive. `waiting()` is the backlog's length."""
 
     async def show(stream: str) -> None:
         while (event := await _first_event(core, stream)) is None:  # noqa: ASYNC110 # the stream may not exist yet
             await asyncio.sleep(_RETRY_S)
-        what = "the alarm" if stream == ALARMS else f"a fresh value of {original_of(event).device}"
+        what = "the alarm" if stream == names.alarms else f"a fresh value of {original_of(event).device}"
         if count := waiting():
             say(f"{what} arrives ahead of the backlog: {count:,} events still wait")
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(SLOW_S_MAX):
-            await asyncio.gather(show(ALARMS), show(latest_stream(STREAM)))
+            await asyncio.gather(show(names.alarms), show(latest_stream(names.stream)))

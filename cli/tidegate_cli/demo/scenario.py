@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 import time
-from dataclasses import dataclass
+from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from tidegate_cli.demo import overtaking
 from tidegate_cli.demo.counts import (
@@ -19,26 +20,15 @@ from tidegate_cli.demo.counts import (
     prove,
     read_fleet_status,
 )
+from tidegate_cli.demo.lossy_broker import BatchTally, BrokerTap
+from tidegate_cli.demo.nodes import Core
+from tidegate_cli.demo.plan import DemoNames, DemoOptions
 from tidegate_cli.local import topology
+from tidegate_cli.local.amqtt_broker import broker_process
 from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, busiest_leader
-from tidegate_cli.local.processes import ComponentFailedError, ComponentProcess, Process, Processes, free_ports
+from tidegate_cli.local.processes import ComponentFailedError, ComponentProcess, Process, Processes
 from tidegate_cli.local.relay import Relay
-from tidegate_cli.local.topology import NODES, STREAM
 from tidegate_runtime.address import Address
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DemoOptions:
-    """Holds the options of `tidegate demo`."""
-
-    seconds: int = 20
-    """How long the devices publish."""
-    devices: int = 50
-    outage_s: int = 6
-    """The length of the uplink outage. With 0 there is none."""
-    json_output: bool = False
-    """Print the six counts as one JSON object on stdout, and the progress on stderr."""
-
 
 RATE_HZ: Final = 20.0
 """The events per second of each device.
@@ -46,9 +36,16 @@ RATE_HZ: Final = 20.0
 With 50 devices that is a thousand a second, which two small CPU cores can handle beside all components.
 """
 
-GROUP: Final = "demo"
-EDGES: Final = ("plant-north", "plant-south")
 MEMBERS: Final = 2
+BROKER_PART: Final = 0.05
+"""The fraction of the run after which the broker in between is killed."""
+
+STALL_S: Final = 0.8
+"""How long batches pile up in the broker before it is killed. An edge waits at least a second before it resends."""
+
+BROKER_STEP_TIMEOUT_S: Final = 20.0
+"""How long to wait for a batch to be in the broker, and later for the lost ones to be sent again."""
+
 LEADER_PART: Final = 0.15
 """The fraction of the run after which the node that leads most of the stream is killed."""
 
@@ -75,32 +72,44 @@ class Scenario:
 
     Args:
         options: The options of `tidegate demo`.
+        core: The core, which is running.
+        names: The names to use in the core.
         directory: The directory for data, logs and the ledger.
         processes: Stops the processes that are started here.
-        relay: Carries the uplink, and can interrupt it.
         display: Shows the progress.
     """
 
     def __init__(
-        self, options: DemoOptions, directory: Path, processes: Processes, relay: Relay, display: Display
+        self,
+        options: DemoOptions,
+        core: Core,
+        names: DemoNames,
+        *,
+        directory: Path,
+        processes: Processes,
+        display: Display,
     ) -> None:
         self._options = options
+        self._core = core
+        self._names = names
         self._directory = directory
         self._processes = processes
-        self._relay = relay
         self._display = display
-        self._core = ""
-        """The addresses of the core nodes."""
-        self._nodes: list[ComponentProcess] = []
-        self._node_addresses: list[Address] = []
+        self._relay = Relay()
+        """Carries the edges' uplinks, and can interrupt them."""
+        self._bridge_relay = Relay()
+        """Carries the bridge's connection to the broker, if there is one."""
+        self._broker: ComponentProcess | None = None
+        self._tally = BatchTally(names.stream)
         self._edges: list[ComponentProcess] = []
         self._edge_addresses: list[Address] = []
         self._others: list[Process] = []
+        """The bridge, and then the other processes that are neither nodes nor edges."""
         self._ledger = directory / "ledger.jsonl"
         self._fleet_status = directory / "fleet.json"
         self._aligner = CountAligner()
         self._group_counts = GroupCounts([directory / f"member-{number}.txt" for number in range(MEMBERS)])
-        self._core_view: CoreView | None = None
+        self._core_view = CoreView(core.access)
         self._uplink: Address | None = None
         self._asking: asyncio.Task[int] | None = None
         self._last_committed = 0
@@ -113,22 +122,23 @@ class Scenario:
             ComponentFailedError: a component did not start, or exited.
         """
         try:
-            return await self._run()
+            async with self._relay, self._bridge_relay:
+                return await self._run()
         finally:
             if self._asking is not None:
                 await asyncio.gather(self._asking, return_exceptions=True)
-            if self._core_view is not None:
-                self._core_view.close()
+            self._core_view.close()
 
     async def _run(self) -> Proof:
         display, options = self._display, self._options
-        display.headline("exactly-once delivery through crashes and an outage")
-        display.phase("starting three core nodes, a bridge, two edges and two consumers, each its own process")
         await self._start_parts()
         fleet = self._start_fleet()
         who = "1 device replays" if options.devices == 1 else f"{options.devices} devices replay"
         display.phase(f"{who} recorded temperatures, {RATE_HZ * options.devices:,.0f} events a second")
         start_s = await self._wait_for_the_first_event(fleet)
+        if self._broker is not None:
+            await self._watch_until(start_s + BROKER_PART * options.seconds)
+            await self._kill_the_broker(self._broker, fleet)
         await self._watch_until(start_s + LEADER_PART * options.seconds)
         await self._kill_a_leader()
         cut_s = max(start_s + QUIET_PART * options.seconds, time.monotonic())
@@ -151,7 +161,8 @@ class Scenario:
         display.phase("the devices are done; the last events arrive")
         missed = await self._drain()
         display.phase("a fresh consumer reads everything, and the devices' ledger is compared with it")
-        return await prove(self._core, STREAM, self._ledger, missed_by_group=missed)
+        loss = None if self._broker is None else self._tally.loss
+        return await prove(self._core.access, self._names.stream, self._ledger, missed_by_group=missed, broker=loss)
 
     async def _wait_for_the_first_event(self, fleet: Process) -> float:
         """Return the time at which the core has an event. The faults are timed from then, however slow the start."""
@@ -160,7 +171,7 @@ class Scenario:
             if not fleet.running() and await fleet.ended() != 0:
                 raise fleet.failure("failed")
             if time.monotonic() > deadline_s:
-                raise ComponentFailedError(f"no event reached the core within {FIRST_EVENT_TIMEOUT_S:.0f} s")
+                raise self._others[0].failure(f"wrote no event to the core within {FIRST_EVENT_TIMEOUT_S:.0f} s")
             await self._watch_until(time.monotonic() + _TICK_S)
         return time.monotonic()
 
@@ -170,64 +181,84 @@ class Scenario:
         self._relay.up_bytes_per_s = overtaking.SLOW_BYTES_PER_S
         self._relay.mend()
         self._display.phase("a boiler raises an alarm, and the uplink is back, but at only 5 kB/s")
-        show = overtaking.show_overtaking(self._core, self._display.phase, lambda: self._waiting)
-        showing = asyncio.create_task(show)
-        try:
-            while not showing.done():
-                await self._watch_until(time.monotonic() + _TICK_S)
-        finally:
-            showing.cancel()
-        await showing
+        await self._watch_during(
+            overtaking.show_overtaking(self._core.access, self._names, self._display.phase, lambda: self._waiting)
+        )
         self._relay.up_bytes_per_s = None
         self._display.phase("the uplink is fast again: the edges forward their backlog, oldest first")
 
     async def _start_parts(self) -> None:
-        (self._directory / _EDGE_CONFIG).write_text(overtaking.EDGE_CONFIG, encoding="utf-8")
-        await self._start_core()
-        self._core_view = CoreView(self._core)
-        to_core = ComponentProcess(topology.bridge("127.0.0.1:0", self._core, "--bridge-id", "bridge"), self._directory)
+        names, access = self._names, self._core.access
+        (self._directory / _EDGE_CONFIG).write_text(overtaking.edge_config(names), encoding="utf-8")
         self._uplink = await self._relay.start()
-        self._edges = [self._edge(name, "127.0.0.1:0") for name in EDGES]
-        self._others = [to_core]
-        for number, output in enumerate(self._group_counts.paths, start=1):
-            command = [sys.executable, "-m", "tidegate_cli.demo.group_member", self._core, GROUP, STREAM, str(output)]
-            self._others.append(Process(command, self._directory / f"consumer-{number}.log"))
-        for part in (to_core, *self._edges, *self._others[1:]):
+        options = ["--bridge-id", names.bridge, *access.bridge_options(self._directory)]
+        if self._options.via_broker:
+            broker_at = await self._start_broker()
+            arguments = topology.bridge(broker_at, access.addresses, *options, *topology.AT_AMQTT, is_broker=True)
+        else:
+            arguments = topology.bridge("127.0.0.1:0", access.addresses, *options)
+        bridge = ComponentProcess(arguments, self._directory)
+        self._edges = [self._edge(name, "127.0.0.1:0") for name in names.edges]
+        members = [self._member(number, path) for number, path in enumerate(self._group_counts.paths, start=1)]
+        for part in (bridge, *self._edges, *members):
             self._processes.start(part)
-        self._relay.target = await to_core.ready()
+        self._others = [bridge, *members, *filter(None, [self._broker])]
+        bridge_at = await bridge.ready()
+        self._relay.target = self._bridge_relay.target or bridge_at
         self._edge_addresses = [await edge.ready() for edge in self._edges]
 
-    async def _start_core(self) -> None:
-        self._node_addresses = [Address("127.0.0.1", port) for port in free_ports(NODES)]
-        self._core = ",".join(map(str, self._node_addresses))
-        self._nodes = [self._node(number) for number in range(NODES)]
-        for node in self._nodes:
-            self._processes.start(node)
-        for node in self._nodes:
-            await node.ready()
+    def _member(self, number: int, output: Path) -> Process:
+        names, access = self._names, self._core.access
+        login = json.dumps(access.client_settings(self._directory))
+        arguments = [access.addresses, names.group, names.stream, str(output), login]
+        command = [sys.executable, "-m", "tidegate_cli.demo.group_member", *arguments]
+        return Process(command, self._directory / f"consumer-{number}.log")
 
-    def _node(self, number: int) -> ComponentProcess:
-        name, voters = f"core-{number + 1}", topology.voters(dict(enumerate(self._node_addresses, start=1)))
-        arguments = topology.core_node(number + 1, self._node_addresses[number], self._directory / name, *voters)
-        return ComponentProcess(arguments, self._directory, name=name)
+    async def _start_broker(self) -> Address:
+        """Start the broker, and return the address at which the bridge reaches it."""
+        self._broker, _ = broker_process(self._directory)
+        self._processes.start(self._broker)
+        self._bridge_relay.target = await self._broker.ready()
+        self._relay.make_tap = self._bridge_relay.make_tap = lambda: BrokerTap(self._tally)
+        return await self._bridge_relay.start()
+
+    async def _kill_the_broker(self, broker: ComponentProcess, fleet: Process) -> None:
+        """Let batches pile up in the broker, kill it with SIGKILL, and watch the edges send them again."""
+        tally, say = self._tally, self._display.phase
+        say("the broker's link to the bridge stalls: the broker acknowledges batches that it can't deliver")
+        self._bridge_relay.stall()
+        await self._watch_until(time.monotonic() + STALL_S)
+        await self._watch_for(lambda: bool(tally.undelivered) or not (fleet.running() or self._waiting))
+        broker.kill()
+        for relay in (self._relay, self._bridge_relay):
+            relay.cut()
+            relay.mend()
+        tally.broker_killed()
+        lost = f"{_batches(tally.loss.lost_batches)} with {tally.loss.lost_events:,} events"
+        say(f"the broker is killed with kill -9, and loses {lost}", uplink_is_cut=True)
+        self._processes.start(broker)
+        await self._watch_during(broker.ready())
+        await self._watch_for(lambda: not tally.undelivered)
+        again = _batches(tally.loss.resent_batches)
+        say(f"the broker is back, and the edges sent {again} again, for which no end-to-end ack had come")
 
     async def _kill_a_leader(self) -> None:
         """Kill the node that leads most of the stream with SIGKILL, and later restart it with the same data."""
-        assert self._core_view is not None
-        partitions = await asyncio.to_thread(self._core_view.partitions, STREAM, timeout_s=PATIENT_TIMEOUT_S)
+        if not self._core.nodes:
+            self._display.phase("killing a leader is skipped, because the demo did not start this cluster")
+            return
+        stream = self._names.stream
+        partitions = await asyncio.to_thread(self._core_view.partitions, stream, timeout_s=PATIENT_TIMEOUT_S)
         leader = busiest_leader(partitions)
         if leader is None:
-            raise ComponentFailedError(f"the stream {STREAM} has no leader")
-        number = leader - 1
-        self._display.phase(
-            f"core-{number + 1}, which leads the stream, is killed with kill -9: the other two take over"
-        )
-        dead, self._nodes[number] = self._nodes[number], self._node(number)
-        dead.kill()
-        await self._watch_until(time.monotonic() + LEADER_GONE_S, without=self._nodes[number])
-        self._processes.start(self._nodes[number])
-        await self._nodes[number].ready()
-        self._display.phase(f"core-{number + 1} is back, and catches up")
+            raise ComponentFailedError(f"the stream {stream} has no leader")
+        node = self._core.nodes[leader - 1]
+        self._display.phase(f"{node.name}, which leads the stream, is killed with kill -9: the other two take over")
+        node.kill()
+        await self._watch_until(time.monotonic() + LEADER_GONE_S, without=node)
+        self._processes.start(node)
+        await self._watch_during(node.ready())
+        self._display.phase(f"{node.name} is back, and catches up")
 
     def _edge(self, name: str, listen: str) -> ComponentProcess:
         assert self._uplink is not None
@@ -247,7 +278,7 @@ class Scenario:
 
     async def _kill_an_edge(self) -> None:
         """Kill an edge with SIGKILL, and restart it with the same port and data."""
-        name, address = EDGES[-1], self._edge_addresses[-1]
+        name, address = self._names.edges[-1], self._edge_addresses[-1]
         self._display.phase(
             f"{name} is killed with kill -9, and started again on the same disk",
             uplink_is_cut=bool(self._options.outage_s),
@@ -257,7 +288,7 @@ class Scenario:
         self._processes.start(self._edges[-1])
         await self._edges[-1].ready()
 
-    def _committed(self, view: CoreView) -> int:
+    def _committed(self) -> int:
         """Return the core's last known count.
 
         It is fetched in the background, because a request to a dead node takes long.
@@ -265,7 +296,8 @@ class Scenario:
         if self._asking is None or self._asking.done():
             if self._asking is not None:
                 self._last_committed = max(self._last_committed, self._asking.result())
-            self._asking = asyncio.create_task(asyncio.to_thread(view.committed, STREAM), name="ask the core")
+            asking = asyncio.to_thread(self._core_view.committed, self._names.stream)
+            self._asking = asyncio.create_task(asking, name="ask the core")
         return self._last_committed
 
     async def _watch_until(self, time_s: float, *, without: Process | None = None) -> None:
@@ -273,6 +305,23 @@ class Scenario:
         while time.monotonic() < time_s:
             await self._tick(without)
             await asyncio.sleep(min(_TICK_S, max(0.0, time_s - time.monotonic())))
+
+    async def _watch_for(self, condition: Callable[[], bool]) -> None:
+        """Show the counts until the condition holds, or for `BROKER_STEP_TIMEOUT_S`."""
+        deadline_s = time.monotonic() + BROKER_STEP_TIMEOUT_S
+        while not condition() and time.monotonic() < deadline_s:
+            await self._watch_until(time.monotonic() + _TICK_S)
+
+    async def _watch_during(self, work: Coroutine[Any, Any, object]) -> None:
+        """Show the counts until `work` is done."""
+        task = asyncio.create_task(work)
+        try:
+            while not task.done():
+                await self._tick()
+                await asyncio.wait([task], timeout=_TICK_S)
+        finally:
+            task.cancel()
+        await task
 
     async def _drain(self) -> int:
         """Wait until the group saw everything acknowledged; returns how many it missed."""
@@ -291,11 +340,14 @@ class Scenario:
         Raises:
             ComponentFailedError: a component that must be running has exited.
         """
-        for part in (*self._nodes, *self._edges, *self._others):
+        for part in (*self._core.nodes, *self._edges, *self._others):
             if part is not without and not part.running():
                 raise part.failure("exited during the demo")
-        assert self._core_view is not None
-        committed, consumed = self._committed(self._core_view), self._group_counts.read()
+        committed, consumed = self._committed(), self._group_counts.read()
         counts = self._aligner.align(time.time(), read_fleet_status(self._fleet_status), committed, consumed)
         self._waiting = counts.buffered
         self._display.counts(counts)
+
+
+def _batches(count: int) -> str:
+    return "1 batch" if count == 1 else f"{count:,} batches"

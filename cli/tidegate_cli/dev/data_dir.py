@@ -14,11 +14,23 @@ from typing import Final
 from urllib.parse import quote
 
 from tidegate_cli.dev.errors import AlreadyRunningError, NotADevDirectoryError
-from tidegate_cli.dev.state import STATE_FILE, DevState, load_state, save_state
+from tidegate_cli.dev.state import (
+    EXTERNAL_CORE_FILE,
+    STATE_FILE,
+    DevState,
+    ExternalCore,
+    load_external_core,
+    load_state,
+    save_state,
+)
 from tidegate_cli.local.topology import STREAM
+from tidegate_runtime.files import replace_file
 
 EDGE: Final = "dev-edge"
-"""The id of the first site's edge, and the name of its directory. `cut-uplink` interrupts this edge's uplink."""
+"""The name of the first site's process and directory, and its edge id unless the core is external.
+
+`cut-uplink` interrupts this edge's uplink.
+"""
 SECOND_EDGE: Final = "dev-edge-2"
 
 SEGMENT_BYTES: Final = 16 * 1024 * 1024
@@ -96,6 +108,23 @@ class DataDir:
         """Write the state file."""
         save_state(self.state_file, state)
 
+    def external_core(self) -> ExternalCore | None:
+        """Return the external core that this data belongs to, or None if there is none.
+
+        Raises:
+            NotADevDirectoryError: its file can't be understood.
+        """
+        return load_external_core(self.path / EXTERNAL_CORE_FILE)
+
+    def save_external_core(self, core: ExternalCore) -> None:
+        """Record that this data belongs to an external core."""
+        replace_file(self.path / EXTERNAL_CORE_FILE, core.to_json().encode(), mode=0o600)
+
+    @property
+    def has_nodes(self) -> bool:
+        """Whether core nodes have kept their data here."""
+        return any(self.path.glob("core-[0-9]"))
+
     @property
     def is_new(self) -> bool:
         """Whether the directory is missing or empty, apart from the lock."""
@@ -144,8 +173,8 @@ class DataDir:
         state = self.state()
         where = ""
         if state is not None and state.supervisor is not None:
-            ports = state.ports
-            where = f" (process {state.supervisor.pid}): Kafka at {ports.core}, MQTT at 127.0.0.1:{ports.mqtt}"
+            core = external.addresses if (external := self.external_core()) else state.ports.core
+            where = f" (process {state.supervisor.pid}): Kafka at {core}, MQTT at 127.0.0.1:{state.ports.mqtt}"
         return AlreadyRunningError(
             f"tidegate dev is already running on {self.path}{where}",
             hint="stop it with `tidegate dev stop`, or start a second one with another --data-dir",
@@ -154,7 +183,7 @@ class DataDir:
 
 BUSY_TIMEOUT_S: Final = 0.2
 
-_QUERY: Final = f"SELECT next_sequence - 1, events FROM streams WHERE name = '{STREAM}'"
+_QUERY: Final = "SELECT next_sequence - 1, events FROM streams WHERE name = ?"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -175,7 +204,8 @@ class Stored:
 class EdgeLog:
     """Reads the counters of an event log while the edge writes to it. A read blocks briefly."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, stream: str = STREAM) -> None:
+        self._stream = stream
         self._uri = f"file:{quote(str(path))}?mode=ro"
         self._last = Stored()
 
@@ -183,7 +213,7 @@ class EdgeLog:
         """The counts now; the last ones known while the file can't be read."""
         try:
             with closing(sqlite3.connect(self._uri, uri=True, timeout=BUSY_TIMEOUT_S)) as connection:
-                row = connection.execute(_QUERY).fetchone()
+                row = connection.execute(_QUERY, (self._stream,)).fetchone()
         except sqlite3.Error:
             return self._last
         if row is not None:

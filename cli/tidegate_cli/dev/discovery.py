@@ -3,21 +3,28 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidegate_cli.dev.errors import NotADevDirectoryError
 from tidegate_cli.dev.options import default_data_dir
-from tidegate_cli.dev.state import STATE_FILE, load_state
+from tidegate_cli.dev.state import EXTERNAL_CORE_FILE, STATE_FILE, load_external_core, load_state
 from tidegate_cli.local.processes import is_running
 
 DATA_DIR_VARIABLE: Final = "TIDEGATE_DEV_DATA_DIR"
 
 
-def running_core() -> str | None:
-    """Return the core's addresses of this user's running `tidegate dev`, or None if none runs.
+class RunningCore(NamedTuple):
+    """Holds the addresses of a running environment's core, and the login options for it."""
+
+    addresses: str
+    login: Mapping[str, str]
+
+
+def running_core() -> RunningCore | None:
+    """Return the core of this user's running `tidegate dev`, or None if none runs.
 
     If TIDEGATE_DEV_DATA_DIR is set, only that directory counts. Otherwise the default directory comes first, and then
     the others, the last one started first.
@@ -54,9 +61,12 @@ def _links() -> Path:
     return default_data_dir().with_name("dev-links")
 
 
-def _core_in(data_dir: Path) -> str | None:
+def _core_in(data_dir: Path) -> RunningCore | None:
     try:
         state = load_state(data_dir / STATE_FILE)
+        external = load_external_core(data_dir / EXTERNAL_CORE_FILE)
     except (OSError, UnicodeDecodeError, NotADevDirectoryError):
         return None
-    return state.ports.core if state and state.supervisor and is_running(state.supervisor) else None
+    if not (state and state.supervisor and is_running(state.supervisor)):
+        return None
+    return RunningCore(state.ports.core, {}) if external is None else RunningCore(external.addresses, external.login)

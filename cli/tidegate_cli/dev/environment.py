@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import signal
 import sys
 import termios
@@ -19,12 +20,17 @@ from rich.text import Text
 from tidegate_cli.dev.data_dir import DataDir, EdgeLog, Stored, total
 from tidegate_cli.dev.discovery import announced
 from tidegate_cli.dev.options import DevOptions, choose_ports, is_free
+from tidegate_cli.dev.placement import Placement, join_external_core, require_own_core
 from tidegate_cli.dev.process_supervisor import bound_log
-from tidegate_cli.dev.state import DevState, Ports
+from tidegate_cli.dev.state import DevState, ExternalCore, Ports
 from tidegate_cli.dev.supervisor import Supervisor
 from tidegate_cli.dev.welcome import Welcome
+from tidegate_cli.local import external_core
+from tidegate_cli.local.amqtt_broker import require_amqtt
+from tidegate_cli.local.core_access import CoreAccess
 from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 from tidegate_cli.local.processes import die_with, end_all, own_age_s, own_identity
+from tidegate_cli.local.topology import STREAM
 from tidegate_runtime.tasks import closing_timeout, first_of
 from tidegate_wire.errors import ConfigError
 
@@ -93,7 +99,7 @@ def require_terminal() -> None:
         raise ConfigError("--tui needs a terminal", hint="run it without --tui, and use `tidegate tui --web PORT`")
 
 
-async def run_monitor(core: str) -> None:
+async def run_monitor(core: CoreAccess) -> None:
     """Show the monitor until the user quits it, or until cancelled.
 
     Raises:
@@ -101,7 +107,7 @@ async def run_monitor(core: str) -> None:
     """
     with _terminal_kept():
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "tidegate", "tui", "--core", core),
+            *(sys.executable, "-m", "tidegate", "tui", *core.words()),
             preexec_fn=partial(die_with, os.getpid(), signal.SIGTERM),
         )
         try:
@@ -116,7 +122,8 @@ async def run_monitor(core: str) -> None:
                 await process.wait()
             raise
     if code != 0:
-        raise ConfigError(f"the monitor exited with code {code}", hint=f"try `tidegate tui --core {core}` by itself")
+        hint = f"try `tidegate tui {shlex.join(core.words())}` by itself"
+        raise ConfigError(f"the monitor exited with code {code}", hint=hint)
 
 
 @contextmanager
@@ -134,23 +141,29 @@ def _terminal_kept() -> Iterator[None]:
 _TICK_S: Final = 0.5
 
 
-async def run(options: DevOptions) -> None:
+async def run(options: DevOptions, external: CoreAccess | None = None) -> None:
     """Run until cancelled, until another terminal stops it, or until the user quits the monitor.
 
+    With `external`, that cluster is the core, and no nodes are started.
+
     Raises:
+        OtherCoreError: the data was used with another core.
+        UnreachableError, RefusedError: the external core can't be used.
         AlreadyRunningError: it runs already on this data.
         NotADevDirectoryError: the directory holds something else.
-        ConfigError: the monitor is wanted, and there is no terminal.
+        ConfigError: the monitor is wanted without a terminal, or the broker without amqtt.
         PortTakenError: a port that was asked for is taken.
         ComponentFailedError: a component did not start.
     """
     if options.monitor:
         require_terminal()
+    if options.via_broker:
+        require_amqtt()
     data_dir = DataDir(options.data_dir)
     data_dir.lock()
     try:
         with announced(data_dir.path):
-            await _Environment(options, data_dir).run()
+            await _Environment(options, data_dir).run(external)
     finally:
         data_dir.release()
 
@@ -162,29 +175,52 @@ class _Environment:
         self._line = StatusLine()
         self._narrator = Narrator(to_stderr=options.json_output, picture=self._line.text)
 
-    async def run(self) -> None:
+    async def run(self, external: CoreAccess | None) -> None:
         options, data_dir, narrator = self._options, self._data_dir, self._narrator
+        joined = await self._check_core(external)
         before = self._take_over()
-        ports, moved = choose_ports(options.ports, None if before is None else before.ports, is_free)
+        saved_ports = None if before is None else before.ports
+        ports, moved = choose_ports(options.ports, saved_ports, is_free, has_nodes=joined is None)
         for what, usual, port in moved:
             narrator.say(f"port {usual} is taken by another program: {what} is at {port}")
         data_dir.prepare()
-        resumed_events = total(map(EdgeLog, data_dir.edge_logs)).last_sequence
+        placement = Placement.own(ports) if joined is None else self._settle_in(joined)
+        resumed_events = total(EdgeLog(path, placement.names.stream) for path in data_dir.edge_logs).last_sequence
+        nodes = "" if placement.is_external else "three core nodes, "
+        broker = "an MQTT broker (amqtt), " if options.via_broker else ""
         devices = f" and {options.devices} devices" if options.devices else ""
-        narrator.say(f"starting three core nodes, a bridge, two edges{devices}")
-        supervisor = Supervisor(options, ports, data_dir, own_identity(), tell=narrator.say)
+        narrator.say(f"starting {nodes}a bridge, {broker}two edges{devices}")
+        supervisor = Supervisor(options, ports, placement, data_dir, own_identity(), tell=narrator.say)
         stopping_s: float | None = None
         try:
             async with supervisor.running():
-                self._welcome(ports, resumed_events)
+                self._welcome(ports, placement, resumed_events)
                 try:
-                    await self._until_the_end(supervisor, ports)
+                    await self._until_the_end(supervisor)
                 finally:
                     stopping_s = time.monotonic()
                     narrator.say("stopping")
         finally:
+            if placement.is_external:
+                await external_core.clean_up(placement.core, placement.names, narrator.say)
+                narrator.say(f"the stream {placement.names.stream} stays in the cluster")
             took = "" if stopping_s is None else f" in {time.monotonic() - stopping_s:.1f} s"
             narrator.say(f"everything is stopped{took}; the data stays in {data_dir.path}")
+
+    async def _check_core(self, external: CoreAccess | None) -> ExternalCore | None:
+        """Make sure that the core can be used with this data, before anything is deleted or started."""
+        if external is not None:
+            return await join_external_core(external, self._data_dir, is_reset=self._options.reset)
+        if not self._options.reset:
+            require_own_core(self._data_dir)
+        return None
+
+    def _settle_in(self, core: ExternalCore) -> Placement:
+        """Record the external core in the data directory, and tell the user where the events go."""
+        self._data_dir.save_external_core(core)
+        why = "" if core.stream == STREAM else f", because the cluster already had a stream {STREAM}"
+        self._narrator.say(f"using the cluster at {core.addresses}; events go to its stream {core.stream}{why}")
+        return Placement.external(core)
 
     def _take_over(self) -> DevState | None:
         """Take over from an earlier run: reuse its ports, keep its data unless it is to be reset, and stop its leftover
@@ -199,15 +235,18 @@ class _Environment:
             self._narrator.say(f"deleted the data in {self._data_dir.path}")
         return before
 
-    def _welcome(self, ports: Ports, resumed_events: int) -> None:
+    def _welcome(self, ports: Ports, placement: Placement, resumed_events: int) -> None:
         options, narrator = self._options, self._narrator
         welcome = Welcome(
             ports=ports,
+            placement=placement,
             data_dir=self._data_dir.path,
             devices=options.devices,
             rate_hz=options.rate_hz,
             seconds=own_age_s(),
             resumed_events=resumed_events,
+            via_broker=options.via_broker,
+            login_settings=placement.core.client_settings(self._data_dir.path),
         )
         if options.json_output:
             sys.stdout.write(welcome.to_json() + "\n")
@@ -216,13 +255,13 @@ class _Environment:
             text = welcome.text()
             narrator.show(text, text.plain, unbroken=True)
 
-    async def _until_the_end(self, supervisor: Supervisor, ports: Ports) -> None:
+    async def _until_the_end(self, supervisor: Supervisor) -> None:
         narrator = self._narrator
         if self._options.monitor:
             log = self._data_dir.logs / "dev.log"
             bound_log(log)
             with narrator.elsewhere(log):
-                await first_of(supervisor.until_stopped(), run_monitor(ports.core))
+                await first_of(supervisor.until_stopped(), run_monitor(supervisor.placement.core))
         elif narrator.draws:
             with narrator.running():
                 await first_of(supervisor.until_stopped(), self._draw(supervisor))

@@ -9,6 +9,10 @@ class NotADevDirectoryError(ConfigError):
     """Reports a data directory that `tidegate dev` did not create, or whose state file is unreadable."""
 
 
+class OtherCoreError(ConfigError):
+    """Reports a data directory that was used with another core than the requested one."""
+
+
 class PortTakenError(ConfigError):
     """Reports that a requested port is in use."""
 

@@ -1,13 +1,13 @@
-"""Implements `tidegate dev kill-leader` and `cut-uplink`, which inject a failure and show the recovery."""
+"""Implements `tidegate dev kill-leader`, `kill-broker` and `cut-uplink`, which inject a failure and check it."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from rich.box import ROUNDED
 from rich.panel import Panel
@@ -15,9 +15,11 @@ from rich.text import Text
 
 from tidegate.errors import UnknownStreamError
 from tidegate_cli.dev import control, remote
-from tidegate_cli.dev.data_dir import EDGE, DataDir
+from tidegate_cli.dev.data_dir import DataDir
 from tidegate_cli.dev.errors import CommandRefusedError
 from tidegate_cli.dev.verifying_consumer import VerifyingConsumer, watching
+from tidegate_cli.local.amqtt_broker import BROKER
+from tidegate_cli.local.core_access import CoreAccess
 from tidegate_cli.local.core_view import PATIENT_TIMEOUT_S, CoreView, PartitionState, busiest_leader
 from tidegate_cli.local.narrator import TROUBLE, WATER, Narrator
 
@@ -32,6 +34,24 @@ ARRIVAL_TIMEOUT_S: Final = 60.0
 
 _TICK_S: Final = 0.2
 _POLL_S: Final = 0.02
+
+
+def _core_of(status: dict[str, Any]) -> CoreAccess:
+    return CoreAccess(status["kafka"], status.get("login", {}))
+
+
+def _verifying(status: dict[str, Any]) -> AbstractAsyncContextManager[VerifyingConsumer]:
+    return watching(_core_of(status), Path(status["edge_log"]), stream=status["stream"], edge=status["edge"])
+
+
+async def _until_up(data_dir: Path, name: str) -> bool:
+    """Wait until a killed process is running again. Return False after the timeout."""
+    deadline_s = time.monotonic() + RETURN_TIMEOUT_S
+    while time.monotonic() < deadline_s:
+        if any(part["name"] == name and part["state"] == "up" for part in (await remote.status(data_dir))["parts"]):
+            return True
+        await asyncio.sleep(_TICK_S)
+    return False
 
 
 @asynccontextmanager
@@ -106,13 +126,13 @@ def panel(title: Text, verifier: VerifyingConsumer, narrator: Narrator, *, troub
 
 def proof(verifier: VerifyingConsumer, end: int) -> tuple[bool, str]:
     """Return whether every event acknowledged up to `end` was read once and in order, and a sentence that says so."""
-    count = end - verifier.check.begin + 1
+    count, edge = end - verifier.check.begin + 1, verifier.edge
     if not count:
         return True, "Nothing was published meanwhile, so there were no events to check."
     faults = verifier.check.faults(end)
     if faults:
-        return False, f"Of {count:,} events that {EDGE} acknowledged meanwhile: {', '.join(faults)}."
-    return True, f"All {count:,} events that {EDGE} acknowledged meanwhile were read once and in order: none lost."
+        return False, f"Of {count:,} events that {edge} acknowledged meanwhile: {', '.join(faults)}."
+    return True, f"All {count:,} events that {edge} acknowledged meanwhile were read once and in order: none lost."
 
 
 DOWN_S: Final = 4.0
@@ -136,12 +156,17 @@ async def kill_leader(data_dir: Path, stream: str) -> int:
     Raises:
         NotRunningError: no dev environment runs on this data.
         UnknownStreamError: there is no such stream.
-        CommandRefusedError: another node is down already.
+        CommandRefusedError: another node is down already, or the core is external.
     """
     status = await remote.status(data_dir)
-    view = CoreView(status["kafka"])
+    if status.get("external_core"):
+        raise CommandRefusedError(
+            f"no leader is killed, because tidegate dev did not start the cluster at {status['kafka']}",
+            hint="try `tidegate dev cut-uplink`, or start `tidegate dev` without --core to see a failover",
+        )
+    view = CoreView(_core_of(status))
     try:
-        async with watching(status["kafka"], Path(status["edge_log"])) as verifier:
+        async with _verifying(status) as verifier:
             return await _KillLeader(data_dir, stream, view, verifier).run()
     finally:
         view.close()
@@ -208,11 +233,8 @@ class _KillLeader:
 
     async def _until_back(self, name: str, victim: int) -> float | None:
         """Wait until the node is running and in sync. Return the time, or None after the timeout."""
-        deadline_s = time.monotonic() + RETURN_TIMEOUT_S
-        while not await self._is_up(name):
-            if time.monotonic() > deadline_s:
-                return None
-            await asyncio.sleep(_LEADER_POLL_S * 10)
+        if not await _until_up(self._data_dir, name):
+            return None
         up_s = time.monotonic()
         self._dead = None
         self._narrator.say(f"{name} was restarted with the same data, and is catching up")
@@ -221,10 +243,6 @@ class _KillLeader:
             self._narrator.say(f"{name} is in sync again, {back_s - up_s:.1f} s after its restart")
             self._narrator.say(f"{self._stream}: {self._leaders()}")
         return back_s
-
-    async def _is_up(self, name: str) -> bool:
-        parts = (await remote.status(self._data_dir))["parts"]
-        return any(part["name"] == name and part["state"] == "up" for part in parts)
 
     @asynccontextmanager
     async def _watching_leaders(self) -> AsyncIterator[None]:
@@ -279,6 +297,46 @@ def _partitions(numbers: Sequence[int]) -> str:
     return f"{word} {', '.join(map(str, numbers))}"
 
 
+BROKER_DOWN_S: Final = 2.0
+
+
+async def kill_broker(data_dir: Path) -> int:
+    """Kill the broker between the edges and the bridge, watch the recovery, and report the result.
+
+    Returns:
+        0 if the broker came back and nothing was lost, 5 if not.
+
+    Raises:
+        NotRunningError: no dev environment runs on this data.
+        CommandRefusedError: it has no broker, or the broker is down already.
+    """
+    status = await remote.status(data_dir)
+    if all(part["name"] != BROKER for part in status["parts"]):
+        raise CommandRefusedError(
+            "there is no broker between the edges and the bridge", hint="start `tidegate dev` with --via-broker"
+        )
+    is_up = True
+
+    def picture() -> Panel:
+        title = Text("● broker", f"bold {WATER}") if is_up else Text("✗ broker dead", f"bold {TROUBLE}")
+        return panel(title, verifier, narrator, trouble=not is_up, full=verifier.most_buffered)
+
+    async with _verifying(status) as verifier:
+        narrator = Narrator(picture=picture)
+        narrator.headline("kill -9 of the broker between the edges and the bridge")
+        async with counting(verifier, narrator):
+            await remote.ask(DataDir(data_dir).socket, control.Kill(part=BROKER, down_s=BROKER_DOWN_S))
+            is_up = False
+            narrator.say("the broker is killed with kill -9, and loses every message that it holds", trouble=True)
+            if is_up := await _until_up(data_dir, BROKER):
+                narrator.say("the broker is back: the edge sends everything for which it has no end-to-end ack")
+            end = await until_all_is_read(verifier)
+    holds, words = proof(verifier, end)
+    outcome = "was killed and restarted" if is_up else f"is not back after {RETURN_TIMEOUT_S:.0f} s"
+    narrator.verdict(f"The broker {outcome}. {words}", holds=holds and is_up)
+    return EXIT_OK if holds and is_up else EXIT_BROKEN
+
+
 MEND_TIMEOUT_S: Final = 5.0
 """Extra time for the uplink to be restored after the outage, because another process has the timer."""
 
@@ -296,7 +354,7 @@ async def cut_uplink(data_dir: Path, seconds: float) -> int:
         CommandRefusedError: the uplink is already down.
     """
     status = await remote.status(data_dir)
-    async with watching(status["kafka"], Path(status["edge_log"])) as verifier:
+    async with _verifying(status) as verifier:
         return await _CutUplink(data_dir, seconds, verifier).run()
 
 
@@ -311,7 +369,7 @@ class _CutUplink:
 
     async def run(self) -> int:
         narrator, verifier = self._narrator, self._verifier
-        narrator.headline(f"an outage of the uplink of {EDGE}")
+        narrator.headline(f"an outage of the uplink of {verifier.edge}")
         async with counting(verifier, narrator):
             answer = await remote.ask(DataDir(self._data_dir).socket, control.CutUplink(seconds=self._seconds))
             self._cut_s, self._cut = float(answer["at_s"]), True

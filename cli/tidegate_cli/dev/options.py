@@ -41,6 +41,8 @@ class DevOptions:
     """Print the endpoints as one JSON object on stdout, and everything else on stderr."""
     monitor: bool = False
     """Open `tidegate tui`; the environment ends with it."""
+    via_broker: bool = False
+    """Put amqtt between the edges and the bridge."""
 
 
 def default_data_dir(environment: Mapping[str, str] = os.environ) -> Path:
@@ -63,24 +65,26 @@ _TRIES: Final = 50
 
 
 def choose_ports(
-    wishes: RequestedPorts, saved: Ports | None, is_free: Callable[[int], bool]
+    wishes: RequestedPorts, saved: Ports | None, is_free: Callable[[int], bool], *, has_nodes: bool = True
 ) -> tuple[Ports, list[tuple[str, int, int]]]:
     """Return the ports to use, and a list of those that differ from the usual: (purpose, usual port, chosen port).
+
+    Without `has_nodes`, the nodes' ports are not used, so they stay as they were.
 
     Raises:
         PortTakenError: a requested port is in use or was given twice, or no port nearby is free.
     """
     chooser = _Chooser(is_free)
     before = saved or USUAL
-    wished = wishes.kafka or (None,) * NODES
+    wished = (wishes.kafka or (None,) * NODES) if has_nodes else ()
     for wish in (*wished, wishes.mqtt, wishes.uplink, wishes.second_mqtt):
         chooser.reserve(wish)
     kafka = tuple(
         chooser.choose(f"core-{number}", wish, usual)
-        for number, (wish, usual) in enumerate(zip(wished, before.kafka, strict=True), start=1)
+        for number, (wish, usual) in enumerate(zip(wished, before.kafka, strict=has_nodes), start=1)
     )
     ports = Ports(
-        kafka=kafka,
+        kafka=kafka or before.kafka,
         mqtt=chooser.choose("the edge", wishes.mqtt, before.mqtt),
         uplink=chooser.choose("the uplink", wishes.uplink, before.uplink),
         second_mqtt=chooser.choose("the second edge", wishes.second_mqtt, before.second_mqtt),

@@ -1,4 +1,4 @@
-"""Reads and writes the state file of `tidegate dev`, which records its ports and its running processes."""
+"""Reads and writes the files in which `tidegate dev` records its ports, its processes and its external core."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tidegate_cli.local.processes import ProcessIdentity
 
 FORMAT: Final = 1
 STATE_FILE: Final = "dev.json"
+EXTERNAL_CORE_FILE: Final = "cluster.json"
 SECOND_MQTT_PORT: Final = 11_885
 
 _PORT_MAX: Final = 65_535
@@ -117,6 +118,42 @@ def save_state(path: Path, state: DevState) -> None:
     partial = path.with_name(f"{path.name}.partial")
     partial.write_text(state.to_json() + "\n", encoding="utf-8")
     partial.replace(path)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExternalCore:
+    """Holds what a data directory remembers of the cluster that `--core` named."""
+
+    cluster_id: str
+    tag: str
+    """The suffix that makes this environment's names unique in the cluster."""
+    stream: str
+    addresses: str = ""
+    login: Mapping[str, str] = field(default_factory=dict)
+    """The TLS and login options of the last start. None of them is a secret."""
+
+    def to_json(self) -> str:
+        """Return the contents of the file."""
+        return json.dumps(asdict(self), indent=2) + "\n"
+
+
+def load_external_core(path: Path) -> ExternalCore | None:
+    """Read the file about the external core, or return None if there is none.
+
+    Raises:
+        NotADevDirectoryError: the file holds something else.
+    """
+    try:
+        fields = json.loads(path.read_text(encoding="utf-8"))
+        texts = {name: str(fields[name]) for name in ("cluster_id", "tag", "stream", "addresses")}
+        return ExternalCore(**texts, login={name: str(value) for name, value in fields["login"].items()})
+    except FileNotFoundError:
+        return None
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise NotADevDirectoryError(
+            f"{path} is damaged, so it is not known which cluster this data belongs to",
+            hint="use another --data-dir, or delete this one's data with --reset",
+        ) from error
 
 
 def _process_fields(process: ProcessIdentity) -> dict[str, Any]:

@@ -13,14 +13,16 @@ from tidegate_cli.dev import control, remote
 from tidegate_cli.dev.data_dir import EDGE, SECOND_EDGE, DataDir, EdgeLog, Stored, total
 from tidegate_cli.dev.errors import CommandRefusedError
 from tidegate_cli.dev.options import DevOptions
+from tidegate_cli.dev.placement import OWN_STREAMS, Placement
 from tidegate_cli.dev.process_supervisor import ProcessSupervisor, Tell, bound_log
 from tidegate_cli.dev.state import DevState, Ports
 from tidegate_cli.dev.welcome import endpoints
 from tidegate_cli.local import topology
+from tidegate_cli.local.amqtt_broker import broker_process
+from tidegate_cli.local.core_access import CoreAccess
 from tidegate_cli.local.core_view import CoreView
-from tidegate_cli.local.processes import ComponentFailedError, ComponentProcess, Process, ProcessIdentity, free_ports
+from tidegate_cli.local.processes import ComponentProcess, Process, ProcessIdentity, free_ports
 from tidegate_cli.local.relay import Relay
-from tidegate_cli.local.topology import STREAM
 from tidegate_runtime.address import Address
 
 _ALL_PARTITIONS: Final = ("--default-partition-by", "device")
@@ -38,11 +40,12 @@ class Uplink(NamedTuple):
 
 
 class Parts:
-    """Holds the supervised processes: three nodes, a bridge, two edges, and the simulator if there are devices.
+    """Holds the supervised processes: a bridge and two edges and, as the options ask, nodes, a broker and devices.
 
     Args:
         options: The options of `tidegate dev`.
         ports: The ports to listen on.
+        placement: The core, and the names in it.
         data_dir: The data directory.
         uplinks: The uplink of each site.
         tell: Shows a message to the user.
@@ -53,9 +56,10 @@ class Parts:
         self,
         options: DevOptions,
         ports: Ports,
+        placement: Placement,
         data_dir: DataDir,
-        uplinks: Sequence[Uplink],
         *,
+        uplinks: Sequence[Uplink],
         tell: Tell,
         changed: Callable[[], None],
     ) -> None:
@@ -75,20 +79,22 @@ class Parts:
                 topology.core_node(number, nodes[number], data_dir.path / name, *config), logs, name=name
             )
 
-        def edge(name: str, port: int, uplink: Uplink) -> ComponentProcess:
-            arguments = topology.edge(name, f"127.0.0.1:{port}", f"127.0.0.1:{uplink.port}", data_dir.path / name)
-            return ComponentProcess([*arguments, *topology.EAGER_UPLINK, *_ALL_PARTITIONS], logs, name=name)
+        def edge(name: str, edge_id: str, port: int, uplink: Uplink) -> ComponentProcess:
+            arguments = topology.edge(edge_id, f"127.0.0.1:{port}", f"127.0.0.1:{uplink.port}", data_dir.path / name)
+            arguments += ["--default-stream", placement.names.stream, *topology.EAGER_UPLINK, *_ALL_PARTITIONS]
+            return ComponentProcess(arguments, logs, name=name)
 
-        bridge = topology.bridge("127.0.0.1:0", ports.core, "--bridge-id", "bridge")
-        sites = zip((EDGE, SECOND_EDGE), (ports.mqtt, ports.second_mqtt), uplinks, strict=True)
-        self.nodes = [keep(node(number), "Kafka") for number in nodes]
-        self.bridge = keep(ComponentProcess(bridge, logs), "uplink", connect)
+        broker, broker_at = broker_process(logs) if options.via_broker else (None, None)
+        sites = zip((EDGE, SECOND_EDGE), placement.names.edges, (ports.mqtt, ports.second_mqtt), uplinks, strict=True)
+        self.nodes = [] if placement.is_external else [keep(node(number), "Kafka") for number in nodes]
+        self.bridge = keep(ComponentProcess(_bridge(placement, broker_at, data_dir), logs), "uplink", connect)
+        self.brokers = [] if broker is None else [keep(broker, "uplink")]
         self.edges = [keep(edge(*site), "MQTT") for site in sites]
         self.devices = keep(_fleet(options, ports, data_dir), "simulated") if options.devices else None
 
     def __iter__(self) -> Iterator[ProcessSupervisor]:
         """Iterate from the core to the devices, which is the reverse of an event's path."""
-        yield from (*self.nodes, self.bridge, *self.edges)
+        yield from (*self.nodes, self.bridge, *self.brokers, *self.edges)
         if self.devices is not None:
             yield self.devices
 
@@ -102,9 +108,20 @@ class Parts:
 
     async def stop(self) -> None:
         """Stop all processes in the order in which events flow, so that no event is refused on the way."""
-        groups = [[self.devices] if self.devices else [], self.edges, [self.bridge], self.nodes]
+        groups = [[self.devices] if self.devices else [], self.edges, [self.bridge], self.brokers + self.nodes]
         for group in groups:
             await asyncio.gather(*(supervisor.stop() for supervisor in group))
+
+
+def _bridge(placement: Placement, broker: Address | None, data_dir: DataDir) -> list[str]:
+    """Build the bridge's arguments. In an external core, it keeps the user's own edges out of others' streams."""
+    core, names = placement.core, placement.names
+    options = ["--bridge-id", names.bridge, *core.bridge_options(data_dir.path)]
+    if placement.is_external:
+        options += ["--streams", f"{names.stream},{OWN_STREAMS}"]
+    if broker is None:
+        return topology.bridge("127.0.0.1:0", core.addresses, *options)
+    return topology.bridge(broker, core.addresses, *options, *topology.AT_AMQTT, is_broker=True)
 
 
 def _fleet(options: DevOptions, ports: Ports, data_dir: DataDir) -> Process:
@@ -132,26 +149,35 @@ class Supervisor:
     Args:
         options: The options of `tidegate dev`.
         ports: The ports to listen on.
+        placement: The core, and the names in it.
         data_dir: The data directory, locked and prepared.
         me: The identity of this process.
         tell: Shows a message to the user.
     """
 
     def __init__(
-        self, options: DevOptions, ports: Ports, data_dir: DataDir, me: ProcessIdentity, *, tell: Tell
+        self,
+        options: DevOptions,
+        ports: Ports,
+        placement: Placement,
+        data_dir: DataDir,
+        me: ProcessIdentity,
+        *,
+        tell: Tell,
     ) -> None:
         self.ports = ports
+        self.placement = placement
         self._data_dir = data_dir
         self._me = me
         self._tell = tell
         self._relay = Relay()
         self._uplinks = Uplink(self._relay, ports.uplink), Uplink(Relay(), free_ports(1)[0])
-        self._edge_logs = [EdgeLog(path) for path in data_dir.edge_logs]
+        self._edge_logs = [EdgeLog(path, placement.names.stream) for path in data_dir.edge_logs]
         self._stopped = asyncio.Event()
         self._tasks: list[asyncio.Task[None]] = []
         self._mending: asyncio.TimerHandle | None = None
         self._since_s = time.time()
-        self.parts = Parts(options, ports, data_dir, self._uplinks, tell=tell, changed=self._save)
+        self.parts = Parts(options, ports, placement, data_dir, uplinks=self._uplinks, tell=tell, changed=self._save)
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -198,15 +224,19 @@ class Supervisor:
     async def _start(self) -> None:
         """Start everything, and return when all of it can be used.
 
-        The nodes start first. Starting is mostly imports, which use the CPU, so the others can start during the nodes'
-        election.
+        The nodes and the broker start first. Starting is mostly imports, which use the CPU, so the others can start
+        during the nodes' election.
         """
-        self._keep(*self.parts.nodes)
-        await self._first(asyncio.gather(*(_until_listening(port) for port in self.ports.kafka)))
-        self._keep(*(supervisor for supervisor in self.parts if supervisor not in self.parts.nodes))
+        first = self.parts.nodes + self.parts.brokers
+        self._keep(*first)
+        listening = [_until_listening(port) for port in self.ports.kafka if self.parts.nodes]
+        await self._first(asyncio.gather(*listening, *(broker.up.wait() for broker in self.parts.brokers)))
+        self._keep(*(supervisor for supervisor in self.parts if supervisor not in first))
         self._tasks.append(asyncio.create_task(self._bound_logs(), name="logs"))
         await self._first(asyncio.gather(*(supervisor.up.wait() for supervisor in self.parts)))
-        await asyncio.to_thread(_wait_for_stream, self.ports.core)
+        stream = self.placement.names.stream
+        if not await asyncio.to_thread(_wait_for_stream, self.placement.core, stream):
+            raise self.parts.bridge.part.failure(f"has no leader for {stream} after {STREAM_TIMEOUT_S:.0f} s")
 
     def _keep(self, *supervisors: ProcessSupervisor) -> None:
         self._tasks += [asyncio.create_task(supervisor.run(), name=supervisor.part.name) for supervisor in supervisors]
@@ -259,7 +289,7 @@ class Supervisor:
                 return {}
 
     def _status(self) -> dict[str, Any]:
-        return endpoints(self.ports, self._data_dir.path) | {
+        return endpoints(self.ports, self.placement, self._data_dir.path) | {
             "pid": self._me.pid,
             "running_s": round(time.time() - self._since_s, 1),
             "uplink_cut": self._relay.is_cut,
@@ -320,21 +350,16 @@ def _part_fields(supervisor: ProcessSupervisor) -> dict[str, Any]:
     }
 
 
-def _wait_for_stream(core: str) -> None:
+def _wait_for_stream(core: CoreAccess, stream: str) -> bool:
     """Wait until every partition of the stream has a leader, so that all suggested commands work.
 
-    Raises:
-        ComponentFailedError: it takes too long.
+    Return False if that takes too long.
     """
-    view = CoreView(core)
     deadline_s = time.monotonic() + STREAM_TIMEOUT_S
-    try:
-        while True:
-            partitions = view.partitions(STREAM)
+    with contextlib.closing(CoreView(core)) as view:
+        while time.monotonic() < deadline_s:
+            partitions = view.partitions(stream)
             if partitions and all(part.leader is not None for part in partitions):
-                return
-            if time.monotonic() > deadline_s:
-                raise ComponentFailedError(f"the core has no leader for {STREAM} after {STREAM_TIMEOUT_S:.0f} s")
+                return True
             time.sleep(_POLL_INTERVAL_S)
-    finally:
-        view.close()
+    return False

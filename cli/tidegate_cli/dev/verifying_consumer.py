@@ -12,7 +12,7 @@ from typing import Final
 from tidegate.consumer import Consumer
 from tidegate.verification import SequenceSet
 from tidegate_cli.dev.data_dir import EDGE, EdgeLog, Stored
-from tidegate_cli.local.topology import STREAM
+from tidegate_cli.local.core_access import CoreAccess
 
 
 class SequenceCheck:
@@ -68,9 +68,11 @@ class VerifyingConsumer:
     Args:
         edge_log: The edge's event log.
         stored: Its counters, read after the consumer has fixed its start position.
+        edge: The edge's id.
     """
 
-    def __init__(self, edge_log: EdgeLog, stored: Stored) -> None:
+    def __init__(self, edge_log: EdgeLog, stored: Stored, edge: str = EDGE) -> None:
+        self.edge = edge
         self.check = SequenceCheck(stored.last_sequence + 1)
         self.stored = stored
         self.read_before_stored = 0
@@ -110,12 +112,12 @@ class VerifyingConsumer:
             self._read_at_s = now_s
             self.flowing.set()
             for event in events:
-                if event.edge == EDGE and event.sequence is not None:
+                if event.edge == self.edge and event.sequence is not None:
                     take(event.device, event.sequence)
 
 
 @asynccontextmanager
-async def watching(core: str, path: Path) -> AsyncIterator[VerifyingConsumer]:
+async def watching(core: CoreAccess, path: Path, *, stream: str, edge: str) -> AsyncIterator[VerifyingConsumer]:
     """Yield a verifier once it has seen events arrive, if any are published. `path` is the edge's event log.
 
     Raises:
@@ -123,9 +125,9 @@ async def watching(core: str, path: Path) -> AsyncIterator[VerifyingConsumer]:
         UnknownStreamError: there is no stream yet.
         IntegrityError: (at the end) a record batch is damaged, or the stream lost its end.
     """
-    edge_log = EdgeLog(path)
-    async with Consumer(STREAM, core=core, start="latest") as consumer:
-        verifier = VerifyingConsumer(edge_log, await asyncio.to_thread(edge_log.read))
+    edge_log = EdgeLog(path, stream)
+    async with Consumer(stream, core=core.addresses, login=core.login(), start="latest") as consumer:
+        verifier = VerifyingConsumer(edge_log, await asyncio.to_thread(edge_log.read), edge)
         reading = asyncio.create_task(verifier.read(consumer), name="verifying consumer")
         try:
             await _until_events_flow(verifier, reading)

@@ -6,22 +6,25 @@ import json
 import shlex
 import shutil
 import sys
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
 from rich.text import Text
 
-from tidegate_cli.dev.data_dir import EDGE, SECOND_EDGE
 from tidegate_cli.dev.options import default_data_dir
+from tidegate_cli.dev.placement import Placement
 from tidegate_cli.dev.state import Ports
+from tidegate_cli.local.core_access import CoreAccess
 from tidegate_cli.local.narrator import WATER
-from tidegate_cli.local.topology import STREAM
 
 
-def kcat_line(ports: Ports) -> str:
-    """Return a kcat command that prints the newest event and those that follow."""
-    return f"kcat -b 127.0.0.1:{ports.kafka[0]} -t {STREAM} -C -u -q -o -1 -f '%k  %s\\n'"
+def read_line(core: CoreAccess, stream: str) -> str:
+    """Return a command that prints new events. kcat can't read every form of login, so a login needs `tail`."""
+    if core.options:
+        return command(shlex.join(["tail", stream, *core.words()]))
+    return f"kcat -b {shlex.quote(core.addresses)} -t {stream} -C -u -q -o -1 -f '%k  %s\\n'"
 
 
 def mosquitto_line(ports: Ports) -> str:
@@ -29,12 +32,13 @@ def mosquitto_line(ports: Ports) -> str:
     return f"mosquitto_pub -p {ports.mqtt} -q 1 -i boiler -t sensors/boiler -m '{{\"celsius\": 71.3}}'"
 
 
-def python_program(ports: Ports) -> str:
+def python_program(addresses: str, stream: str, login_settings: Mapping[str, str]) -> str:
     """Return a consumer of five lines. Its empty line ends the function in an interactive Python."""
+    login = f", login=Login.from_settings({dict(login_settings)!r})" if login_settings else ""
     return f"""\
-import asyncio; from tidegate import Consumer
+import asyncio; from tidegate import Consumer{", Login" if login else ""}
 async def main():
-    async with Consumer("{STREAM}", core="127.0.0.1:{ports.kafka[0]}", start="latest") as it:
+    async with Consumer("{stream}", core="{addresses}", start="latest"{login}) as it:
         async for e in it: print(e.device_id, e.topic, e.payload)
 
 asyncio.run(main())"""
@@ -67,6 +71,7 @@ class Welcome:
     """Formats the welcome as text or as JSON."""
 
     ports: Ports
+    placement: Placement
     data_dir: Path
     devices: int
     rate_hz: float
@@ -74,40 +79,49 @@ class Welcome:
     """The time from start to readiness."""
     resumed_events: int
     """The events that the edge had stored before this run. It is 0 for a new environment."""
+    via_broker: bool = False
+    login_settings: Mapping[str, str] = field(default_factory=dict)
+    """The login to the core, for `Login.from_settings`."""
 
     def to_json(self) -> str:
         """The endpoints as one JSON object."""
-        return json.dumps(endpoints(self.ports, self.data_dir) | {"ready_after_s": round(self.seconds, 2)})
+        fields = endpoints(self.ports, self.placement, self.data_dir)
+        return json.dumps(fields | {"ready_after_s": round(self.seconds, 2)})
 
     def rows(self) -> list[tuple[str, str, str]]:
         """Return each endpoint's name, address and description."""
-        first, *others = self.ports.kafka
-        rest = ", ".join(f"core-{number} at :{port}" for number, port in enumerate(others, start=2))
+        names, core = self.placement.names, self._core
+        rest = ", ".join(f"core-{number} at :{port}" for number, port in enumerate(self.ports.kafka[1:], start=2))
+        uplink = "the broker (amqtt)" if self.via_broker else "the bridge"
         rate = f"{self.devices * self.rate_hz:,g} events/s"
         who = f"{self.devices} devices, {rate}" if self.devices else "no devices: publish yourself"
         return [
-            ("MQTT", f"mqtt://127.0.0.1:{self.ports.mqtt}", f"the site {EDGE}"),
-            ("MQTT", f"mqtt://127.0.0.1:{self.ports.second_mqtt}", f"the site {SECOND_EDGE}"),
-            ("uplink", f"mqtt://127.0.0.1:{self.ports.uplink}", "the bridge, for edges of your own"),
-            ("Kafka", f"127.0.0.1:{first}", f"core-1; {rest}"),
-            ("stream", STREAM, who),
+            ("MQTT", f"mqtt://127.0.0.1:{self.ports.mqtt}", f"the site {names.edges[0]}"),
+            ("MQTT", f"mqtt://127.0.0.1:{self.ports.second_mqtt}", f"the site {names.edges[1]}"),
+            ("uplink", f"mqtt://127.0.0.1:{self.ports.uplink}", f"{uplink}, for edges of your own"),
+            ("Kafka", core.addresses, "your cluster" if self.placement.is_external else f"core-1; {rest}"),
+            ("stream", names.stream, who),
             ("data", _home(self.data_dir), self._age()),
         ]
 
     def tries(self) -> list[tuple[str, str]]:
         """Return the things to try, each with the lines to paste."""
+        core, stream = self._core, self.placement.names.stream
         return [
-            ("read", kcat_line(self.ports)),
+            ("read", read_line(core, stream)),
             ("publish", mosquitto_line(self.ports)),
-            (f"read from Python ({python_name()})", python_program(self.ports)),
+            (f"read from Python ({python_name()})", python_program(core.addresses, stream, self.login_settings)),
         ]
 
     def faults(self) -> list[tuple[str, str]]:
         """Return the commands that inject a failure, each with what it shows."""
+        kill_leader = dev_command("kill-leader", self.data_dir), "kill a leader; another takes over"
+        kill_broker = dev_command("kill-broker", self.data_dir), "kill the broker; nothing is lost"
         return [
-            (dev_command("kill-leader", self.data_dir), "kill a leader; another takes over"),
+            *([] if self.placement.is_external else [kill_leader]),
+            *([kill_broker] if self.via_broker else []),
             (dev_command("cut-uplink 10", self.data_dir), "simulate an outage of one site"),
-            (command(f"tui --core 127.0.0.1:{self.ports.kafka[0]}"), "open the monitor"),
+            (command(shlex.join(["tui", *self._core.words()])), "open the monitor"),
         ]
 
     def text(self) -> Text:
@@ -123,22 +137,31 @@ class Welcome:
         between = "   " if width + max(len(what) for _, what in self.faults()) <= WIDTH - 5 else "\n      "
         for words, what in self.faults():
             text.append(f"  {words:<{width}}").append(f"{between}{what}\n", "dim")
+        if self.placement.is_external:
+            text.append("  kill-leader is not offered, because tidegate dev did not start this cluster.\n", "dim")
         text.append("\nCtrl+C stops everything and keeps the data.", "dim")
         return text
+
+    @property
+    def _core(self) -> CoreAccess:
+        """The core as the commands name it. Of the environment's own nodes, the first is enough."""
+        return self.placement.core if self.placement.is_external else CoreAccess(f"127.0.0.1:{self.ports.kafka[0]}")
 
     def _age(self) -> str:
         return f"resumed, {self.resumed_events:,} events so far" if self.resumed_events else "new; kept after you stop"
 
 
-def endpoints(ports: Ports, data_dir: Path) -> dict[str, object]:
+def endpoints(ports: Ports, placement: Placement, data_dir: Path) -> dict[str, object]:
     """Return the addresses as values for programs."""
     return {
-        "kafka": ports.core,
+        "kafka": placement.core.addresses,
+        "external_core": placement.is_external,
+        "login": dict(placement.core.options),
         "mqtt": f"mqtt://127.0.0.1:{ports.mqtt}",
         "uplink": f"mqtt://127.0.0.1:{ports.uplink}",
-        "stream": STREAM,
-        "edge": EDGE,
-        "second_edge": SECOND_EDGE,
+        "stream": placement.names.stream,
+        "edge": placement.names.edges[0],
+        "second_edge": placement.names.edges[1],
         "second_mqtt": f"mqtt://127.0.0.1:{ports.second_mqtt}",
         "data_dir": str(data_dir),
     }

@@ -9,6 +9,9 @@ from typing import Final
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
+from tidegate.kafka_settings import login_settings
+from tidegate_cli.local.core_access import CoreAccess
+
 REQUEST_TIMEOUT_S: Final = 2.0
 PATIENT_TIMEOUT_S: Final = 5.0
 
@@ -28,10 +31,9 @@ class PartitionState:
 class CoreView:
     """A read-only client of the core, which never subscribes or commits."""
 
-    def __init__(self, core: str) -> None:
-        self._client = Consumer(
-            {"bootstrap.servers": core, "group.id": "tidegate-local-view", "log_level": 0, "socket.timeout.ms": 2000}
-        )
+    def __init__(self, core: CoreAccess) -> None:
+        settings = {"group.id": "tidegate-local-view", "log_level": 0, "socket.timeout.ms": 2000}
+        self._client = Consumer({"bootstrap.servers": core.addresses} | settings | login_settings(core.login()))
 
     def partitions(self, stream: str, *, timeout_s: float = REQUEST_TIMEOUT_S) -> tuple[PartitionState, ...]:
         """The partitions of a stream; none while the core does not answer, or has no such stream."""

@@ -25,7 +25,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from tidegate_runtime.address import Address
+from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import UnreachableError
 
@@ -179,7 +179,8 @@ class Process:
 class ComponentProcess(Process):
     """A `tidegate core|bridge|edge` process that reports its address in a ready file. Its log is in `directory`.
 
-    `wrapper` is put before the command. It must end in an exec, so that signals reach the component.
+    `wrapper` is put before the command. It must end in an exec, so that signals reach the component. `program` replaces
+    `tidegate` with another program that takes `--ready-file`.
     """
 
     def __init__(
@@ -190,10 +191,11 @@ class ComponentProcess(Process):
         name: str | None = None,
         env: Mapping[str, str] | None = None,
         wrapper: Sequence[str] = (),
+        program: Sequence[str] = TIDEGATE,
     ) -> None:
         name = name or arguments[0]
         self.ready_path = directory / f"{name}.ready.json"
-        command = [*wrapper, *TIDEGATE, *arguments, "--ready-file", str(self.ready_path)]
+        command = [*wrapper, *program, *arguments, "--ready-file", str(self.ready_path)]
         super().__init__(command, directory / f"{name}.log", env)
 
     def start(self, *, own_session: bool = True) -> None:
@@ -218,8 +220,12 @@ class ComponentProcess(Process):
         return facts
 
     async def ready(self) -> Address:
-        """Wait until the process is ready, and return the address that it listens on. It raises like `wait_ready`."""
-        return Address.parse((await asyncio.to_thread(self.wait_ready))["listen"])
+        """Wait until the process is ready, and return the address that it listens on. It raises like `wait_ready`.
+
+        For a bridge that subscribes at a broker, return the broker's address, to which the edges connect.
+        """
+        facts = await asyncio.to_thread(self.wait_ready)
+        return Address.parse(facts["listen"]) if facts["listen"] else MqttUrl.parse(facts["broker"]).address
 
 
 def free_ports(count: int) -> list[int]:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, Protocol, Self
 
 from tidegate_runtime.address import Address
 
@@ -14,16 +14,30 @@ CHUNK_BYTES: Final = 65_536
 SLOW_CHUNK_BYTES: Final = 1_024
 
 
+class Tap(Protocol):
+    """Observes the bytes that the relay forwards on one connection."""
+
+    def sent(self, data: bytes) -> None:
+        """Take bytes that went to the target."""
+
+    def received(self, data: bytes) -> None:
+        """Take bytes that came from the target."""
+
+
 class Relay:
     """Forwards connections to `target`. During a simulated outage, it resets existing and new connections."""
 
     def __init__(self) -> None:
+        self.make_tap: Callable[[], Tap] | None = None
+        """Called for each new connection, if it is set."""
         self.up_bytes_per_s: int | None = None
         """The rate of each connection towards the target; None: no limit."""
         self._target: Address | None = None
         self._has_target = asyncio.Event()
         self._server: asyncio.Server | None = None
         self._cut = False
+        self._flowing = asyncio.Event()
+        self._flowing.set()
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -51,11 +65,16 @@ class Relay:
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", port, limit=CHUNK_BYTES)
         return Address("127.0.0.1", self._server.sockets[0].getsockname()[1])
 
+    def stall(self) -> None:
+        """Stop forwarding what the target sends, without closing any connection, until the next `cut`."""
+        self._flowing.clear()
+
     def cut(self) -> None:
         """Start an outage: reset every connection, losing the data in flight."""
         self._cut = True
         for writer in self._writers:
             writer.transport.abort()
+        self._flowing.set()
 
     def mend(self) -> None:
         """End the outage."""
@@ -96,21 +115,35 @@ class Relay:
             return
         ends = {writer, up_writer}
         self._writers |= ends
+        tap = None if self.make_tap is None else self.make_tap()
+        sent, received = (None, None) if tap is None else (tap.sent, tap.received)
         try:
             async with asyncio.TaskGroup() as directions:
-                directions.create_task(_copy(reader, up_writer, lambda: self.up_bytes_per_s))
-                directions.create_task(_copy(up_reader, writer, lambda: None))
+                directions.create_task(_copy(reader, up_writer, lambda: self.up_bytes_per_s, sent))
+                directions.create_task(_copy(up_reader, writer, lambda: None, received, self._flowing))
         finally:
             self._writers -= ends
             up_writer.transport.abort()
 
 
-async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, rate: Callable[[], int | None]) -> None:
+async def _copy(
+    reader: asyncio.StreamReader,
+    writer: asyncio.StreamWriter,
+    rate: Callable[[], int | None],
+    observe: Callable[[bytes], None] | None,
+    flowing: asyncio.Event | None = None,
+) -> None:
     """Copy one direction until it ends, and then close the other direction too."""
     with contextlib.suppress(OSError):
         while data := await reader.read(SLOW_CHUNK_BYTES if rate() else CHUNK_BYTES):
             if bytes_per_s := rate():
                 await asyncio.sleep(len(data) / bytes_per_s)
+            if flowing is not None:
+                await flowing.wait()
+            if writer.is_closing():
+                break
+            if observe is not None:
+                observe(data)
             writer.write(data)
             await writer.drain()
     writer.transport.abort()

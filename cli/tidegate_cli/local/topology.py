@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -19,6 +20,15 @@ EAGER_UPLINK: Final = ("--reconnect-delay-s-max", "1")
 """Makes an edge reconnect within a second. The default suits ten thousand edges, but is slow to watch."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Names:
+    """Holds the names under which a local gateway appears in the core."""
+
+    stream: str = STREAM
+    edges: tuple[str, str]
+    bridge: str = "bridge"
+
+
 def core_node(node_id: int, listen: Address | str, data_dir: Path, *options: str) -> list[str]:
     """Return the arguments of a core node. It runs alone unless the options include `voters`."""
     return ["core", "--node-id", str(node_id), "--listen", str(listen), "--data-dir", str(data_dir), *options]
@@ -33,6 +43,10 @@ def bridge(edges_at: Address | str, core: str, *options: str, is_broker: bool = 
     """The arguments of a bridge, which listens at `edges_at`, or finds a broker there."""
     where = ["--broker", f"mqtt://{edges_at}"] if is_broker else ["--listen", str(edges_at)]
     return ["bridge", *where, "--core", core, *options]
+
+
+AT_AMQTT: Final = ("--no-shared-subscription",)
+"""amqtt has no shared subscriptions. This saves the bridge the two seconds in which it would find that out."""
 
 
 def edge(name: str, listen: Address | str, uplink: Address | str, data_dir: Path, *options: str) -> list[str]:

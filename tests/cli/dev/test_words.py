@@ -12,6 +12,7 @@ import pytest
 from tidegate_cli.dev.data_dir import EdgeLog, Stored
 from tidegate_cli.dev.faults import proof
 from tidegate_cli.dev.options import USUAL, default_data_dir
+from tidegate_cli.dev.placement import Placement
 from tidegate_cli.dev.verifying_consumer import VerifyingConsumer
 from tidegate_cli.dev.welcome import WIDTH, Welcome
 
@@ -24,7 +25,15 @@ def welcome(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Welcome:
     monkeypatch.setenv("PATH", str(program.parent))
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.delenv("XDG_STATE_HOME", raising=False)
-    return Welcome(ports=USUAL, data_dir=default_data_dir(), devices=20, rate_hz=2.0, seconds=3.21, resumed_events=0)
+    return Welcome(
+        ports=USUAL,
+        placement=Placement.own(USUAL),
+        data_dir=default_data_dir(),
+        devices=20,
+        rate_hz=2.0,
+        seconds=3.21,
+        resumed_events=0,
+    )
 
 
 def test_the_welcome_fits_a_terminal_that_nobody_made_wider(welcome: Welcome) -> None:
