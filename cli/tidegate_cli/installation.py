@@ -112,10 +112,10 @@ class Installation:
             self.model, component=self.component, flags={}, environment={}, file=file or self.config
         ).settings
 
-    def settings_with(self, values: Mapping[str, str], defaults: Mapping[str, str]) -> str:
+    def settings_with(self, values: Mapping[str, str | None], defaults: Mapping[str, str]) -> str:
         """Return the settings file's text with `values` applied, and `defaults` for unset keys.
 
-        The rest is unchanged.
+        A value of None removes its setting. The rest is unchanged.
 
         Raises:
             ConfigError: the result would be invalid.
@@ -346,7 +346,7 @@ def _unit_argument(path: Path) -> str:
     return '"' + _unit_path(path).replace("\\", "\\\\").replace('"', '\\"').replace("$", "$$") + '"'
 
 
-def _with_values(settings_text: str, values: Mapping[str, str]) -> str:
+def _with_values(settings_text: str, values: Mapping[str, str | None]) -> str:
     """The text of a settings file with these top-level values at its start, in place of those that it had."""
     with tempfile.NamedTemporaryFile(buffering=0) as draft:
         draft.write(settings_text.encode())
@@ -354,7 +354,8 @@ def _with_values(settings_text: str, values: Mapping[str, str]) -> str:
     lines = settings_text.split("\n")
     for line in sorted(filter(None, (line_of.get((key,)) for key in values)), reverse=True):
         del lines[line - 1 : _end_of_setting(lines, line)]
-    return "\n".join([*(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items()), *lines])
+    given = (f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in values.items() if value is not None)
+    return "\n".join([*given, *lines])
 
 
 def _end_of_setting(lines: list[str], first: int) -> int:

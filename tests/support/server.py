@@ -61,7 +61,8 @@ class Machine:
             if program == "tidegate":
                 done = self.run(*words)
             else:
-                done = subprocess.run([program, *words], cwd=self.home, capture_output=True, text=True, check=False)
+                options = {"cwd": self.home, "env": os.environ | self.env, "capture_output": True, "text": True}
+                done = subprocess.run([program, *words], check=False, **options)
             printed, is_error = done.stdout + done.stderr, any(line.startswith("error: ") for line in step.quoted)
             assert (bool(done.returncode), is_quoted(step.quoted, printed)) == (is_error, True), f"{step}\n{printed}"
 

@@ -279,6 +279,7 @@ class Downlink:
 
     async def _serve(self, ledger: CommandLedger, client: KafkaClient) -> None:
         cursor = _Cursor(client, OUTCOMES_STREAM, 0)
+        cursor.restored_ms = self._client.inherited_restored_ms
         forgot_ms = _STEADY.now_ms()
         while True:
             with suppress(TimeoutError):

@@ -293,7 +293,7 @@ class KafkaClient:
             CoreUnreachable: the node does not answer.
         """
         node = self._view.node_at(connection.address)
-        return max(await node_setting(connection.call, node, _RESTORED) or 0, self.inherited_restored_ms)
+        return await node_setting(connection.call, node, _RESTORED) or 0
 
     async def is_built_in_core(self) -> bool:
         """Return whether the cluster is Tidegate's own core.

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands import backup
+from tidegate_cli.commands import backup, move
 from tidegate_cli.commands.failures import extra_required, failures_reported
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
@@ -61,7 +61,8 @@ Examples:
   tidegate cluster health --core 127.0.0.1:9092 --watch
   tidegate cluster restart --core 127.0.0.1:9092
 
-Check the health of the core cluster, restart its nodes one at a time, back it up or restore it.
+Check the health of the core cluster, restart its nodes one at a time, back it up or restore it, or move the
+gateway to another cluster.
 """
 
 HEALTH_HELP = """\b
@@ -102,6 +103,8 @@ def make_cluster_app() -> typer.Typer:
     app.command("restore", help=backup.RESTORE_HELP, short_help="Restore this machine's node from a backup.")(
         backup.restore
     )
+    app.command("move", help=move.MOVE_HELP, short_help="Move the gateway to another cluster.")(move.move)
+    app.command("reopen", help=move.REOPEN_HELP, short_help="Reopen a cluster that a move has closed.")(move.reopen)
     return app
 
 

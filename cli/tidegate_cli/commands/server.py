@@ -37,7 +37,8 @@ Create a certificate authority (CA), and install and start a core node and a bri
 that you add can connect. If anything fails, the command undoes its changes.
 
 You can run it again at any time, for example after an upgrade. It keeps the CA, the settings and the data, and restarts
-the services.
+the services. After `tidegate cluster move`, run it with --client-properties or --use-core to switch the bridge to the
+new cluster.
 """
 
 
@@ -66,6 +67,12 @@ def _install(
         Path | None,
         typer.Option(metavar="PATH", help="Use the Kafka cluster in this file, and install no core node."),
     ] = None,
+    with_core: Annotated[
+        bool, typer.Option("--with-core", help="On a server that uses Kafka, also install a core node to move to.")
+    ] = False,
+    use_core: Annotated[
+        bool, typer.Option("--use-core", help="After `tidegate cluster move`, switch the bridge to that core node.")
+    ] = False,
     values: Annotated[
         list[str] | None,
         typer.Option("--set", metavar="core|bridge.NAME=VALUE", help="A setting of a component; may be repeated."),
@@ -77,9 +84,19 @@ def _install(
         from tidegate_cli.server.install import install_server
         from tidegate_cli.server.layout import ServerLayout
 
+        if use_core and client_properties is not None:
+            raise ConfigError("--use-core and --client-properties name different clusters; give one of them")
         layout = ServerLayout(prepare_root(context, root))
         given = _by_component(values or [])
-        server = install_server(layout, hosts=hosts or (), client_properties=client_properties, given=given, report=say)
+        server = install_server(
+            layout,
+            hosts=hosts or (),
+            client_properties=client_properties,
+            given=given,
+            report=say,
+            with_core=with_core,
+            use_core=use_core,
+        )
         say(_next_steps(layout, server))
 
 
@@ -103,9 +120,9 @@ def _next_steps(layout: ServerLayout, server: Server) -> str:
         lines = ["systemd is not running here; start the gateway with:"]
         lines += [f"  {shlex.join(one.command)}" for one in server.services]
     ports = {name: " and ".join(map(str, numbers)) for name, numbers in server.public_ports.items()}
-    for_others = f", and {ports['core']} for readers and operators" if "core" in ports else ""
+    for_others = "" if server.uses_kafka else f", and {ports['core']} for readers and operators"
     lines += ["", "Next:", f"  Open TCP ports {ports['bridge']} for sites{for_others}."]
-    if "core" not in ports:
+    if server.uses_kafka:
         lines.append("  Check Kafka:    sudo tidegate doctor")
     lines += [
         "  Add a site:     sudo tidegate site add plant-1",

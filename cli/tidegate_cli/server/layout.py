@@ -3,7 +3,7 @@
 /etc/tidegate/pki/          the CA's folder, as `pki init` and `site init` create it; no service reads it
 /etc/tidegate/tls/          the certificates and keys of this machine's services, and the operator's
 /etc/tidegate/kafka/        a copy of --client-properties, and of the files that it refers to
-/etc/tidegate/server.json   what `server install` was first called with
+/etc/tidegate/server.json   the host names, and whether the bridge uses Kafka
 """
 
 from __future__ import annotations
@@ -51,6 +51,10 @@ class ServerLayout:
         """The three TLS settings for the certificate with this name."""
         files = {"tls_certificate": f"{name}.crt", "tls_key": f"{name}.key", "tls_authorities": "authority.crt"}
         return {setting: str(self.tls / file) for setting, file in files.items()}
+
+    def has_service(self, component: str) -> bool:
+        """Whether `core` or `bridge` is installed. This does not need the component's extra."""
+        return (self.root / "etc/systemd/system" / f"tidegate-{component}.service").exists()
 
     def installation(self, component: str) -> Installation:
         """The installation of `core` or `bridge`. Raises `ConfigError` if the component's extra is not installed."""

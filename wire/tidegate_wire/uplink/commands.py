@@ -63,6 +63,11 @@ def commands_stream(channel: str = "") -> str:
     return f"{COMMANDS_STREAM}.{channel}" if channel else COMMANDS_STREAM
 
 
+def implied_id(offset: int, time_ms: int) -> str:
+    """Return the id of a command whose record names none."""
+    return f"{offset}-{time_ms}"
+
+
 class Status(StrEnum):
     """The steps of a command, in the order in which they can happen."""
 
@@ -186,7 +191,7 @@ class Command:
         fields = from_json(value or b"", "command")
         if unknown := fields.keys() - _COMMAND_KEYS:
             raise UplinkMessageError(f"{min(unknown)[:64]!r} is not one of {', '.join(sorted(_COMMAND_KEYS))}")
-        implied = {"edge": (key or b"").decode(errors="replace"), "id": f"{offset}-{time_ms}"}
+        implied = {"edge": (key or b"").decode(errors="replace"), "id": implied_id(offset, time_ms)}
         return cls.from_fields(implied | fields | {"channel": stream[len(COMMANDS_STREAM) + 1 :], "time_ms": time_ms})
 
     def to_fields(self) -> dict[str, Any]:
