@@ -358,7 +358,7 @@ def demo(
         int | None,
         typer.Option(
             min=1,
-            help="For how many seconds the devices publish.  [default: 20; 30 with --via-broker or --apache-kafka]",
+            help="For how many seconds the devices publish.  [default: 20; --via-broker adds 10, --apache-kafka 20]",
             show_default=False,
         ),
     ] = None,
@@ -382,7 +382,7 @@ def demo(
             # Imported here, because `tidegate --help` must load neither the components nor a Kafka client.
             from tidegate_cli import demo as demonstration  # noqa: PLC0415
         options = demonstration.DemoOptions(
-            seconds=seconds or (30 if via_broker or apache_kafka else 20),
+            seconds=seconds or 20 + 10 * via_broker + 20 * bool(apache_kafka),  # their restarts take time
             devices=devices,
             outage_s=outage,
             json_output=as_json,

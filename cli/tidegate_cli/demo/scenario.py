@@ -43,14 +43,14 @@ BROKER_PART: Final = 0.05
 STALL_S: Final = 0.8
 """How long batches pile up in the broker before it is killed. An edge waits at least a second before it resends."""
 
-BROKER_STEP_TIMEOUT_S: Final = 20.0
-"""How long to wait for a batch to be in the broker, and later for the lost ones to be sent again."""
+STEP_TIMEOUT_S: Final = 20.0
+"""How long to wait for the effect of one step, such as a failover, before the demo continues without it."""
 
 LEADER_PART: Final = 0.15
 """The fraction of the run after which the node that leads most of the stream is killed."""
 
 LEADER_GONE_S: Final = 2.0
-"""How long the killed node stays down. It is long enough to show that nothing waits for it."""
+"""The least time for which the killed node stays down. It also stays down until the others commit events."""
 
 QUIET_PART: Final = 0.3
 """The fraction of the run after which the uplink outage begins."""
@@ -61,7 +61,7 @@ KILL_PART: Final = 0.4
 FIRST_EVENT_TIMEOUT_S: Final = 60.0
 
 DRAIN_TIMEOUT_S: Final = 30.0
-"""How long all events may take to arrive after the devices have stopped. Those still missing count as lost."""
+"""After the devices have stopped and no event has arrived for this long, those still missing count as lost."""
 
 _TICK_S: Final = 0.25
 _EDGE_CONFIG: Final = "edge.toml"
@@ -255,7 +255,10 @@ class Scenario:
         node = self._core.nodes[leader - 1]
         self._display.phase(f"{node.name}, which leads the stream, is killed with kill -9: the other two take over")
         node.kill()
-        await self._watch_until(time.monotonic() + LEADER_GONE_S, without=node)
+        await self._watch_until(time.monotonic() + LEADER_GONE_S / 2, without=node)
+        committed = self._last_committed  # by now this includes what the dead node had committed
+        await self._watch_until(time.monotonic() + LEADER_GONE_S / 2, without=node)
+        await self._watch_for(lambda: self._last_committed > committed or not self._waiting, without=node)
         self._processes.start(node)
         await self._watch_during(node.ready())
         self._display.phase(f"{node.name} is back, and catches up")
@@ -306,11 +309,11 @@ class Scenario:
             await self._tick(without)
             await asyncio.sleep(min(_TICK_S, max(0.0, time_s - time.monotonic())))
 
-    async def _watch_for(self, condition: Callable[[], bool]) -> None:
-        """Show the counts until the condition holds, or for `BROKER_STEP_TIMEOUT_S`."""
-        deadline_s = time.monotonic() + BROKER_STEP_TIMEOUT_S
+    async def _watch_for(self, condition: Callable[[], bool], *, without: Process | None = None) -> None:
+        """Show the counts until the condition holds, or for `STEP_TIMEOUT_S`."""
+        deadline_s = time.monotonic() + STEP_TIMEOUT_S
         while not condition() and time.monotonic() < deadline_s:
-            await self._watch_until(time.monotonic() + _TICK_S)
+            await self._watch_until(time.monotonic() + _TICK_S, without=without)
 
     async def _watch_during(self, work: Coroutine[Any, Any, object]) -> None:
         """Show the counts until `work` is done."""
@@ -326,10 +329,12 @@ class Scenario:
     async def _drain(self) -> int:
         """Wait until the group saw everything acknowledged; returns how many it missed."""
         acknowledged = acknowledged_events(self._ledger)
-        deadline_s = time.monotonic() + DRAIN_TIMEOUT_S
+        missed, deadline_s = len(acknowledged), time.monotonic() + DRAIN_TIMEOUT_S
         while True:
             await self._tick()
-            missed = len(acknowledged - self._group_counts.seen)
+            missed_before, missed = missed, len(acknowledged - self._group_counts.seen)
+            if missed < missed_before:
+                deadline_s = time.monotonic() + DRAIN_TIMEOUT_S
             if not missed or time.monotonic() > deadline_s:
                 return missed
             await asyncio.sleep(_TICK_S)
