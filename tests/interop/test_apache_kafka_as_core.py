@@ -17,6 +17,7 @@ from tests.bridge.conftest import Stage
 from tests.bridge.test_births import check_aliases_resolve
 from tests.bridge.test_latest_values import check_latest_values
 from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
+from tests.interop import kafka_retention_checks as retention
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
@@ -37,7 +38,15 @@ BACKLOG_EVENTS = 4_000
 
 @pytest.fixture(scope="module")
 def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApacheKafka]:
-    with ApacheKafka(tmp_path_factory.mktemp("kafka")) as kafka:
+    properties = {
+        # Kafka would take minutes to delete old records, and to forget producers whose records are old.
+        "log.initial.task.delay.ms": "100",
+        "log.retention.check.interval.ms": "200",
+        "producer.id.expiration.check.interval.ms": "100",
+        "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "allow.everyone.if.no.acl.found": "true",
+    }
+    with ApacheKafka(tmp_path_factory.mktemp("kafka"), properties=properties) as kafka:
         yield kafka
 
 
@@ -143,6 +152,28 @@ async def test_latest_values_overtake_the_history(kafka: ApacheKafka, tmp_path: 
     stage = Stage(tmp_path)
     try:
         await check_latest_values(kafka.address, await stage.bridge_port(kafka.address))
+    finally:
+        await stage.close()
+
+
+def test_retention_follows_arrival(kafka: ApacheKafka, gateway: Gateway) -> None:
+    retention.check_retention_follows_arrival(gateway)
+
+
+def test_an_existing_stream_is_reported_and_fixed(kafka: ApacheKafka, gateway: Gateway) -> None:
+    retention.check_existing_stream_is_fixed(gateway)
+
+
+async def test_a_bridge_that_may_not_delete_keeps_events_and_warns(kafka: ApacheKafka) -> None:
+    await retention.check_missing_permission(kafka.address)
+
+
+async def test_an_old_batch_is_stored_once_though_kafka_forgets_its_producer(
+    kafka: ApacheKafka, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stage = Stage(tmp_path)
+    try:
+        await retention.check_old_batches_are_stored_once(kafka.address, stage, monkeypatch)
     finally:
         await stage.close()
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.cli.commands.stream_checks import Operator
 from tests.sdk.streams import Core
 from tests.sinks.rig import DEADLINE_S, copy_to_end
 from tests.sinks.test_mqtt import broker, subscriber
@@ -16,7 +17,7 @@ pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(900)]
 def test_each_sink_copies_a_stream_and_continues_where_it_stopped(tmp_path):
     with ApacheKafka(tmp_path) as kafka, Postgres() as postgres, broker(tmp_path) as port, subscriber(port) as messages:
         core = Core(str(kafka.address))
-        stream = core.new_stream(retention_ms="-1")  # Kafka would delete the events, whose timestamps are old
+        stream = Operator(core.address).json("stream create readings")["name"]
         for first in (1, 101):
             core.produce(stream, 100, first=first)
             copy_to_end("postgres", core, stream, "--dsn", postgres.dsn())

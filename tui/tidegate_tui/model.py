@@ -238,6 +238,8 @@ class BridgeView:
     batches_in_flight: int = 0
     refused_batches: int = 0
     produce_p50_ms: float | None = None
+    warnings: tuple[str, ...] = ()
+    """The problems that the bridge reports, each with its remedy."""
     software: str = ""
     health: Health = Health.UNKNOWN
 

@@ -10,6 +10,7 @@ import structlog
 
 from tidegate_bridge.errors import Chance, CoreRefused, CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
+from tidegate_bridge.kafka.duplicates import Duplicates
 from tidegate_bridge.kafka.produce import ProduceResult
 from tidegate_bridge.kafka.send_queue import (
     Answer,
@@ -43,7 +44,7 @@ class _QueueState:
         self.key = key
         self.lane = lane
         self.search: asyncio.Task[None] | None = None
-        """The task that looks for a connection to the leader."""
+        """The task that looks for a connection to the leader, and for a batch that the leader may have already."""
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -56,6 +57,7 @@ class Dispatcher:
         self.produce_seconds = Histogram()
         """The time from each request to its response or failure."""
         self._client = client
+        self._duplicates = Duplicates(client)
         self._journeys = journeys
         self._produce_timeout_ms = produce_timeout_ms
         self._retry_ms = retry_ms
@@ -95,7 +97,7 @@ class Dispatcher:
         _, _, stream, partition = way.key
         while True:
             connection = self._client.ready_leader(stream, partition)
-            if connection is None and way.lane.can_take(self._now_ms()):
+            if (connection is None or self._duplicates.needs_search(way.key)) and way.lane.can_take(self._now_ms()):
                 way.search = self._loop.create_task(self._find_leader(way))
                 return
             entry = None if connection is None else way.lane.take(self._now_ms())
@@ -106,12 +108,18 @@ class Dispatcher:
 
     def _send(self, way: _QueueState, entry: QueuedBatch, connection: ProducerConnection) -> None:
         _, _, stream, partition = way.key
-        future = connection.produce(stream, partition, entry.batch.record_batch, self._produce_timeout_ms)
+        future: asyncio.Future[ProduceResult]
+        if (offset := self._duplicates.stored_at(way.key, entry.batch)) is None:
+            future = connection.produce(stream, partition, entry.batch.record_batch, self._produce_timeout_ms)
+        else:
+            future = self._loop.create_future()
+            future.set_result(ProduceResult(error_code=ErrorCode.none, base_offset=offset, message=""))
+        lowest_offset = self._duplicates.lowest_offset(way.key)
         sent_s = self._loop.time()
 
         def answered(future: asyncio.Future[ProduceResult]) -> None:
             self.produce_seconds.observe(self._loop.time() - sent_s)
-            self._answered(way, entry, future, sent_s)
+            self._answered(way, entry, future, sent_s, lowest_offset)
 
         future.add_done_callback(answered)
 
@@ -132,6 +140,8 @@ class Dispatcher:
         _, _, stream, partition = way.key
         try:
             await self._client.leader(stream, partition)
+            if self._duplicates.needs_search(way.key):
+                await self._duplicates.search(way.key)
         except TidegateError as error:
             code = error.code.name if isinstance(error, CoreRefused) else ErrorCode.network_exception.name
             refusal = AckError(code=code, reason=str(error), retriable=True)
@@ -141,7 +151,12 @@ class Dispatcher:
         self._pump(way)
 
     def _answered(
-        self, way: _QueueState, entry: QueuedBatch, future: asyncio.Future[ProduceResult], sent_s: float
+        self,
+        way: _QueueState,
+        entry: QueuedBatch,
+        future: asyncio.Future[ProduceResult],
+        sent_s: float,
+        lowest_offset: int,
     ) -> None:
         if self._closed:
             if not future.cancelled():
@@ -158,6 +173,10 @@ class Dispatcher:
             self._client.forget_leader(stream, partition)
             refusal = AckError(code=ErrorCode.network_exception.name, reason=str(error), retriable=True)
             answer = Answer(verdict=Verdict.RETRY, error=refusal)
+        if answer.offset is not None:
+            self._duplicates.note_stored(way.key, entry.batch, answer.offset)
+        elif answer.verdict is Verdict.RETRY:
+            self._duplicates.note_failed(way.key, entry.batch, lowest_offset)
         way.lane.settle(entry, answer, self._now_ms())
         self._pump(way)
 

@@ -25,6 +25,9 @@ BATCH_BYTES_MIN: Final = 1024
 
 TOPICS_TOLD_MAX: Final = 1000
 
+_KAFKA_EXPIRATION_MS: Final = 86_400_000
+"""Kafka's default, which is assumed if the cluster does not reveal its own."""
+
 _TOPIC, _BROKER = 2, 4
 
 Call = Callable[[Any], Awaitable[Any]]
@@ -42,6 +45,8 @@ class ClusterLimits:
         self._problems: dict[str, list[Problem]] = {}
         self._not_created: set[str] = set()
         self._knows_node = False
+        self.producer_expiration_ms: int | None = None
+        """How old a producer's last timestamp may be before the cluster forgets it. None on the built-in core."""
 
     @property
     def batch_bytes_max(self) -> int:
@@ -65,6 +70,7 @@ class ClusterLimits:
         new = sorted(replicas.keys() - self._topics.keys())
         settings = await read_topic_settings(call, new)
         if not is_built_in:
+            self.producer_expiration_ms = self.producer_expiration_ms or _KAFKA_EXPIRATION_MS
             self._problems = {topic: [] for topic in new} | self._problems
         for topic in settings:
             size_bytes = min(topic_settings.number(settings[topic], MESSAGE_BYTES) or 2**31, self._wanted_bytes)
@@ -107,6 +113,7 @@ class ClusterLimits:
         except TidegateError:
             self._knows_node = False
             return
+        self.producer_expiration_ms = expiration_ms or self.producer_expiration_ms
         if problem := topic_settings.expiration_problem(expiration_ms):
             remedy = (
                 f"set {PRODUCER_EXPIRATION} to {topic_settings.PRODUCER_EXPIRATION_MS_MAX}, or make consumers skip "

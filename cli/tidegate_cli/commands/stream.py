@@ -83,8 +83,8 @@ Give streams on Apache Kafka the settings that Tidegate's promises need: retenti
 replicas, and a disk sync before each acknowledgement. The command deletes no event, and is safe to repeat. It also
 lists what it can't change, and how to do that.
 
-Without names, it changes Tidegate's own streams, the stream `events`, and the streams that edges have reported. Other
-topics are left alone. Streams of the built-in core need no change.
+Without names, it changes Tidegate's own streams and the streams that edges have reported, or `events` if no edge has
+reported yet. Other topics are left alone. Streams of the built-in core need no change.
 """
 
 MOVE_HELP = """\b

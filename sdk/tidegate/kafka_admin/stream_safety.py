@@ -32,15 +32,18 @@ async def gateway_streams(admin: KafkaAdmin) -> list[TopicInfo]:
     """Return Tidegate's own streams, and the streams of events.
 
     A shared cluster also has topics of other applications, which must be left alone. So a topic counts as a stream of
-    events only if it has the default name, if an edge has reported it, or if its retention follows arrival.
+    events only if an edge has reported it, or if its retention follows arrival. Without any report, the default stream
+    counts too.
     """
     topics = (await admin.describe_cluster()).topics
-    names = {DEFAULT_STREAM, *(name for name in topics if name.startswith("tidegate."))}
+    names = {name for name in topics if name.startswith("tidegate.")}
     if others := [name for name in topics if name not in names and not name.startswith("__")]:
         names |= await streams.retained_by_arrival(admin, others)
-    if EDGES_STREAM in topics and not names.issuperset(others):
+    if not names.issuperset(others):
+        reported: set[str] = set()
         with suppress(RequestRefused, CoreUnreachable):  # this client may not read the reports, or they have no leader
-            names |= await _reported_streams(admin, topics[EDGES_STREAM]) & set(others)
+            reported = await _reported_streams(admin, topics[EDGES_STREAM]) if EDGES_STREAM in topics else set()
+        names |= (reported or {DEFAULT_STREAM}) & set(others)
     return [topics[name] for name in sorted(names & topics.keys())]
 
 

@@ -160,11 +160,14 @@ def _outlook(edge: EdgeView, now_ms: int) -> str:
     return f"{text} Its disk has room {until}."
 
 
-def _bridges(bridges: Iterable[BridgeView], now_ms: int) -> Iterator[_Finding]:
+def _bridges(bridges: Sequence[BridgeView], now_ms: int) -> Iterator[_Finding]:
     for bridge in bridges:
         if bridge.health is Health.DOWN:
             text = f"Bridge {bridge.name} has been offline for {age(bridge.reported_at_ms, now_ms)}."
             yield _Finding(Health.WARNING, f"bridge:{bridge.name}", "gone", text, bridge.reported_at_ms)
+    # Bridges of one cluster usually report the same problem.
+    for text, name in {text: bridge.name for bridge in bridges for text in bridge.warnings}.items():
+        yield _Finding(Health.WARNING, f"bridge:{name}", "retention", f"Bridge {name}: {text}.")
 
 
 def _stream(stream: StreamView) -> Iterator[_Finding]:

@@ -49,6 +49,7 @@ class BridgeReport:
     refused_batches: int
     batches_in_flight: int
     produce_p50_ms: float | None
+    warnings: tuple[str, ...] = ()
 
 
 def decode_edge(payload: bytes, written_ms: int) -> EdgeReport | None:
@@ -83,6 +84,7 @@ def decode_bridge(key: str, payload: bytes, written_ms: int) -> BridgeReport | N
         batches=_number(fields, "batches", 0),
         events=_number(fields, "events", 0),
         refused_batches=_number(fields, "refused_batches", 0),
+        warnings=_warnings(fields.get("warnings")),
         batches_in_flight=_number(fields, "batches_in_flight", 0),
         produce_p50_ms=_float(fields, "produce_p50_ms"),
     )
@@ -119,6 +121,11 @@ def _text(fields: Mapping[str, Any], key: str) -> str:
     return value[:NAME_MAX] if isinstance(value, str) else ""
 
 
+def _warnings(texts: object) -> tuple[str, ...]:
+    listed = texts[:WARNINGS_MAX] if isinstance(texts, list) else []
+    return tuple(text[:WARNING_LENGTH_MAX] for text in listed if isinstance(text, str))
+
+
 def _number(fields: Mapping[str, Any], key: str, default: Any = None) -> Any:
     """Return a non-negative integer, or the default. JSON's true does not count as a number."""
     value = fields.get(key)
@@ -133,6 +140,9 @@ def _float(fields: Mapping[str, Any], key: str) -> float | None:
 
 
 # Bridges, from what they report.
+
+WARNINGS_MAX: Final = 5
+WARNING_LENGTH_MAX: Final = 1_500
 
 BRIDGES_MAX: Final = 1_000
 """The most bridges that are tracked. A bridge that gets a new name at each start must not fill the memory."""
@@ -196,6 +206,7 @@ def _view(bridge: _Bridge, now_ms: int) -> BridgeView:
         batches=report.batches,
         batches_in_flight=0 if gone else report.batches_in_flight,
         refused_batches=report.refused_batches,
+        warnings=() if gone else report.warnings,
         produce_p50_ms=report.produce_p50_ms,
         software=report.software,
         health=Health.DOWN if gone else Health.OK,

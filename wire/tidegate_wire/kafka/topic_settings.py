@@ -213,7 +213,7 @@ def stream_problems(
 
 def _time_problems(settings: Mapping[str, str]) -> Iterator[Problem]:
     retention_ms = number(settings, RETENTION)
-    is_limited = deletes(settings) and retention_ms is not None and 0 <= retention_ms < ARRIVAL_BASE_MS
+    is_limited = deletes(settings) and retention_ms is not None and 0 <= retention_ms < _CENTURY_MS
     retention = {RETENTION: by_arrival(retention_ms or 0)} if is_limited else {}
     if settings.get(TIMESTAMP_TYPE) == "LogAppendTime":
         text = f"{TIMESTAMP_TYPE} is LogAppendTime, so readers get the arrival time instead of the event time"

@@ -1,0 +1,182 @@
+"""Checks retention and old timestamps on a real Apache Kafka. `test_apache_kafka_as_core` runs them on its node."""
+
+import asyncio
+import json
+import time
+from functools import partial
+from random import Random
+
+from structlog.testing import capture_logs
+
+from tests.bridge.batches import TIME_MS, cut
+from tests.bridge.conftest import stop
+from tests.bridge.fake_edge import FakeEdge
+from tests.bridge.waiting import eventually
+from tests.cli.commands.stream_checks import DAY_MS, Operator
+from tests.cli.commands.tidegate import in_process
+from tests.sdk.streams import Core
+from tests.support.processes import wait_until
+from tidegate.kafka_admin import KafkaAdmin, streams
+from tidegate.kafka_admin.access import add_acls, remove_acls
+from tidegate_bridge.errors import CoreUnreachable
+from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
+from tidegate_bridge.kafka.retention import Retention
+from tidegate_cli.doctor.core import judge_core, measure_core
+from tidegate_wire.kafka.acls import Acl, AclFilter
+from tidegate_wire.uplink.status_report import StreamStatus
+
+
+def deliver_old_events(gateway, stream, count=10):
+    async def deliver():
+        async with FakeEdge("edge-late", gateway.ports["bridge"]) as edge:
+            welcome = await edge.say_hello(stream)
+            ack = await edge.send_and_wait(cut(welcome.producer_id, 0, [b"old"] * count, edge=edge.edge), stream=stream)
+            assert ack.error is None
+
+    asyncio.run(deliver())
+
+
+def held(operator, stream):
+    return operator.json(f"stream describe {stream}")["events"]
+
+
+def wait_for_kafkas_retention(operator):
+    """Return when Kafka has deleted old events that were written after this call began."""
+    control = Core(operator.core).new_stream(1)
+    Core(operator.core).produce(control, 1, partitions=1)
+    wait_until(lambda: held(operator, control) == 0, 60, "Kafka deletes old events from an ordinary topic")
+
+
+def check_retention_follows_arrival(gateway):
+    operator = Operator(gateway.address("core"))
+    assert operator.json("stream create brief --retention 2s")["retention_ms"] == 2_000
+    Core(operator.core).produce("brief", 8, time_ms=int(time.time() * 1000) + 9_000 * DAY_MS)
+    deliver_old_events(gateway, "late")
+    wait_for_kafkas_retention(operator)
+    wait_until(lambda: held(operator, "brief") == 0, 60, "the bridge deletes events from the future")
+    assert [event.event_time_ms for event in gateway.read("late")] == list(range(TIME_MS, TIME_MS + 10))
+    for stream in ("late", "tidegate.losses"):
+        described = operator.json(f"stream describe {stream}")
+        assert (described["retention_ms"], described["settings"]["flush.messages"]) == (7 * DAY_MS, "1")
+        assert [one["setting"] for one in described["problems"]] == ["replication factor"]
+
+    operator.run("stream alter late --retention 1s --yes")
+    wait_until(lambda: held(operator, "late") == 0, 60, "the bridge applies a shorter retention")
+    assert operator.json("stream alter late --unset retention.ms --yes")["retention_ms"] == 7 * DAY_MS
+    operator.run("stream delete brief late --yes")
+
+
+def check_existing_stream_is_fixed(gateway):
+    operator, core = Operator(gateway.address("core")), Core(gateway.address("core"))
+    stream = core.new_stream(
+        retention_ms=str(30 * DAY_MS), max_message_bytes="5000", unclean_leader_election_enable="true"
+    )
+    foreign = core.new_stream()
+
+    def doctor():
+        return in_process("doctor", "--core", operator.core).stdout
+
+    def alerts():
+        return json.dumps(operator.json("status")["attention"])
+
+    async def report():
+        async with FakeEdge("edge-late", gateway.ports["bridge"]) as edge:
+            await edge.say_hello(stream)
+            edge.be_present(online=True, streams=(StreamStatus(name=stream, stored=0, freed=0),))
+            await edge.say_hello()  # so that the report has arrived
+
+    asyncio.run(report())
+    wait_until(lambda: stream in doctor(), 60, "doctor finds the stream")
+    wrong = {"flush.messages", "unclean.leader.election.enable", "max.message.bytes", "message.timestamp.after.max.ms"}
+    said = doctor()
+    assert [words for words in (*wrong, "retention counts", "tidegate stream fix --core") if words not in said] == []
+    assert f"tidegate stream fix {stream}" in gateway.part("bridge").output()
+    wait_until(lambda: "tidegate stream fix" in alerts(), 60, "status shows the bridge's warning")
+
+    planned = operator.json("stream fix --dry-run")
+    assert {(one["stream"], one["setting"]) for one in planned["changes"]} == {
+        (stream, one) for one in {*wrong, "retention.ms"}
+    }
+    assert foreign not in planned["checked"]
+    assert "30d after arrival" in operator.run("stream fix").stdout
+    again = operator.json("stream fix")
+    assert again["changes"] == []
+    assert [one["setting"] for one in again["left"]] == ["replication factor", "producer.id.expiration.ms"]
+    assert "retention" not in doctor()
+    assert operator.json(f"stream describe {stream}")["retention_ms"] == 30 * DAY_MS
+    deliver_old_events(gateway, stream)
+    wait_for_kafkas_retention(operator)
+    assert held(operator, stream) == 10
+    wait_until(lambda: "tidegate stream fix" not in alerts(), 60, "the warning ends")
+
+
+async def check_missing_permission(address):
+    rule = ["topic", "literal", "guarded", "User:ANONYMOUS", "*"]
+    allow, deny = Acl.from_words([*rule, "all", "allow"]), Acl.from_words([*rule, "delete", "deny"])
+    connect = partial(KafkaClient, [address], request_timeout_ms=30_000, chance=Random(1).random)
+    client = connect()
+    retention = Retention(client, connect)
+
+    async def events():
+        return (await streams.describe_streams(admin, [await streams.find_stream(admin, "guarded")]))[0].events
+
+    async with KafkaAdmin(str(address), request_timeout_ms=30_000) as admin, asyncio.timeout(60):
+        await add_acls(admin, [allow, deny])
+        await streams.create_stream(admin, "guarded", partitions=4, replicas=None, settings={"retention.ms": "1"})
+        await asyncio.to_thread(Core(str(address)).produce, "guarded", 8)
+        await client.refresh(())
+        running = asyncio.create_task(retention.run())
+        try:
+            with capture_logs() as lines:
+                await eventually(lambda: bool(retention.warnings), "the bridge warns")
+            assert any("--allow delete --stream guarded" in line.get("remedy", "") for line in lines)
+            findings = judge_core(await measure_core(str(address), component="bridge"))
+            assert any("--allow delete --stream guarded" in finding.remedy for finding in findings)
+            assert await events() == 8
+            await remove_acls(admin, [AclFilter(*deny)])
+            while await events() or retention.warnings:  # noqa: ASYNC110
+                await asyncio.sleep(0.1)
+        finally:
+            await stop(running)
+            await client.close()
+
+
+async def check_old_batches_are_stored_once(address, stage, monkeypatch):
+    client = KafkaClient([address], request_timeout_ms=30_000, chance=Random(1).random)
+
+    async def kafka_forgets():
+        """Return when Kafka has stored an old batch twice, and so has forgotten all producers of old batches."""
+        batch = cut((await client.init_producer_id())[0], 0, [b"control"])
+        first = await client.produce("forgotten", 1, batch)
+        while await client.produce("forgotten", 1, batch) == first:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+    produce, lost = ProducerConnection.produce, []
+
+    def lose_one_answer(self, topic, partition, batch, timeout_ms):
+        async def lose():
+            await answer
+            await kafka_forgets()
+            raise CoreUnreachable("the answer was lost")
+
+        answer = produce(self, topic, partition, batch, timeout_ms)
+        if (topic, partition) != ("forgotten", 0) or lost:
+            return answer
+        lost.append(batch)
+        return asyncio.ensure_future(lose())
+
+    try:
+        async with FakeEdge("edge-1", await stage.bridge_port(address)) as edge, asyncio.timeout(60):
+            producer_id = (await edge.say_hello("forgotten")).producer_id
+            send = partial(edge.send_and_wait, stream="forgotten")
+            await send(cut(producer_id, 0, [b"ready"]), partition=1)
+            assert (await send(cut(producer_id, 0, [b"a", b"b"]))).offset == 0
+            await kafka_forgets()
+            assert (await send(cut(producer_id, 0, [b"a", b"b"]))).offset == 0, "the edge missed the acknowledgement"
+            monkeypatch.setattr(ProducerConnection, "produce", lose_one_answer)
+            assert (await send(cut(producer_id, 2, [b"c"]))).offset == 2, "the bridge missed Kafka's answer"
+            assert (await send(cut(producer_id, 3, [b"d"]))).offset == 3
+    finally:
+        await client.close()
+    assert lost
+    assert [record.value for record in await stage.read(address, "forgotten")] == [b"a", b"b", b"c", b"d"]
