@@ -81,7 +81,6 @@ def check_existing_stream_is_fixed(gateway):
 
     async def report():
         async with FakeEdge("edge-late", gateway.ports["bridge"]) as edge:
-            await edge.say_hello(stream)
             edge.be_present(online=True, streams=(StreamStatus(name=stream, stored=0, freed=0),))
             await edge.say_hello()  # so that the report has arrived
 
@@ -90,8 +89,8 @@ def check_existing_stream_is_fixed(gateway):
     wrong = {"flush.messages", "unclean.leader.election.enable", "max.message.bytes", "message.timestamp.after.max.ms"}
     said = doctor()
     assert [words for words in (*wrong, "retention counts", "tidegate stream fix --core") if words not in said] == []
-    assert f"tidegate stream fix {stream}" in gateway.part("bridge").output()
     wait_until(lambda: "tidegate stream fix" in alerts(), 60, "status shows the bridge's warning")
+    assert f"tidegate stream fix {stream}" in gateway.part("bridge").output()
 
     planned = operator.json("stream fix --dry-run")
     assert {(one["stream"], one["setting"]) for one in planned["changes"]} == {

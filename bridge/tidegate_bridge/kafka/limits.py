@@ -43,6 +43,7 @@ class ClusterLimits:
         self._topics: dict[str, int] = {}
         """The largest batch that each topic accepts, capped at the bridge's setting."""
         self._problems: dict[str, list[Problem]] = {}
+        self._expected: set[str] = set()
         self._not_created: set[str] = set()
         self._knows_node = False
         self.producer_expiration_ms: int | None = None
@@ -81,12 +82,19 @@ class ClusterLimits:
                     remedy=f"raise {MESSAGE_BYTES} to {self._wanted_bytes}, or set batch_bytes_max = {size_bytes}",
                 )
             self._topics[topic] = size_bytes
-            self.judge(topic, settings[topic], replicas[topic])
+            if not is_built_in:
+                self.judge(topic, settings[topic], replicas[topic])
+
+    def expect(self, streams: Iterable[str]) -> None:
+        """Have these streams of an edge checked too, so that a warning comes before an offline edge's backlog."""
+        if len(self._expected) < TOPICS_TOLD_MAX:
+            self._expected.update(streams)
 
     def judge(self, topic: str, settings: Mapping[str, str], replicas: int) -> None:
         """Warn about the new problems of a topic, if this bridge uses it. The settings may have changed."""
-        if topic not in self._problems:
+        if topic not in self._problems and topic not in self._expected:
             return
+        self._problems.setdefault(topic, [])
         # The size limit has its own warning, because the bridge adapts to it.
         found = topic_settings.stream_problems(topic, settings, replicas=replicas, batch_bytes=0) if settings else []
         if not settings:

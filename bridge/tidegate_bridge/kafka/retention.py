@@ -76,7 +76,7 @@ class Retention:
         found = [] if self._obstacle is None else ["; ".join(self._obstacle)]
         if streams := self._client.limits.retention_by_event_time:
             found.append(
-                f"Kafka counts the retention of {_some(streams)} from each event's own timestamp, so it deletes an old "
+                f"the retention of stream {_some(streams)} counts from event time, so Kafka deletes an old "
                 "backlog before it is read; run `tidegate stream fix`"
             )
         return tuple(found)

@@ -50,6 +50,7 @@ class EdgeReports:
         self, client: KafkaClient, call: Callable[[str, Call], None], *, is_behind_broker: bool, chance: Chance
     ) -> None:
         self.roster = EdgeRoster()
+        self._limits = client.limits
         self.writer = CompactedWriter(client, EDGES_STREAM, chance=chance)
         self._edges = StreamReader(client, EDGES_STREAM, internal_streams.TOPIC)
         self._watches = StreamReader(client, WATCHES_STREAM, WATCHES_TOPIC)
@@ -172,6 +173,7 @@ class EdgeReports:
             return
         if (presence := StatusReport.decode(record.value, with_devices=False)).edge != edge:
             raise UplinkMessageError("the status report names another edge than its key does")
+        self._limits.expect(stream.name for stream in presence.streams)
         self.roster.note_written(presence, record.timestamp_ms / 1000)
         if self._is_behind_broker:
             self._note(presence, record.timestamp_ms / 1000)
