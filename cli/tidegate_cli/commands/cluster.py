@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidegate_cli.commands import backup, move
+from tidegate_cli.commands.built_in_only import require_built_in_core
 from tidegate_cli.commands.failures import extra_required, failures_reported
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
@@ -22,7 +23,8 @@ from tidegate_wire.errors import RefusedError, UnreachableError
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
-    from tidegate.kafka_admin.nodes import Health, NodeHealth, Placement
+    from tidegate.kafka_admin.health import Health, NodeHealth
+    from tidegate.kafka_admin.nodes import Placement
 
 WATCH_S: Final = 1.0
 
@@ -32,12 +34,14 @@ ANSWER_S: Final = 10.0
 GONE_S: Final = 30.0
 """How long a node may take to stop after the command that restarts it has exited."""
 
+_REASSIGN: Final = "kafka-reassign-partitions.sh, which can throttle the moves and knows about racks"
+
 NODE_HELP = """\b
 Examples:
   tidegate node add 4 --core 127.0.0.1:9092
   tidegate node drain 3 --core 127.0.0.1:9092
 
-Move partitions onto a core node or off it. The cluster keeps accepting events meanwhile.
+Move partitions onto a node of the built-in core, or off it. The cluster keeps accepting events meanwhile.
 """
 
 ADD_HELP = """\b
@@ -123,6 +127,7 @@ def add(
     """Move a share of the partitions to a node."""
 
     async def run(admin: KafkaAdmin) -> None:
+        await require_built_in_core(admin, "node add", kafka_tool=_REASSIGN)
         if not _find(await nodes.check_health(admin), node).answers:
             raise UnreachableError(f"node {node} does not answer", hint="start it first; nothing was moved")
         placement = await nodes.read_placement(admin)
@@ -143,6 +148,7 @@ def drain(node: Node, *, core: Core, plan: Plan = False, login: LoginOptions, de
     """Move everything off a node and remove it from the cluster."""
 
     async def run(admin: KafkaAdmin) -> None:
+        await require_built_in_core(admin, "node drain", kafka_tool=_REASSIGN)
         found = await nodes.check_health(admin)
         _find(found, node)
         others = [one.node for one in found.nodes if one.answers and one.node != node]
@@ -227,7 +233,10 @@ def restart(
                 f"note: {found.fragile} partitions have fewer than three replicas, and are unavailable while their"
                 " nodes restart"
             )
-        for one in sorted(found.nodes, key=lambda one: one.node == found.controller):
+        brokers = [one for one in found.nodes if one.is_broker]
+        if others := ", ".join(str(one.node) for one in found.nodes if not one.is_broker):
+            typer.echo(f"note: restart the nodes that are only controllers yourself, one at a time: {others}")
+        for one in sorted(brokers, key=lambda one: one.node == found.controller):
             await _tell(nodes.until_healthy(admin))
             address = (await admin.known_cluster()).nodes[one.node]
             typer.echo(f"node {one.node} at {printable(str(address))} may be restarted now")
@@ -237,7 +246,7 @@ def restart(
             finally:
                 gone.cancel()
         await _tell(nodes.until_healthy(admin))
-        typer.echo(f"all {len(found.nodes)} nodes were restarted, and are in sync")
+        typer.echo(f"all {len(brokers)} nodes were restarted, and are in sync")
 
     with failures_reported(debug=debug, prints_data=True), extra_required("cluster", "admin"):
         from tidegate.kafka_admin import nodes
@@ -286,6 +295,8 @@ def _table(found: Health) -> str:
     for one in found.nodes:
         state = "silent" if not one.answers else "behind" if one.behind else "ok"
         votes = "leads" if one.node == found.controller else "yes" if one.votes else "no"
+        if found.controller < 0:
+            votes = "?"
         counts = f"{one.leads:>5}  {one.replicas:>8}  {one.behind:>6}"
         lines.append(f"{one.node:>4}  {state:<6}  {votes:<5}  {counts}  {printable(one.address or 'not known')}")
     if found.moving:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_cli.commands.built_in_only import require_built_in_core
 from tidegate_cli.commands.failures import extra_required, failures_reported
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import DEFAULT_TIMEOUT_S, Core, Debug, LoginOptions, ask_core, with_login
@@ -24,7 +25,7 @@ Examples:
   tidegate quorum remove 1 --core 127.0.0.1:9092
 
 Show or change which core nodes vote in the metadata quorum. A majority of the voters must be running. Any node can
-become a voter while the cluster is running.
+become a voter while the cluster is running. On Apache Kafka, only `describe` works.
 """
 
 DESCRIBE_HELP = """\b
@@ -125,6 +126,7 @@ def _run(
 
     async def ask(admin: KafkaAdmin) -> MetadataQuorum:
         if change is not None:
+            await require_built_in_core(admin, "quorum add|remove", kafka_tool="kafka-metadata-quorum.sh")
             await change(admin)
         return await probe_replicas(admin, await describe_voters(admin))
 

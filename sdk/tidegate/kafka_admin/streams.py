@@ -152,6 +152,13 @@ async def read_problems(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> dict[
     return {topic.name: _problems(topic, settings[topic.name]) for topic in topics if settings.get(topic.name)}
 
 
+async def read_in_sync_min(admin: KafkaAdmin, names: Sequence[str]) -> dict[str, int]:
+    """Return the `min.insync.replicas` of those streams whose settings this client may read."""
+    key = topic_settings.MIN_IN_SYNC
+    stored = await _settings(admin, names, keys=(key,))
+    return {name: int(settings[key].value) for name, settings in stored.items() if key in settings}
+
+
 async def retained_by_arrival(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
     """Return those of the streams from which the bridges delete old events."""
     stored = await _settings(admin, names, keys=(RETENTION,))

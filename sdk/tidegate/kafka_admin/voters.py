@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from itertools import compress
 from typing import Any, Final
 
 from kio.schema.add_raft_voter.v0.request import AddRaftVoterRequest
@@ -24,6 +25,9 @@ ANSWER_MS: Final = 2_000
 """Extra time for the response to a change, beyond the timeout that the cluster is given."""
 
 PROBE_S: Final = 3.0
+
+SILENT_MS: Final = 5_000
+"""A running node of Apache Kafka fetches the metadata twice a second. One that has not for this long is down."""
 
 _HINTS: Final[Mapping[ErrorCode, str]] = {
     ErrorCode.broker_id_not_registered: "start it with --voters set to the cluster's current nodes, without its own id",
@@ -56,6 +60,12 @@ class MetadataQuorum:
     leader: int
     leader_epoch: int
     replicas: tuple[MetadataReplica, ...]
+
+    def following(self) -> frozenset[int]:
+        """Return the nodes that were caught up within the last few seconds, by the leader's own clock."""
+        times_ms = {one.node: one.caught_up_ms for one in self.replicas if one.caught_up_ms is not None}
+        now_ms = max(times_ms.values(), default=0)
+        return frozenset({self.leader, *(node for node, at_ms in times_ms.items() if now_ms - at_ms <= SILENT_MS)})
 
 
 async def describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
@@ -102,17 +112,28 @@ async def _describe_voters(admin: KafkaAdmin) -> MetadataQuorum:
 
 
 async def probe_replicas(admin: KafkaAdmin, quorum: MetadataQuorum) -> MetadataQuorum:
-    """Probe each node and fill in `answers`. A dead node shows no lag until the metadata changes."""
+    """Probe each node and fill in `answers`. A dead node of the built-in core shows no lag until the metadata changes.
 
-    async def probed(replica: MetadataReplica) -> MetadataReplica:
+    A client can't probe a node of Apache Kafka that is only a controller, so the quorum's leader vouches for it.
+    """
+    cluster = await admin.describe_cluster()
+    answering = await answering_nodes(admin, [replica.node for replica in quorum.replicas])
+    if not await admin.is_built_in_core():
+        answering |= quorum.following() - cluster.nodes.keys() - cluster.missing_nodes
+    return replace(quorum, replicas=tuple(replace(one, answers=one.node in answering) for one in quorum.replicas))
+
+
+async def answering_nodes(admin: KafkaAdmin, nodes: Collection[int]) -> frozenset[int]:
+    """Probe the nodes in parallel, and return those that answer."""
+
+    async def answers(node: int) -> bool:
         try:
-            await asyncio.wait_for(admin.probe(replica.node), PROBE_S)
+            await asyncio.wait_for(admin.probe(node), PROBE_S)
         except (CoreUnreachable, TimeoutError):
-            return replace(replica, answers=False)
-        return replace(replica, answers=True)
+            return False
+        return True
 
-    await admin.describe_cluster()
-    return replace(quorum, replicas=tuple(await asyncio.gather(*map(probed, quorum.replicas))))
+    return frozenset(compress(nodes, await asyncio.gather(*map(answers, nodes))))
 
 
 async def add_voter(admin: KafkaAdmin, node: int) -> None:
