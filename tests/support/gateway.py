@@ -49,6 +49,9 @@ class Wiring:
     """Where the edge's uplink goes instead of to the bridge: a relay, or a broker."""
     broker_port: int | None = None
     """The bridges subscribe at this broker instead of listening; the edge's uplink goes there too."""
+    cluster: str | None = None
+    """The addresses of a cluster that takes the place of the gateway's own core node."""
+    edge_id: str = "edge-1"
 
 
 class Gateway:
@@ -71,6 +74,8 @@ class Gateway:
         self._stack.__exit__(kind, error, trace)
 
     def address(self, name: PartName) -> str:
+        if name == "core" and self.wiring.cluster is not None:
+            return self.wiring.cluster
         return f"127.0.0.1:{self.ports[name]}"
 
     def data_dir(self, name: PartName) -> Path:
@@ -85,7 +90,7 @@ class Gateway:
             edges_at = f"127.0.0.1:{wiring.broker_port or self.ports[name]}"
             return topology.bridge(edges_at, self.address("core"), *options, is_broker=wiring.broker_port is not None)
         uplink = f"127.0.0.1:{wiring.uplink_port or wiring.broker_port or self.ports['bridge']}"
-        return topology.edge("edge-1", self.address(name), uplink, self.data_dir(name), *options)
+        return topology.edge(wiring.edge_id, self.address(name), uplink, self.data_dir(name), *options)
 
     def start(self, *names: PartName) -> None:
         """Start the named parts at once, and wait until all are ready."""

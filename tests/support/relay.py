@@ -34,7 +34,8 @@ class Relay:
         """How many came, refused ones not counted."""
         self.bytes_swallowed = 0
         self.packets_dropped = 0
-        self._target_port = target_port
+        self.target_port = target_port
+        """Where new connections go. A test may change it, as a load balancer does."""
         self._is_cut = False
         self._swallows_up = False
         self._swallows_down = False
@@ -151,7 +152,7 @@ class Relay:
         self.connections += 1
         self._links.add(link)
         try:
-            await link.run(reader, self._target_port)
+            await link.run(reader, self.target_port)
         finally:
             self._links.discard(link)
             link.reset()

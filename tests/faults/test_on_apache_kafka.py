@@ -1,0 +1,286 @@
+"""Injects faults into a whole gateway on three Apache Kafka nodes, under continuous load.
+
+Three sites send through two bridges. Edges, bridges, leaders, the controller and all of Kafka are killed, and uplinks
+fail. No acknowledged event may be lost, duplicated or reordered. The seed chooses the order, the victims and the
+moments, and TIDEGATE_FAULT_ROUNDS repeats the whole series.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import signal
+import time
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+import pytest
+from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import NewTopic
+
+from tests.cli.commands.tidegate import in_process
+from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, RECOVERY_TIMEOUT_S, ApacheKafkaCluster
+from tests.support.gateway import Gateway, Wiring
+from tests.support.processes import Process, wait_until
+from tests.support.relay import Relay
+from tests.support.seeds import seeded
+from tests.support.trial import rounds
+from tests.tui.feed.looking import see, watching
+from tidegate_cli.local.topology import EAGER_UPLINK
+
+SITES = ("north", "south", "west")
+BRIDGES = ("bridge", "bridge-2")
+STREAM = "events"
+DEVICES = 8
+RATE_HZ = 5.0
+
+pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + rounds(1) * 600)]
+
+
+@dataclass
+class Site:
+    """An edge, its devices and its uplink."""
+
+    name: str
+    gateway: Gateway
+    uplink: Relay
+    fleet: Process
+
+    def unacknowledged(self):
+        """The batches that the edge has built, and for which it has no acknowledgement."""
+        return set(self.gateway.query_edge("SELECT number FROM batches"))
+
+    def backlog(self):
+        """The first and the last sequence number in the edge's log."""
+        query = f"SELECT min(sequence), max(sequence) FROM all_events WHERE stream = '{STREAM}'"
+        return self.gateway.query_edge(query)[0]
+
+
+class Rig:
+    """The gateway under load. Each `fault_` method injects one fault while batches are in flight, and repairs it."""
+
+    def __init__(self, kafka, directory, stack):
+        self.kafka = kafka
+        self.chance = seeded()
+        self.servers = stack.enter_context(Gateway(directory, Wiring(cluster=kafka.bootstrap)))
+        self.servers.start(*BRIDGES)
+        self.sites = [self._start_site(directory / name, BRIDGES[at % 2], stack) for at, name in enumerate(SITES)]
+
+    def _start_site(self, directory, bridge, stack):
+        directory.mkdir()
+        name, uplink = directory.name, stack.enter_context(Relay(self.servers.ports[bridge]))
+        options = {"edge": list(EAGER_UPLINK)}
+        wiring = Wiring(cluster=self.kafka.bootstrap, edge_id=name, uplink_port=uplink.port, options=options)
+        gateway = stack.enter_context(Gateway(directory, wiring))
+        gateway.start("edge")
+        return Site(name, gateway, uplink, gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, name=name))
+
+    # Faults.
+
+    def fault_edge_killed(self):
+        site = self.chance.choice(self.sites)
+        with self.acknowledgements_lost(site):
+            site.gateway.kill("edge")
+        site.gateway.start("edge")
+
+    def fault_bridge_killed(self):
+        """The bridge's sites fail over to the other bridge, which has never seen their producer ids."""
+        site = self.chance.choice(self.sites)
+        bridge = self.bridge_of(site)
+        with self.acknowledgements_lost(site):
+            self.servers.kill(bridge)
+        self.fail_over(site)
+        self.servers.start(bridge)
+
+    def fault_uplinks_cut(self):
+        """Each site comes back through the other bridge."""
+        for site in self.sites:
+            self.fail_over(site)
+        with self.acknowledgements_lost(*self.sites):
+            for site in self.sites:
+                site.uplink.cut()
+            time.sleep(self.chance.uniform(0.5, 2))  # the length of the outage
+
+    def fault_leader_killed(self):
+        """The leader has appended batches and one follower has copied them, but none of them is acknowledged."""
+        controller = self.kafka.controller()
+        leaders = {one.leader for one in self.kafka.partitions(STREAM).values()}
+        victim = self.chance.choice(sorted(leaders - {controller} or leaders))
+        self.kill_node(victim)
+        self.wait_flowing()
+        check_one_node_down(self.kafka, victim)
+        self.kafka.start()
+
+    def fault_controller_killed(self):
+        """An edge restarts meanwhile, so that it needs a producer id while the cluster has no controller."""
+        site = self.chance.choice(self.sites)
+        self.kill_node(self.kafka.controller())
+        site.gateway.kill("edge")
+        site.gateway.start("edge")
+        self.wait_flowing()
+        self.kafka.start()
+
+    def fault_all_of_kafka_killed(self):
+        """Kafka has batches whose acknowledgements were lost, and must recognise them after its restart.
+
+        A bridge and an edge restart too, so that they read the gateway's state from a cluster that is recovering.
+        """
+        with self.acknowledgements_lost(*self.sites):
+            self.kafka.kill()
+        site = self.chance.choice(self.sites)
+        bridge = self.bridge_of(site)
+        self.servers.kill(bridge)
+        site.gateway.kill("edge")
+        self.kafka.launch()
+        parts = [self.servers.launch(bridge), site.gateway.launch("edge")]
+        self.kafka.wait_started()
+        for part in parts:
+            part.wait_ready()
+
+    # Their parts.
+
+    def pause(self):
+        time.sleep(self.chance.uniform(0, 0.5))  # this chooses the moment, and synchronises nothing
+
+    def bridge_of(self, site):
+        return next(name for name in BRIDGES if self.servers.ports[name] == site.uplink.target_port)
+
+    def fail_over(self, site):
+        (other,) = set(BRIDGES) - {self.bridge_of(site)}
+        site.uplink.target_port = self.servers.ports[other]
+
+    @contextmanager
+    def acknowledgements_lost(self, *sites):
+        """Inside the block, Kafka has stored batches of each site that the edge will have to send again."""
+        dropped = [site.uplink.packets_dropped for site in sites]
+        for site in sites:
+            site.uplink.drop_publishes(b"/ack")
+        for site, before in zip(sites, dropped, strict=True):
+            wait(lambda: site.uplink.packets_dropped > before and site.unacknowledged(), "an ack is lost")  # noqa: B023
+        self.pause()
+        yield
+        for site in sites:
+            site.uplink.mend()
+
+    def kill_node(self, victim):
+        """Kill a node while batches wait for their replication. A frozen follower holds them up."""
+        follower = self.chance.choice([node for node in self.kafka.node_ids if node != victim])
+        os.kill(self.kafka.pid(follower), signal.SIGSTOP)
+        try:
+            wait(self.are_batches_held_up, "batches wait for the frozen follower")
+            self.kafka.kill(victim)
+        finally:
+            os.kill(self.kafka.pid(follower), signal.SIGCONT)
+
+    def are_batches_held_up(self):
+        before = [site.unacknowledged() for site in self.sites]
+        time.sleep(0.3)
+        return any(batches & site.unacknowledged() for site, batches in zip(self.sites, before, strict=True))
+
+    def wait_flowing(self):
+        """Wait until Kafka has acknowledged every event that the edges have now, and the devices send again."""
+        for site in self.sites:
+            assert site.fleet.running(), site.fleet.output()
+            count = site.gateway.acknowledged(site.name)
+            wait(lambda: site.gateway.acknowledged(site.name) > count, f"{site.name} gets events")  # noqa: B023
+            last = site.backlog()[1] or 0
+            wait(lambda: (site.backlog()[0] or last + 1) > last, f"{site.name} forwards its backlog")  # noqa: B023
+
+
+def wait(condition, what):
+    wait_until(condition, RECOVERY_TIMEOUT_S, what)
+
+
+def tidegate(kafka, line):
+    return in_process(*line.split(), "--core", kafka.bootstrap)
+
+
+def wait_for_health(kafka, is_expected):
+    """Return the first report of `tidegate cluster health` whose problems are as expected."""
+    deadline_s = time.monotonic() + RECOVERY_TIMEOUT_S
+    while True:
+        result = tidegate(kafka, "cluster health --json")
+        report = json.loads(result.stdout)
+        assert result.exit_code == (3 if report["problems"] else 0)
+        if is_expected(report["problems"]):
+            return report
+        assert time.monotonic() < deadline_s, report
+        time.sleep(0.25)
+
+
+def check_one_node_down(kafka, node):
+    report = wait_for_health(kafka, lambda problems: len(problems) == 2)
+    partitions = report["nodes"][node - 1]["replicas"]
+    assert report["problems"] == [f"node {node} does not answer", f"{partitions} partitions are under-replicated"]
+    status = tidegate(kafka, "status --check")
+    assert (status.exit_code, f"Node {node} can't be reached" in status.stdout) == (3, True), status.stdout
+
+
+@pytest.fixture(scope="module")
+def kafka(tmp_path_factory):
+    with ApacheKafkaCluster(tmp_path_factory.mktemp("kafka")) as kafka:
+        yield kafka
+
+
+def test_no_fault_loses_duplicates_or_reorders_an_event(kafka, tmp_path):
+    with ExitStack() as stack:
+        rig = Rig(kafka, tmp_path, stack)
+        faults = [getattr(rig, name) for name in dir(rig) if name.startswith("fault_")]
+        for _ in range(rounds(1)):
+            for fault in rig.chance.sample(faults, len(faults)):
+                rig.wait_flowing()
+                wait_for_health(kafka, lambda problems: not problems)
+                print(time.strftime("%X"), fault.__name__)  # noqa: T201 # shown when the test fails
+                fault()
+        rig.wait_flowing()
+        for site in rig.sites:
+            site.gateway.end_fleet(site.fleet, site.name)
+        for site in rig.sites:
+            site.gateway.wait_drained(RECOVERY_TIMEOUT_S)
+        for site in rig.sites:
+            print(site.name, site.gateway.assert_holds(RECOVERY_TIMEOUT_S, context=site.name))  # noqa: T201
+        assert rig.servers.losses() == []
+
+
+def test_commands_for_the_built_in_core_say_so_and_the_others_are_right(kafka):
+    report = wait_for_health(kafka, lambda problems: not problems)
+    addresses = [str(node.address) for node in kafka.nodes.values()]
+    assert [(one["address"], one["votes"]) for one in report["nodes"]] == [(address, True) for address in addresses]
+    quorum = json.loads(tidegate(kafka, "quorum describe --json").stdout)
+    assert [one["answers"] for one in quorum["replicas"]] == [True, True, True]
+    for line in ("node add 1", "node drain 1", "quorum add 1", "quorum remove 1"):
+        result = tidegate(kafka, line)
+        assert (result.exit_code, "for the built-in core only" in result.stderr) == (4, True), result.output
+    result = in_process("cluster", "backup", str(kafka.directory / "copy"), f"--data-dir={kafka.directory}/kafka-1")
+    assert (result.exit_code, "for the built-in core only" in result.stderr) == (2, True), result.output
+
+
+def test_health_and_the_monitor_give_the_true_reasons_as_nodes_die(kafka):
+    victim, second = sorted(kafka.node_ids, key=lambda node: node == kafka.controller())[:2]
+    admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
+    strict = NewTopic("strict", 2, 3, config={"min.insync.replicas": "3"})
+    for created in admin.create_topics([strict, NewTopic("single", 1, replica_assignment=[[victim]])]).values():
+        created.result(RECOVERY_TIMEOUT_S)
+    del admin
+    kafka.wait_in_sync("strict")
+    kafka.leader("single")
+    kafka.kill(victim)
+    expected = {
+        f"node {victim} does not answer",
+        "1 partitions have no leader",
+        "2 partitions have fewer in-sync replicas than min.insync.replicas, and accept no events",
+    }
+    wait_for_health(kafka, expected.issubset)
+
+    def shows_it(picture):
+        down = [node.node_id for node in picture.nodes if not node.reachable]
+        return down == [victim] and picture.controller == kafka.controller()
+
+    async def watch():
+        async with watching(kafka.bootstrap) as feed:
+            await see(feed, shows_it, RECOVERY_TIMEOUT_S)
+
+    asyncio.run(watch())
+    kafka.kill(second)
+    wait_for_health(kafka, {f"node {second} does not answer", "the cluster has no controller"}.issubset)
