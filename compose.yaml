@@ -8,9 +8,39 @@ x-part: &part
   restart: unless-stopped
   stop_grace_period: 30s
 
+# The gateway on the built-in core starts with every profile except kafka. Docker Compose selects "" if none is given.
+x-built-in: &built-in ["", core, postgres, parquet, mqtt]
+
+x-kafka: &kafka
+  profiles: [kafka]
+  image: docker.io/apache/kafka:4.1.0
+  restart: unless-stopped
+  stop_grace_period: 60s
+  healthcheck:
+    test: [CMD, bash, -c, ": </dev/tcp/127.0.0.1/19092"]  # a node opens this port when it is ready
+    interval: 5s
+    start_period: 2m
+
+x-kafka-settings: &kafka-settings
+  CLUSTER_ID: VGlkZWdhdGUtY29tcG9zZQ
+  KAFKA_HEAP_OPTS: -Xmx512m
+  KAFKA_PROCESS_ROLES: broker,controller
+  KAFKA_CONTROLLER_QUORUM_VOTERS: 1@kafka-1:19093,2@kafka-2:19093,3@kafka-3:19093
+  KAFKA_CONTROLLER_LISTENER_NAMES: CONTROLLER
+  KAFKA_INTER_BROKER_LISTENER_NAME: INTERNAL
+  KAFKA_LISTENERS: INTERNAL://:19092,CONTROLLER://:19093,HOST://:9092
+  KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: INTERNAL:PLAINTEXT,CONTROLLER:PLAINTEXT,HOST:PLAINTEXT
+  KAFKA_LOG_DIRS: /var/lib/kafka/data
+  # Without these settings, events can be lost or duplicated. See docs/how-to/kafka.md.
+  KAFKA_DEFAULT_REPLICATION_FACTOR: "3"
+  KAFKA_MIN_INSYNC_REPLICAS: "2"
+  KAFKA_LOG_FLUSH_INTERVAL_MESSAGES: "1"
+  KAFKA_PRODUCER_ID_EXPIRATION_MS: "2147483647"
+
 services:
   core:
     <<: *part
+    profiles: *built-in
     build: {context: ., target: server}
     command:
       - core
@@ -23,11 +53,13 @@ services:
 
   bridge:
     <<: *part
+    profiles: *built-in
     build: {context: ., target: server}
     command: [bridge, "--broker=mqtt://broker:1883", "--core=core:19092"]
     depends_on: [broker, core]
 
   broker:
+    profiles: *built-in
     image: docker.io/library/eclipse-mosquitto:2
     command: [mosquitto, -c, /mosquitto/config/mosquitto.conf]
     volumes: ["./packaging/container/mosquitto.conf:/mosquitto/config/mosquitto.conf:ro"]
@@ -35,6 +67,7 @@ services:
 
   edge:
     <<: *part
+    profiles: *built-in
     build: {context: ., target: edge}
     command: [edge, --id=plant-7, "--uplink=mqtt://broker:1883"]
     ports: ["127.0.0.1:1883:1883"]
@@ -72,8 +105,58 @@ services:
     command: [sink, mqtt, "--core=core:19092", "--broker=mqtt://broker:1883", --topic-prefix=sites]
     depends_on: [broker, core]
 
+  # The same gateway on three Apache Kafka nodes: docker compose --profile kafka up
+  kafka-1:
+    <<: *kafka
+    environment:
+      <<: *kafka-settings
+      KAFKA_NODE_ID: "1"
+      KAFKA_ADVERTISED_LISTENERS: INTERNAL://kafka-1:19092,CONTROLLER://kafka-1:19093,HOST://127.0.0.1:9092
+    ports: ["127.0.0.1:9092:9092"]
+    volumes: ["kafka-1:/var/lib/kafka/data"]
+
+  kafka-2:
+    <<: *kafka
+    environment:
+      <<: *kafka-settings
+      KAFKA_NODE_ID: "2"
+      KAFKA_ADVERTISED_LISTENERS: INTERNAL://kafka-2:19092,CONTROLLER://kafka-2:19093,HOST://127.0.0.1:9093
+    ports: ["127.0.0.1:9093:9092"]
+    volumes: ["kafka-2:/var/lib/kafka/data"]
+
+  kafka-3:
+    <<: *kafka
+    environment:
+      <<: *kafka-settings
+      KAFKA_NODE_ID: "3"
+      KAFKA_ADVERTISED_LISTENERS: INTERNAL://kafka-3:19092,CONTROLLER://kafka-3:19093,HOST://127.0.0.1:9094
+    ports: ["127.0.0.1:9094:9092"]
+    volumes: ["kafka-3:/var/lib/kafka/data"]
+
+  bridge-kafka:
+    <<: *part
+    profiles: [kafka]
+    build: {context: ., target: server}
+    command: [bridge, "--listen=0.0.0.0:1884", "--core=kafka-1:19092,kafka-2:19092,kafka-3:19092"]
+    depends_on:
+      kafka-1: {condition: service_healthy}
+      kafka-2: {condition: service_healthy}
+      kafka-3: {condition: service_healthy}
+
+  edge-kafka:
+    <<: *part
+    profiles: [kafka]
+    build: {context: ., target: edge}
+    command: [edge, --id=plant-7, "--uplink=mqtt://bridge-kafka:1884"]
+    ports: ["127.0.0.1:1883:1883"]
+    volumes: ["edge-kafka:/var/lib/tidegate"]
+
 volumes:
   core:
   edge:
   postgres:
   archive:
+  kafka-1:
+  kafka-2:
+  kafka-3:
+  edge-kafka:

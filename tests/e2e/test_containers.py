@@ -30,7 +30,7 @@ from tests.support.processes import Process, wait_until
 
 ROOT = Path(__file__).parents[2]
 COMPOSE = yaml.safe_load((ROOT / "compose.yaml").read_text())
-SERVICES = {name: service for name, service in COMPOSE["services"].items() if "profiles" not in service}
+SERVICES = {name: service for name, service in COMPOSE["services"].items() if "" in service["profiles"]}
 SERVICES["sink-parquet"] = COMPOSE["services"]["sink-parquet"]
 SERVICES["sink-parquet"]["command"].append("--batch-wait-s=1")
 EXTRAS = ("edge", "core", "bridge", "sink-postgres", "sink-parquet", "sink-mqtt")
