@@ -4,14 +4,18 @@ import json
 import shutil
 import socket
 import subprocess
+from contextlib import ExitStack
 
 import pytest
+from paho.mqtt import publish
 
+from tests.e2e.test_server_join import added, joined
 from tests.support.apache_kafka import TOOLS, ApacheKafka, java_command
 from tests.support.commits import unpack
 from tests.support.markdown import how_to
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
+from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tidegate import Consumer, Login
 
@@ -186,7 +190,7 @@ def test_a_service_that_does_not_start_undoes_the_installation(tmp_path):
 
 
 @pytest.mark.peer("java")
-def test_a_server_on_apache_kafka_has_no_core_node_and_its_readers_get_passwords(tmp_path):
+def test_a_server_on_apache_kafka_has_no_core_node_gives_readers_passwords_and_takes_a_second_bridge(tmp_path):
     port = free_port()
     properties = {
         "sasl.enabled.mechanisms": "SCRAM-SHA-512",
@@ -202,6 +206,8 @@ def test_a_server_on_apache_kafka_has_no_core_node_and_its_readers_get_passwords
         ApacheKafka(tmp_path, listeners={"SASL_PLAINTEXT": port}, properties=properties) as kafka,
         Machine(tmp_path / "server") as server,
         Machine(tmp_path / "plant-1") as plant,
+        Machine(tmp_path / "bridge-2") as second,
+        ExitStack() as stack,
     ):
         (server.home / "password").write_text("wet")
         server.must("user", "add", "gateway", "--password-file", "password", "--core", kafka.address)
@@ -217,3 +223,17 @@ def test_a_server_on_apache_kafka_has_no_core_node_and_its_readers_get_passwords
         assert "warning" not in server.must("reader", "add", "dashboards", "--stream", "events").stderr
         read = server.must("tail", "events", "--client-properties", "dashboards.properties", *FROM_START)
         assert FIRST_EVENT in read.stdout
+
+        assert "takes no core node" in server.run("server", "add", "node", "--host", "127.0.0.1").stderr
+        token, _ = added(server, stack, "bridge")
+        shutil.copy(server.home / "kafka.properties", second.home)
+        (second.home / "secrets").write_text("password=wet")
+        assert "bridge-2 has joined" in joined(second, "bridge", token, "--client-properties", "kafka.properties")
+        edge_log, uplink = plant.root / "tidegate-edge.log", f"127.0.0.1:{second.ports['uplink']}"
+        wait_until(lambda: uplink in edge_log.read_text(), PATIENCE_S, "the edge learns of the second bridge")
+        server.must("bridge", "uninstall")
+        publish.single("pumps/1", "through the second bridge", 1, hostname="127.0.0.1", port=plant.ports["devices"])
+        read = server.must(
+            "tail", "events", "--client-properties=dashboards.properties", "--from=earliest", "--count=2"
+        )
+        assert "through the second bridge" in read.stdout
