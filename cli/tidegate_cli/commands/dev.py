@@ -340,7 +340,7 @@ Examples:
   tidegate demo --seconds 60 --devices 500 --outage 20
   tidegate demo --json
   tidegate demo --via-broker
-  tidegate demo --client-properties client.properties
+  tidegate demo --core 127.0.0.1:9092
 
 Run devices, two edges, a bridge and a three-node core on this machine. Kill a leader and an edge, interrupt the
 uplink, and then verify that every acknowledged event is read exactly once and in order. If not, the exit code is 5.
