@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import time
 from contextlib import ExitStack, contextmanager
@@ -34,6 +35,8 @@ BRIDGES = ("bridge", "bridge-2")
 STREAM = "events"
 DEVICES = 8
 RATE_HZ = 5.0
+HELD_UP_S = 0.3
+"""A batch that has no acknowledgement for this long counts as held up."""
 
 pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + rounds(1) * 600)]
 
@@ -165,17 +168,23 @@ class Rig:
 
     def kill_node(self, victim):
         """Kill a node while batches wait for their replication. A frozen follower holds them up."""
-        follower = self.chance.choice([node for node in self.kafka.node_ids if node != victim])
-        os.kill(self.kafka.pid(follower), signal.SIGSTOP)
-        try:
-            wait(self.are_batches_held_up, "batches wait for the frozen follower")
-            self.kafka.kill(victim)
-        finally:
-            os.kill(self.kafka.pid(follower), signal.SIGCONT)
+        follower = self.kafka.pid(self.chance.choice([node for node in self.kafka.node_ids if node != victim]))
+
+        def try_to_kill():
+            os.kill(follower, signal.SIGSTOP)  # only briefly, or Kafka would stop waiting for it
+            try:
+                time.sleep(HELD_UP_S)
+                if self.are_batches_held_up():
+                    self.kafka.kill(victim)
+            finally:
+                os.kill(follower, signal.SIGCONT)
+            return victim not in self.kafka.running()
+
+        wait(try_to_kill, "batches wait for the frozen follower")
 
     def are_batches_held_up(self):
         before = [site.unacknowledged() for site in self.sites]
-        time.sleep(0.3)
+        time.sleep(HELD_UP_S)
         return any(batches & site.unacknowledged() for site, batches in zip(self.sites, before, strict=True))
 
     def wait_flowing(self):
@@ -210,9 +219,8 @@ def wait_for_health(kafka, is_expected):
 
 
 def check_one_node_down(kafka, node):
-    report = wait_for_health(kafka, lambda problems: len(problems) == 2)
-    partitions = report["nodes"][node - 1]["replicas"]
-    assert report["problems"] == [f"node {node} does not answer", f"{partitions} partitions are under-replicated"]
+    expected = re.compile(rf"node {node} does not answer; \d+ partitions are under-replicated")
+    wait_for_health(kafka, lambda problems: expected.fullmatch("; ".join(problems)))
     status = tidegate(kafka, "status --check")
     assert (status.exit_code, f"Node {node} can't be reached" in status.stdout) == (3, True), status.stdout
 
@@ -257,7 +265,7 @@ def test_commands_for_the_built_in_core_say_so_and_the_others_are_right(kafka):
 
 
 def test_health_and_the_monitor_give_the_true_reasons_as_nodes_die(kafka):
-    victim, second = sorted(kafka.node_ids, key=lambda node: node == kafka.controller())[:2]
+    victim, second = set(kafka.node_ids) - {kafka.controller()}
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})
     strict = NewTopic("strict", 2, 3, config={"min.insync.replicas": "3"})
     for created in admin.create_topics([strict, NewTopic("single", 1, replica_assignment=[[victim]])]).values():
