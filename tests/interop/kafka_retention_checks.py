@@ -49,7 +49,9 @@ def wait_for_kafkas_retention(operator):
 
 def check_retention_follows_arrival(gateway):
     operator = Operator(gateway.address("core"))
-    assert operator.json("stream create brief --retention 2s")["retention_ms"] == 2_000
+    assert (
+        operator.json("stream create brief --retention 2s --set cleanup.policy=compact,delete")["retention_ms"] == 2_000
+    )
     Core(operator.core).produce("brief", 8, time_ms=int(time.time() * 1000) + 9_000 * DAY_MS)
     deliver_old_events(gateway, "late")
     wait_for_kafkas_retention(operator)

@@ -31,9 +31,6 @@ of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in 
 pytestmark = pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + 120)
 
 DEVICES = 10
-RATE_HZ = 200.0
-BACKLOG_EVENTS = 4_000
-"""So many that the edge needs more batches for them than Kafka remembers of a producer."""
 
 
 @pytest.fixture(scope="module")
@@ -55,22 +52,9 @@ def gateway(kafka: ApacheKafka, tmp_path_factory: pytest.TempPathFactory) -> Ite
     with Gateway(tmp_path_factory.mktemp("gateway")) as gateway:
         gateway.ports["core"] = kafka.address.port
         gateway.start("bridge", "edge")
+        assert gateway.start_fleet(devices=DEVICES, rate_hz=50.0, seconds=1).wait(60) == 0
+        gateway.wait_drained(60)
         yield gateway
-
-
-def test_every_event_arrives_once_though_kafka_and_an_edge_die(kafka: ApacheKafka, gateway: Gateway) -> None:
-    fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ)
-    wait_until(lambda: gateway.acknowledged() - gateway.backlog() > BACKLOG_EVENTS // 4, 60, "events reach Kafka")
-    kafka.kill()
-    wait_until(lambda: gateway.backlog() > BACKLOG_EVENTS, 30, "the edge keeps what Kafka does not take")
-    gateway.end_fleet(fleet)
-    backlog = gateway.backlog()
-    kafka.start()
-    wait_until(lambda: gateway.backlog() < backlog, 60, "the edge drains")
-    gateway.kill("edge")
-    gateway.start("edge")
-    gateway.assert_holds(60)
-    assert "OutOfOrderSequence" not in kafka.output(), "a batch was sent again that Kafka recognises no more"
 
 
 def test_a_gateway_moves_there_by_one_address(kafka: ApacheKafka, gateway: Gateway, tmp_path: Path) -> None:

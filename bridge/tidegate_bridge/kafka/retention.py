@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import structlog
 
-from tidegate_bridge.errors import CoreUnreachable, refused
+from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.arrivals import CLOCK_KEY, Arrivals, Retained
 from tidegate_bridge.kafka.client import KafkaClient
@@ -267,7 +267,7 @@ async def _ask_leaders(own: KafkaClient, asked: _Offsets, request: Callable[[_Of
         name = next(iter(some))
         try:
             response = await (await own.leader(name, next(iter(some[name])))).call(request(some))
-        except CoreUnreachable:
+        except (CoreUnreachable, CoreRefused):  # a topic that was just deleted is refused
             continue
         yield response
 
