@@ -95,6 +95,19 @@ def test_a_will_keeps_the_report_before_it_and_removed_sites_are_deleted():
         ]
 
 
+def test_comparing_takes_the_same_work_for_each_record_however_many_there_are():
+    def steps_for_each(count):
+        with closing(Comparison()) as comparison:
+            for side in Side:
+                comparison.add(side, EDGES, 0, [record(f"plant-{one}", {"time_ms": 0}, one) for one in range(count)])
+            steps = []
+            comparison._db.set_progress_handler(lambda: steps.append(1), 100)
+            assert not list(comparison.missing(EDGES, NOW_MS))
+            return len(steps) / count
+
+    assert steps_for_each(800) < 1.5 * steps_for_each(100)
+
+
 def test_the_new_cluster_must_be_named():
     result = in_process("cluster", "move", "--core", "127.0.0.1:1")
     assert (result.exit_code, "--to-core, --to-client-properties or --to-context" in result.stderr) == (2, True)

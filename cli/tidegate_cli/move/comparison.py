@@ -74,7 +74,9 @@ CREATE UNIQUE INDEX by_slot ON records (stream, side, slot);
 CREATE INDEX in_order ON records (stream, side, partition, position);
 """
 """`slot` is the key in a table, and otherwise the digest. `before` is the full report that precedes a last will."""
-_SAME_SLOT: Final = "SELECT 1 FROM records WHERE stream = own.stream AND side != own.side AND slot = own.slot"
+_SAME_SLOT: Final = (
+    "SELECT 1 FROM records INDEXED BY by_slot WHERE stream = own.stream AND side = 1 - own.side AND slot = own.slot"
+)
 
 
 class Comparison:
