@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
-from itertools import chain
+from itertools import chain, islice
 from typing import Final
 
 import structlog
@@ -20,7 +20,7 @@ from tidegate_bridge.kafka import internal_streams
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
-from tidegate_bridge.status.edge_roster import EDGES_MAX, EdgeRoster
+from tidegate_bridge.status.edge_roster import EDGES_MAX, UNNAMED_WATCHED_MAX, EdgeRoster
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -131,9 +131,9 @@ class EdgeReports:
 
     def _watch_unmetered(self) -> None:
         """Ask edges that are not metered for frequent reports, because it is unknown whether a monitor is watching."""
-        for edge, state in self.roster.edges.items():
-            if state.can_be_called and not state.last.metered:
-                self._call(edge, Call(watched_for_ms=WATCH_MS))
+        edges = (edge for edge, state in self.roster.edges.items() if state.can_be_called and not state.last.metered)
+        for edge in islice(edges, UNNAMED_WATCHED_MAX):
+            self._call(edge, Call(watched_for_ms=WATCH_MS))
 
     async def _read_watches(self) -> None:
         watches: list[Watch] = []

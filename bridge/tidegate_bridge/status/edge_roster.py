@@ -10,8 +10,14 @@ from typing import Final, NamedTuple, TypeVar
 from tidegate_wire.uplink.messages import TWIN_MS
 from tidegate_wire.uplink.status_report import StatusReport, Watch
 
-EDGES_MAX: Final = 10_000
+EDGES_MAX: Final = 25_000
 """The most edges to remember, which is also the limit for unwritten reports. The earliest to join is dropped first."""
+
+UNNAMED_WATCHED_MAX: Final = 500
+"""The most edges that report frequently because of a watch that names no edge, as older monitors write it.
+
+They send 100 reports a second. All of 10,000 edges would send twice as many reports as batches.
+"""
 
 INSTANCES_MAX: Final = 8
 """The most processes to remember for one id. An SD card may have been cloned more than once."""
@@ -91,6 +97,7 @@ class EdgeRoster:
         self._instances: dict[str, _Instances] = {}
         self._watched_until_s: dict[str, float] = {}
         self._all_watched_until_s = 0.0
+        self._unnamed_watched: set[str] = set()
 
     @property
     def edges(self) -> dict[str, EdgeState]:
@@ -117,6 +124,8 @@ class EdgeRoster:
             state.figures = presence
         if presence.online:
             self.set_removed(presence.edge, is_removed=False)
+        else:
+            self._unnamed_watched.discard(presence.edge)
 
     def is_away(self, edge: str) -> bool:
         """Return whether the edge was offline in its last report."""
@@ -164,6 +173,7 @@ class EdgeRoster:
         """Whether the edge's last record is a tombstone."""
         if is_removed:
             _put(self._removed, edge, None)
+            self._unnamed_watched.discard(edge)
         else:
             self._removed.pop(edge, None)
 
@@ -195,8 +205,17 @@ class EdgeRoster:
             _put(self._watched_until_s, edge, max(self._watched_until_s.get(edge, 0.0), until_s))
 
     def watched_for_ms(self, edge: str, now_s: float) -> int:
-        """Return how much longer a monitor is watching the edge."""
-        return max(0, round(1000 * (max(self._all_watched_until_s, self._watched_until_s.get(edge, 0.0)) - now_s)))
+        """Return how much longer a monitor is watching the edge.
+
+        A watch of all edges counts only for the first edges that this is called for, until they go offline.
+        """
+        until_s = self._watched_until_s.get(edge, 0.0)
+        if now_s < self._all_watched_until_s:
+            if len(self._unnamed_watched) < UNNAMED_WATCHED_MAX:
+                self._unnamed_watched.add(edge)
+            if edge in self._unnamed_watched:
+                until_s = max(until_s, self._all_watched_until_s)
+        return max(0, round(1000 * (until_s - now_s)))
 
     def hello(self, edge: str, instance: str, address: str, now_s: float) -> str:
         """Record a handshake, and return the address of another process with the same id, if there is one.
