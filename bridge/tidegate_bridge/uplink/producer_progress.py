@@ -3,10 +3,13 @@
 The progress is part of the producer's record in `tidegate.producers`, which is rewritten periodically. If the record
 lags, an event may be duplicated. If it were ahead, events would be lost. So the bridge checks that the core still has a
 producer's last batch before an edge drops anything.
+
+The records also show which producer ids an edge has finished with. In a large fleet those are deleted (ADR 0004).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Self
@@ -26,6 +29,13 @@ TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
 
 EDGE_BYTES_MAX: Final = 512 * 1024
 """One edge's share of the table. Beyond it, each new record of that edge replaces its oldest."""
+
+FLEET_RECORDS: Final = 50_000
+SUCCESSORS_MIN: Final = 5
+"""A producer id is retired once the edge has used its share of `FLEET_RECORDS` later ids, and at least this many.
+
+Two later ids show that the edge has no batch of it left. The others serve an edge that is restored from a backup.
+"""
 
 WRITE_AFTER_S_MIN: Final = 1.0
 WRITE_AFTER_S_MAX: Final = 3_600.0
@@ -110,12 +120,42 @@ class Progress:
         if known is not None and known.issued_ms > record.issued_ms:  # a restored core may reissue an id
             return
         if known is not None and known.issued_ms == record.issued_ms:
+            read = dict(record.streams)
             for stream, reach in known.streams.items():
                 for partition, mark in reach.marks.items():
                     record.advance(stream, partition, mark)
+            if record.streams != read:
+                value = record.encode()
         elif known is not None:
             self._apply_marks(record.edge)
-        self._keep(producer_id, record)
+        self._keep(record.edge, producer_id, value)
+
+    def forget(self, edge: str, producer_id: int) -> None:
+        """Drop the record of a retired producer id."""
+        if (value := self._records.get(edge, {}).pop(producer_id, None)) is not None:
+            self._count_bytes(edge, -len(value))
+
+    def finished(self, edge: str, cluster: str) -> list[int]:
+        """Return the producer ids that are beyond the edge's share, and that it will not use again.
+
+        An edge asks for a new id only when it has no unacknowledged batch, except in streams that the bridge refuses.
+        So a later id counts only if it was issued for all streams of the earlier one. It must also have stored a batch,
+        which shows that the edge received it.
+        """
+        values, share = self._records.get(edge, {}), max(SUCCESSORS_MIN, FLEET_RECORDS // max(1, len(self._records)))
+        if len(values) <= share:
+            return []
+        finished: list[int] = []
+        successors: Counter[frozenset[str]] = Counter()
+        for producer_id, value in reversed(values.items()):  # the most recently written first
+            if (record := ProducerRecord.decode(value)).cluster != cluster:
+                continue
+            streams = frozenset(record.streams)
+            if sum(count for granted, count in successors.items() if granted >= streams) >= share:
+                finished.append(producer_id)
+            elif any(reach.marks for reach in record.streams.values()):
+                successors[streams] += 1
+        return finished
 
     def stored(self, batch: CheckedBatch, offset: int | None, now_s: float) -> None:
         """Record that the core has acknowledged a batch. It has no offset if it duplicates an old batch."""
@@ -169,25 +209,24 @@ class Progress:
         if (record := self._record(edge, writing.producer_id)) is not None:
             for (stream, partition), mark in marks.items():
                 record.advance(stream, partition, mark)
-            self._keep(writing.producer_id, record)
+            self._keep(edge, writing.producer_id, record.encode())
 
     def _record(self, edge: str, producer_id: int) -> ProducerRecord | None:
         value = self._records.get(edge, {}).get(producer_id)
         return None if value is None else ProducerRecord.decode(value)
 
-    def _keep(self, producer_id: int, record: ProducerRecord) -> None:
-        records, value = self._records.setdefault(record.edge, {}), record.encode()
-        self._count_bytes(record.edge, len(value) - len(records.pop(producer_id, b"")))
+    def _keep(self, edge: str, producer_id: int, value: bytes) -> None:
+        records = self._records.setdefault(edge, {})
+        self._count_bytes(edge, len(value) - len(records.pop(producer_id, b"")))
         records[producer_id] = value
         is_full = self._records_bytes > TABLE_BYTES_MAX
         if len(records) > (2 if is_full else RECORDS_OF_EDGE_MAX):
-            self._drop_oldest(record.edge)
-        while len(records) > 2 and self._edge_bytes[record.edge] > EDGE_BYTES_MAX:
-            self._drop_oldest(record.edge)
+            self._drop_oldest(edge)
+        while len(records) > 2 and self._edge_bytes[edge] > EDGE_BYTES_MAX:
+            self._drop_oldest(edge)
 
     def _drop_oldest(self, edge: str) -> None:
-        records = self._records[edge]
-        self._count_bytes(edge, -len(records.pop(next(iter(records)))))
+        self.forget(edge, next(iter(self._records[edge])))
 
     def _count_bytes(self, edge: str, size_bytes: int) -> None:
         self._records_bytes += size_bytes

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -36,11 +37,11 @@ from tidegate_wire.records import SEQUENCE_MAX, BatchHeader
 BATCHES_KEPT: Final = 5
 """Kafka's limit on `max.in.flight.requests.per.connection` for an idempotent producer."""
 
-PRODUCERS_MAX: Final = 50_000
+PRODUCERS_MAX: Final = 100_000
 """The most producers that a partition remembers.
 
-The least recently active one is evicted first. They take about 50 MB in memory and 6 MB in a snapshot. An edge takes a
-new id at each start, so this covers 250 edges that restart daily for 180 days.
+The least recently active one is evicted first. They take about 100 MB in memory and 12 MB in a snapshot. An edge takes
+a new id at each start, but bridges retire old ones, so that a fleet of 10,000 edges has about 60,000 in all.
 """
 
 EXPIRATION_MS_DEFAULT: Final = 180 * 24 * 60 * 60 * 1000
@@ -247,6 +248,11 @@ class ProducerStates:
         for producer_id in expired:
             del self._producers[producer_id]
         return len(expired)
+
+    def forget(self, producer_ids: AbstractSet[ProducerId]) -> None:
+        """Forget producers that will never write again."""
+        for producer_id in self._producers.keys() & producer_ids:
+            del self._producers[producer_id]
 
     def limit_times(self, earliest_ms: int, latest_ms: int) -> None:
         """Clamp the times of the last appends, which may come from another node's clock, to this range."""

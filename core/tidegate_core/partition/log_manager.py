@@ -37,10 +37,12 @@ from tidegate_core.log.segment import SEGMENT_SUFFIX, LogPosition
 from tidegate_core.partition.data_dir import DataDir, RunningClock
 from tidegate_core.partition.opening import create_partition, open_partition
 from tidegate_core.partition.partition import Partition
+from tidegate_core.partition.retired_producers import RetiredProducers
 from tidegate_core.partition.storage import Storage
 from tidegate_core.partition.upkeep import compact_partition, erase_in_partition, keep_in_bounds, repair_partition
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_wire.identifiers import NodeId
+from tidegate_wire.uplink.event import PRODUCERS_STREAM
 
 OPEN_THREADS: Final = 4
 """How many partitions are opened at once, so that one can be verified while another waits for the disk."""
@@ -410,10 +412,15 @@ class LogManager:
 
     async def _run_upkeep(self) -> None:
         ends: dict[Partition, LogPosition] = {}
+        retired = RetiredProducers()
         while True:
             await self._repair_until(self._loop.time() + self._upkeep_interval_s)
             self._is_upkeep_due = False
             await self._loop.run_in_executor(self._janitor, self.clock.save)
+            try:
+                await retired.forget(self._partitions)
+            except (OSError, PartitionError) as error:
+                _logger.warning("upkeep_failed", topic=PRODUCERS_STREAM, partition=0, error=str(error))
             for partition in list(self._partitions.values()):
                 if partition.failure is not None:
                     continue
