@@ -173,7 +173,7 @@ class EdgeView:
     certificate_ends_ms: int | None = None
     devices_connected: int = 0
     devices_known: int = 0
-    devices: tuple[DeviceView, ...] = ()
+    devices: Iterable[DeviceView] = ()
     """The devices that the edge reports, which are the most recently seen ones."""
     streams: tuple[EdgeStreamView, ...] = ()
     bridge: str = ""

@@ -16,20 +16,20 @@ from operator import attrgetter
 from typing import Final
 
 from tidegate.complete_times import CompleteTimes
+from tidegate_tui.feed.devices import ReportedDevices
 from tidegate_tui.feed.rates import CounterRate
 from tidegate_tui.feed.reports import EdgeReport
 from tidegate_tui.model import (
     BACKLOG_EVENTS_MIN,
     SEVERITY,
     WEAR_KNOWN_AFTER_MS,
-    DeviceView,
     EdgeProblem,
     EdgeStreamView,
     EdgeView,
     Health,
 )
 from tidegate_tui.units import clock, count, size, span, when
-from tidegate_wire.uplink.status_report import DeviceStatus, StatusReport
+from tidegate_wire.uplink.status_report import StatusReport
 
 EDGES_MAX: Final = 20_000
 """Edges beyond this number are not shown."""
@@ -75,6 +75,9 @@ NEARLY_FULL: Final = 0.8
 _RATE_WINDOW_S: Final = 12.0
 """The period over which rates are computed, which is a little more than two report intervals."""
 
+_RATE_REPORTS: Final = 3
+"""How many reports fall into that period."""
+
 _OWN_PREFIX: Final = "tidegate."
 
 
@@ -87,7 +90,8 @@ class _Edge:
     offline_since_ms: int | None = None
     rate_in: CounterRate = field(default_factory=lambda: CounterRate(_RATE_WINDOW_S))
     rate_out: CounterRate = field(default_factory=lambda: CounterRate(_RATE_WINDOW_S))
-    devices: dict[str, CounterRate] = field(default_factory=dict)
+    payloads: tuple[tuple[int, bytes], ...] = ()
+    """The time and the payload of the last reports that the edge itself wrote."""
     history: tuple[float, ...] = ()
     view: EdgeView = field(init=False)
     viewed_ms: int = 0
@@ -203,10 +207,7 @@ def _take(edge: _Edge, report: EdgeReport) -> None:
     edge.rate_in.read(sum(stream.stored for stream in status.streams), now_s)
     edge.rate_out.read(sum(stream.freed for stream in status.streams), now_s)
     edge.history = (*edge.history, edge.rate_in.per_s)[-HISTORY_REPORTS:]
-    rates = {device.name: edge.devices.get(device.name) or CounterRate(_RATE_WINDOW_S) for device in status.devices}
-    for device in status.devices:
-        rates[device.name].read(device.events, now_s)
-    edge.devices = rates
+    edge.payloads = (*edge.payloads, (status.time_ms, report.payload))[-_RATE_REPORTS:]
 
 
 def _view(edge: _Edge, now_ms: int, *, silent: bool) -> EdgeView:
@@ -258,20 +259,9 @@ def _view(edge: _Edge, now_ms: int, *, silent: bool) -> EdgeView:
         log_bytes=own.backlog_bytes,
         devices_connected=own.devices_connected if newest.online else 0,
         devices_known=own.devices_known,
-        devices=tuple([_device(device, edge, newest) for device in own.devices]),
+        devices=ReportedDevices(newest.edge, newest.online, edge.payloads, _RATE_WINDOW_S),
         streams=streams,
         health=health if newest.online else Health.DOWN,
-    )
-
-
-def _device(device: DeviceStatus, edge: _Edge, newest: StatusReport) -> DeviceView:
-    return DeviceView(
-        name=device.name,
-        edge=newest.edge,
-        connected=device.connected and newest.online,
-        events=device.events,
-        rate_per_s=edge.devices[device.name].per_s if newest.online else 0.0,
-        last_event_time_ms=device.last_event_time_ms,
     )
 
 
@@ -290,7 +280,7 @@ def _estimated(edge: _Edge, now_ms: int) -> EdgeView:
     """
     if edge.own is None or (edge.newest.is_full and not edge.view.online):
         return edge.view
-    own, written_ms = edge.own
+    own, written_ms, _ = edge.own
     # A quiet edge's report may be hours older than the outage, but the edge would have reported a backlog meanwhile.
     cut_ms = (edge.offline_since_ms or now_ms) if own.watched is False else written_ms
     running_s = (own.time_ms - (own.started_ms or own.time_ms)) / 1000

@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from tidegate_tui.feed.rates import CounterRate
 from tidegate_tui.model import BridgeView, Health, LossView
-from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
+from tidegate_wire.uplink.status_report import DeviceStatus, StatusReport, UplinkMessageError
 from tidegate_wire.uplink.topics import is_edge_id
 
 NAME_MAX: Final = 256
@@ -25,7 +25,9 @@ class EdgeReport(NamedTuple):
     """Holds an edge's status report, and the time at which the bridge wrote it to the core."""
 
     status: StatusReport
+    """The report without its devices, which `decode_devices` reads from `payload`."""
     written_ms: int
+    payload: bytes
 
     @property
     def is_full(self) -> bool:
@@ -55,16 +57,24 @@ class BridgeReport:
 def decode_edge(payload: bytes, written_ms: int) -> EdgeReport | None:
     """Decode a status report. Return None if it is unreadable, names no edge, or has impossible numbers."""
     try:
-        status = StatusReport.decode(payload)
+        status = StatusReport.decode(payload, with_devices=False)
     except UplinkMessageError:
         return None
     numbers = [status.time_ms, status.backlog_events, status.backlog_bytes, status.lost_events]
     numbers += [number for stream in status.streams for number in (stream.stored, stream.freed)]
-    numbers += [device.events for device in status.devices]
     numbers += [abs(value) for name in StatusReport.__slots__ if isinstance(value := getattr(status, name), int)]
     if not is_edge_id(status.edge) or min(numbers) < 0 or max(numbers) >= _NUMBER_MAX:
         return None
-    return EdgeReport(status, written_ms)
+    return EdgeReport(status, written_ms, payload)
+
+
+def decode_devices(payload: bytes) -> tuple[DeviceStatus, ...]:
+    """Decode the devices of a status report. There are none if one is unreadable or has an impossible number."""
+    try:
+        devices = StatusReport.decode(payload).devices
+    except UplinkMessageError:
+        return ()
+    return devices if all(device.events >= 0 for device in devices) else ()
 
 
 def decode_bridge(key: str, payload: bytes, written_ms: int) -> BridgeReport | None:
