@@ -9,7 +9,6 @@ The records also show which producer ids an edge has finished with. In a large f
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, Self
@@ -76,6 +75,10 @@ class ProducerRecord:
             (topic_id,) = read_row(row[3:] or [""], str)
             self.streams[name] = Reach(read_epochs(epochs), partitions, marks, topic_id)
         return self
+
+    def succeeds(self, other: ProducerRecord) -> bool:
+        """Whether this id was issued after the other one, and for all of its streams."""
+        return self.issued_ms > other.issued_ms and self.streams.keys() >= other.streams.keys()
 
     def advance(self, stream: str, partition: int, mark: Mark) -> None:
         """The core has acknowledged that event."""
@@ -146,15 +149,14 @@ class Progress:
         if len(values) <= share:
             return []
         finished: list[int] = []
-        successors: Counter[frozenset[str]] = Counter()
+        successors: list[ProducerRecord] = []
         for producer_id, value in reversed(values.items()):  # the most recently written first
             if (record := ProducerRecord.decode(value)).cluster != cluster:
                 continue
-            streams = frozenset(record.streams)
-            if sum(count for granted, count in successors.items() if granted >= streams) >= share:
+            if len(successors) >= share and sum(one.succeeds(record) for one in successors) >= share:
                 finished.append(producer_id)
             elif any(reach.marks for reach in record.streams.values()):
-                successors[streams] += 1
+                successors.append(record)
         return finished
 
     def stored(self, batch: CheckedBatch, offset: int | None, now_s: float) -> None:
