@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Mapping
 from typing import Final
 
 import structlog
@@ -25,7 +25,10 @@ KEYS_MAX: Final = 10_000
 BATCH_BYTES_MAX: Final = 512 * 1024
 """Half of what a Kafka topic takes in one batch by default."""
 
-TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact"})
+PROMPT_COMPACTION: Final = {"segment.bytes": str(8 * 1024**2), "min.cleanable.dirty.ratio": "0.2"}
+"""Compaction leaves the newest segment alone. By default that holds a week or 1 GiB, which each reader has to read."""
+
+TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact"}, configs_if_known=PROMPT_COMPACTION)
 RETRY: Final = Backoff(first_ms=100, longest_ms=5_000)
 
 SKIPS_LOGGED_MAX: Final = 20
@@ -43,11 +46,11 @@ class CompactedWriter:
         self._client = client
         self._stream = stream
         self._chance = chance
-        self._unwritten: dict[str, bytes] = {}
+        self._unwritten: dict[str, bytes | None] = {}
         self._changed = asyncio.Event()
 
-    def put(self, key: str, value: bytes) -> bool:
-        """Take a key's newest value; False if too many wait to be written."""
+    def put(self, key: str, value: bytes | None) -> bool:
+        """Take a key's newest value, or None to delete the key. Return False if too many wait to be written."""
         if key not in self._unwritten and len(self._unwritten) >= KEYS_MAX:
             return False
         self._unwritten[key] = value
@@ -85,7 +88,7 @@ class CompactedWriter:
             self._changed.set()
             raise
 
-    async def _write(self, values: dict[str, bytes]) -> None:
+    async def _write(self, values: Mapping[str, bytes | None]) -> None:
         found = (await self._client.ensure_topics({self._stream: self._spec}))[self._stream]
         if isinstance(found, CoreRefused):
             raise found

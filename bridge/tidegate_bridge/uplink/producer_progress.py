@@ -10,6 +10,7 @@ The records also show which producer ids an edge has finished with. In a large f
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, Self
 
@@ -113,12 +114,16 @@ class Progress:
 
     def learn(self, producer_id: int, value: bytes) -> None:
         """Merge a record that was read or written. Several bridges may each know part of one producer's progress."""
-        try:
-            record = ProducerRecord.decode(value)
-        except UplinkMessageError:
-            return
-        if not record.streams:
-            return
+        with suppress(UplinkMessageError):
+            fields = from_json(value, "producer")
+            if not fields.get("streams"):
+                return
+            if producer_id not in self._records.get(edge := get(fields, "edge", str), ()):
+                self._keep(edge, producer_id, value)  # A starting bridge reads many, so they are decoded when needed.
+            elif value != self._records[edge][producer_id]:
+                self._merge(producer_id, ProducerRecord.decode(value), value)
+
+    def _merge(self, producer_id: int, record: ProducerRecord, value: bytes) -> None:
         known = self._record(record.edge, producer_id)
         if known is not None and known.issued_ms > record.issued_ms:  # a restored core may reissue an id
             return
@@ -150,8 +155,8 @@ class Progress:
             return []
         finished: list[int] = []
         successors: list[ProducerRecord] = []
-        for producer_id, value in reversed(values.items()):  # the most recently written first
-            if (record := ProducerRecord.decode(value)).cluster != cluster:
+        for producer_id in reversed(values):  # the most recently written first
+            if (record := self._record(edge, producer_id)) is None or record.cluster != cluster:
                 continue
             if len(successors) >= share and sum(one.succeeds(record) for one in successors) >= share:
                 finished.append(producer_id)
@@ -188,9 +193,9 @@ class Progress:
         """How far the edge has got in that cluster, by stream and producer id."""
         self._write_down(edge)
         found: dict[str, dict[int, Reach]] = {}
-        for producer_id, value in self._records.get(edge, {}).items():
-            record = ProducerRecord.decode(value)
-            for stream, reach in record.streams.items() if record.cluster == cluster else ():
+        for producer_id in self._records.get(edge, ()):
+            record = self._record(edge, producer_id)
+            for stream, reach in record.streams.items() if record and record.cluster == cluster else ():
                 found.setdefault(stream, {})[producer_id] = reach
         return found
 
@@ -214,8 +219,12 @@ class Progress:
             self._keep(edge, writing.producer_id, record.encode())
 
     def _record(self, edge: str, producer_id: int) -> ProducerRecord | None:
+        """Return None if there is no record, or it is unreadable."""
         value = self._records.get(edge, {}).get(producer_id)
-        return None if value is None else ProducerRecord.decode(value)
+        try:
+            return None if value is None else ProducerRecord.decode(value)
+        except UplinkMessageError:
+            return None
 
     def _keep(self, edge: str, producer_id: int, value: bytes) -> None:
         records = self._records.setdefault(edge, {})

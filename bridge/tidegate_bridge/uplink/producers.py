@@ -2,7 +2,8 @@
 
 A bridge writes `producer id -> edge` before it gives the id to the edge. When it sees an unknown id, it reads the topic
 to the end. So every bridge knows every id, and needs no storage of its own. The same records hold each producer's
-progress (see `producer_progress`).
+progress (see `producer_progress`). The bridge that gives an edge a new id also retires that edge's old ones with
+tombstones, so that the topic grows with the number of edges, and not with their restarts.
 """
 
 from __future__ import annotations
@@ -14,12 +15,13 @@ import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
+from tidegate_bridge.kafka.internal_streams import PROMPT_COMPACTION, CompactedWriter, StreamReader
 from tidegate_bridge.uplink.producer_progress import ProducerRecord, Progress
 from tidegate_wire.identifiers import Offset, ProducerId
 from tidegate_wire.records import BatchError, BatchHeader, RecordBatchBuilder
@@ -28,10 +30,7 @@ from tidegate_wire.uplink.json_fields import from_json, get
 from tidegate_wire.uplink.resumption import Behind, Mark, Reach, StreamLog, compare
 
 PRODUCERS_MAX: Final = 1_000_000
-"""The most producer ids in the table, which take about 150 MB. 5,000 edges that start daily reach it in half a year.
-
-The oldest are dropped first.
-"""
+"""The most producer ids in the table, which take about 150 MB. The oldest are dropped first."""
 
 EDGE_PRODUCERS_MAX: Final = 2_000
 """One edge's share of the table. When the table is full, edges with more than this lose their oldest ids first."""
@@ -39,16 +38,26 @@ EDGE_PRODUCERS_MAX: Final = 2_000
 RETENTION_MS: Final = 180 * 24 * 60 * 60 * 1000
 """Half a year, as long as cores remember producers; an edge offline for longer has to take a new producer id."""
 
-TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact,delete", "retention.ms": str(RETENTION_MS)})
+TOPIC: Final = TopicSpec(
+    partitions=1,
+    configs={"cleanup.policy": "compact,delete", "retention.ms": str(RETENTION_MS)},
+    configs_if_known=PROMPT_COMPACTION,
+)
 
 LOOK_S: Final = 0.5
 """How often a bridge looks for progress that is to be written."""
+
+EDGES_CHECKED_AT_ONCE: Final = 20
+"""How many edges' old ids are checked in that time. After a whole fleet has restarted, the work is spread out."""
 
 
 class ProducerTable:
     """Producer id to edge, in the order in which ids were learned; no I/O."""
 
-    def __init__(self, producers_max: int = PRODUCERS_MAX) -> None:
+    def __init__(
+        self, producers_max: int = PRODUCERS_MAX, forgotten: Callable[[str, int], None] = lambda *_: None
+    ) -> None:
+        self._forgotten = forgotten
         self._producers_max = producers_max
         self._owners: OrderedDict[int, str] = OrderedDict()
         self._ids: dict[str, deque[int]] = {}
@@ -72,11 +81,23 @@ class ProducerTable:
         if len(own) > EDGE_PRODUCERS_MAX:
             self._over_share.add(edge)
         if len(self._owners) > self._producers_max:
-            self._drop_oldest(next(iter(self._over_share or self._owners.values())))
+            self.forget(self._ids[next(iter(self._over_share or self._owners.values()))][0])
+
+    def forget(self, producer_id: int) -> None:
+        """Drop an id, and call `forgotten(edge, producer_id)`."""
+        if (edge := self._owners.pop(producer_id, None)) is not None:
+            self._ids[edge].remove(producer_id)
+            if len(self._ids[edge]) <= EDGE_PRODUCERS_MAX:
+                self._over_share.discard(edge)
+            if not self._ids[edge]:
+                del self._ids[edge]
+            self._forgotten(edge, producer_id)
 
     def learn_record(self, key: bytes | None, value: bytes | None) -> bool:
         """Learn from a record of the topic. Return False if the record can't be read."""
         if value is None:
+            with suppress(ValueError):
+                self.forget(int(key or b""))
             return True
         try:
             self.learn(int(key or b""), get(from_json(value, "producer"), "edge", str))
@@ -84,20 +105,15 @@ class ProducerTable:
             return False
         return True
 
-    def _drop_oldest(self, edge: str) -> None:
-        del self._owners[self._ids[edge].popleft()]
-        if len(self._ids[edge]) <= EDGE_PRODUCERS_MAX:
-            self._over_share.discard(edge)
-        if not self._ids[edge]:
-            del self._ids[edge]
-
 
 class Producers:
     """Keeps the producer table in sync with `tidegate.producers`."""
 
     def __init__(self, client: KafkaClient) -> None:
         self._client = client
-        self._table = ProducerTable()
+        self._restarted: dict[str, None] = {}
+        """The edges that got a new id, and whose old ids have not been checked since."""
+        self._table = ProducerTable(forgotten=self._forgotten)
         self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC)
         self._writer = CompactedWriter(client, PRODUCERS_STREAM, chance=random.random, spec=TOPIC)
         self.progress = Progress(self._writer.put)
@@ -110,12 +126,23 @@ class Producers:
         return self._table.owner(producer_id)
 
     async def run(self, is_away: Callable[[str], bool]) -> None:
-        """Write the producers' progress periodically, until cancelled."""
+        """Write the producers' progress and retire old ids periodically, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._writer.run())
             while True:
                 await asyncio.sleep(LOOK_S)
                 self.progress.write_due(time.monotonic(), is_away)
+                self._retire_finished()
+
+    def _retire_finished(self) -> None:
+        for edge in list(islice(self._restarted, EDGES_CHECKED_AT_ONCE)):
+            del self._restarted[edge]
+            for producer_id in self.progress.finished(edge, self._client.cluster_id):
+                if self.owner(producer_id) == edge and self._writer.put(str(producer_id), None):
+                    self._table.forget(producer_id)
+
+    def _forgotten(self, edge: str, producer_id: int) -> None:
+        self.progress.forget(edge, producer_id)
 
     async def flush(self) -> None:
         """Write all pending progress now.
@@ -199,6 +226,7 @@ class Producers:
         await self._client.produce(PRODUCERS_STREAM, partition_for(key, partitions), builder.build())
         self._table.learn(producer_id, edge)
         self.progress.learn(producer_id, value)
+        self._restarted[edge] = None
         return producer_id, producer_epoch
 
     async def read_to_end(self) -> None:

@@ -1,0 +1,132 @@
+"""Tests that a bridge's work and state grow with the number of edges, and not with their history or with monitors."""
+
+import asyncio
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+
+from tests.bridge.conftest import stop
+from tests.bridge.waiting import eventually
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.status.edge_roster import UNNAMED_WATCHED_MAX, EdgeRoster
+from tidegate_bridge.uplink import producer_progress, producers
+from tidegate_bridge.uplink.producer_progress import SUCCESSORS_MIN, ProducerRecord, Progress
+from tidegate_wire.uplink.resumption import Epoch, Mark, Reach
+from tidegate_wire.uplink.status_report import StatusReport, Watch
+
+EPOCHS = (Epoch("a", 1, 100),)
+
+
+@pytest.fixture
+def large_fleet(monkeypatch):
+    """Gives each edge the smallest share, as in a fleet of 10,000."""
+    monkeypatch.setattr(producer_progress, "FLEET_RECORDS", 1)
+
+
+def started(progress, producer_id, *, streams=("events",), is_used=True, cluster="c", edge="edge"):
+    reach = Reach(EPOCHS, 0, {0: Mark(1, 0)} if is_used else {})
+    progress.learn(producer_id, ProducerRecord(edge, producer_id, cluster, dict.fromkeys(streams, reach)).encode())
+
+
+def history(starts, **options):
+    progress = Progress(lambda *_: None)
+    started(progress, 0)
+    for producer_id in range(1, starts + 1):
+        started(progress, producer_id, **options)
+    return progress
+
+
+def test_a_small_fleet_keeps_its_producer_ids():
+    assert history(300).finished("edge", "c") == []
+
+
+@pytest.mark.usefixtures("large_fleet")
+def test_an_id_is_finished_once_enough_later_ones_were_used():
+    assert history(SUCCESSORS_MIN - 1).finished("edge", "c") == []
+    assert history(SUCCESSORS_MIN + 1).finished("edge", "c") == [1, 0]
+
+
+@pytest.mark.usefixtures("large_fleet")
+@pytest.mark.parametrize(
+    "later",
+    [{"is_used": False}, {"streams": ("other",)}, {"edge": "other"}, {"cluster": "other"}],
+    ids=["welcomes were lost", "its stream is refused", "the edge is offline", "ids of another cluster"],
+)
+def test_an_id_that_may_have_a_batch_left_is_never_finished(later):
+    assert 0 not in history(50, **later).finished("edge", "c")
+
+
+@pytest.mark.usefixtures("large_fleet")
+def test_an_old_id_that_is_written_again_is_not_finished():
+    progress = history(SUCCESSORS_MIN)
+    record = ProducerRecord("edge", 0, "c", {"events": Reach(EPOCHS, 0, {0: Mark(2, 1)})})
+    progress.learn(0, record.encode())
+    assert 0 not in progress.finished("edge", "c")
+
+
+@pytest.mark.usefixtures("large_fleet")
+def test_unreadable_progress_is_ignored():
+    progress = history(SUCCESSORS_MIN)
+    for producer_id in (1, 99):
+        progress.learn(producer_id, b'{"edge":"edge","issued_ms":1,"cluster":"c","streams":{"events":7}}')
+    assert progress.finished("edge", "c") == [0]
+    assert sorted(progress.reaches("edge", "c")["events"]) == list(range(SUCCESSORS_MIN + 1))
+
+
+@pytest.mark.usefixtures("large_fleet")
+def test_late_writes_of_earlier_ids_do_not_finish_the_newest():
+    progress = Progress(lambda *_: None)
+    for producer_id in reversed(range(20)):
+        started(progress, producer_id)
+    assert progress.finished("edge", "c") == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("large_fleet")
+async def test_all_bridges_forget_retired_ids_and_keep_that_of_an_offline_edge(stage, monkeypatch):
+    monkeypatch.setattr(producers, "LOOK_S", 0.01)
+    client = KafkaClient([await stage.core()], request_timeout_ms=5_000, chance=Random(1).random)
+    issuer, running, later = (producers.Producers(client) for _ in range(3))
+
+    async def start(edge):
+        producer_id, _ = await issuer.give_out(edge, {"events": Reach(EPOCHS, 0, {})})
+        header = SimpleNamespace(producer_id=producer_id)
+        batch = SimpleNamespace(edge=edge, header=header, stream="events", partition=0, last_sequence=1)
+        issuer.progress.stored(batch, 0, 0.0)
+        await issuer.flush()
+        await asyncio.sleep(0.002)  # The next id is issued in a later millisecond.
+        return producer_id
+
+    try:
+        offline, *ids = [await start(edge) for edge in ["offline", *["restarting"] * 12]]
+        await running.read_to_end()
+        task = asyncio.create_task(issuer.run(lambda _: False))
+        await eventually(lambda: issuer.owner(ids[0]) is None, "the oldest id is retired")
+        await stop(task)
+        await issuer.flush()
+        for bridge in (issuer, running, later):
+            await bridge.read_to_end()
+            assert bridge.owner(offline) == "offline"
+            assert [one for one in ids if bridge.owner(one)] == ids[-SUCCESSORS_MIN:]
+            assert sorted(bridge.progress.reaches("restarting", client.cluster_id)["events"]) == ids[-SUCCESSORS_MIN:]
+    finally:
+        for bridge in (issuer, running, later):
+            await bridge.close()
+        await client.close()
+
+
+def test_a_watch_of_all_edges_reaches_a_limited_number_and_named_ones_besides():
+    roster, names = EdgeRoster(), [f"site-{number}" for number in range(2 * UNNAMED_WATCHED_MAX)]
+
+    def watched(now_s):
+        return [name for name in names if roster.watched_for_ms(name, now_s)]
+
+    roster.watch(Watch(for_ms=30_000), 0)
+    assert watched(1) == names[:UNNAMED_WATCHED_MAX]
+    roster.watch(Watch(for_ms=30_000), 10)
+    roster.watch(Watch(edges=(names[-1],), for_ms=30_000), 10)
+    roster.note(StatusReport(edge=names[0], online=False), 11)
+    del names[0]
+    assert watched(35) == [*names[:UNNAMED_WATCHED_MAX], names[-1]]
+    assert watched(41) == []
