@@ -267,14 +267,10 @@ class Connection(asyncio.BufferedProtocol):
                 raise _ConnectionRejected
             self._is_admitted = True
         request: _Request | ProduceInFlight
-        node = self._context.node
-        knows_rights = not self._must_log_in and (self._principal is None or self._rights is not None)
-        if not self._unstarted and node is not None and knows_rights and is_produce(frame):
-            request = begin_produce(node, frame, self.progress_at, self._rights)
-            if not request.is_answered:
-                self._release(request.size_bytes)
-                self._count_unanswered(request)
+        if not self._unstarted and (produce := self._start_produce(frame, self.progress_at)) is not None:
+            if not produce.is_answered:
                 return
+            request = produce
         else:
             self._unstarted += 1
             request = _Request(len(frame), frame, self.progress_at)
@@ -282,6 +278,32 @@ class Connection(asyncio.BufferedProtocol):
         if not self._queue:
             self._has_work.set()
         self._queue.append(request)
+
+    def _start_produce(self, frame: memoryview, received_s: float) -> ProduceInFlight | None:
+        """Append the records of a Produce request. Return None for another request, or if this one must wait."""
+        node = self._context.node
+        knows_rights = not self._must_log_in and (self._principal is None or self._rights is not None)
+        if node is None or not knows_rights or not is_produce(frame):
+            return None
+        produce = begin_produce(node, frame, received_s, self._rights)
+        if not produce.is_answered:
+            self._release(produce.size_bytes)
+            self._count_unanswered(produce)
+        return produce
+
+    def _start_waiting_produces(self) -> None:
+        """Start the Produce requests that have waited for another request, so that they share a sync."""
+        started: list[ProduceInFlight] = []
+        while self._is_admitted and self._queue and isinstance(request := self._queue[0], _Request):
+            if (produce := self._start_produce(request.frame, request.received_s)) is None:
+                break
+            self._queue.popleft()
+            self._unstarted -= 1
+            if produce.is_answered:
+                started.append(produce)
+            else:
+                self._queued_bytes -= request.size_bytes
+        self._queue.extendleft(reversed(started))
 
     async def _work(self) -> None:
         """Answer requests, one after the other."""
@@ -320,6 +342,8 @@ class Connection(asyncio.BufferedProtocol):
             self._queue.popleft()
             self._queued_bytes -= request.size_bytes
             released += request.size_bytes
+            if not isinstance(request, ProduceInFlight):
+                self._start_waiting_produces()
         if produced:
             self._count_produced(produced)
         if out:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -75,6 +76,17 @@ async def test_pipelined_produce_requests_are_answered_in_order(client: RawClien
     ]
     answers = [(await client.receive(one)).responses[0].partition_responses[0] for one in sent]
     assert [answer.base_offset for answer in answers] == list(range(300))
+
+
+async def test_produce_requests_that_follow_another_request_share_their_syncs(client: RawClient, monkeypatch) -> None:
+    syncs, sync = [], os.fdatasync
+    monkeypatch.setattr(os, "fdatasync", lambda descriptor: syncs.append(sync(descriptor)))
+    other = client.send(Api.API_VERSIONS, 3)
+    sent = [client.send(Api.PRODUCE, 9, **produce_fields("t", batch_of(b"%d" % number))) for number in range(100)]
+    await client.receive(other)
+    answers = [(await client.receive(one)).responses[0].partition_responses[0] for one in sent]
+    assert [answer.base_offset for answer in answers] == list(range(100))
+    assert 0 < len(syncs) < 25
 
 
 async def test_answers_come_in_order_when_produce_requests_follow_others(client: RawClient) -> None:
