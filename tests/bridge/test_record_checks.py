@@ -110,7 +110,6 @@ def test_the_fast_path_takes_the_records_that_edges_usually_write():
     "headers",
     [
         AS_B,
-        [],
         OWN[1:],
         [*AS_B[:1], *OWN],
         [*OWN[1:], AS_B[0]],
@@ -122,6 +121,16 @@ def test_the_fast_path_takes_the_records_that_edges_usually_write():
 def test_a_record_that_does_not_name_its_edge_is_refused(position, headers):
     hidden = encode_headers(OWN)
     assert refusal(among_good_ones(position, lambda index: record(index, headers, value=hidden))) == "wrong_edge"
+
+
+@pytest.mark.parametrize("position", [0, 50, 99])
+def test_a_record_without_headers_gets_the_name_of_its_edge(position):
+    batch = among_good_ones(position, lambda index: record(index, [], value=encode_headers(AS_B)))
+    result = verify(batch)
+    assert check_batch(result.record_batch) == result.header
+    expected = list(read_records(batch))
+    expected[position] = expected[position]._replace(headers=(OWN[0],))
+    assert list(read_records(result.record_batch)) == expected
 
 
 @pytest.mark.parametrize("position", [0, 50, 99])

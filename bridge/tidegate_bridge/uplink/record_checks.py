@@ -8,11 +8,21 @@ from __future__ import annotations
 import re
 from collections.abc import Generator
 from dataclasses import replace
+from functools import lru_cache
 from typing import Final
 
 from tidegate_bridge.uplink.batch_checks import MALFORMED, TIMESTAMP_MS_MAX, CheckedBatch, refuse
 from tidegate_bridge.uplink.record_pattern import TIME_DELTA_MS_MAX, match_records
-from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, MalformedRecords, replace_records
+from tidegate_wire.records import (
+    HEADER_BYTES,
+    NO_HEADERS,
+    BatchError,
+    BatchHeader,
+    Compression,
+    MalformedRecords,
+    encode_headers,
+    replace_records,
+)
 from tidegate_wire.records.compression import decompress_portable_zstd
 from tidegate_wire.records.varint import VARLONG_BYTES_MAX, decode_varint, encode_varint
 from tidegate_wire.uplink.event import (
@@ -24,6 +34,7 @@ from tidegate_wire.uplink.event import (
     USER_PREFIX,
 )
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_portable_json, get
+from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import AckError
 
 WRONG_EDGE: Final = "wrong_edge"
@@ -58,9 +69,11 @@ class _WrongEdgeError(MalformedRecords):
 def check_records(batch: CheckedBatch) -> Generator[None, None, CheckedBatch | AckError]:
     """Return the batch that may be produced, or the reason to refuse it.
 
-    The batch keeps its bytes, with one exception. Edges of the first release pass a device's user property `edge` on
-    as a second header of that name, and many readers take the last one. Refusing the batch would lose the site's
-    events, so that header is renamed to `user.edge`, as later edges do themselves.
+    The batch keeps its bytes, with two exceptions. Released bridges accepted both, and a refusal would lose events:
+
+    - Edges of the first release pass a device's user property `edge` on as a second header of that name, and many
+      readers take the last one. That header is renamed to `user.edge`, as later edges do themselves.
+    - A program that speaks the uplink protocol itself may send records without headers. They get the header `edge`.
     """
     try:
         payload = memoryview(batch.record_batch)[HEADER_BYTES:]
@@ -70,8 +83,8 @@ def check_records(batch: CheckedBatch) -> Generator[None, None, CheckedBatch | A
         yield from records.check()
     except BatchError as error:
         return refuse(WRONG_EDGE if isinstance(error, _WrongEdgeError) else MALFORMED, str(error))
-    if (renamed := records.renamed()) is not None:
-        record_batch = replace_records(batch.header, renamed)
+    if (rewritten := records.rewritten()) is not None:
+        record_batch = replace_records(batch.header, rewritten)
         batch = replace(batch, record_batch=record_batch, header=BatchHeader.parse(record_batch))
     return replace(batch, last_sequence=records.last_sequence, may_have_births=b"BIRTH/" in data)
 
@@ -83,6 +96,7 @@ class _Records:
         self.last_sequence = 0
         self._batch = batch
         self._edge = batch.edge.encode()
+        self._may_be_bare = batch.stream != LOSS_STREAM and not batch.stream.startswith(LATEST_PREFIX)
         self._data = data
         self._position = 0
         self._index = 0
@@ -113,8 +127,8 @@ class _Records:
         if self._index != header.record_count or self._position != len(view):
             raise MalformedRecords(f"more bytes follow the {header.record_count} records that the batch announces")
 
-    def renamed(self) -> bytes | None:
-        """Return the records with the renamed headers, or None if no header was renamed."""
+    def rewritten(self) -> bytes | None:
+        """Return the records with their changed headers, or None if no header was changed."""
         return bytes(self._rewritten) + self._data[self._rewritten_until :] if self._rewritten else None
 
     def _check_record(self) -> Generator[None, None, None]:
@@ -134,6 +148,10 @@ class _Records:
         key, value = self._read_field(end), self._read_field(end)
         if value is None:
             raise MalformedRecords("its value is null")
+        if self._may_be_bare and data[self._position : end] == NO_HEADERS:
+            record, self._position = data[body : self._position] + _only_edge_header(self._edge), end
+            self._replace(start, record)
+            return
         to_rename = yield from self._check_headers(end)
         if self._position != end:
             raise MalformedRecords("its fields do not end where its length says")
@@ -200,9 +218,17 @@ class _Records:
             body = sum(decode_varint(self._data, position))
             if number % _STEP_HEADERS == 0:
                 yield
-        record += self._data[body : self._position]
+        self._replace(start, record + self._data[body : self._position])
+
+    def _replace(self, start: int, record: bytes | bytearray) -> None:
+        """Replace the record that begins at `start` and was just read."""
         self._rewritten += self._data[self._rewritten_until : start] + encode_varint(len(record)) + record
         self._rewritten_until = self._position
+
+
+@lru_cache(maxsize=1)
+def _only_edge_header(edge: bytes) -> bytes:
+    return encode_headers([(_EDGE, edge)])
 
 
 def _is_utf8(text: bytes) -> bool:
