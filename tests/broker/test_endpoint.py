@@ -335,6 +335,16 @@ async def test_a_socket_without_connect_is_closed_in_time() -> None:
         await (await served.connect("c")).ping()
 
 
+async def test_timeouts_reach_every_connection_when_they_are_checked_in_turns(monkeypatch) -> None:
+    monkeypatch.setattr("tidegate_broker.listeners.endpoint._TICK_CONNECTIONS_MAX", 2)
+    async with serve(Log().append, EndpointLimits(connect_timeout_ms=100)) as served:
+        staying = [await served.connect(name) for name in "abc"]
+        for silent in [await served.socket() for _ in range(2)]:
+            assert await silent.read_to_end() == []
+        assert served.endpoint.stats.connect_timeouts == 2
+        await staying[0].ping()
+
+
 async def test_sockets_above_the_spare_ones_are_closed() -> None:
     log = Log()
     async with serve(log.append, EndpointLimits(connections_max=2, spare_sockets_max=0)) as served:

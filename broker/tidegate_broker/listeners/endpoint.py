@@ -22,6 +22,7 @@ from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
 from tidegate_broker.limits import EndpointLimits
+from tidegate_broker.listeners.accepting import listen
 from tidegate_broker.listeners.poller import Poller
 from tidegate_broker.listeners.refusal import explain_refusal
 from tidegate_broker.sessions.delivery import Delivery
@@ -44,10 +45,10 @@ log = structlog.get_logger()
 
 _TICK_S: Final = 0.25
 """How often timeouts are checked. The shortest one is 1.5 s, for a keep-alive of 1 s."""
+_TICK_CONNECTIONS_MAX: Final = 1_000
+"""The connections that one tick checks. If there are more, they take turns, so that a tick stays short."""
 _RIDE_WAIT_S: Final = 1.0
 """How long a change that nobody waits for may wait to share a transaction with events."""
-_BACKLOG: Final = 512
-"""The connections that the kernel queues for accept. All devices of a site may reconnect at once."""
 _CLOSE_TIMEOUT_S: Final = 5.0
 """How long `close` waits for running appends, and then for the sockets to send their last bytes."""
 
@@ -95,6 +96,7 @@ class MqttEndpoint:
         self._all_gone = asyncio.Event()
         self._all_gone.set()
         self._protocols: set[_ClientProtocol] = set()
+        self._unchecked: list[_ClientProtocol] = []
         self._newcomers: dict[_ClientProtocol, None] = {}
         """The sockets that may not have sent CONNECT yet, oldest first."""
         self._listeners: list[asyncio.Server] = []
@@ -156,7 +158,8 @@ class MqttEndpoint:
                 explain=explain_refusal,
             )
             self._acceptors.append(make)
-        listener = await loop.create_server(make, address.host, address.port, backlog=_BACKLOG)
+        sockets_max = self._limits.connections_max + self._limits.spare_sockets_max
+        listener = await listen(make, address, waiting_max=sockets_max, is_tls=tls is not None)
         self._listeners.append(listener)
         if self._tick_handle is None:
             self._tick_handle = loop.call_later(_TICK_S, self._tick, loop)
@@ -298,7 +301,9 @@ class MqttEndpoint:
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
         now_s = loop.time()
         self._tick_handle = loop.call_later(_TICK_S, self._tick, loop)
-        for protocol in list(self._protocols):
+        unchecked = self._unchecked or list(self._protocols)
+        self._unchecked = unchecked[_TICK_CONNECTIONS_MAX:]
+        for protocol in self._protocols.intersection(unchecked[:_TICK_CONNECTIONS_MAX]):
             if protocol.is_backed_up:
                 protocol.report_unsent()
             protocol.connection.tick(now_s)

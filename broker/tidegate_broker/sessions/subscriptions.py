@@ -194,7 +194,7 @@ class Subscriptions(Generic[S]):
 
     def _find(self, topic: str) -> Route[S]:
         grants: dict[S, list[Grant]] = {}
-        for members in (self._exact.get(topic, {}), *self._plain.matching(topic)):
+        for members in (self._exact.get(topic, {}), *(self._plain.matching(topic) if self._plain else ())):
             for subscriber, grant in members.items():
                 if subscriber.may_hear(topic):
                     grants.setdefault(subscriber, []).append(grant)
@@ -205,7 +205,7 @@ class Subscriptions(Generic[S]):
             own = _merged(single for single in matching if not single.no_local)
             targets.append(Target(subscriber, merged, own))
         groups: list[tuple[ShareGroup[S], Sequence[S]]] = []
-        for by_name in self._shared.matching(topic):
+        for by_name in self._shared.matching(topic) if self._shared else ():
             for group in by_name.values():
                 listeners = [member for member in group.members if member.may_hear(topic)]
                 if listeners:

@@ -68,7 +68,7 @@ class Host(Protocol):
         """Handle a message on one of `own_topics`. It is acknowledged with the next page, even in a full backlog."""
 
     def gather_s(self) -> float:
-        """Return how long to batch a group or a page, to reduce the wear of the disk."""
+        """Return how long to batch a group or a page, to save work or to reduce the wear of the disk."""
 
     async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
         """See `Append`. Receipts are changes of state that must be stored if and only if the messages are."""
@@ -87,8 +87,9 @@ class MemoryHost:
     can_keep = True
     event_bytes_max = sys.maxsize
 
-    def __init__(self, append: Append) -> None:
+    def __init__(self, append: Append, gather_s: Callable[[], float] = lambda: 0.0) -> None:
         self._append = append
+        self._gather_s = gather_s
 
     def event_bytes(self, message: ReceivedMessage) -> int:
         """See `Host`."""
@@ -106,8 +107,8 @@ class MemoryHost:
         """It has no topics of its own."""
 
     def gather_s(self) -> float:
-        """There is no disk, so there is no delay."""
-        return 0.0
+        """See `Host`."""
+        return self._gather_s()
 
     async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
         """See `Host`."""
