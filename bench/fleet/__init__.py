@@ -30,7 +30,7 @@ SECONDS = 20.0
 START_SPREAD_S = 5.0
 SETTLE_S = 6.0
 """The pause before a measured period. An edge sends its second status report five seconds after its start."""
-SERVED_S_MAX = 120.0
+SERVED_S_MAX = 180.0
 _FIRST_SOURCE = IPv4Address("127.1.0.1")
 """Each edge connects from its own loopback address."""
 _SPARE_FILES = 200

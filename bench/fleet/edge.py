@@ -82,7 +82,7 @@ class Tally:
 
 
 class Edge:
-    """Sends a batch at a fixed interval. A batch waits while the one before it is unacknowledged."""
+    """Sends a batch at a fixed interval. Those that had to wait are sent as one, as a real edge does."""
 
     def __init__(
         self, name: str, loop: Loop, tally: Tally, *, source: str, port: int, tls: ssl.SSLContext | None
@@ -106,6 +106,7 @@ class Edge:
         self._producer: tuple[ProducerId, ProducerEpoch] | None = None
         self._partition = 0
         self._record_batch = b""
+        self._batches_in_flight = 0
         self._timeout = RetransmissionTimeout()
         self._transmissions = self._tries = self._retries = self._packet_id = 0
         self._confirmed_s = 0.0
@@ -234,7 +235,8 @@ class Edge:
         assert self._producer is not None
         builder = RecordBatchBuilder(*self._producer, BatchSequence(self.acknowledged_events), Compression.ZSTD)
         edge, received = (_EDGE, self.name.encode()), (_RECEIVED, b"%d" % now_ms)
-        for sequence in range(self.acknowledged_events + 1, self.acknowledged_events + 1 + BATCH_EVENTS):
+        self._batches_in_flight, first = len(self.due_s), self.acknowledged_events + 1
+        for sequence in range(first, first + self._batches_in_flight * BATCH_EVENTS):
             headers = encode_headers((edge, (_TOPIC, b"temperature"), (_SEQUENCE, b"%d" % sequence), received))
             value = b'{"value":%d,"unit":"Cel"}' % random.getrandbits(20)
             builder.append_encoded(now_ms, encode_record_body(b"sensor-%d" % (sequence % DEVICES), value, headers))
@@ -271,8 +273,9 @@ class Edge:
         now_s = time.monotonic()
         if self._tries == 1:
             self._timeout.measured(1000 * (now_s - max(self._confirmed_s, self.due_s[0])))
-        self._tally.latencies_s.append(now_s - self.due_s.popleft())
-        self.acknowledged_events += BATCH_EVENTS
+        for _ in range(self._batches_in_flight):
+            self._tally.latencies_s.append(now_s - self.due_s.popleft())
+            self.acknowledged_events += BATCH_EVENTS
         self._record_batch, self._tries, self._retries = b"", 0, 0
         self._send_next()
 
