@@ -19,6 +19,7 @@ from tidegate_bridge.uplink.broker_transport import BrokerTransport
 from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.gc_pacing import paced_collections
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.tls.identity import read_certificate
@@ -39,11 +40,12 @@ async def run(settings: BridgeSettings) -> None:
     chance = SystemRandom().random
     if settings.tls_identity is not None:
         settings.tls_identity.client_context()  # raises now if its files are wrong, not at the first connection
-    if settings.listen is not None:
-        await _listen(settings, Address.parse(settings.listen), chance)
-    else:
-        assert settings.broker is not None, "the settings check that there is one of the two"
-        await _subscribe(settings, MqttUrl.parse(settings.broker), chance)
+    with paced_collections():
+        if settings.listen is not None:
+            await _listen(settings, Address.parse(settings.listen), chance)
+        else:
+            assert settings.broker is not None, "the settings check that there is one of the two"
+            await _subscribe(settings, MqttUrl.parse(settings.broker), chance)
 
 
 async def _listen(settings: BridgeSettings, address: Address, chance: Chance) -> None:

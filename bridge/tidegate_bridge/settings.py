@@ -148,7 +148,7 @@ class BridgeSettings(BaseModel):
         "broker supports it. If false, this bridge receives every batch.",
     )
     connections_max: int = Field(
-        default=5_000, ge=1, le=100_000, description="With listen: the most edges that may be connected at once."
+        default=12_000, ge=1, le=100_000, description="With listen: the most edges that may be connected at once."
     )
     batch_bytes_max: int = Field(
         default=1_000_000,

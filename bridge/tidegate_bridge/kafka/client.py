@@ -16,6 +16,7 @@ from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.api import ClusterView
 from tidegate_bridge.kafka.limits import ClusterLimits, node_setting, read_node_settings
 from tidegate_bridge.kafka.produce import ProduceResult, decode_produce_response, encode_produce
+from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection, diagnosed
 from tidegate_runtime.kafka_client.conversation import ApiMissing, LoginRefused
@@ -99,6 +100,17 @@ TOPIC_CREATION_TIMEOUT_MS: Final = 10_000
 OVERDUE_S: Final = 1.0
 """After this long without a response, the client asks other nodes who leads, because a frozen node reports nothing."""
 
+BATCH_CHANNELS: Final = 8
+"""The connections to each node that carry edges' batches. The bridge's own requests use channel 0.
+
+Apache Kafka handles one request of a connection at a time, including its sync and replication. So a single connection
+would carry only some hundred batches a second. The built-in core handles them together, and needs only one.
+"""
+
+PRODUCER_IDS_AT_ONCE: Final = 200
+_PRODUCER_ID_CHANNEL: Final = -1
+"""Each starting edge needs a request of its own for a producer id. Other requests must not queue up behind those."""
+
 RECONNECT: Final = Backoff(first_ms=50, longest_ms=5_000)
 TOPIC_POLL: Final = Backoff(first_ms=20, longest_ms=500)
 
@@ -137,26 +149,27 @@ class KafkaClient:
         self._chance = chance
         self._view = ClusterView()
         self._pool = ConnectionPool(self._connect, lambda failures: RECONNECT.delay_ms(failures, chance) / 1000)
+        self._failures: dict[Address, tuple[str, int]] = {}
+        """For each node that can't be connected to, the last reason and the number of failures in a row."""
+        self._batch_channels = 1
+        self._producer_id_turns = asyncio.Semaphore(PRODUCER_IDS_AT_ONCE)
         self._watch: asyncio.Task[None] | None = None
-        self._wanted_topics: set[str] = set()
-        self._next_refresh: asyncio.Task[api.ClusterMetadata] | None = None
-        self._refreshes: set[asyncio.Task[api.ClusterMetadata]] = set()
-        self._refreshing = asyncio.Lock()
+        self._metadata = SharedRequest(self._refresh)
+        self._topic_ids = SharedRequest(self._ask_for_topic_ids)
 
     async def close(self) -> None:
         """Close every connection; requests without an answer fail."""
-        tasks: list[asyncio.Task[Any]] = [*self._refreshes]
+        await self._metadata.close()
+        await self._topic_ids.close()
         if self._watch is not None:
-            tasks.append(self._watch)
-        for task in tasks:
-            task.cancel()
+            self._watch.cancel()
+            await asyncio.gather(self._watch, return_exceptions=True)
         await self._pool.close()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
     @property
     def connections(self) -> int:
         """The number of nodes to which there is a connection."""
-        return len(self._pool.open_ones())
+        return len({connection.address for connection in self._pool.open_ones()})
 
     def nodes(self) -> list[Address]:
         """Return the addresses of the nodes in the newest metadata."""
@@ -171,13 +184,17 @@ class KafkaClient:
         """How many partitions `topic` had when it was last looked up; None if it never was."""
         return self._view.partition_count(topic)
 
-    def ready_leader(self, topic: str, partition: int) -> ProducerConnection | None:
+    def batch_channel(self, producer_id: int, partition: int) -> int:
+        """Return the channel for a producer's batches to a partition. They all use the same one, to stay in order."""
+        return 1 + (producer_id + partition) % self._batch_channels
+
+    def ready_leader(self, topic: str, partition: int, channel: int) -> ProducerConnection | None:
         """An open connection with room to write to the partition's leader, if there is one now."""
         address = self._view.leader(topic, partition)
-        connection = None if address is None else self._pool.ready(address)
+        connection = None if address is None else self._pool.ready((address, channel))
         return connection if connection is not None and connection.writable else None
 
-    async def leader(self, topic: str, partition: int) -> ProducerConnection:
+    async def leader(self, topic: str, partition: int, channel: int = 0) -> ProducerConnection:
         """A connection to the partition's leader with room to write, looked up and opened as needed.
 
         Raises:
@@ -193,7 +210,7 @@ class KafkaClient:
                     raise refused(f"topic {topic}", metadata.error_code)
                 raise CoreUnreachable(f"partition {partition} of {topic} has no leader")
         try:
-            connection = await self._pool.get(address)
+            connection = await self._pool.get((address, channel))
         except CoreUnreachable:
             self._view.forget_leader(topic, partition)
             raise
@@ -212,26 +229,12 @@ class KafkaClient:
         Raises:
             CoreUnreachable: no node answered.
         """
-        self._wanted_topics.update(topics)
-        if self._next_refresh is None:
-            self._next_refresh = asyncio.create_task(self._refresh())
-            self._refreshes.add(self._next_refresh)
-            self._next_refresh.add_done_callback(self._refreshed)
-        return await asyncio.shield(self._next_refresh)
+        return await self._metadata.ask(topics)
 
-    def _refreshed(self, task: asyncio.Task[api.ClusterMetadata]) -> None:
-        self._refreshes.discard(task)
-        if not task.cancelled():
-            task.exception()  # any waiter has received it; without waiters it is not worth a warning
-
-    async def _refresh(self) -> api.ClusterMetadata:
-        async with self._refreshing:
-            topics, self._wanted_topics = self._wanted_topics, set()
-            self._next_refresh = None
-            response = await self.call_any(api.metadata_request(topics))
-            metadata = api.read_metadata(response)
-            self._view.update(metadata)
-            return metadata
+    async def _refresh(self, topics: list[str]) -> api.ClusterMetadata:
+        metadata = api.read_metadata(await self.call_any(api.metadata_request(set(topics))))
+        self._view.update(metadata)
+        return metadata
 
     async def ensure_topics(
         self, specs: Mapping[str, api.TopicSpec], may_create: Callable[[str], bool] = lambda _topic: True
@@ -280,8 +283,13 @@ class KafkaClient:
         Raises:
             CoreUnreachable: no node answered.
         """
+        names = list(topics)
+        found = await self._topic_ids.ask(names)
+        return {name: found[name] for name in names if name in found}
+
+    async def _ask_for_topic_ids(self, topics: list[str]) -> dict[str, str]:
         try:
-            response = await self.call_any(api.topic_ids_request(topics))
+            response = await self.call_any(api.topic_ids_request(set(topics)))
         except ApiMissing:
             return {}
         return {topic.name: topic.topic_id.hex for topic in response.topics if topic.topic_id is not None}
@@ -377,7 +385,8 @@ class KafkaClient:
             CoreUnreachable: no answer, or no producer id is available at the moment.
             CoreRefused: the core does not give one.
         """
-        response = await self.call_any(api.init_producer_id_request())
+        async with self._producer_id_turns:
+            response = await self.call_any(api.init_producer_id_request(), _PRODUCER_ID_CHANNEL)
         code, producer_id, producer_epoch = api.read_producer_id(response)
         _raise_for(code, "a producer id")
         return producer_id, producer_epoch
@@ -464,7 +473,7 @@ class KafkaClient:
         _raise_for(code, f"partition {partition} of {topic}")
         return answer
 
-    async def call_any(self, request: Any) -> Any:
+    async def call_any(self, request: Any, channel: int = 0) -> Any:
         """Send a request to one node after another, until one answers.
 
         Raises:
@@ -473,7 +482,7 @@ class KafkaClient:
         last_error: TidegateError | None = None
         for address in self._candidates():
             try:
-                return await self._call(address, request)
+                return await self._call(address, request, channel)
             except ApiMissing:
                 raise
             except TidegateError as error:
@@ -488,7 +497,7 @@ class KafkaClient:
         """
         if not isinstance(error, CoreUnreachable) or not error.is_down:
             return error
-        if address in self._pool.failures or self._view.addresses():  # it did not connect, or the login has worked
+        if address in self._failures or self._view.addresses():  # it did not connect, or the login has worked
             return error
         explained = await diagnosed(error, address, self._options.login)
         if explained.is_diagnosed and address not in self._diagnosed:
@@ -496,8 +505,8 @@ class KafkaClient:
             _log.warning("core_unreachable", address=str(address), reason=str(explained), hint=explained.hint)
         return explained
 
-    async def _call(self, address: Address, request: Any) -> Any:
-        return await (await self._pool.get(address)).call(request)
+    async def _call(self, address: Address, request: Any, channel: int = 0) -> Any:
+        return await (await self._pool.get((address, channel))).call(request)
 
     def _candidates(self) -> list[Address]:
         """Return every known address.
@@ -507,22 +516,29 @@ class KafkaClient:
         """
 
         def order(address: Address) -> tuple[bool, bool, float, float]:
-            connection, failure = self._pool.ready(address), self._pool.failures.get(address)
+            connection, failure = self._pool.ready((address, 0)), self._pool.failures.get((address, 0))
             is_overdue = connection is not None and connection.waited_s > OVERDUE_S
             return is_overdue, connection is None, 0.0 if failure is None else failure.retry_at, self._chance()
 
         return sorted({*self._view.addresses(), *self._bootstrap}, key=order)
 
-    async def _connect(self, address: Address) -> ProducerConnection:
-        before = self._pool.failures.get(address)
+    async def _connect(self, key: tuple[Address, int]) -> ProducerConnection:
+        """Open a channel to a node. Only changes in the node's state are logged, not each channel's."""
+        address, _ = key
         try:
             connection = await ProducerConnection.open(address, self._options)
         except TidegateError as error:
-            if before is None or str(before.error) != str(error):
+            reason, count = self._failures.get(address, ("", 0))
+            self._failures[address] = str(error), count + 1
+            if reason != str(error):
                 event = "core_login_refused" if isinstance(error, LoginRefused) else "core_unreachable"
                 _log.warning(event, address=str(address), reason=str(error), hint=error.hint)
             raise
-        _log.info("core_connected", address=str(address), after_failures=0 if before is None else before.in_a_row)
+        is_built_in = topic_settings.is_built_in_core(connection.conversation.versions)
+        self._batch_channels = 1 if is_built_in else BATCH_CHANNELS
+        _, count = self._failures.pop(address, ("", 0))
+        if count or all(other.address != address for other in self._pool.open_ones()):
+            _log.info("core_connected", address=str(address), after_failures=count)
         self._watch = self._watch or asyncio.create_task(self._watch_leaders())
         return connection
 

@@ -94,9 +94,10 @@ class Dispatcher:
         """Send batches until the queue has none ready or there is no connection."""
         if self._closed or way.search is not None:
             return
-        _, _, stream, partition = way.key
+        producer_id, _, stream, partition = way.key
+        channel = self._client.batch_channel(producer_id, partition)
         while True:
-            connection = self._client.ready_leader(stream, partition)
+            connection = self._client.ready_leader(stream, partition, channel)
             if (connection is None or self._duplicates.needs_search(way.key)) and way.lane.can_take(self._now_ms()):
                 way.search = self._loop.create_task(self._find_leader(way))
                 return
@@ -137,9 +138,9 @@ class Dispatcher:
         self._pump(way)
 
     async def _find_leader(self, way: _QueueState) -> None:
-        _, _, stream, partition = way.key
+        producer_id, _, stream, partition = way.key
         try:
-            await self._client.leader(stream, partition)
+            await self._client.leader(stream, partition, self._client.batch_channel(producer_id, partition))
             if self._duplicates.needs_search(way.key):
                 await self._duplicates.search(way.key)
         except TidegateError as error:

@@ -19,7 +19,7 @@ from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Record, RecordBatchBuilder, Skipped, read_fetched_records
 from tidegate_wire.uplink.event import partition_for
 
-KEYS_MAX: Final = 10_000
+KEYS_MAX: Final = 25_000
 """The most keys with an unwritten value. Values for further keys are dropped."""
 
 BATCH_BYTES_MAX: Final = 512 * 1024
@@ -82,23 +82,29 @@ class CompactedWriter:
         self._changed.clear()
         taken, self._unwritten = self._unwritten, {}
         try:
-            await self._write(taken)
+            await self.write(taken)
         except (TidegateError, asyncio.CancelledError):
             self._unwritten = taken | self._unwritten  # a newer value of the same key wins
             self._changed.set()
             raise
 
-    async def _write(self, values: Mapping[str, bytes | None]) -> None:
+    async def write(self, values: Mapping[str, bytes | None]) -> None:
+        """Write these values now, without queueing or retrying.
+
+        Raises:
+            TidegateError: the core did not take them all.
+        """
         found = (await self._client.ensure_topics({self._stream: self._spec}))[self._stream]
         if isinstance(found, CoreRefused):
             raise found
         now_ms = time.time_ns() // 1_000_000
         builders: dict[int, RecordBatchBuilder] = {}
+        bytes_max = min(BATCH_BYTES_MAX, self._client.limits.batch_bytes_max // 2)
         for key, value in values.items():
             partition = partition_for(key, found)
             builder = builders.setdefault(partition, RecordBatchBuilder())
             builder.append(now_ms, key.encode(), value)
-            if builder.size_bytes > BATCH_BYTES_MAX:
+            if builder.size_bytes > bytes_max:
                 await self._client.produce(self._stream, partition, builders.pop(partition).build())
         for partition, builder in builders.items():
             await self._client.produce(self._stream, partition, builder.build())

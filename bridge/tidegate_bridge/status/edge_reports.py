@@ -24,6 +24,7 @@ from tidegate_bridge.status.edge_roster import EDGES_MAX, UNNAMED_WATCHED_MAX, E
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.json_fields import from_portable_json
 from tidegate_wire.uplink.status_report import (
     WATCH_MS,
     WATCH_RENEWAL_MS,
@@ -32,6 +33,7 @@ from tidegate_wire.uplink.status_report import (
     StatusReport,
     UplinkMessageError,
     Watch,
+    check_devices,
 )
 from tidegate_wire.uplink.topics import is_edge_id
 
@@ -41,6 +43,20 @@ POLL_S: Final = 1.0
 """The streams are polled, because a waiting Fetch would delay later Produce requests on its connection."""
 
 _log = structlog.get_logger()
+
+
+def read_edges_report(edge: str, payload: bytes) -> StatusReport:
+    """Check a report that an edge has sent, and return it without its devices.
+
+    Raises:
+        UplinkMessageError: not every reader could read it, or it names another edge.
+    """
+    fields = from_portable_json(payload, "presence")
+    report = StatusReport.from_fields(fields, with_devices=False)
+    check_devices(fields)
+    if report.edge != edge:
+        raise UplinkMessageError("presence: it names another edge than its topic does")
+    return report
 
 
 class EdgeReports:

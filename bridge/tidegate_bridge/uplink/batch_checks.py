@@ -64,7 +64,7 @@ TIMESTAMP_MS_MAX: Final = (2**63 - 1) // 1_000_000
 """The year 2262. Neither a Linux clock nor a reader that counts nanoseconds in 64 bits goes further."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # a frozen one takes several times as long to make
 class CheckedBatch:
     """A well-formed batch with its parsed header."""
 

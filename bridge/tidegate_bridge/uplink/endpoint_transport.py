@@ -21,6 +21,7 @@ from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_broker import EndpointLimits, MqttEndpoint, PublishRefused
 from tidegate_broker.access import Client, Login
+from tidegate_broker.storage.host import MemoryHost
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError, TidegateError
@@ -32,9 +33,17 @@ _SITE_CONNECTIONS_MAX: Final = 8
 """Connections with one certificate name: the uplink, and a few of `doctor`."""
 _SITE_SHARE: Final = 0.05
 """The part of all subscriptions and retained messages that one certificate name may hold."""
+_REPORT_BYTES: Final = 8 * 1024
+"""Room for an edge's retained status report. One with 20 devices has 3 KiB."""
 _PACKET_SPARE_BYTES: Final = 64 * 1024
 """The bytes of a PUBLISH around a batch: the topic, MQTT 5 properties, and the batch's prefix with the
 stream's name.
+"""
+_GATHER_S_PER_THOUSAND_EDGES: Final = 0.005
+_GATHER_S_MAX: Final = 0.05
+"""A bridge with many edges collects their messages for a moment, and then handles them together.
+
+They share system calls, the CPU's caches and the core's syncs. With fewer than a thousand edges, nothing is delayed.
 """
 
 
@@ -52,12 +61,14 @@ class EndpointTransport:
         self._gate = gate or UplinkGate()
         limits = EndpointLimits.for_connections(connections_max)
         self._endpoint = MqttEndpoint(
-            self._append,
+            MemoryHost(self._append, self._gather_s),
             limits=replace(
                 limits,
                 packet_bytes_max=batch_bytes_max + _PACKET_SPARE_BYTES,
                 user_connections_max=_SITE_CONNECTIONS_MAX,
                 user_share=_SITE_SHARE,
+                retained_messages_max=max(limits.retained_messages_max, 2 * connections_max),
+                retained_bytes_max=max(limits.retained_bytes_max, connections_max * _REPORT_BYTES),
                 # Every edge may be half-way through a batch on a slow link.
                 buffered_bytes_max=connections_max * batch_bytes_max,
             ),
@@ -96,6 +107,9 @@ class EndpointTransport:
         """Disconnect every edge."""
         self._is_listening = False
         await self._endpoint.close()
+
+    def _gather_s(self) -> float:
+        return min(_GATHER_S_MAX, len(self._endpoint.connected) // 1_000 * _GATHER_S_PER_THOUSAND_EDGES)
 
     async def _append(self, messages: Sequence[ReceivedMessage]) -> None:
         service = self._service

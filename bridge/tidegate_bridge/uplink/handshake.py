@@ -1,7 +1,8 @@
 """Answers an edge's handshake: finds or creates its streams, and issues a producer id if it needs one.
 
-The edge sends a `Hello`, and the bridge answers with a `Welcome`. The bridge handles one `Hello` per edge at a time. Of
-those that arrive meanwhile, it keeps only the newest, because the edge has abandoned the earlier ones.
+The edge sends a `Hello`, and the bridge answers with a `Welcome`. Edges take turns in the order of their arrival. An
+edge that waits repeats its `Hello` with a new token, and accepts only an answer to the newest. So the bridge keeps only
+that one, at the place of the first, and answers it with the work that it has already done.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import Final
+from dataclasses import replace
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -23,8 +25,17 @@ from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.messages import PARTITION_BATCHES_MAX, Feature, Hello, StreamInfo, Welcome
 from tidegate_wire.uplink.resumption import Reach
 
-EDGES_AT_ONCE_MAX: Final = 2_000
-"""The most handshakes in progress. Further ones are dropped, and their edges retry."""
+EDGES_AT_ONCE_MAX: Final = 1_000
+"""The most handshakes in progress. They share their requests to the core, and the other edges wait for their turn."""
+
+EDGES_AT_FIRST: Final = 8
+"""The limit until one handshake has succeeded, so that not every edge creates and checks the same streams."""
+
+WAITING_BYTES_MAX: Final = 128 * 1024 * 1024
+"""The memory for waiting handshakes, which holds about 40,000. Further ones are dropped, and their edges retry."""
+
+TASK_BYTES: Final = 2_500
+"""What a waiting handshake takes besides its `Hello`."""
 
 STREAMS_MAX: Final = 1_000
 """The most streams of one edge, which is what a `Welcome` of less than 100 kB can name."""
@@ -41,7 +52,15 @@ RETRY: Final = Backoff(first_ms=100, longest_ms=2_000)
 _log = structlog.get_logger()
 
 Answer = Callable[[Hello, Welcome], None]
-"""Sends the welcome to a hello."""
+"""Sends a `Welcome` with the token of that `Hello`."""
+
+
+class _Waiting(NamedTuple):
+    """An edge's newest `Hello`, until it is answered."""
+
+    hello: Hello
+    size_bytes: int
+    received_s: float
 
 
 class Handshakes:
@@ -65,16 +84,21 @@ class Handshakes:
         self._bridge = settings.name
         self._producer_ids = Allowance(burst=PRODUCER_IDS_BURST, per_s=PRODUCER_IDS_PER_S)
         self._chance = chance
-        self._newest: dict[str, Hello] = {}
+        self._waiting: dict[str, _Waiting] = {}
+        self._waiting_bytes = 0
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._turns = asyncio.Semaphore(EDGES_AT_FIRST)
+        self._further_turns = EDGES_AT_ONCE_MAX - EDGES_AT_FIRST
 
-    def put(self, hello: Hello) -> bool:
-        """Queue a `Hello`. Return False if too many handshakes are in progress."""
+    def put(self, hello: Hello, size_bytes: int) -> bool:
+        """Queue a `Hello` whose payload had this size. Return False if too many wait."""
+        if self._waiting_bytes >= WAITING_BYTES_MAX:
+            return False
+        self._forget(hello.edge)
+        waiting = self._waiting[hello.edge] = _Waiting(hello, size_bytes + TASK_BYTES, time.monotonic())
+        self._waiting_bytes += waiting.size_bytes
         if hello.edge not in self._tasks:
-            if len(self._tasks) >= EDGES_AT_ONCE_MAX:
-                return False
             self._tasks[hello.edge] = asyncio.create_task(self._work(hello.edge))
-        self._newest[hello.edge] = hello
         return True
 
     async def close(self) -> None:
@@ -84,47 +108,61 @@ class Handshakes:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
+    def _forget(self, edge: str) -> None:
+        if (waiting := self._waiting.pop(edge, None)) is not None:
+            self._waiting_bytes -= waiting.size_bytes
+
     async def _work(self, edge: str) -> None:
+        failures = 0
         try:
-            while (hello := self._newest.pop(edge, None)) is not None:
-                if hello.wants_producer_id and (wait_s := self._producer_ids.wait_s(edge, time.monotonic())):
+            while edge in self._waiting:
+                if wait_s := self._share_wait_s(edge):
                     reason = f"the edge has used up its share of producer ids, and gets the next one in {wait_s:.1f} s"
                     _log.warning("hello_delayed", edge=edge, reason=reason)
                     await asyncio.sleep(wait_s)
-                await self._answer_hello(hello)
+                try:
+                    await self._take_turn(edge)
+                except (TidegateError, TimeoutError) as error:
+                    failures += 1
+                    await self._wait_or_give_up(edge, failures, str(error) or "the core does not answer")
         finally:
+            self._forget(edge)
             del self._tasks[edge]
 
-    async def _answer_hello(self, hello: Hello) -> None:
-        try:
-            async with asyncio.timeout(ANSWER_MS / 1000):
-                welcome = await self._try_until_answered(hello)
-        except TimeoutError:
-            _log.warning("hello_not_answered", edge=hello.edge, after_ms=ANSWER_MS)
+    def _share_wait_s(self, edge: str) -> float:
+        wants_producer_id = self._waiting[edge].hello.wants_producer_id
+        return self._producer_ids.wait_s(edge, time.monotonic()) if wants_producer_id else 0.0
+
+    async def _wait_or_give_up(self, edge: str, failures: int, reason: str) -> None:
+        if time.monotonic() - self._waiting[edge].received_s >= ANSWER_MS / 1000:
+            _log.warning("hello_not_answered", edge=edge, after_ms=ANSWER_MS)
+            self._forget(edge)
             return
-        if welcome is None:
-            return
+        if failures == 1:
+            _log.warning("hello_delayed", edge=edge, reason=reason)
+        await asyncio.sleep(RETRY.delay_ms(failures, self._chance) / 1000)
+
+    async def _take_turn(self, edge: str) -> None:
+        async with self._turns, asyncio.timeout(ANSWER_MS / 1000):
+            if self._share_wait_s(edge):  # a newer `Hello` has come during the wait
+                return
+            hello = self._waiting[edge].hello
+            welcome = await self._welcome(hello)
+        for _ in range(self._further_turns):
+            self._turns.release()
+        self._further_turns = 0
+        newest = self._waiting[edge].hello
+        if newest is hello or replace(newest, session=hello.session) == hello:
+            self._forget(edge)
+            hello = newest
         self._answer(hello, welcome)
         _log.info(
             "edge_welcomed",
-            edge=hello.edge,
+            edge=edge,
             producer_id=welcome.producer_id,
             streams=len(welcome.streams),
             refused=welcome.refused_streams,
         )
-
-    async def _try_until_answered(self, hello: Hello) -> Welcome | None:
-        """Return the `Welcome`, or None if the edge has sent another `Hello` meanwhile."""
-        failures = 0
-        while hello.edge not in self._newest:
-            try:
-                return await self._welcome(hello)
-            except TidegateError as error:
-                failures += 1
-                if failures == 1:
-                    _log.warning("hello_delayed", edge=hello.edge, reason=str(error))
-                await asyncio.sleep(RETRY.delay_ms(failures, self._chance) / 1000)
-        return None
 
     async def _welcome(self, hello: Hello) -> Welcome:
         found = await self._streams.find(hello.edge, hello.streams[:STREAMS_MAX])

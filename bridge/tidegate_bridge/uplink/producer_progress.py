@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, Self
 
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
@@ -109,7 +110,7 @@ class Progress:
         self._records_bytes = 0
         self._writing: dict[str, _Writing] = {}
         self._edge_bytes: dict[str, int] = {}
-        self._unwritten: set[str] = set()
+        self._unwritten: dict[str, None] = {}
         """The edges whose record is due to be written."""
 
     def learn(self, producer_id: int, value: bytes) -> None:
@@ -181,13 +182,13 @@ class Progress:
             writing.marks[key] = Mark(batch.last_sequence, offset)
         if writing.due_s is None:
             writing.due_s = now_s + writing.write_after_s
-            self._unwritten.add(batch.edge)
+            self._unwritten[batch.edge] = None
 
-    def write_due(self, now_s: float, is_away: Callable[[str], bool]) -> None:
-        """Write the records that are due, and those whose edge has disconnected."""
-        for edge in list(self._unwritten):
-            if now_s >= (self._writing[edge].due_s or 0.0) or is_away(edge):
-                self._write_down(edge)
+    def write_due(self, now_s: float, is_away: Callable[[str], bool], count_max: int | None = None) -> None:
+        """Write the records that are due, and those whose edge has disconnected. Those that waited longest go first."""
+        due = (edge for edge in self._unwritten if now_s >= (self._writing[edge].due_s or 0.0) or is_away(edge))
+        for edge in list(islice(due, count_max)):
+            self._write_down(edge)
 
     def reaches(self, edge: str, cluster: str) -> dict[str, dict[int, Reach]]:
         """How far the edge has got in that cluster, by stream and producer id."""
@@ -203,7 +204,7 @@ class Progress:
         writing = self._writing.get(edge)
         if writing is not None and writing.due_s is not None:
             self._apply_marks(edge)
-            self._unwritten.discard(edge)
+            self._unwritten.pop(edge, None)
             writing.due_s, writing.write_after_s = None, min(WRITE_AFTER_S_MAX, 2 * writing.write_after_s)
             if (value := self._records[edge].get(writing.producer_id)) is not None:
                 self._write(str(writing.producer_id), value)

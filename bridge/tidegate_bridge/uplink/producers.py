@@ -22,10 +22,11 @@ from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import PROMPT_COMPACTION, CompactedWriter, StreamReader
+from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_bridge.uplink.producer_progress import ProducerRecord, Progress
 from tidegate_wire.identifiers import Offset, ProducerId
-from tidegate_wire.records import BatchError, BatchHeader, RecordBatchBuilder
-from tidegate_wire.uplink.event import PRODUCERS_STREAM, partition_for
+from tidegate_wire.records import BatchError, BatchHeader
+from tidegate_wire.uplink.event import PRODUCERS_STREAM
 from tidegate_wire.uplink.json_fields import from_json, get
 from tidegate_wire.uplink.resumption import Behind, Mark, Reach, StreamLog, compare
 
@@ -46,6 +47,9 @@ TOPIC: Final = TopicSpec(
 
 LOOK_S: Final = 0.5
 """How often a bridge looks for progress that is to be written."""
+
+RECORDS_WRITTEN_AT_ONCE: Final = 25
+"""The most records of progress in one look. Otherwise each batch would cause one after 10,000 edges have connected."""
 
 EDGES_CHECKED_AT_ONCE: Final = 20
 """How many edges' old ids are checked in that time. After a whole fleet has restarted, the work is spread out."""
@@ -117,9 +121,8 @@ class Producers:
         self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC)
         self._writer = CompactedWriter(client, PRODUCERS_STREAM, chance=random.random, spec=TOPIC)
         self.progress = Progress(self._writer.put)
-        self._next_read: asyncio.Task[None] | None = None
-        self._reads: set[asyncio.Task[None]] = set()
-        self._reading = asyncio.Lock()
+        self._reads: SharedRequest[None, None] = SharedRequest(lambda _: self._read())
+        self._issues: SharedRequest[tuple[str, bytes], None] = SharedRequest(lambda new: self._writer.write(dict(new)))
 
     def owner(self, producer_id: int) -> str | None:
         """The edge that an id belongs to, as far as the topic was read."""
@@ -131,7 +134,7 @@ class Producers:
             group.create_task(self._writer.run())
             while True:
                 await asyncio.sleep(LOOK_S)
-                self.progress.write_due(time.monotonic(), is_away)
+                self.progress.write_due(time.monotonic(), is_away, RECORDS_WRITTEN_AT_ONCE)
                 self._retire_finished()
 
     def _retire_finished(self) -> None:
@@ -204,10 +207,9 @@ class Producers:
         return True
 
     async def close(self) -> None:
-        """Stop reading."""
-        for task in list(self._reads):
-            task.cancel()
-        await asyncio.gather(*self._reads, return_exceptions=True)
+        """Stop reading and writing."""
+        await self._reads.close()
+        await self._issues.close()
 
     async def give_out(self, edge: str, streams: dict[str, Reach] | None = None) -> tuple[ProducerId, int]:
         """Issue a new producer id and its epoch. It is recorded as the edge's before this returns.
@@ -217,13 +219,8 @@ class Producers:
             CoreRefused: the core refuses.
         """
         producer_id, producer_epoch = await self._client.init_producer_id()
-        partitions = await self._reader.partitions()
-        key = str(producer_id)
-        issued_ms = time.time_ns() // 1_000_000
-        builder = RecordBatchBuilder()
-        value = ProducerRecord(edge, issued_ms, self._client.cluster_id, streams or {}).encode()
-        builder.append(issued_ms, key.encode(), value)
-        await self._client.produce(PRODUCERS_STREAM, partition_for(key, partitions), builder.build())
+        value = ProducerRecord(edge, time.time_ns() // 1_000_000, self._client.cluster_id, streams or {}).encode()
+        await self._issues.ask([(str(producer_id), value)])
         self._table.learn(producer_id, edge)
         self.progress.learn(producer_id, value)
         self._restarted[edge] = None
@@ -236,24 +233,13 @@ class Producers:
             CoreUnreachable: the core does not answer.
             CoreRefused: the core refuses.
         """
-        if self._next_read is None:
-            self._next_read = asyncio.create_task(self._read())
-            self._reads.add(self._next_read)
-            self._next_read.add_done_callback(self._read_done)
-        await asyncio.shield(self._next_read)
-
-    def _read_done(self, task: asyncio.Task[None]) -> None:
-        self._reads.discard(task)
-        if not task.cancelled():
-            task.exception()  # any waiter has received it
+        await self._reads.ask()
 
     async def _read(self) -> None:
-        async with self._reading:
-            self._next_read = None
-            async for records in self._reader.read_on():
-                for record in records:
-                    if not self._table.learn_record(record.key, record.value):
-                        reason = "the key is not a producer id, or the value names no edge"
-                        self._reader.skips.record(record, reason, "producer_record_unreadable")
-                    with suppress(ValueError):
-                        self.progress.learn(int(record.key or b""), record.value or b"")
+        async for records in self._reader.read_on():
+            for record in records:
+                if not self._table.learn_record(record.key, record.value):
+                    reason = "the key is not a producer id, or the value names no edge"
+                    self._reader.skips.record(record, reason, "producer_record_unreadable")
+                with suppress(ValueError):
+                    self.progress.learn(int(record.key or b""), record.value or b"")

@@ -32,7 +32,8 @@ from tidegate_bridge.kafka.retention import Retention
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status.batch_traces import REPORT_INTERVAL_S, SOFTWARE, BatchTraces, BridgeReport, quantile_ms
 from tidegate_bridge.status.bridge_directory import BridgeDirectory
-from tidegate_bridge.status.edge_reports import EdgeReports
+from tidegate_bridge.status.edge_reports import EdgeReports, read_edges_report
+from tidegate_bridge.status.report_pacing import Report, ReportPacing
 from tidegate_bridge.uplink.authorization import Admission
 from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
 from tidegate_bridge.uplink.births import Births
@@ -48,10 +49,9 @@ from tidegate_runtime.tasks import closing_timeout
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.event import BRIDGES_STREAM
-from tidegate_wire.uplink.json_fields import from_portable_json
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
-from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusReport
+from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 HELLO_BYTES_MAX: Final = 256 * 1024
@@ -155,6 +155,7 @@ class UplinkService:
             self.client, lambda edge, payload: publish(topic(edge, UplinkKind.WELCOME), payload)
         )
         self._presences = EdgeReports(self.client, self._send_call, is_behind_broker=is_behind_broker, chance=chance)
+        self._report_pacing = ReportPacing(self._read_report)
         self.roster = self._presences.roster
         self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
         self._journeys = BatchTraces(self.client, settings.name)
@@ -194,6 +195,7 @@ class UplinkService:
 
     async def __aenter__(self) -> Self:
         self._tasks = [
+            asyncio.create_task(self._report_pacing.run()),
             asyncio.create_task(self._presences.run()),
             asyncio.create_task(self._presences.writer.run()),
             asyncio.create_task(self._reports.run()),
@@ -304,8 +306,7 @@ class UplinkService:
             elif kind is UplinkKind.PRESENCE and payload:  # an empty one clears what a broker retains
                 self._receive_presence(edge, payload, is_retained=is_retained)
         except UplinkMessageError as error:
-            self.stats.unreadable += 1
-            self._log_once("uplink_message_unreadable", edge, kind.value, str(error))
+            self._unreadable(edge, kind, error)
         done()
 
     def _receive_hello(self, edge: str, payload: bytes, peer: str) -> None:
@@ -316,17 +317,28 @@ class UplinkService:
             raise UplinkMessageError("hello: it names another edge than its topic does")
         own = hello.address[:NAME_LENGTH_MAX]
         address = f"{peer} ({own})" if peer and own else peer or own
-        if not self._hellos.put(replace(hello, address=address, instance=hello.instance[:NAME_LENGTH_MAX])):
+        hello = replace(hello, address=address, instance=hello.instance[:NAME_LENGTH_MAX])
+        if not self._hellos.put(hello, len(payload)):
             self.stats.passed_over += 1
 
     def _receive_presence(self, edge: str, payload: bytes, *, is_retained: bool) -> None:
         if len(payload) > PRESENCE_BYTES_MAX:
             raise UplinkMessageError(f"presence: {len(payload)} bytes; the limit is {PRESENCE_BYTES_MAX}")
-        presence = StatusReport.from_fields(from_portable_json(payload, "presence"))
-        if presence.edge != edge:
-            raise UplinkMessageError("presence: it names another edge than its topic does")
-        if not self._presences.put(presence, payload, is_retained=is_retained):
-            self.stats.passed_over += 1
+        self._report_pacing.put(Report(edge, payload, is_retained))
+
+    def _read_report(self, report: Report) -> None:
+        if report.edge in self.shut_out:  # it was removed while the report waited
+            return
+        try:
+            presence = read_edges_report(report.edge, report.payload)
+        except UplinkMessageError as error:
+            self._unreadable(report.edge, UplinkKind.PRESENCE, error)
+        else:
+            self.stats.passed_over += not self._presences.put(presence, report.payload, is_retained=report.is_retained)
+
+    def _unreadable(self, edge: str, kind: UplinkKind, error: UplinkMessageError) -> None:
+        self.stats.unreadable += 1
+        self._log_once("uplink_message_unreadable", edge, kind.value, str(error))
 
     def _receive_batch(self, edge: str, payload: bytes, done: Done) -> None:
         self.stats.batches += 1
@@ -387,6 +399,7 @@ class UplinkService:
             self._logged_refusals.discard((hello.edge, "twin"))
         welcome = replace(
             welcome,
+            session=hello.session,
             features=tuple(sorted(self._features.intersection(hello.features))),
             time_ms=time.time_ns() // 1_000_000,
             address=hello.address,
@@ -410,6 +423,7 @@ class UplinkService:
 
     async def _say_goodbye(self) -> None:
         """Flush the edges' last status reports, and report that this bridge stops if it has ever reported."""
+        self._report_pacing.flush()
         now = self.produce_seconds
         if self._has_reported:
             self._reports.put(self._name, self._own_report(online=False, before=now, now=now).encode())

@@ -13,7 +13,10 @@ from tidegate_bridge.uplink.record_checks import check_records
 from tidegate_wire.uplink.messages import AckError
 
 TURN_S: Final = 0.002
-"""After this long the checks let the event loop serve its sockets."""
+"""After this long the checks let the event loop serve its sockets, but first every waiting edge gets one step.
+
+So the batches of connected edges don't pile up while a storm of new connections fills the rest of each round.
+"""
 
 HELD_BYTES_MAX: Final = 64 * 1024 * 1024
 """While unfinished checks hold this many decompressed bytes, no further large batch is decompressed."""
@@ -52,10 +55,10 @@ class Verifier:
     def _turn(self) -> None:
         end_s = self._loop.time() + TURN_S
         try:
-            while self._queues:
+            for _ in range(len(self._queues)):
                 self._step(next(iter(self._queues)))
-                if self._loop.time() >= end_s:
-                    break
+            while self._queues and self._loop.time() < end_s:
+                self._step(next(iter(self._queues)))
         finally:
             self._next_turn = self._loop.call_soon(self._turn) if self._queues else None
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 import reprlib
-from collections.abc import Iterable
 from typing import Any, Final
 
 DEPTH_MAX: Final = 200
@@ -14,6 +13,8 @@ DEPTH_MAX: Final = 200
 PORTABLE_DEPTH_MAX: Final = 16
 """The same for JSON that the bridge passes on unchanged. Common parsers stop at 64 levels."""
 
+_encode: Final = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
+
 
 class UplinkMessageError(ValueError):
     """An uplink payload that can't be read; the message says why."""
@@ -21,7 +22,7 @@ class UplinkMessageError(ValueError):
 
 def to_json(fields: dict[str, Any]) -> bytes:
     """Encode as JSON in UTF-8, without white space."""
-    return json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
+    return _encode(fields).encode()
 
 
 def from_json(payload: bytes | memoryview, kind: str) -> dict[str, Any]:
@@ -82,12 +83,14 @@ def _is_deeper(fields: dict[str, Any], depth_max: int) -> bool:
     return True
 
 
-def _unambiguous(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
-    for key, value in pairs:
-        if key in fields or (key != "edge" and key.casefold().partition("\0")[0] == "edge"):
-            raise UplinkMessageError(f"the key {reprlib.repr(key)} is repeated, or may be taken for 'edge'")
-        fields[key] = value
+def _unambiguous(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs) or "edge" in "".join(fields).casefold():  # most objects need no look at each key
+        seen: set[str] = set()
+        for key, _ in pairs:
+            if key in seen or (key != "edge" and key.casefold().partition("\0")[0] == "edge"):
+                raise UplinkMessageError(f"the key {reprlib.repr(key)} is repeated, or may be taken for 'edge'")
+            seen.add(key)
     return fields
 
 
@@ -106,14 +109,17 @@ def get(fields: Any, key: str, kind: type, default: Any = _MISSING) -> Any:
     Raises:
         UplinkMessageError: it has another type, or is missing and has no default.
     """
-    value = fields.get(key, default) if isinstance(fields, dict) else _MISSING
-    if value is _MISSING:
-        raise UplinkMessageError(f"{key!r} is missing")
-    if not isinstance(value, kind) or (kind is int and isinstance(value, bool)):
-        raise UplinkMessageError(f"{key!r} is {reprlib.repr(value)}, not {kind.__name__}")
-    if isinstance(value, int) and not -(2**63) <= value < 2**63:
-        raise UplinkMessageError(f"{key!r} has more than 64 bits")
-    if isinstance(value, str) and not value.isascii():
+    value: Any = fields.get(key, default) if isinstance(fields, dict) else _MISSING
+    found = type(value)
+    if found is not kind:
+        if value is _MISSING:
+            raise UplinkMessageError(f"{key!r} is missing")
+        if not isinstance(value, kind) or (kind is int and found is bool):
+            raise UplinkMessageError(f"{key!r} is {reprlib.repr(value)}, not {kind.__name__}")
+    if found is int:
+        if not -(2**63) <= value < 2**63:
+            raise UplinkMessageError(f"{key!r} has more than 64 bits")
+    elif found is str and not value.isascii():
         _check_unicode(value, key)
     return value
 

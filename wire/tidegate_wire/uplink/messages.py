@@ -131,7 +131,8 @@ class Welcome:
 
     def encode(self) -> bytes:
         """The JSON payload."""
-        return to_json(asdict(self))
+        streams = [_fields_of(stream) for stream in self.streams]
+        return to_json(_fields_of(self) | {"streams": streams})
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self:
@@ -235,8 +236,7 @@ class Ack:
 
     def encode(self) -> bytes:
         """The JSON payload."""
-        fields = {name: getattr(self, name) for name in self.__slots__}  # `asdict` takes five times as long
-        return to_json(fields | {"error": self.error and asdict(self.error)})
+        return to_json(_fields_of(self) | {"error": self.error and asdict(self.error)})
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self:
@@ -263,3 +263,8 @@ class Ack:
                 retriable=get(error, "retriable", bool),
             ),
         )
+
+
+def _fields_of(message: Welcome | StreamInfo | Ack) -> dict[str, object]:
+    """Return a message's fields without copying their values. `asdict` takes five times as long."""
+    return {name: getattr(message, name) for name in message.__slots__}

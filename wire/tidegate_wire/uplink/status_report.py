@@ -209,13 +209,22 @@ def _stream(fields: Any) -> StreamStatus:
     )
 
 
+_DEVICE_FIELDS: Final = (("name", str), ("connected", bool), ("events", int), ("last_event_time_ms", int))
+
+
 def _device(fields: Any) -> DeviceStatus:
-    return DeviceStatus(
-        name=get(fields, "name", str),
-        connected=get(fields, "connected", bool),
-        events=get(fields, "events", int),
-        last_event_time_ms=get(fields, "last_event_time_ms", int),
-    )
+    return DeviceStatus(**{name: get(fields, name, kind) for name, kind in _DEVICE_FIELDS})
+
+
+def check_devices(fields: dict[str, Any]) -> None:
+    """Check the devices in a status report's JSON object, for a caller that passes them on and does not need them.
+
+    Raises:
+        UplinkMessageError: one of them can't be read.
+    """
+    for device in _list(fields, "devices"):
+        for name, kind in _DEVICE_FIELDS:
+            get(device, name, kind)
 
 
 __all__ = [
@@ -225,6 +234,7 @@ __all__ = [
     "StatusReport",
     "StreamStatus",
     "UplinkMessageError",
+    "check_devices",
 ]
 
 

@@ -1,0 +1,70 @@
+"""Limits how many status reports a bridge handles in a second, so that they never crowd out batches and handshakes.
+
+A report costs more than a batch, and every edge sends one when it connects. Beyond the limit, the edges take turns,
+and only the newest report of each waits, which is also all that `tidegate.edges` keeps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+REPORTS_PER_S: Final = 150
+"""Enough for 750 watched edges. The reports of 10,000 edges that connect at once take about a minute."""
+
+REPORTS_BURST: Final = 1_000
+ROUND_S: Final = 0.1
+
+WAITING_BYTES_MAX: Final = 128 * 1024 * 1024
+"""Beyond this, the oldest reports are handled at once, so none is dropped."""
+
+
+class Report(NamedTuple):
+    """A status report that has not been read yet."""
+
+    edge: str
+    payload: bytes
+    is_retained: bool
+
+
+class ReportPacing:
+    """Passes reports to `handle`, at once or from `run`."""
+
+    def __init__(self, handle: Callable[[Report], None]) -> None:
+        self._handle = handle
+        self._waiting: OrderedDict[str, Report] = OrderedDict()
+        self._waiting_bytes = 0
+        self._allowed = float(REPORTS_BURST)
+
+    def put(self, report: Report) -> None:
+        """Take a report. It replaces the edge's waiting one, and keeps that one's place."""
+        if (older := self._waiting.get(report.edge)) is not None:
+            self._waiting_bytes -= len(older.payload)
+        self._waiting[report.edge] = report
+        self._waiting_bytes += len(report.payload)
+        self._handle_allowed()
+
+    def passed(self, seconds: float) -> None:
+        """Handle the reports that this much time allows."""
+        self._allowed = min(REPORTS_BURST, self._allowed + seconds * REPORTS_PER_S)
+        self._handle_allowed()
+
+    def flush(self) -> None:
+        """Handle all waiting reports, because the bridge stops."""
+        self._allowed = len(self._waiting)
+        self._handle_allowed()
+
+    async def run(self) -> None:
+        """Work until cancelled. A busy bridge has longer rounds, and so handles fewer reports."""
+        while True:
+            await asyncio.sleep(ROUND_S)
+            self.passed(ROUND_S)
+
+    def _handle_allowed(self) -> None:
+        while self._waiting and (self._allowed >= 1 or self._waiting_bytes > WAITING_BYTES_MAX):
+            _, report = self._waiting.popitem(last=False)
+            self._waiting_bytes -= len(report.payload)
+            self._allowed = max(0.0, self._allowed - 1)
+            self._handle(report)
