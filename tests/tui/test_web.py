@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import gc
 import re
 import shlex
 import sys
@@ -13,14 +14,16 @@ from contextlib import asynccontextmanager
 from urllib.parse import urlsplit
 
 import aiohttp
+import psutil
 import pytest
 
 from tidegate_runtime.address import Address
 from tidegate_tui.web import WebSettings, serve
 from tidegate_wire.errors import ConfigError
 
-ECHO = shlex.join([sys.executable, "-c", "import sys; sys.stdout.buffer.write(b'__GANGLION__\\n'); sys.stdin.read()"])
-"""In the monitor's place: what textual-serve waits for, then silence."""
+PROGRAM = r"import os; os.write(1, b'__GANGLION__\nD\0\0\0\4' + os.getpid().to_bytes(4)); os.read(0, 1)"
+ECHO = shlex.join(["exec", sys.executable, "-c", PROGRAM])
+"""Stands in for the monitor. It greets textual-serve, sends its process id to the tab, and exits at the first input."""
 
 
 @asynccontextmanager
@@ -68,10 +71,20 @@ async def test_the_servers_end_ends_open_tabs_and_their_processes() -> None:
     async with aiohttp.ClientSession() as client:
         async with served() as url:
             tab = await client.ws_connect(url + "ws", headers={"Origin": url.rstrip("/")})
+            pid = int.from_bytes(await asyncio.wait_for(tab.receive_bytes(), 20))
+            # The server hides the process, and the event loop must outlive its pipes.
+            (transport,) = [
+                one
+                for one in gc.get_objects()
+                if issubclass(type(one), asyncio.SubprocessTransport) and one.get_pid() == pid
+            ]
             receiving = asyncio.ensure_future(tab.receive())  # as a browser, which answers the server's goodbye
         message = await asyncio.wait_for(receiving, 20)
         assert message.type in (aiohttp.WSMsgType.CLOSE, aiohttp.WSMsgType.CLOSED, aiohttp.WSMsgType.CLOSING)
         await tab.close()
+    async with asyncio.timeout(20):
+        while psutil.pid_exists(pid) or not transport.is_closing():  # noqa: ASYNC110 - neither has an event
+            await asyncio.sleep(0.01)
 
 
 async def test_an_address_in_use_is_said_with_what_to_type() -> None:
