@@ -62,8 +62,14 @@ def test_the_table_equals_the_ledger_after_every_process_was_killed(tmp_path):
 
         # One site loses its uplink, and its devices publish some more.
         assert parts["lima"].terminate() == 0
+        in_lima = {device for (device,) in query(dsn, "SELECT DISTINCT device FROM readings WHERE edge = 'lima'")}
         with TidegatePart(topology.edge("lima", edges[1], nowhere, tmp_path / "lima"), tmp_path, name="lima-offline"):
-            wait_for_more_rows()
+            earlier = in_ledger("published")
+            wait_until(
+                lambda: any(device in in_lima for device, _ in in_ledger("acknowledged") - earlier),
+                DEADLINE_S,
+                "the offline edge stores a new event",
+            )
             published = in_ledger("published")
             wait_until(lambda: in_ledger("acknowledged") >= published, DEADLINE_S, "the devices have caught up")
             assert simulator.terminate() == 0
