@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from functools import reduce
+from operator import or_
 from typing import Final, Generic, TypeVar
 
 S = TypeVar("S", bound=Hashable)
@@ -80,6 +82,9 @@ class _Search(Generic[S]):
         self.step = step
         self.known = sum(1 << index for index, op in enumerate(self.operations) if op.outcome is not None)
         self.earlier_in_session = [self._session_before(operation) for operation in self.operations]
+        self.optional = ~reduce(or_, self.earlier_in_session, self.known)
+        """The operations with an unknown outcome, which need never take effect."""
+        self.tried: dict[tuple[int, S], list[int]] = {(0, initial): [0]}
 
     def _session_before(self, read: Operation) -> int:
         if read.session is None:
@@ -92,7 +97,7 @@ class _Search(Generic[S]):
 
     def run(self) -> Explanation[S]:
         best: tuple[tuple[int, ...], S] = ((), self.initial)
-        tried: set[tuple[int, S]] = {(0, self.initial)}
+        steps = 0
         stack: list[tuple[int, S, tuple[int, ...]]] = [(0, self.initial, ())]
         while stack:
             done, state, order = stack.pop()
@@ -103,23 +108,37 @@ class _Search(Generic[S]):
             for index in reversed(self._candidates(done)):
                 bit = 1 << index
                 for after in self.step(state, self.operations[index]):
-                    if (done | bit, after) not in tried:
-                        tried.add((done | bit, after))
+                    if self._is_new(done | bit, after):
+                        steps += 1
                         stack.append((done | bit, after, (*order, index)))
-            if len(tried) > STEPS_MAX:
+            if steps > STEPS_MAX:
                 raise OverflowError(f"{len(self.operations)} operations are too many at once to be checked")
         return self._explanation(*best)
+
+    def _is_new(self, done: int, state: S) -> bool:
+        """Note a position, unless it was reached with no more of the optional operations, which leaves more choice."""
+        used = done & self.optional
+        earlier = self.tried.setdefault((done ^ used, state), [])
+        if any(one & ~used == 0 for one in earlier):
+            return False
+        earlier.append(used)
+        return True
 
     def _candidates(self, done: int) -> list[int]:
         """Operations that may come next: none that is not done returned before they were called."""
         open_indices = [index for index in range(len(self.operations)) if not done >> index & 1]
         first_return_s = _end_s(self.operations[open_indices[0]])
-        return [
+        possible = [
             index
             for index in open_indices
             if (self.operations[index].session is not None or self.operations[index].called_s <= first_return_s)
             and self.earlier_in_session[index] & ~done == 0
         ]
+        # Optional operations with the same action are interchangeable, so only the first of them is tried.
+        alike = {
+            repr(self.operations[index].action): index for index in reversed(possible) if self.optional >> index & 1
+        }
+        return [index for index in possible if not self.optional >> index & 1] + sorted(alike.values())
 
     def _explanation(self, order: tuple[int, ...], state: S) -> Explanation[S]:
         chosen = set(order)
