@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -108,8 +109,10 @@ would carry only some hundred batches a second. The built-in core handles them t
 """
 
 PRODUCER_IDS_AT_ONCE: Final = 200
-_PRODUCER_ID_CHANNEL: Final = -1
-"""Each starting edge needs a request of its own for a producer id. Other requests must not queue up behind those."""
+"""Each starting edge needs a request of its own for a producer id.
+
+Those use the negative channels, as many as batches do, so that no other request queues up behind them.
+"""
 
 RECONNECT: Final = Backoff(first_ms=50, longest_ms=5_000)
 TOPIC_POLL: Final = Backoff(first_ms=20, longest_ms=500)
@@ -152,6 +155,7 @@ class KafkaClient:
         self._failures: dict[Address, tuple[str, int]] = {}
         """For each node that can't be connected to, the last reason and the number of failures in a row."""
         self._batch_channels = 1
+        self._producer_id_requests = itertools.count()
         self._producer_id_turns = asyncio.Semaphore(PRODUCER_IDS_AT_ONCE)
         self._watch: asyncio.Task[None] | None = None
         self._metadata = SharedRequest(self._refresh)
@@ -386,7 +390,8 @@ class KafkaClient:
             CoreRefused: the core does not give one.
         """
         async with self._producer_id_turns:
-            response = await self.call_any(api.init_producer_id_request(), _PRODUCER_ID_CHANNEL)
+            channel = -1 - next(self._producer_id_requests) % self._batch_channels
+            response = await self.call_any(api.init_producer_id_request(), channel)
         code, producer_id, producer_epoch = api.read_producer_id(response)
         _raise_for(code, "a producer id")
         return producer_id, producer_epoch
