@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from tidegate_tui.feed import KafkaFeed
-from tidegate_tui.model import Snapshot, TailFrom
+from tidegate_tui.model import Alert, Snapshot, TailFrom
 
 TIMEOUT_S = 40.0
 
@@ -24,6 +24,11 @@ async def watching(core: str, *, audit_from: TailFrom = TailFrom.LATEST) -> Asyn
         running.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await running
+
+
+def gateway_alerts(picture: Snapshot) -> list[Alert]:
+    """Return the alerts except those about a nearly full disk, which depend on the machine that runs the tests."""
+    return [alert for alert in picture.alerts if alert.kind != "disk"]
 
 
 async def see(feed: KafkaFeed, what: Callable[[Snapshot], bool], timeout_s: float = TIMEOUT_S) -> Snapshot:

@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Producer
 
 from tests.support.cluster import Cluster
-from tests.tui.feed.looking import see, watching
+from tests.tui.feed.looking import gateway_alerts, see, watching
 from tidegate.errors import RefusedError
 from tidegate_tui.model import Health, LinkState, PartitionView, Snapshot, TailFrom
 
@@ -39,7 +39,7 @@ def _is_well(picture: Snapshot) -> bool:
     return (
         bool(parts)
         and all(part.leader == part.replicas[0] and len(part.in_sync) == 3 for part in parts)
-        and all(node.health is Health.OK for node in picture.nodes)
+        and all(node.reachable and not node.behind and not node.damage for node in picture.nodes)
     )
 
 
@@ -91,7 +91,7 @@ async def test_a_leaders_death_is_an_election_and_a_node_down_and_nothing_that_i
         (row,) = picture.integrity
         assert (row.gaps, row.doubles, row.out_of_order) == (0, 0, 0)
         await asyncio.to_thread(cluster.start, victim)
-        await see(feed, lambda seen: _is_well(seen) and not seen.alerts)
+        await see(feed, lambda seen: _is_well(seen) and not gateway_alerts(seen))
 
 
 async def test_a_leader_is_moved_and_seen_to_move(cluster: Cluster) -> None:

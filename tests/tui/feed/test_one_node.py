@@ -14,7 +14,7 @@ from confluent_kafka import Producer, TopicPartition
 
 from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
 from tests.support.ports import free_port
-from tests.tui.feed.looking import see, watching
+from tests.tui.feed.looking import gateway_alerts, see, watching
 from tidegate.errors import ConfigError, TidegateError, UnknownStreamError
 from tidegate_tui.feed import KafkaFeed
 from tidegate_tui.model import Health, LinkState, Snapshot, Source, StreamView, TailFrom
@@ -54,7 +54,9 @@ async def test_the_numbers_of_a_picture_are_those_of_the_gateway(gateway: Gatewa
         assert picture.link.cluster_id
         (node,) = picture.nodes
         assert (node.node_id, node.address, node.reachable) == (1, gateway.address("core"), True)
-        assert (node.is_controller, node.health, picture.controller) == (True, Health.OK, 1)
+        assert (node.is_controller, picture.controller) == (True, 1)
+        disk_is_nearly_full = any((alert.subject, alert.kind) == ("node:1", "disk") for alert in picture.alerts)
+        assert node.health is (Health.WARNING if disk_is_nearly_full else Health.OK)
         assert node.answer_ms is not None
         await asyncio.to_thread(fleet.wait, 30)
         published = gateway.published()
@@ -68,7 +70,7 @@ async def test_the_numbers_of_a_picture_are_those_of_the_gateway(gateway: Gatewa
         (row,) = picture.integrity
         assert (row.edge, row.stream, row.read_from, row.read_to) == ("edge-1", DEFAULT_STREAM, 1, published)
         assert (row.gaps, row.doubles, row.out_of_order, row.lost) == (0, 0, 0, 0)
-        (edge,) = (await see(feed, lambda seen: bool(seen.edges) and not seen.alerts)).edges
+        (edge,) = (await see(feed, lambda seen: bool(seen.edges) and not gateway_alerts(seen))).edges
         assert (edge.name, edge.online) == ("edge-1", True)
         await see(feed, lambda seen: (_stream(seen) or seen.streams[0]).size_bytes not in (None, 0))
         sources = (Source.CLUSTER, Source.STREAMS, Source.GROUPS, Source.DISKS, Source.EDGES, Source.AUDIT)
@@ -103,7 +105,7 @@ async def test_an_edge_that_dies_is_an_alert_and_its_way_back_ends_it(gateway: G
             feed, lambda seen: any(alert.text.startswith("Edge edge-1 has been offline") for alert in seen.alerts)
         )
         await asyncio.to_thread(gateway.start, "edge")
-        await see(feed, lambda seen: seen.edges[0].online and not seen.alerts)
+        await see(feed, lambda seen: seen.edges[0].online and not gateway_alerts(seen))
 
 
 @pytest.mark.slow
