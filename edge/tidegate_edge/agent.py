@@ -150,7 +150,9 @@ class Agent:
             failed.cancel()
 
     async def close(self) -> None:
-        """Stop listening, commit what was received, disconnect the uplink, and close the log."""
+        """Finish deliveries, stop listening, commit what was received, disconnect the uplink, and close the log."""
+        if self.running is not None:
+            await self.running.downlink.finish_deliveries()
         for chore in self._chores:
             chore.cancel()
         if self._endpoint is not None:

@@ -135,6 +135,24 @@ async def test_a_command_without_a_puback_comes_again_unless_it_must_not(site):
         assert edge.endpoint.stats.queued_bytes == 0
 
 
+async def test_an_edge_that_is_stopped_waits_for_the_puback_of_a_command(site, monkeypatch):
+    monkeypatch.setattr("tidegate_edge.commands.downlink.FINISH_TIMEOUT_S", TIMEOUT_S)
+    await site.bridge()
+    async with sender(site) as gateway, contextlib.AsyncExitStack() as running:
+        edge = await running.enter_async_context(site.edge())
+        async with device(edge, "pump", manual_ack=True) as pump:
+            messages = []
+            pump.on_message = lambda _client, _data, message: messages.append(message)
+            sent = await gateway.send(EDGE, "pump", "dose", once=True)
+            await until(lambda: messages)
+            stopping = asyncio.create_task(running.aclose())
+            await asyncio.wait([stopping], timeout=0.3)
+            pump.ack(messages[0].mid, 1)
+            await stopping
+        async with site.edge():
+            assert (await end_of(sent)).status == "delivered"
+
+
 async def test_the_edges_rules_say_which_channel_commands_whom(site, tmp_path):
     await site.bridge(command_channels=("lights",))
     (tmp_path / "acl").write_text("topic read cmnd/lamp-1/POWER\n")

@@ -229,6 +229,25 @@ def test_a_sleeping_device_leaves_room_for_the_others_and_old_ends_leave_the_dis
         assert sum(map(bool, (world.disk | world.box.take_changes()).values())) == 2
 
 
+def test_a_stopping_edge_delivers_what_it_has_claimed_and_leaves_the_rest_to_the_next_start():
+    with closing(World()) as world:
+        world.awake = {"a"}
+        for device in "aab":
+            world.send(device=device, once=True, answer=False, expires_s=900)
+        world.ring()
+        for step in (world.edge, world.bridge, world.reply, world.edge):
+            step()
+        assert (world.box.counts[Status.CLAIMED], world.box.is_delivering, world.got) == (1, True, [])
+        world.box.is_stopping = True
+        world.awake.add("b")
+        world.box.look_at("b")
+        world.settle()
+        assert (world.box.is_delivering, [command.id for command in world.got]) == (False, ["0"])
+        world.power_cut()
+        assert [end.status for end in world.heal().values()] == [Status.DELIVERED] * 3
+        assert len(world.got) == 3
+
+
 def test_a_garbled_command_is_fetched_again():
     with closing(World()) as world:
         world.send(device="a", expires_s=900, payload=b"open")

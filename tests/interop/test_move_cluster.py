@@ -177,6 +177,7 @@ def test_a_gateway_moves_to_apache_kafka_and_back(tmp_path):
             server.must("stream", "describe", "tidegate.commands").stdout.split()
         )
         systemctl(offline, "start", "tidegate-edge")
+        wait_until(lambda: len(waiting(kafka)) == 2, PATIENCE_S, "the edge has restarted with its first account")
         valve = stack.enter_context(Device(offline, "valve", username="valve", password=password))
         wait_until(lambda: not waiting(kafka), PATIENCE_S, "the waiting commands have ended")
         assert "in step" in server.must("config", "diff", "fleet.toml", "--site", "plant-2").stdout

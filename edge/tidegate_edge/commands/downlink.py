@@ -58,6 +58,8 @@ ASK_FIRST_S: Final = 5.0
 After that, the edge continues without the report.
 """
 TICK_S: Final = 1.0
+FINISH_TIMEOUT_S: Final = 3.0
+"""How long a stopping edge waits for the deliveries that it has begun. That allows a round trip on a slow uplink."""
 CLOSE_TIMEOUT_S: Final = 5.0
 RETRY_FIRST_S: Final = 2.0
 RETRY_MAX_S: Final = 60.0
@@ -67,7 +69,7 @@ HANG_UPS_MAX: Final = 3
 
 Some brokers refuse a message by disconnecting.
 """
-_SPACE_LOOK_S: Final = 0.05
+_CHECK_INTERVAL_S: Final = 0.05
 _CLOCK_KEY: Final = "bridge_clock"
 _RETAINING_CLIENT: Final = "$commands"
 """Retained commands are charged to this client id."""
@@ -237,6 +239,16 @@ class Downlink:
             self._write = asyncio.create_task(self._log.change(change))
         await self._written()
 
+    async def finish_deliveries(self) -> None:
+        """Begin no further delivery, and wait a limited time for those in progress. `run` must still be running.
+
+        The next start would have to refuse a command with `once` that was claimed here and not confirmed.
+        """
+        self.mailbox.is_stopping = True
+        deadline_s = time.monotonic() + FINISH_TIMEOUT_S
+        while self.mailbox.is_delivering and time.monotonic() < deadline_s:  # noqa: ASYNC110 - many events can end it
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+
     async def close(self) -> None:
         """Write the remaining changes after `run`.
 
@@ -251,7 +263,7 @@ class Downlink:
         if (write := self._write) is None:
             return
         while not (write.done() or self._log.out_of_space):
-            await asyncio.wait([write], timeout=_SPACE_LOOK_S)
+            await asyncio.wait([write], timeout=_CHECK_INTERVAL_S)
         if write.done():
             if self._write is write:
                 self._write = None

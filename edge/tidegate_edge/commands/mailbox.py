@@ -107,6 +107,8 @@ class Mailbox:
         self.counts: Counter[Status] = Counter()
         self.is_urgent = False
         """Whether the changes contain more than the fact that outcomes were reported to the core."""
+        self.is_stopping = False
+        """While this is set, no delivery begins, except that of a command that this process has already claimed."""
         self._site = site
         self._claim = claim
         self._bytes_max = bytes_max
@@ -151,6 +153,13 @@ class Mailbox:
     def wants_poll(self) -> bool:
         """Whether there are outcomes to report, or questions for the core."""
         return bool(self._is_rung or self._untold or self._unasked)
+
+    @property
+    def is_delivering(self) -> bool:
+        """Whether a stop would leave a command in doubt: a PUBACK is due, or a claimed command can be delivered."""
+        firsts = (next(iter(queue)) for queue in self._queues.values())
+        claimed = (entry.command for entry in firsts if entry.last.claim == self._claim)
+        return bool(self._busy - {""}) or any(one.device and not self._site.obstacle(one) for one in claimed)
 
     # The disk
 
@@ -261,7 +270,7 @@ class Mailbox:
                 entry = next(iter(self._queues[device]))
                 if waits_for_core and entry.command.key in self._unasked:
                     self._held[device] = None
-                elif self._may_attempt(entry):
+                elif (not self.is_stopping or entry.last.claim == self._claim) and self._may_attempt(entry):
                     entry.attempts += 1
                     self._busy.add(device)
                     self._change(entry)
