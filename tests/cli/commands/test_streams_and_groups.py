@@ -68,7 +68,10 @@ def test_status_has_one_line_for_the_lagging_replicas_of_all_streams():
 
 def test_status_fits_one_screen_and_names_what_needs_attention(core):
     operator = Operator(core.address)
-    assert operator.run("status --check").stdout.endswith("Nothing needs attention.\n")
+    at_first = [one["kind"] for one in operator.json("status")["attention"]]
+    assert at_first in ([], ["disk"]), "only the machine's own disk may need attention"
+    if not at_first:
+        assert operator.run("status --check").stdout.endswith("Nothing needs attention.\n")
     operator.run("stream create tidegate.edges --set cleanup.policy=compact")
     producer, now_ms = core.producer(), int(time.time() * 1000)
     for number in range(500):
@@ -91,4 +94,5 @@ def test_status_fits_one_screen_and_names_what_needs_attention(core):
     assert (len(screen.splitlines()) <= 24, "\x1b" in screen, "status --all" in screen) == (True, False, True)
     assert operator.run("status --all").stdout.count("has been offline") == 30
     fields = operator.json("status")
-    assert (len(fields["sites"]), fields["groups"][0]["lag"], len(fields["attention"])) == (499, 40, 35)
+    problems = [one for one in fields["attention"] if one["kind"] != "disk"]
+    assert (len(fields["sites"]), fields["groups"][0]["lag"], len(problems)) == (499, 40, 35)

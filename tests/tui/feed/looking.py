@@ -45,6 +45,7 @@ async def see(feed: KafkaFeed, what: Callable[[Snapshot], bool], timeout_s: floa
         async with asyncio.timeout(timeout_s):
             return await found
     except TimeoutError:
-        raise AssertionError(f"never seen; the last picture: {feed.snapshot}") from None
+        alerts = [alert.text for alert in feed.snapshot.alerts]
+        raise AssertionError(f"never seen; the last alerts: {alerts}; the last picture: {feed.snapshot}") from None
     finally:
         end()
