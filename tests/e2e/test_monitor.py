@@ -12,14 +12,19 @@ import pytest
 
 from tests.e2e.dev_environment import Dev
 from tests.e2e.terminal import Terminal
+from tests.support.machine_disk import is_machine_disk_nearly_full
 from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("tmux")]
 
 TIDEGATE = [sys.executable, "-m", "tidegate"]
 ELECTION = r"\S+-\d+ +node \d"
-IS_WELL = r"(?s)\A(?!.*has been offline).*(All is well|its disk is \d+ % full)"
-"""The disk of the machine that runs the tests may be nearly full."""
+
+
+def _all_is_well() -> str:
+    """Return the pattern of a healthy gateway's screen, on which a full disk's warning replaces the usual line."""
+    only_disk = r"|(?s:\A(?!.*has been offline).*its disk is \d+ % full)"
+    return "All is well" + (only_disk if is_machine_disk_nearly_full() else "")
 
 
 @pytest.mark.timeout(300)
@@ -32,13 +37,13 @@ def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing
             terminal.wait_for("connected")
             terminal.wait_for_match(r"20 connected", "the devices are counted")
             terminal.wait_for_match(r"[3-5]\d/s", "events are seen to flow")
-            terminal.wait_for_match(IS_WELL, "all is well")
+            terminal.wait_for_match(_all_is_well(), "all is well")
 
             with _acting(dev, "cut-uplink", "12") as cutting:
                 terminal.wait_for_match(r"dev-edge has been offline since", "the edge is said to be offline")
                 terminal.wait_for_match(r"holds about [\d,]+ events?", "what it buffers is estimated, and said to be")
                 assert cutting.wait(90) == 0
-            terminal.wait_for_match(IS_WELL, "all is well again", 90)
+            terminal.wait_for_match(_all_is_well(), "all is well again", 90)
 
             terminal.press("0")
             terminal.wait_for_match(r"dev-edge-2 +boiler-1 .*temperature +\d+(\.\d)? Cel", "both sites have a boiler")

@@ -11,6 +11,7 @@ import pytest
 
 from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
 from tests.cli.commands.tidegate import in_process
+from tests.support.machine_disk import is_machine_disk_nearly_full
 from tidegate_cli.status_report import attention
 from tidegate_tui.feed.state import FeedState
 from tidegate_tui.model import Alert, Health
@@ -68,9 +69,10 @@ def test_status_has_one_line_for_the_lagging_replicas_of_all_streams():
 
 def test_status_fits_one_screen_and_names_what_needs_attention(core):
     operator = Operator(core.address)
-    at_first = [one["kind"] for one in operator.json("status")["attention"]]
-    assert at_first in ([], ["disk"]), "only the machine's own disk may need attention"
-    if not at_first:
+    tolerated = {"disk"} if is_machine_disk_nearly_full() else set()
+    if tolerated:
+        assert {one["kind"] for one in operator.json("status")["attention"]} <= tolerated
+    else:
         assert operator.run("status --check").stdout.endswith("Nothing needs attention.\n")
     operator.run("stream create tidegate.edges --set cleanup.policy=compact")
     producer, now_ms = core.producer(), int(time.time() * 1000)
@@ -94,5 +96,5 @@ def test_status_fits_one_screen_and_names_what_needs_attention(core):
     assert (len(screen.splitlines()) <= 24, "\x1b" in screen, "status --all" in screen) == (True, False, True)
     assert operator.run("status --all").stdout.count("has been offline") == 30
     fields = operator.json("status")
-    problems = [one for one in fields["attention"] if one["kind"] != "disk"]
+    problems = [one for one in fields["attention"] if one["kind"] not in tolerated]
     assert (len(fields["sites"]), fields["groups"][0]["lag"], len(problems)) == (499, 40, 35)

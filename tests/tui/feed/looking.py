@@ -7,8 +7,9 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
+from tests.support.machine_disk import is_machine_disk_nearly_full
 from tidegate_tui.feed import KafkaFeed
-from tidegate_tui.model import Alert, Snapshot, TailFrom
+from tidegate_tui.model import Alert, Health, NodeView, Snapshot, TailFrom
 
 TIMEOUT_S = 40.0
 
@@ -27,8 +28,14 @@ async def watching(core: str, *, audit_from: TailFrom = TailFrom.LATEST) -> Asyn
 
 
 def gateway_alerts(picture: Snapshot) -> list[Alert]:
-    """Return the alerts except those about a nearly full disk, which depend on the machine that runs the tests."""
-    return [alert for alert in picture.alerts if alert.kind != "disk"]
+    """Return the alerts, without those about the disk if this machine's disk really is nearly full."""
+    return [alert for alert in picture.alerts if not (alert.kind == "disk" and is_machine_disk_nearly_full())]
+
+
+def is_healthy(node: NodeView) -> bool:
+    """Whether a node is healthy, or has a warning only because this machine's disk is nearly full."""
+    has_no_other_cause = node.health is Health.WARNING and not node.behind and not node.damage
+    return node.health is Health.OK or (has_no_other_cause and is_machine_disk_nearly_full())
 
 
 async def see(feed: KafkaFeed, what: Callable[[Snapshot], bool], timeout_s: float = TIMEOUT_S) -> Snapshot:

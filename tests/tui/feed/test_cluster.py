@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Producer
 
 from tests.support.cluster import Cluster
-from tests.tui.feed.looking import gateway_alerts, see, watching
+from tests.tui.feed.looking import gateway_alerts, is_healthy, see, watching
 from tidegate.errors import RefusedError
 from tidegate_tui.model import Health, LinkState, PartitionView, Snapshot, TailFrom
 
@@ -39,7 +39,7 @@ def _is_well(picture: Snapshot) -> bool:
     return (
         bool(parts)
         and all(part.leader == part.replicas[0] and len(part.in_sync) == 3 for part in parts)
-        and all(node.reachable and not node.behind and not node.damage for node in picture.nodes)
+        and all(map(is_healthy, picture.nodes))
     )
 
 

@@ -14,7 +14,7 @@ from confluent_kafka import Producer, TopicPartition
 
 from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
 from tests.support.ports import free_port
-from tests.tui.feed.looking import gateway_alerts, see, watching
+from tests.tui.feed.looking import gateway_alerts, is_healthy, see, watching
 from tidegate.errors import ConfigError, TidegateError, UnknownStreamError
 from tidegate_tui.feed import KafkaFeed
 from tidegate_tui.model import Health, LinkState, Snapshot, Source, StreamView, TailFrom
@@ -54,9 +54,7 @@ async def test_the_numbers_of_a_picture_are_those_of_the_gateway(gateway: Gatewa
         assert picture.link.cluster_id
         (node,) = picture.nodes
         assert (node.node_id, node.address, node.reachable) == (1, gateway.address("core"), True)
-        assert (node.is_controller, picture.controller) == (True, 1)
-        disk_is_nearly_full = any((alert.subject, alert.kind) == ("node:1", "disk") for alert in picture.alerts)
-        assert node.health is (Health.WARNING if disk_is_nearly_full else Health.OK)
+        assert (node.is_controller, is_healthy(node), picture.controller) == (True, True, 1)
         assert node.answer_ms is not None
         await asyncio.to_thread(fleet.wait, 30)
         published = gateway.published()

@@ -1,0 +1,17 @@
+"""Checks the disk that holds the tests' data, because the monitor rightly warns when that disk is nearly full."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+
+from tidegate_tui.feed.edges import NEARLY_FULL
+
+_MARGIN = 0.02
+"""Other tests write and delete files between an edge's report and this check."""
+
+
+def is_machine_disk_nearly_full() -> bool:
+    """Whether a test has to tolerate alerts about the disk. Otherwise such an alert is a failure."""
+    usage = shutil.disk_usage(tempfile.gettempdir())
+    return 1 - usage.free / usage.total > NEARLY_FULL - _MARGIN
