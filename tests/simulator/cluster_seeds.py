@@ -15,7 +15,7 @@ from tests.simulator.cluster import Cluster, SimulatedNode, temporary_base
 from tests.simulator.disk import Loss
 from tests.simulator.invariants import ACKNOWLEDGED_STAYS, CONVERGES, Violation
 from tests.simulator.network import CLIENT, Weather
-from tests.simulator.virtual_loop import VirtualLoop, virtual_time
+from tests.simulator.virtual_loop import STARTS_AT_S, VirtualLoop, virtual_time
 from tests.support.history import check
 from tests.support.linearizability import explain
 from tests.support.topics_history import ABSENT, topic_step
@@ -166,20 +166,11 @@ def run_cluster_seed(seed: int, show: Callable[[str], None] | None = None, plan:
         try:
             with cluster.running():
                 loop.run(run.run())
+                # The tasks that are left are cancelled in no fixed order, so their last steps must not be counted.
+                return run.result()
         except BaseException as error:
             error.add_note("\n".join(cluster.trace.last_lines))
             raise
-        history = run.clients.history
-        return ClusterRun(
-            round(loop.time() - 1000, 3),
-            loop.steps,
-            sum(node.lives for node in cluster.nodes.values()),
-            history.acknowledged,
-            len(history.commits),
-            sum(operation.outcome == "done" for operations in run.clients.topics.values() for operation in operations),
-            run.happened(),
-            cluster.trace.digest,
-        )
 
 
 class _Run:
@@ -196,6 +187,21 @@ class _Run:
         )
         self._checked_s = 0.0
         self._actions_done: Counter[str] = Counter()
+
+    def result(self) -> ClusterRun:
+        """What the run has done so far."""
+        history = self.clients.history
+        topic_operations = [operation for operations in self.clients.topics.values() for operation in operations]
+        return ClusterRun(
+            virtual_s=round(self.loop.time() - STARTS_AT_S, 3),
+            steps=self.loop.steps,
+            lives=sum(node.lives for node in self.cluster.nodes.values()),
+            acknowledged=history.acknowledged,
+            commits=len(history.commits),
+            topic_changes=sum(operation.outcome == "done" for operation in topic_operations),
+            happened=self.happened(),
+            digest=self.cluster.trace.digest,
+        )
 
     def happened(self) -> dict[str, int]:
         """How often which fault did happen, and what came of it."""
