@@ -6,6 +6,8 @@ FROM ${BASE} AS build-edge
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends binutils ca-certificates python3 python3-pip
 COPY . /source
+# The build does not see .git. Pass the output of `python3 packaging/commit_version.py`.
+ARG TIDEGATE_BUILD_VERSION
 RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheel /source \
  && sh /source/packaging/container/assemble.sh edge
 

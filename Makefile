@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-all site-programs faults simulate check demo-lowest lint bench docs picture clean
+.PHONY: demo demo-kafka dev test test-rest test-all site-programs faults simulate check demo-lowest lint bench docs picture packages test-machines clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -55,7 +55,11 @@ dev: $(VENV)/installed
 
 # The short tests that need nothing beyond pip.
 test: $(VENV)/installed
-	$(PYTEST) --quick
+	$(PYTEST) --quick $(SELECT)
+
+# The tests that `make test` leaves out, except the few that take minutes each.
+test-rest: $(VENV)/installed
+	$(PYTEST) --not-quick -m "not long"
 
 # All tests: also faults, fleets, and other projects' programs.
 test-all: $(VENV)/installed
@@ -85,18 +89,24 @@ FIRST ?= 0
 simulate: $(VENV)/installed
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS) --first $(FIRST)
 
-# Lint, all tests except the few that take minutes each, and 100 seeds of simulated clusters beside them.
-# The seeds of consumer groups take longer, so only the tests run a few of them.
-CHECKED_LEVELS = $(addprefix --level ,raft raft-voters cluster voters)
-check: lint
-	mkdir -p build
-	nice -n 19 $(BIN)/python -m tests.simulator --seeds 25 $(CHECKED_LEVELS) >build/simulation.log 2>&1 & simulation=$$!; \
-	trap "kill $$simulation 2>/dev/null" INT TERM; \
-	$(MAKE) test-all SELECT='-m "not long"'; status=$$?; \
-	wait $$simulation || status=1; cat build/simulation.log; exit $$status
+check: lint test test-rest
+
+# Debian packages in dist/. With SIGNING_KEY, a key in your GnuPG keyring, also a signed apt repository in dist/apt/.
+# ONLY chooses packages, such as ONLY='edge:12:arm64 server:12:amd64'. See docs/how-to/install.md.
+packages: $(VENV)/installed
+	$(BIN)/python packaging/debian/build.py $(if $(SIGNING_KEY),--signing-key '$(SIGNING_KEY)') $(ONLY)
+
+# Debian machines with real systemd follow the manual, from the packages to their removal. It needs root.
+DEBIAN ?= 12
+test-machines: $(VENV)/installed
+	TIDEGATE_REQUIRE_PEERS=1 TIDEGATE_TEST_DEBIAN=$(DEBIAN) $(BIN)/pytest --exitfirst --verbose tests/machines
+
+# The peer that also syncs before each PUBACK. Debian's version can't. Without Go, the benchmarks leave it out.
+build/nats/nats-server:
+	-GOBIN=$(CURDIR)/build/nats go install github.com/nats-io/nats-server/v2@v2.15.0
 
 # With BESIDE=COMMIT that commit's edge, bridge and core are measured too, and the ratios shown.
-bench: $(VENV)/installed
+bench: $(VENV)/installed build/nats/nats-server
 	$(BIN)/python -m bench $(if $(BESIDE),--beside $(BESIDE))
 
 # The pages that are made from the code: settings, commands, metrics.

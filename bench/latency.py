@@ -1,13 +1,15 @@
-"""Measures the latency from PUBLISH to consumer at 1,000 events a second, including two disk syncs on the way."""
+"""Measures the latency from PUBLISH to consumer at 40 and 1,000 events a second, with its two disk syncs."""
 
 from __future__ import annotations
 
 import asyncio
+import random
 import socket
 import statistics
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 
 from tests.support.cluster import Cluster
@@ -20,12 +22,19 @@ from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Publish
 
-RATE_HZ = 1_000
+LOADS = (
+    ("40 events/s from 20 devices: ", 1, 40, 20),
+    ("", 1, 1_000, 1),
+    ("three nodes: ", 3, 1_000, 1),
+)
+"""The rows' prefix, core nodes, events a second, and devices."""
 SECONDS = 12
 WARM_UP_S = 2
 PAYLOAD_BYTES = 100
 
-LIMIT = """No timer runs out on the way, and garbage collections do not show. An event waits for the edge's running
+LIMIT = """At 40 events/s, an event may wait up to 80 ms to share a commit with those of other devices.
+
+At 1,000 events/s, no timer runs out on the way, and garbage collections do not show. An event waits for the running
 commit and for its own, then for the ack of the batch before, and then travels through bridge and core, which syncs.
 One small batch of a stream is on its way at a time, since each costs edge, bridge, core and consumer some
 milliseconds of processor time; here they share two cores and one disk. The run is shorter than the credit of the
@@ -35,20 +44,21 @@ milliseconds of processor time; here they share two cores and one disk. The run 
 
 def run(directory: Path) -> list[Measurement]:
     rows: list[Measurement] = []
-    for size, subject in ((1, "PUBLISH to consumer"), (3, "three nodes: PUBLISH to consumer")):
-        home = directory / str(size)
+    for prefix, size, rate_hz, devices in LOADS:
+        subject, home = f"{prefix}PUBLISH to consumer", directory / f"{size}-{rate_hz}"
         home.mkdir()
         with Cluster(home, size) as cluster, bench_gateway(home) as gateway:
             cluster.start()
             gateway.core = cluster.bootstrap
             for name in ("bridge", "edge"):
                 gateway.start(name)
-            with subprocess.Popen([sys.executable, "-m", "bench.latency", gateway.edge]) as publisher:
+            command = [sys.executable, "-m", "bench.latency", gateway.edge, str(rate_hz), str(devices)]
+            with subprocess.Popen(command) as publisher:
                 try:
-                    latencies_ms = asyncio.run(_consume(cluster.bootstrap))
+                    latencies_ms = asyncio.run(_consume(cluster.bootstrap, rate_hz))
                 finally:
                     publisher.kill()
-        note = f"{len(latencies_ms):,} events at {RATE_HZ:,} events/s"
+        note = f"{len(latencies_ms):,} events at {rate_hz:,} events/s"
         rows += [
             Measurement(subject=f"{subject}, p50", value=statistics.median(latencies_ms), unit="ms"),
             Measurement(subject=f"{subject}, p99", value=_percentile(latencies_ms, 0.99), unit="ms"),
@@ -57,20 +67,20 @@ def run(directory: Path) -> list[Measurement]:
     return rows
 
 
-async def _consume(core: str) -> list[float]:
+async def _consume(core: str, rate_hz: int) -> list[float]:
     """The latencies after the warm-up; the payload begins with when it was sent, and both clocks are one."""
     while True:
         try:
             async with Consumer(STREAM, core=core, start="earliest") as consumer:
-                return await _measure(consumer)
+                return await _measure(consumer, rate_hz)
         except UnknownStreamError:
             await asyncio.sleep(0.1)
 
 
-async def _measure(consumer: Consumer) -> list[float]:
+async def _measure(consumer: Consumer, rate_hz: int) -> list[float]:
     latencies_ms: list[float] = []
-    expected = RATE_HZ * SECONDS
-    skipped = RATE_HZ * WARM_UP_S
+    expected = rate_hz * SECONDS
+    skipped = rate_hz * WARM_UP_S
     async with asyncio.timeout(SECONDS + 30):
         async for events in consumer.batches():
             now_ns = time.monotonic_ns()
@@ -80,22 +90,26 @@ async def _measure(consumer: Consumer) -> list[float]:
     return latencies_ms[skipped:]
 
 
-def publish(edge: str) -> None:
-    """Send a packet every 1/RATE_HZ s, stamped with its time; acknowledgements are read and passed over."""
-    address = Address.parse(edge)
-    with socket.create_connection((address.host, address.port)) as connection:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.sendall(encode(Connect(client_id="bench-latency"), ProtocolVersion.V311))
-        connection.recv(4, socket.MSG_WAITALL)
+def publish(edge: str, rate_hz: int, devices: int) -> None:
+    """Send packets that are stamped with their time. Each device has the same period, and a random phase."""
+    address, period_s, chance = Address.parse(edge), devices / rate_hz, random.Random(0)
+    phases_s = sorted(chance.uniform(0, period_s) for _ in range(devices))
+    with ExitStack() as stack:
+        connections = [stack.enter_context(socket.create_connection((address.host, address.port))) for _ in phases_s]
+        for number, connection in enumerate(connections):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.sendall(encode(Connect(client_id=f"bench-latency-{number}"), ProtocolVersion.V311))
+            connection.recv(4, socket.MSG_WAITALL)
         start_s = time.monotonic()
-        for number in range(RATE_HZ * SECONDS):
-            pause_s = start_s + number / RATE_HZ - time.monotonic()
+        for number in range(rate_hz * SECONDS):
+            period, device = divmod(number, devices)
+            pause_s = start_s + period * period_s + phases_s[device] - time.monotonic()
             if pause_s > 0:
                 time.sleep(pause_s)
             payload = b"%020d" % time.monotonic_ns() + b"x" * (PAYLOAD_BYTES - 20)
-            packet = Publish(topic="bench/latency", payload=payload, qos=1, packet_id=number % 65_535 + 1)
-            connection.sendall(encode(packet, ProtocolVersion.V311))
-            _pass_over_acks(connection)
+            packet = Publish(topic="bench/latency", payload=payload, qos=1, packet_id=period % 65_535 + 1)
+            connections[device].sendall(encode(packet, ProtocolVersion.V311))
+            _pass_over_acks(connections[device])
         time.sleep(5)
 
 
@@ -111,4 +125,4 @@ def _percentile(values: list[float], fraction: float) -> float:
 
 
 if __name__ == "__main__":
-    publish(sys.argv[1])
+    publish(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))

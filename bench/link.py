@@ -23,7 +23,7 @@ from tests.support.relay import Relay
 from bench.generator import Load, generate_elsewhere
 from bench.parts import EAGER, BenchGateway, StreamEnd, bench_gateway
 from bench.report import Measurement
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 from tidegate_runtime.address import Address
 
 DAY_S = 86_400

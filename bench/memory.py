@@ -9,7 +9,7 @@ from tests.support.processes import Process
 
 from bench.parts import bench_gateway, resident_mib
 from bench.report import Measurement
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 
 DEVICES = 1_000
 SECONDS = 12.0

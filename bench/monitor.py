@@ -27,20 +27,21 @@ from itertools import count, cycle
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.tui.feed.states import last_will, presence, report
+from tests.admin.state.states import last_will, report, status_report
 from tests.tui.pictures import CORE, edge, healthy_picture, hops, integrity, stream
 from tests.tui.tail.scripted import STREAM, ScriptedFeed, event, readings
 
 from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement, print_table
 from tidegate.event import Event
+from tidegate_admin.state.feed import TailFrom
+from tidegate_admin.state.integrity import AuditResult
+from tidegate_admin.state.kafka_feed import KafkaFeed
+from tidegate_admin.state.model import Snapshot
+from tidegate_admin.state.poller import wall_ms
+from tidegate_admin.state.readers import TAIL_LIMITS
 from tidegate_tui.app import MonitorApp
-from tidegate_tui.feed import KafkaFeed
-from tidegate_tui.feed.integrity import AuditResult
-from tidegate_tui.feed.poller import wall_ms
-from tidegate_tui.feed.readers import TAIL_LIMITS
 from tidegate_tui.gc_schedule import SEARCH_MS_MAX
-from tidegate_tui.model import Snapshot, TailFrom
 from tidegate_tui.symbols import UNICODE
 
 SECONDS = 30.0
@@ -285,7 +286,9 @@ class _FleetFeed(KafkaFeed):
 
     def _report(self, name: str, stored: int) -> None:
         quiet = {"watched": False, "interval_ms": 6 * 3_600_000}
-        status = presence(name, time_ms=wall_ms(), stored=stored, freed=stored, devices=5, started_ms=None, **quiet)
+        status = status_report(
+            name, time_ms=wall_ms(), stored=stored, freed=stored, devices=5, started_ms=None, **quiet
+        )
         report(self._state, status, wall_ms())
         self._changed.set()
 

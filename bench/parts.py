@@ -13,8 +13,8 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 
-from tidegate_cli.local import topology
-from tidegate_cli.local.topology import STREAM
+from tidegate_devtools.local import topology
+from tidegate_devtools.local.topology import STREAM
 
 EAGER = ("--reconnect-delay-max-s", "0.2")
 """The reconnect option, under the name that every version of the edge knows."""

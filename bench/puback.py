@@ -12,7 +12,7 @@ import ssl
 import statistics
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 
 from tests.support.certificates import Authority, tls_options
@@ -36,7 +36,12 @@ TURNS = 7
 TURN_S = 1.0
 WARM_UP_S = 0.2
 
+NATS = Path(__file__).parents[1] / "build" / "nats" / "nats-server"
+"""`make bench` builds it."""
+SYNCED_PEER_LOADS = (SiteLoad(devices=1), SiteLoad(devices=20))
+"""NATS syncs each message separately, so its rate is no higher with more devices."""
 SITE_LOADS = (
+    *SYNCED_PEER_LOADS,
     SiteLoad(devices=200),
     SiteLoad(devices=1_000),
     SiteLoad(devices=200, has_properties=True),
@@ -51,6 +56,10 @@ STORED_BYTES = 115
 
 MOSQUITTO_LIMITS = "max_inflight_messages 0\nmax_queued_messages 0"
 
+LIMIT = """With few devices, each PUBACK waits for a whole commit: Python prepares the transaction, SQLite's thread
+writes and syncs it, and each thread has to wake the other. With many devices, the interpreter limits the rate.
+"""
+
 
 def run(directory: Path) -> list[Measurement]:
     rows = [*site_rows(directory / "site"), _sqlite_alone(directory)]
@@ -64,7 +73,7 @@ def run(directory: Path) -> list[Measurement]:
 
 
 def site_rows(directory: Path) -> list[Measurement]:
-    """The edge and mosquitto take turns under each load, because a machine's speed drifts."""
+    """The edge and its peers take turns under each load, because a machine's speed drifts."""
     directory.mkdir()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -78,18 +87,26 @@ def site_rows(directory: Path) -> list[Measurement]:
     with (
         _edge(directory, options, env) as edge,
         mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config) as mosquitto,
+        _nats(directory, "always") if NATS.exists() else nullcontext() as nats,
     ):
+        if nats is None:
+            print(f"NATS is left out, because {NATS} is missing. `make bench` builds it if Go is installed.")
         for load in SITE_LOADS:
-            ports = (edge_tls, mosquitto_tls) if load.has_tls else (Address.parse(edge).port, mosquitto)
+            ports = [edge_tls, mosquitto_tls] if load.has_tls else [Address.parse(edge).port, mosquitto]
+            peers = [("mosquitto", "in memory")]
+            if nats is not None and load in SYNCED_PEER_LOADS:
+                ports.append(Address.parse(nats).port)
+                peers.append(("NATS", "JetStream file, synced before each PUBACK"))
             turns = [
                 [pubacks_per_second(load, port, tls, seconds=TURN_S, warm_up_s=WARM_UP_S) for port in ports]
                 for _ in range(SITE_TURNS)
             ]
-            ours, theirs = map(statistics.median, zip(*turns, strict=True))
-            note = f"on disk before each PUBACK; {ours / theirs:.2f} of mosquitto's rate"
+            rates = [statistics.median(column) for column in zip(*turns, strict=True)]
+            ratios = [f"{rates[0] / rate:.2f} of {name}" for (name, _), rate in zip(peers, rates[1:], strict=True)]
+            servers = [("tidegate edge", f"on disk before each PUBACK; {', '.join(ratios)}"), *peers]
             rows += [
-                Measurement(subject=f"tidegate edge, {load}", value=ours, unit="PUBACK/s", note=note),
-                Measurement(subject=f"mosquitto, {load}", value=theirs, unit="PUBACK/s", note="in memory"),
+                Measurement(subject=f"{name}, {load}", value=rate, unit="PUBACK/s", note=note)
+                for (name, note), rate in zip(servers, rates, strict=True)
             ]
     return rows
 
@@ -104,7 +121,7 @@ def _in_turns(directory: Path, clients: int, *, is_varied: bool) -> list[Measure
         servers["mosquitto, persistence on", "saves to disk now and then"] = _mosquitto(
             directory / "on", persistence=True
         )
-    if not is_varied and shutil.which("nats-server"):
+    if not is_varied and NATS.exists():
         for interval, note in (("2m", "every 2 minutes (its default)"), ("always", "before each PUBACK")):
             servers[f"NATS, sync_interval {interval}", f"JetStream file, synced {note}"] = _nats(directory, interval)
     with ExitStack() as stack:
@@ -158,7 +175,7 @@ def _nats(directory: Path, sync_interval: str) -> Iterator[str]:
         f'server_name: bench\nlisten: "127.0.0.1:{free_port()}"\nmqtt {{ listen: "127.0.0.1:{port}" }}\n'
         f'jetstream {{ store_dir: "{store}", sync_interval: {sync_interval} }}\n'
     )
-    with Process(["nats-server", "-c", str(config)], store.with_suffix(".log")):
+    with Process([str(NATS), "-c", str(config)], store.with_suffix(".log")):
         wait_until(lambda: accepts_connections(port), 10, "nats-server listens")
         _leave_a_subscription(port)
         yield f"127.0.0.1:{port}"
@@ -169,7 +186,7 @@ def _leave_a_subscription(port: int) -> None:
     with socket.create_connection(("127.0.0.1", port), timeout=10) as connection:
         connection.sendall(encode(Connect(client_id="reader", clean_start=False), ProtocolVersion.V311))
         connection.recv(4, socket.MSG_WAITALL)
-        wanted = Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter="bench/#", qos=1),))
+        wanted = Subscribe(packet_id=1, subscriptions=(Subscription(topic_filter="#", qos=1),))
         connection.sendall(encode(wanted, ProtocolVersion.V311))
         assert connection.recv(5, socket.MSG_WAITALL)[:1] == b"\x90", "SUBACK"
 

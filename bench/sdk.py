@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import statistics
 import time
+from operator import truediv
 from pathlib import Path
 
 import confluent_kafka
@@ -14,11 +16,12 @@ from bench.report import Measurement
 from tidegate import BlockingConsumer, Consumer
 
 EVENTS = 60_000
-ROUNDS = 3
+ROUNDS = 7
 STREAM = "sdk"
 
 LIMIT = """The SDK builds an `Event` for each record, and reads each attribute through a property. Rates are events per
-second of the reading process's CPU time, librdkafka's threads included."""
+second of the reading process's CPU time, librdkafka's threads included. A ratio is the median of the rounds' ratios.
+The aim is 0.7 in batches."""
 
 
 def run(directory: Path) -> list[Measurement]:
@@ -34,14 +37,17 @@ def run(directory: Path) -> list[Measurement]:
         _fill(gateway.core)
         for _ in range(ROUNDS):
             for name, loop in loops.items():
+                gc.collect()  # otherwise one loop pays for a full collection that the others have caused
                 began_s = time.process_time()
                 assert loop(gateway.core) == EVENTS * (EVENTS + 1) // 2
                 rates[name].append(EVENTS / (time.process_time() - began_s))
-    medians = {name: statistics.median(values) for name, values in rates.items()}
-    plain = medians["plain confluent-kafka"]
+    plain = rates["plain confluent-kafka"]
+    ratios = {name: statistics.median(map(truediv, values, plain)) for name, values in rates.items()}
     return [
-        Measurement(subject=name, value=rate, unit="events/s", note=f"{rate / plain:.2f} of the plain loop")
-        for name, rate in medians.items()
+        Measurement(
+            subject=name, value=statistics.median(values), unit="events/s", note=f"{ratios[name]:.2f} of the plain loop"
+        )
+        for name, values in rates.items()
     ]
 
 

@@ -44,7 +44,9 @@ class SiteLoad:
             ", TLS": self.has_tls,
             ", a subscriber": self.has_subscriber,
         }
-        return f"{self.devices:,} devices" + "".join(text for text, is_set in extras.items() if is_set)
+        return f"{self.devices:,} device{'s' * (self.devices > 1)}" + "".join(
+            text for text, is_set in extras.items() if is_set
+        )
 
     @property
     def version(self) -> ProtocolVersion:

@@ -14,7 +14,7 @@ from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 
 from bench.report import Measurement
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 
 STARTS = 7
 

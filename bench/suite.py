@@ -42,7 +42,7 @@ Each has `run(directory)`, which returns measurements. The first paragraph of it
 its optional `LIMIT` names the bottleneck.
 """
 
-COMPARED: Final = ("puback", "drain", "kafka", "cluster", "latency", "startup", "memory")
-"""The benchmarks that use only what every version of edge, bridge and node supports."""
+COMPARED: Final = ("puback", "drain", "wear", "kafka", "cluster", "latency", "startup", "memory")
+"""The benchmarks that can also run on the edge, bridge and node of an earlier commit."""
 
 RESULTS: Final = Path(__file__).parent / "results"

@@ -1,10 +1,14 @@
-"""Measures an event's SD card writes and CPU time on an edge at a real site's rate, compared with mosquitto."""
+"""Measures an event's SD card writes and CPU time on an edge at a real site's rate, compared with mosquitto, and the
+bridge's CPU time for each batch.
+"""
 
 from __future__ import annotations
 
+import re
 import sys
 import time
 from pathlib import Path
+from urllib.request import urlopen
 
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
@@ -12,15 +16,21 @@ from tests.support.processes import Process, TidegatePart, accepts_connections, 
 
 from bench.parts import bench_gateway, cpu_seconds
 from bench.report import Measurement
+from tidegate_devtools.local import topology
 
 DEVICES = 20
 EVENTS_PER_S = 40
 WARM_UP_S = 3
 SECONDS = 15
 
-LIMIT = """An event that comes alone pays for a whole commit, batch and acknowledgement: seven rounds of the event loop
-and a hop to SQLite's thread. Beside the commit no function stands out. The figure moves with the load on the host,
-between 1.8 and 3 ms. Gathering shares all of it.
+EDGES = {
+    "default settings": (),
+    "a commit for each event": ("--disk-write-budget-gb-day", "0"),
+    "commits batched for 100 ms": ("--commit-interval-ms", "100"),
+}
+
+LIMIT = """An event that is committed alone pays for a whole commit, batch and acknowledgement. The edge wakes up four
+times for it, with cold CPU caches, and no function stands out. Events that share a commit share nearly all of that.
 """
 
 
@@ -28,14 +38,25 @@ def run(directory: Path) -> list[Measurement]:
     rows: list[Measurement] = []
     with bench_gateway(directory) as gateway:
         gateway.start("core")
-        gateway.start("bridge")
-        for interval_ms, how in ((0, "each event synced"), (100, "gathering 100 ms")):
-            name = f"edge-{interval_ms}"
-            arguments = ["edge", "--id", name, "--listen", "127.0.0.1:0", "--data-dir", str(directory / name)]
-            arguments += ["--uplink", f"mqtt://{gateway.bridge}", "--commit-interval-ms", str(interval_ms)]
+        arguments = topology.bridge(gateway.bridge, gateway.core, "--metrics-listen", "127.0.0.1:0")
+        bridge = gateway.stack.enter_context(TidegatePart(arguments, directory, name="bridge"))
+        metrics = bridge.wait_ready()["metrics"]
+        for number, (how, options) in enumerate(EDGES.items()):
+            name = f"edge-{number}"
+            arguments = topology.edge(name, "127.0.0.1:0", gateway.bridge, directory / name, *options)
             with TidegatePart(arguments, directory, name=name) as edge:
-                rows += _measure(directory, f"tidegate edge, {how}", edge.wait_ready()["listen"], edge.pid)
+                listen = edge.wait_ready()["listen"]
+                batches, cpu_s = _batches(metrics), cpu_seconds(bridge.pid)
+                rows += _measure(directory, f"tidegate edge, {how}", listen, edge.pid)
+                batch_ms = 1000 * (cpu_seconds(bridge.pid) - cpu_s) / (_batches(metrics) - batches)
+                rows.append(Measurement(subject=f"its bridge, {how}: CPU", value=batch_ms, unit="ms/batch"))
     return rows + _mosquitto(directory)
+
+
+def _batches(metrics: str) -> float:
+    with urlopen(f"http://{metrics}/metrics", timeout=10) as response:
+        (count,) = re.findall(rb"^tidegate_bridge_batches_total (\S+)", response.read(), re.MULTILINE)
+    return float(count)
 
 
 def _mosquitto(directory: Path) -> list[Measurement]:

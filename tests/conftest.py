@@ -43,20 +43,21 @@ WAITING = {
     "tests/sim/test_fleet_and_endpoint.py",
     "tests/sinks/test_mqtt.py",
     "tests/sinks/test_postgres.py",
-    "tests/tui/feed/test_audit.py",
-    "tests/tui/feed/test_cluster.py",
-    "tests/tui/feed/test_one_node.py",
+    "tests/admin/state/test_audit.py",
+    "tests/admin/state/test_cluster.py",
+    "tests/admin/state/test_one_node.py",
     "tests/tui/tail/test_stories.py",
 }
 """They wait for elections, rebalances and timeouts, and compute for a fifth of their time."""
 
 
-NOT_QUICK = ("tests/e2e/", "tests/faults/", "tests/interop/")
+NOT_QUICK = ("tests/e2e/", "tests/faults/", "tests/interop/", "tests/machines/")
 """These folders run whole gateways, inject faults or use other projects' programs. Only `make test-all` runs them."""
 
 
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="run only the short tests that need nothing beyond pip")
+    parser.addoption("--not-quick", action="store_true", help="run only the tests that --quick leaves out")
 
 
 def pytest_configure(config):
@@ -75,10 +76,14 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_collection_modifyitems(config, items):
-    if config.getoption("quick"):
-        left_out = {item for item in items if item.get_closest_marker("slow") or item.get_closest_marker("peer")}
+    if config.getoption("quick") or config.getoption("not_quick"):
+        left_out = {item for item in items if _is_quick(item) != config.getoption("quick")}
         config.hook.pytest_deselected(items=list(left_out))
         items[:] = [item for item in items if item not in left_out]
+
+
+def _is_quick(item):
+    return not (item.nodeid.startswith(NOT_QUICK) or any(map(item.get_closest_marker, ("slow", "long", "peer"))))
 
 
 class Scheduling(LoadFileScheduling):

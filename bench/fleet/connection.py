@@ -11,12 +11,12 @@ from typing import Protocol
 
 from bench.fleet.loop import Loop
 from tidegate_edge.uplink.broker_client import (
-    CONNECT_TIMEOUT_S,
     GREETING_TIMEOUT_S,
     HANDSHAKE_TIMEOUT_S,
     INBOUND_BYTES_MAX,
 )
 from tidegate_edge.uplink.link import GIVE_UP_S
+from tidegate_runtime.proxy import CONNECT_TIMEOUT_S
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import (
     PACKET_ID_MAX,

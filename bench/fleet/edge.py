@@ -18,7 +18,7 @@ from functools import partial
 
 from bench.fleet.connection import Connection
 from bench.fleet.loop import Loop
-from tidegate_cli.local.topology import STREAM
+from tidegate_devtools.local.topology import STREAM
 from tidegate_edge.uplink.broker_client import GREETING_TIMEOUT_S
 from tidegate_edge.uplink.link import RetransmissionTimeout
 from tidegate_edge.uplink.outputs import Reconnect
@@ -131,7 +131,7 @@ class Edge:
             client_id=client_id(self.name),
             version=self._version,
             keep_alive_s=_KEEPALIVE_S,
-            will=Will(topic=self._topics[UplinkKind.PRESENCE], payload=will, qos=1, retain=True),
+            will=Will(topic=self._topics[UplinkKind.STATUS_REPORT], payload=will, qos=1, retain=True),
         )
         self._connection = Connection(self._loop, self, connect, [self._topics[kind] for kind in TO_EDGE], self._tls)
         self._connection.open(self._source, self._port)
@@ -164,7 +164,8 @@ class Edge:
         if connection is None or connection.is_closed or self._is_welcomed:
             return
         is_repeated = self._handshake.pending is not None
-        output = self._handshake.next_output(1000 * time.monotonic(), wants_producer_id=self._producer is None)
+        for_streams = frozenset(_STREAMS if self._producer is None else ())
+        output = self._handshake.next_output(1000 * time.monotonic(), for_streams)
         if isinstance(output, Reconnect):
             connection.fail("no handshake")
             return
@@ -317,7 +318,7 @@ class Edge:
             ],
         }
         payload = json.dumps(fields, separators=(",", ":")).encode()
-        self._connection.publish(self._topics[UplinkKind.PRESENCE], payload, retain=True)
+        self._connection.publish(self._topics[UplinkKind.STATUS_REPORT], payload, retain=True)
 
 
 def _wall_ms() -> int:

@@ -17,11 +17,11 @@ from tests.support.ports import free_ports
 from tests.support.processes import Process, TidegatePart, wait_until
 
 from bench.apache_kafka import SERVER_OPTIONS, require_java
+from tidegate_admin.ca.authority import read_authority
+from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_cli.local import topology
-from tidegate_cli.local.processes import TIDEGATE
-from tidegate_cli.pki import read_authority
-from tidegate_cli.sites import SiteOffice
+from tidegate_devtools.local import topology
+from tidegate_devtools.local.processes import TIDEGATE
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.enrolment.signing import Signer, Statement, fingerprint, new_key, pem
 from tidegate_runtime.enrolment.site_list import SiteRecord
@@ -106,7 +106,9 @@ class FleetGateway:
     def _secure(self, join: str) -> list[str]:
         """Create the CAs and the servers' certificates, and return the core's options."""
         authority = Authority(self._directory / "pki")
-        self._site_authority = SiteOffice(authority.directory).open(join=join, uplink=f"mqtts://127.0.0.1:{self.port}")
+        self._site_authority = SiteRegistry(authority.directory).open(
+            join=join, uplink=f"mqtts://127.0.0.1:{self.port}"
+        )
         admin = authority.identity("admin", role="admin")
         self._login = tls_options(admin)
         self._client |= {

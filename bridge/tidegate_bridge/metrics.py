@@ -19,7 +19,7 @@ from tidegate_wire.uplink.commands import Status
 from tidegate_wire.uplink.status_report import StatusReport
 
 EDGES_SHOWN_MAX: Final = 1_000
-"""The most edges that get their own time series, 15 each.
+"""The most edges that get their own time series, 16 each.
 
 The limit exists because edges choose their names. The edges that joined first are shown, so that a series does not come
 and go.
@@ -80,6 +80,26 @@ EDGE_LOST: Final = counter(
     "edge",
 )
 EDGE_REMOVED: Final = gauge("tidegate_bridge_edge_removed", "1 for an edge that was permanently removed.", "edge")
+ADMITS_EDGES: Final = gauge("tidegate_bridge_admits_edges", "0 while the bridge refuses every edge, otherwise 1.")
+EDGE_REFUSED: Final = gauge(
+    "tidegate_bridge_edge_refused", "1 for an edge whose connection or events the bridge refuses at present.", "edge"
+)
+EDGE_UNREPORTED: Final = gauge(
+    "tidegate_bridge_edge_never_reported", "1 for a site that has joined, and has never reported.", "edge"
+)
+MACHINES_WAITING: Final = gauge(
+    "tidegate_bridge_machines_waiting",
+    "New machines that wait for the operator, because they need `approval` or their `name` is taken.",
+    "reason",
+)
+EDGE_LACKS_ACCOUNTS: Final = gauge(
+    "tidegate_bridge_edge_lacks_accounts", "1 if the edge has lost its device accounts, otherwise 0.", "edge"
+)
+EDGE_UPGRADE_FAILED: Final = gauge(
+    "tidegate_bridge_edge_upgrade_failed",
+    "1 if the edge's last upgrade failed or was rolled back, otherwise 0.",
+    "edge",
+)
 EDGES_LEFT_OUT: Final = gauge(
     "tidegate_bridge_edges_left_out",
     f"Edges without time series of their own, because only {EDGES_SHOWN_MAX} get them.",
@@ -183,6 +203,12 @@ METRICS: Final = (
     EDGE_BACKLOG_BYTES,
     EDGE_LOST,
     *(metric for metric, _ in EDGE_FIGURES),
+    ADMITS_EDGES,
+    EDGE_REFUSED,
+    EDGE_UNREPORTED,
+    MACHINES_WAITING,
+    EDGE_LACKS_ACCOUNTS,
+    EDGE_UPGRADE_FAILED,
     EDGE_REMOVED,
     EDGES_LEFT_OUT,
 )
@@ -226,6 +252,10 @@ class BridgeMetrics:
             CORE_CONNECTIONS.of(service.core_connections),
             OPEN_COMMANDS.by({stage.name.lower(): count for stage, count in service.downlink.count_open().items()}),
             COMMAND_OUTCOMES.by({status.value: service.downlink.written[status] for status in Status}),
+            ADMITS_EDGES.of(not service.closed_because()),
+            EDGE_REFUSED.by(dict.fromkeys(islice(service.refused_edges(), EDGES_SHOWN_MAX), 1)),
+            EDGE_UNREPORTED.by(dict.fromkeys(service.unreported_sites(), 1)),
+            MACHINES_WAITING.by({"approval": len([*service.waiting()]), "name": len([*service.contested()])}),
             *_of_edges(service.roster),
         ]
 
@@ -264,6 +294,15 @@ def _of_edges(roster: EdgeRoster) -> list[Reading]:
         EDGE_LAST_ONLINE.by(_known({name: edge.last_online_s(now_s) for name, edge in shown.items()})),
         EDGE_BACKLOG_EVENTS.by({name: edge.figures.backlog_events for name, edge in shown.items()}),
         EDGE_BACKLOG_BYTES.by({name: edge.figures.backlog_bytes for name, edge in shown.items()}),
+        EDGE_LACKS_ACCOUNTS.by(
+            {
+                name: edge.figures.lacks_accounts(had_accounts=name in roster.had_accounts)
+                for name, edge in shown.items()
+            }
+        ),
+        EDGE_UPGRADE_FAILED.by(
+            {name: bool(edge.figures.upgrade and edge.figures.upgrade.has_failed) for name, edge in shown.items()}
+        ),
         EDGE_LOST.by({name: edge.figures.lost_events for name, edge in shown.items()}),
         *(
             metric.by(_known({name: read(edge.figures) for name, edge in shown.items()}))

@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from random import SystemRandom
+from typing import TYPE_CHECKING
 
 import structlog
 
@@ -22,11 +23,19 @@ from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.gc_pacing import paced_collections
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
+from tidegate_runtime.tasks import spawn_awaited, supervised
+from tidegate_runtime.tls.acceptor import Guest
 from tidegate_runtime.tls.identity import read_certificate
+
+if TYPE_CHECKING:
+    from tidegate_bridge.sites.enrolment import Sites
+
+_NO_BROKER = "it is not connected to its broker, or the broker refuses its subscription"
 
 _log = structlog.get_logger()
 
 
+@supervised()
 async def run(settings: BridgeSettings) -> None:
     """Serve until cancelled, and then answer the batches in flight for at most a few seconds.
 
@@ -57,29 +66,39 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
         gate=gate,
     )
     service = UplinkService(settings, transport.publish, chance=chance)
+    service.closed_because = lambda: gate.closed_because
     fence = MoveFence(service.client)
     async with (
         service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
-        _sites(settings, service, transport.forget, gate) as further,
+        _sites(settings, service, transport.forget, gate) as (sites, further),
     ):
         if identity is not None:
             uses_roles = read_certificate(identity.certificate).role is not None
             roles = EdgeRoles(service.client, uses_roles=uses_roles, edges_without_role=settings.edges_without_role)
             gate.checks.append(roles.check)
+
+        async def start(setting: str, at: Address, guest: Guest | None = None) -> str:
+            try:
+                return str(await transport.start(service, at, guest))
+            except OSError as error:
+                hint = "choose another port, or stop what uses it"
+                if isinstance(error, PermissionError):
+                    hint = "`tidegate bridge install` gives the service the right to use a port below 1024"
+                raise BridgeConfigError(f"{setting} = {at}: {error.strerror or error}", hint=hint) from error
+
+        listening = await start("listen", address)
         try:
-            listening = await transport.start(service, address)
-        except OSError as error:
-            raise BridgeConfigError(
-                f"listen = {address}: {error.strerror or error}", hint="choose another port, or stop what uses it"
-            ) from error
-        try:
+            if sites is not None and (shared := settings.shared_listen):
+                further["shared_listen"] = await start("shared_listen", Address.parse(shared), sites.guest)
             core = list(settings.core)
-            announce_ready(settings.ready_file, listen=str(listening), core=core, metrics=metrics_at, **further)
-            _log.info("bridge_listens", address=str(listening), core=settings.core)
+            announce_ready(settings.ready_file, listen=listening, core=core, metrics=metrics_at, **further)
+            _log.info("bridge_listens", address=listening, core=settings.core)
             raise await fence.until_closed()
         finally:
             await service.drain()
+            if sites is not None:
+                sites.listener.close()  # the shared port closes only after its connections
             await transport.close()
             _log.info("bridge_stopped", **service.stats.to_log())
 
@@ -94,11 +113,13 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
     )
 
     service = UplinkService(settings, transport.publish, chance=chance)
+    gate = UplinkGate()
+    service.closed_because = lambda: gate.closed_because or ("" if transport.is_up else _NO_BROKER)
     fence = MoveFence(service.client)
     async with (
         service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
-        _sites(settings, service, transport.forget, gate := UplinkGate()) as further,
+        _sites(settings, service, transport.forget, gate) as (_, further),
     ):
 
         def ready() -> None:
@@ -111,7 +132,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
             await gate.opened.wait()
             await transport.run(service, ready)
 
-        running, closed = asyncio.create_task(serve()), asyncio.create_task(fence.until_closed())
+        running, closed = spawn_awaited(serve()), spawn_awaited(fence.until_closed())
         try:
             await asyncio.wait((running, closed), return_when=asyncio.FIRST_COMPLETED)
             if closed.done():
@@ -128,13 +149,14 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
 @contextlib.asynccontextmanager
 async def _sites(
     settings: BridgeSettings, service: UplinkService, forget: Callable[[str], None], gate: UplinkGate
-) -> AsyncIterator[dict[str, str | None]]:
-    """Serve site enrolment, and yield its entries for the ready file."""
+) -> AsyncIterator[tuple[Sites | None, dict[str, str | None]]]:
+    """Serve site enrolment, and yield it with its entries for the ready file."""
     if settings.site_authority is None and settings.join_listen is None:
-        yield {}
+        yield None, {}
         return
     from tidegate_bridge.sites.enrolment import Sites  # noqa: PLC0415 # other bridges need not load cryptography
 
     service.forget = forget
-    async with Sites(settings, service, gate).serving() as listening:
-        yield {"join_listen": listening}
+    sites = Sites(settings, service, gate)
+    async with sites.serving() as listening:
+        yield sites, {"join_listen": listening}

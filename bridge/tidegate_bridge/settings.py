@@ -104,6 +104,12 @@ class BridgeSettings(BaseModel):
         examples=["0.0.0.0:8884"],
         description="HOST:PORT at which sites enrol and renew their certificates. Needs site_authority.",
     )
+    shared_listen: str | None = Field(
+        default=None,
+        examples=["0.0.0.0:443"],
+        description="An additional HOST:PORT that serves as both listen and join_listen, for sites that can reach only "
+        "one port. Needs listen and site_authority.",
+    )
     join: str | None = Field(
         default=None,
         examples=["bridge-1.example:8884"],
@@ -242,7 +248,15 @@ class BridgeSettings(BaseModel):
     @property
     def advertised_join(self) -> str:
         """The address at which edges reach `join_listen`, or empty if it is not known."""
-        if self.advertise is None or self.join_listen is None or not (port := Address.parse(self.join_listen).port):
+        return self._advertised(self.join_listen)
+
+    @property
+    def advertised_shared(self) -> str:
+        """The same for `shared_listen`."""
+        return self._advertised(self.shared_listen)
+
+    def _advertised(self, listen: str | None) -> str:
+        if self.advertise is None or listen is None or not (port := Address.parse(listen).port):
             return ""
         return str(Address(Address.parse(self.advertise).host, port))
 
@@ -253,7 +267,7 @@ class BridgeSettings(BaseModel):
             raise ValueError(f"edges can't connect to {address}: give this machine's DNS name or address, and a port")
         return value
 
-    @field_validator("listen", "advertise", "metrics_listen", "join_listen", "join")
+    @field_validator("listen", "advertise", "metrics_listen", "join_listen", "shared_listen", "join")
     @classmethod
     def _check_listen(cls, value: str | None) -> str | None:
         return None if value is None else str(Address.parse(value))
@@ -306,6 +320,8 @@ class BridgeSettings(BaseModel):
             raise ValueError("a bridge either listens itself or subscribes at a broker: set one of listen and broker")
         if self.advertise is not None and self.listen is None:
             raise ValueError("advertise needs listen: edges don't connect to a bridge that subscribes at a broker")
+        if self.shared_listen is not None and (self.listen is None or self.site_authority is None):
+            raise ValueError("shared_listen needs listen and site_authority: it serves both uplinks and joining sites")
         if self.join is not None and self.site_authority is None:
             raise ValueError("join needs site_authority: give it the file site-authority.crt from the CA's folder")
         _ = self.tls_identity  # raises where one of its three settings is missing

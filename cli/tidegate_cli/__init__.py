@@ -1,1 +1,1 @@
-"""Implements the `tidegate` command. `commands` parses the command line, and the other modules do the work."""
+"""Implements the `tidegate` command, which parses options, calls the other packages, and prints the results."""

@@ -3,52 +3,41 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict
 from typing import Any, Final
 
+from tidegate.site_state import SiteState
+from tidegate_admin.cluster.stream_changes import is_internal
+from tidegate_admin.machine.backup.report import BackupReport
+from tidegate_admin.state.model import EdgeView, Health, Snapshot, Source, StreamView, worst_edges
+from tidegate_admin.state.upgrades import upgrade_progress
+from tidegate_admin.units import age, number_of, size, span
 from tidegate_cli.commands.terminal import number, printable, table
-from tidegate_cli.stream_changes import is_internal
-from tidegate_tui.model import Alert, EdgeView, Health, Snapshot, Source, StreamView, worst_edges
-from tidegate_tui.units import age, number_of, size, span
 
 ROWS_MAX: Final = 3
 ALERTS_MAX: Final = 4
-"""With these limits, the text has at most 24 lines."""
+"""With these limits, the text has at most 24 lines, and one more each for the backup, an upgrade and a note."""
 
-_NEEDED: Final = (Source.STREAMS, Source.EDGES, Source.BRIDGES, Source.GROUPS, Source.LOSSES)
-
-
-def attention(snapshot: Snapshot) -> list[Alert]:
-    """Return the monitor's alerts, after one for each kind of data that could not be read."""
-    unread = [
-        Alert(
-            health=Health.WARNING,
-            text=f"The state of {source.value} is not known: {error}",
-            subject=f"status:{source.value}",
-            kind="unreadable",
-            since_ms=snapshot.now_ms,
-        )
-        for source in _NEEDED
-        if (error := snapshot.freshness[source].error)
-    ]
-    lagging = [alert for alert in snapshot.alerts if alert.kind == "behind" and alert.subject.startswith("stream:")]
-    if len(lagging) < 2:
-        return [*unread, *snapshot.alerts]
-    # One slow node makes every stream lag, and a line for each would hide the other alerts.
-    text = f"{number_of(len(lagging), 'streams')} have lagging replicas. Run `tidegate stream describe` to see where."
-    summary = replace(lagging[0], subject="stream:", text=text)
-    return [*unread, *(summary if one is lagging[0] else one for one in snapshot.alerts if one not in lagging[1:])]
+_NEVER_REPORTED: Final = {"state": SiteState.UNKNOWN, "note": ""} | dict.fromkeys(
+    ("backlog_events", "estimated_backlog_events", "lost_events", "devices_connected", "reported_ms", "upgrade")
+)
 
 
-def to_text(snapshot: Snapshot, cluster: str, *, everything: bool) -> str:
+def to_text(snapshot: Snapshot, cluster: str, backup: BackupReport | None = None, *, everything: bool) -> str:
     """Return the summary, the sites and groups that are worst off, and the alerts."""
-    edges = [one for one in snapshot.edges if everything or one.health is not Health.OK or one.held_events]
+    edges = [
+        one
+        for one in snapshot.edges
+        if everything or one.health is not Health.OK or one.held_events or _is_upgrading(one)
+    ]
     edges = worst_edges(edges, len(edges) if everything else ROWS_MAX)
     groups = sorted(snapshot.groups, key=lambda group: -(group.lag_events or 0))
     groups = groups if everything else [group for group in groups if group.lag_events][:ROWS_MAX]
-    parts = [table((), _summary(snapshot, cluster))]
-    if edges:
-        rows = [(one.name, one.status_word, _backlog(one), age(one.reported_at_ms, snapshot.now_ms)) for one in edges]
+    summary = _summary(snapshot, cluster) + ([("backup", backup.summary(snapshot.now_ms))] if backup else [])
+    parts = [table((), summary + _notes(snapshot.edges, everything=everything))]
+    rows = [(one.name, one.status_word, _backlog(one), age(one.reported_at_ms, snapshot.now_ms)) for one in edges]
+    rows += [(name, SiteState.UNKNOWN, "-", "never") for name in snapshot.unreported_sites]
+    if rows := rows if everything else rows[:ROWS_MAX]:
         parts.append(table(("site", "state", "backlog", "last report"), rows, right={"backlog", "last report"}))
     if groups:
         lags = [
@@ -56,9 +45,9 @@ def to_text(snapshot: Snapshot, cluster: str, *, everything: bool) -> str:
             for one in groups
         ]
         parts.append(table(("group", "members", "lag", "behind by"), lags, right={"members", "lag", "behind by"}))
-    alerts = attention(snapshot)
+    alerts = snapshot.alerts
     shown = alerts if everything or len(alerts) <= ALERTS_MAX + 1 else alerts[:ALERTS_MAX]
-    lines = [f"- {printable(alert.text)}" for alert in shown]
+    lines = [f"- {printable(alert.line)}" for alert in shown]
     if len(shown) < len(alerts):
         lines.append("- There is more. Run `tidegate status --all`.")
     return "\n\n".join([*parts, "\n".join(["Needs attention:", *lines]) if lines else "Nothing needs attention."])
@@ -75,17 +64,32 @@ def _summary(snapshot: Snapshot, cluster: str) -> list[tuple[str, str]]:
     backlog = number_of(sum(edge.held_events for edge in edges), "events")
     about = "about " * any(edge.estimated_backlog_events for edge in edges)
     lag = number_of(sum(group.lag_events or 0 for group in groups), "events")
+    are_online = [edge.state is SiteState.ONLINE for edge in edges] + [False] * len(snapshot.unreported_sites)
+    waiting = f", {len(snapshot.waiting_sites):,} waiting for approval" * bool(snapshot.waiting_sites)
+    disks = ", disks not known" * bool(snapshot.freshness[Source.DISKS].error)
     return [
-        ("nodes", f"{_online([node.reachable for node in snapshot.nodes])}, {cluster}"),
-        known(Source.BRIDGES, _online([bridge.health is not Health.DOWN for bridge in snapshot.bridges])),
-        known(Source.EDGES, f"{_online([edge.state == 'online' for edge in edges])}, backlog {about}{backlog}"),
+        ("nodes", f"{_share([node.reachable for node in snapshot.nodes])} up, {cluster}{disks}"),
+        known(Source.BRIDGES, f"{_share([bridge.health is not Health.DOWN for bridge in snapshot.bridges])} up"),
+        known(Source.EDGES, f"{_share(are_online)} online{waiting}, backlog {about}{backlog}"),
+        *[("upgrade", printable(progress)) for progress in [upgrade_progress(edges)] if progress],
         known(Source.STREAMS, f"{len(streams):,}, with {number_of(sum(s.events for s in streams), 'events')}{stored}"),
         known(Source.GROUPS, f"{len(groups):,}, lag {lag}"),
     ]
 
 
-def _online(states: Sequence[bool]) -> str:
-    return f"{sum(states):,} of {len(states):,} online"
+def _notes(edges: Sequence[EdgeView], *, everything: bool) -> list[tuple[str, str]]:
+    notes = [f"{one.name}: {one.note}" for one in edges if one.note]
+    if notes[1:] and not everything:
+        notes = [f"{notes[0]} (--all lists the notes of {len(notes):,} sites)"]
+    return [("note", text) for text in notes]
+
+
+def _is_upgrading(edge: EdgeView) -> bool:
+    return edge.upgrade is not None and edge.upgrade.is_running
+
+
+def _share(states: Sequence[bool]) -> str:
+    return f"{sum(states):,} of {len(states):,}"
 
 
 def _backlog(edge: EdgeView) -> str:
@@ -96,14 +100,15 @@ def _own_streams(snapshot: Snapshot) -> list[StreamView]:
     return [stream for stream in snapshot.streams if not is_internal(stream.name)]
 
 
-def to_fields(snapshot: Snapshot) -> dict[str, Any]:
+def to_fields(snapshot: Snapshot, backup: BackupReport | None = None) -> dict[str, Any]:
     """Return every node, bridge, site, stream and group, and the alerts."""
     return {
         "time_ms": snapshot.now_ms,
         "cluster_id": snapshot.link.cluster_id,
         "nodes": [{"node": one.node_id, "address": one.address, "online": one.reachable} for one in snapshot.nodes],
         "bridges": [{"name": one.name, "online": one.health is not Health.DOWN} for one in snapshot.bridges],
-        "sites": [
+        "sites": [{"name": name, **_NEVER_REPORTED} for name in snapshot.unreported_sites]
+        + [
             {
                 "name": one.name,
                 "state": one.state,
@@ -112,6 +117,8 @@ def to_fields(snapshot: Snapshot) -> dict[str, Any]:
                 "lost_events": one.lost_events,
                 "devices_connected": one.devices_connected,
                 "reported_ms": one.reported_at_ms,
+                "upgrade": asdict(one.upgrade) if one.upgrade and one.upgrade.version else None,
+                "note": one.note,
             }
             for one in snapshot.edges
         ],
@@ -128,8 +135,10 @@ def to_fields(snapshot: Snapshot) -> dict[str, Any]:
             }
             for one in snapshot.groups
         ],
+        "backup": backup
+        and {"time_ms": backup.last.time_ms or None, "path": backup.last.path, "daily": backup.is_daily},
         "attention": [
-            {"severity": one.health.value, "subject": one.subject, "kind": one.kind, "text": one.text}
-            for one in attention(snapshot)
+            {"severity": one.health.value, "subject": one.subject, "kind": one.kind, "text": one.text, "hint": one.hint}
+            for one in snapshot.alerts
         ],
     }

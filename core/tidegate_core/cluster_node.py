@@ -54,6 +54,7 @@ from tidegate_core.protocol.error_codes import refusal_of
 from tidegate_core.raft.messages import Timing, VoteState
 from tidegate_core.settings import CoreSettings
 from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 from tidegate_wire.kafka.messages import ErrorCode, decode_request_header
 
@@ -149,7 +150,7 @@ class ClusterNode:
             stack.push_async_callback(groups.close)
             balancer = LeaderBalancer(replicas, network, target=membership.move_target, moved=membership.moved)
             stack.push_async_callback(balancer.close)
-            passing_on = asyncio.create_task(_pass_on(replicas, membership, groups), name="changes of replicas")
+            passing_on = spawn(_pass_on(replicas, membership, groups), name="changes of replicas")
             stack.callback(passing_on.cancel)
             scrubber = Scrubber(
                 logs.partitions, bytes_per_second=settings.scrub_bytes_per_s, found=Partition.notice_damage

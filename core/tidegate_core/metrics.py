@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from collections import Counter
 from collections.abc import Iterable
 from pathlib import Path
@@ -16,6 +17,7 @@ from tidegate_core.cluster.groups.shard import ShardState
 from tidegate_core.cluster.replication.hosted_replica import HostedReplica
 from tidegate_core.front.node import Node
 from tidegate_core.front.server import KafkaServer
+from tidegate_core.log.history import expiring_offset
 from tidegate_core.protocol.versions import Api
 from tidegate_core.raft.messages import Role
 from tidegate_runtime.observability.metric import Metric, Readiness, Reading, Sample, counter, gauge, histogram
@@ -43,6 +45,11 @@ PARTITION_LOG_END: Final = gauge(
 )
 PARTITION_HIGH_WATERMARK: Final = gauge(
     "tidegate_core_partition_high_watermark", "Offset after the last record that a majority has on disk.", *_PARTITION
+)
+PARTITION_EXPIRING: Final = gauge(
+    "tidegate_core_partition_expiring_offset",
+    "Offset below which records have used 80 % of their retention time or size.",
+    *_PARTITION,
 )
 PARTITION_SIZE: Final = gauge(
     "tidegate_core_partition_size_bytes", "Size on disk of each replica on this node.", *_PARTITION
@@ -143,6 +150,7 @@ METRICS: Final = (
     PARTITION_LOG_START,
     PARTITION_LOG_END,
     PARTITION_HIGH_WATERMARK,
+    PARTITION_EXPIRING,
     PARTITION_SIZE,
     PARTITION_IS_LEADER,
     PARTITION_LEADER_EPOCH,
@@ -303,13 +311,14 @@ async def _of_partitions(node: Node) -> list[Reading]:
             PARTITION_LOG_START,
             PARTITION_LOG_END,
             PARTITION_HIGH_WATERMARK,
+            PARTITION_EXPIRING,
             PARTITION_SIZE,
             PARTITION_IS_LEADER,
             PARTITION_LEADER_EPOCH,
             PARTITION_LOST_RECORDS,
         )
     }
-    columns = list(values.values())
+    columns, now_ms = list(values.values()), time.time_ns() // 1_000_000
     behind: list[Sample] = []
     roles = dict.fromkeys((role.name.lower() for role in Role), 0)
     failed = 0
@@ -323,6 +332,7 @@ async def _of_partitions(node: Node) -> list[Reading]:
             start,
             partition.client_offsets.end_at(partition.log_end_offset),
             end,
+            min(end, partition.client_offsets.end_at(expiring_offset(partition.log, now_ms))),
             partition.size_bytes,
             replica.is_leader,
             replica.epoch,

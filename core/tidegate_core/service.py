@@ -26,11 +26,13 @@ from tidegate_core.settings import CoreSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
+from tidegate_runtime.tasks import spawn, supervised
 from tidegate_wire.identifiers import NodeId
 
 _log = structlog.get_logger()
 
 
+@supervised()
 async def run(settings: CoreSettings) -> None:
     """Serve until cancelled, then transfer this node's leaderships and shut down cleanly.
 
@@ -89,9 +91,9 @@ async def run(settings: CoreSettings) -> None:
         handshake_responder.current_voters = core.membership.voters
         server.serve(core.node)
         await core.joined()
-        stack.callback(asyncio.create_task(known_voters.follow(core.membership.voters, core.node.image)).cancel)
+        stack.callback(spawn(known_voters.follow(core.membership.voters, core.node.image)).cancel)
         listeners = core.node.listeners
-        registering = asyncio.create_task(core.node.link.register_listeners(node_id, listeners))
+        registering = spawn(core.node.link.register_listeners(node_id, listeners))
         stack.callback(registering.cancel)
         await asyncio.wait([registering], timeout=CONTROLLER_WAIT_S)
         further = {"listeners": {name: str(at) for name, at in listeners.items()}} if listeners else {}

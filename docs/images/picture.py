@@ -14,8 +14,8 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
-from tidegate_cli.dev import control, remote
-from tidegate_cli.dev.data_dir import DataDir
+from tidegate_devtools.dev import control, remote
+from tidegate_devtools.dev.data_dir import DataDir
 
 PICTURE = Path(__file__).with_name("monitor.svg")
 TIDEGATE = [sys.executable, "-m", "tidegate"]
@@ -35,7 +35,7 @@ def main() -> None:
         stack.callback(dev.wait, 60)
         stack.callback(dev.terminate)
         core = _core(here)
-        member = [sys.executable, "-m", "tidegate_cli.demo.group_member", core, "dashboards", "events"]
+        member = [sys.executable, "-m", "tidegate_devtools.demo.group_member", core, "dashboards", "events"]
         reader = subprocess.Popen([*member, str(Path(directory) / "read.txt")])
         stack.callback(reader.wait, 30)
         stack.callback(reader.terminate)

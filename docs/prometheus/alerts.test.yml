@@ -680,3 +680,126 @@ tests:
       - expr: count(ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateBridgeRefusesSites begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_admits_edges{instance="bridge:9102"}'
+        values: 1x9 0x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateBridgeRefusesSites", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateBridgeRefusesSites", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateEdgeRefused begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_refused{edge="oslo-3"}'
+        values: _x10 1x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateEdgeRefused", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateEdgeRefused", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateSiteNeverReported begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_never_reported{edge="oslo-3"}'
+        values: 1x50
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateSiteNeverReported", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateSiteNeverReported", alertstate="firing"})
+        eval_time: 45m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateMachinesWaitToJoin begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_machines_waiting{reason="approval"}'
+        values: 2x50
+      - series: 'tidegate_bridge_machines_waiting{reason="name"}'
+        values: 0x50
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateMachinesWaitToJoin", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateMachinesWaitToJoin", alertstate="firing"})
+        eval_time: 45m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateEdgeUpgradeFailed begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_upgrade_failed{edge="oslo-3"}'
+        values: 0x9 1x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateEdgeUpgradeFailed", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateEdgeUpgradeFailed", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateEdgeLacksAccounts begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_lacks_accounts{edge="oslo-3"}'
+        values: 0x9 1x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateEdgeLacksAccounts", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateEdgeLacksAccounts", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateSinkStuck begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_sink_target_up{instance="sink:9106"}'
+        values: 1x9 0x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateSinkStuck", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateSinkStuck", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateSinkSetsEventsAside begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_sink_rejected_events_total{instance="sink:9106"}'
+        values: 0x9 3x20
+      - series: 'tidegate_sink_unreadable_events_total{instance="sink:9106"}'
+        values: 0x30
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateSinkSetsEventsAside", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateSinkSetsEventsAside", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: the cause of TidegateGroupLosesEvents begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_core_partition_expiring_offset{topic="events", partition="0"}'
+        values: 0x9 50x20
+      - series: 'tidegate_core_group_committed_offset{group="billing", topic="events", partition="0"}'
+        values: 20x30
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateGroupLosesEvents", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateGroupLosesEvents", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{ labels: '{}', value: 1 }]

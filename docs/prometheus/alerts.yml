@@ -26,6 +26,17 @@ groups:
         expr: >-
           tidegate:core_down or max(up{job="tidegate-bridge"}) == 0
           or max(tidegate_bridge_core_connections) == 0 or max(tidegate_bridge_transport_up) == 0
+          or max(tidegate_bridge_admits_edges) == 0
+
+      - record: tidegate:expiring_records
+        # The records that a group has not read, and that retention has deleted or soon will.
+        expr: >-
+          sum by (group, topic) (
+            max by (topic, partition) (tidegate_core_partition_expiring_offset)
+            - on (topic, partition) group_right
+            max by (group, topic, partition) (tidegate_core_group_committed_offset)
+            > 0
+          )
 
       - alert: TidegateEdgeOffline
         # This looks back a day, so that the alert survives a restart of the bridge.
@@ -33,6 +44,7 @@ groups:
           time() - max by (edge) (max_over_time(tidegate_bridge_edge_last_online_timestamp_seconds[1d])) > 1800
           unless on (edge) tidegate_bridge_edge_removed == 1
           unless on (edge) tidegate_edge_uplink_up == 0
+          unless on (edge) tidegate_bridge_edge_refused == 1
           unless on () last_over_time(tidegate:cloud_down[10m])
         for: 1m
         labels:
@@ -320,6 +332,8 @@ groups:
           ) > 0
           unless
           sum by (group, topic) (changes(tidegate_core_group_committed_offset[15m])) > 0
+          unless on (group, topic) tidegate:expiring_records
+          unless on (group) tidegate_sink_batch_age_seconds > 120
           unless on () tidegate:core_down
         for: 15m
         labels:
@@ -423,3 +437,115 @@ groups:
           description: >-
             The edge's events have wrong timestamps. First: run `timedatectl` on the edge, and check that the site's
             firewall allows NTP. If all edges have this alert, the bridge's clock is wrong.
+
+      - alert: TidegateBridgeRefusesSites
+        expr: >-
+          tidegate_bridge_admits_edges == 0
+          unless on (instance) (tidegate_bridge_core_connections == 0 or tidegate_bridge_transport_up == 0)
+          unless on () tidegate:core_down
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} refuses every site"
+          description: >-
+            The bridge can't confirm that the cluster's site list is up to date, so the edges keep their events. First:
+            run `tidegate status`, which gives the reason. After a restore or a new disk, run `tidegate site sync`.
+
+      - alert: TidegateEdgeRefused
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_refused) == 1
+          unless on () (tidegate:cloud_down or tidegate:leaderless_partitions or tidegate_core_failed_partitions > 0
+          or ALERTS{alertname="TidegateBatchesRefused"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: A bridge refuses the connection or the events of edge {{ $labels.edge }}
+          description: >-
+            The edge's events do not arrive. First: run `tidegate status`, which gives the reason, such as a certificate
+            without the role edge, a stream that the bridge does not allow, or a missing ACL.
+
+      - alert: TidegateSiteNeverReported
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_never_reported) == 1 unless on () tidegate:cloud_down
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Site {{ $labels.edge }} has joined, and has never reported
+          description: >-
+            The site has its certificate, but its edge has not connected. First: run `sudo tidegate doctor edge` at the
+            site. If the site is not needed, run `tidegate site remove`.
+
+      - alert: TidegateMachinesWaitToJoin
+        expr: >-
+          max by (reason) (tidegate_bridge_machines_waiting) > 0 unless on () tidegate:cloud_down
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: New machines can't join without an operator ({{ $labels.reason }})
+          description: >-
+            A machine with a reusable token waits for approval, or asks for a name that is taken. First: run
+            `tidegate status`, which lists the names. Then run `tidegate site approve` or `tidegate site replace`.
+
+      - alert: TidegateEdgeUpgradeFailed
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_upgrade_failed) == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: The upgrade of edge {{ $labels.edge }} has failed
+          description: >-
+            The site runs its previous version. First: run `tidegate status`, which gives the reason. Then upgrade the site
+            again, or dismiss the failure with `tidegate site upgrade --cancel SITE`.
+
+      - alert: TidegateEdgeLacksAccounts
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_lacks_accounts) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Edge {{ $labels.edge }} has lost its device accounts
+          description: >-
+            The edge's disk was replaced, or its accounts file is damaged. It now admits devices without their accounts,
+            or rejects them all. First: run `tidegate device sync SITE`.
+
+      - alert: TidegateSinkStuck
+        expr: >-
+          tidegate_sink_target_up == 0 or on (instance) tidegate_sink_batch_age_seconds > 120
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} can't write to its destination"
+          description: >-
+            The sink's events wait in the core until retention deletes them. First: run `tidegate status`, or look for
+            `sink_waits_for_target` in the sink's log. Both give the destination's error.
+
+      - alert: TidegateSinkSetsEventsAside
+        expr: >-
+          increase(tidegate_sink_rejected_events_total[1h]) + increase(tidegate_sink_unreadable_events_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has set events aside"
+          description: >-
+            The destination has rejected events, or the sink could not read them. The other events arrive. First: read
+            the sink's log, which gives each event and the reason.
+
+      - alert: TidegateGroupLosesEvents
+        expr: >-
+          tidegate:expiring_records
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: Group {{ $labels.group }} is losing {{ $value }} records of {{ $labels.topic }} to retention
+          description: >-
+            Records that the group has not read have used 80 % of their retention time or size, or are already deleted.
+            First: raise the retention with `tidegate stream alter`, and let the group catch up. If the group is no
+            longer needed, run `tidegate group delete`.

@@ -21,3 +21,8 @@ scrape_configs:
   - job_name: tidegate-core
     static_configs:
       - targets: ["127.0.0.1:9103", "127.0.0.1:9104", "127.0.0.1:9105"]
+
+  # List your sinks here, such as "127.0.0.1:9106".
+  - job_name: tidegate-sink
+    static_configs:
+      - targets: []

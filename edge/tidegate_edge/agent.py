@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -13,7 +13,7 @@ import structlog
 from tidegate_broker import MqttEndpoint
 from tidegate_edge.commands.downlink import Downlink, Handler
 from tidegate_edge.devices.access import DeviceAccess, device_access
-from tidegate_edge.devices.broker_store import BrokerStore
+from tidegate_edge.devices.broker_store import BrokerStore, consumed
 from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
 from tidegate_edge.devices.sys_topics import publish_sys_topics
@@ -21,13 +21,16 @@ from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.devices.uplink_topics import publish_uplink_topics
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.listener_settings import ListenerSettings
+from tidegate_edge.memory import limits_for_stored_state
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
 from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.identity import ServerTls
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.uplink.commands import COMMAND_TOPICS
+from tidegate_wire.uplink.upgrade import UpgradeReport
 
 log = structlog.get_logger()
 
@@ -48,7 +51,7 @@ class Running:
 
 
 class Agent:
-    """One running edge. Call `start`, then `wait` until it fails or is cancelled, then `close`.
+    """One running edge. Call `start` and `wait` in a `supervised` block, and then `close`.
 
     `handlers` maps topics to the functions that execute commands addressed to the edge itself.
     """
@@ -59,6 +62,9 @@ class Agent:
         """The problem with the desired configuration, for status reports."""
         self.central_access = CentralAccess()
         """The centrally managed accounts. `start` reads them."""
+        self.accounts_state: Callable[[], tuple[str, str]] = lambda: ("", "")
+        """Returns `accounts` and `accounts_digest` of the status report."""
+        self.upgrade_state: Callable[[], UpgradeReport | None] = lambda: None
         self.running: Running | None = None
         """The running components, or None until `start` has returned."""
         self._settings = settings
@@ -100,11 +106,11 @@ class Agent:
         await downlink.load()
         store = BrokerStore(settings, self._log, self._devices, self._uplink_bytes_max, downlink)
         endpoint, addresses = await self._serve_devices(store, rules, downlink)
-        self._chores.append(asyncio.create_task(downlink.run(endpoint), name="downlink"))
-        self._chores.append(asyncio.create_task(store.keep_recording_losses()))
+        self._chores.append(spawn(downlink.run(endpoint), name="downlink"))
+        self._chores.append(spawn(store.keep_recording_losses()))
         for name, policy in settings.stream_policies.items():
             if policy.age_ms_max is not None:
-                self._chores.append(asyncio.create_task(self._log.keep_dropping_expired(name, policy.age_ms_max)))
+                self._chores.append(spawn(self._log.keep_dropping_expired(name, policy.age_ms_max)))
         status = EdgeStatus(
             settings,
             self._log,
@@ -112,12 +118,15 @@ class Agent:
             self._devices,
             lambda: (self.settings_version, self.settings_trouble),
             filtered=store.screening.withheld.filtered,
+            policy_report=store.policy_report,
+            accounts=self.accounts_state,
+            upgrade=self.upgrade_state,
         )
         uplink = Uplink(self._log, status, self._uplink_options(), downlink)
-        self._uplink = asyncio.create_task(uplink.run(), name="uplink")
+        self._uplink = spawn(uplink.run(), name="uplink")
         if settings.sys_interval_s:
             topics = publish_uplink_topics(endpoint, uplink, self._log, settings.sys_interval_s)
-            self._chores.append(asyncio.create_task(topics))
+            self._chores.append(spawn(topics))
         self.running = Running(
             log=self._log,
             endpoint=endpoint,
@@ -130,24 +139,13 @@ class Agent:
         return addresses["listen"]
 
     async def wait(self) -> None:
-        """Wait until the event log, the uplink or a background task fails, and raise its error. This never returns.
+        """Wait until the event log fails, and raise its error. This never returns.
 
         Raises:
             EventLogFailed, EventLogDamaged: the disk failed.
         """
         assert self._log is not None
-        assert self._uplink is not None
-        failed = asyncio.create_task(self._log.failed())
-        tasks = [self._uplink, *self._chores]
-        try:
-            await asyncio.wait({failed, *tasks}, return_when=asyncio.FIRST_COMPLETED)
-            if failed.done():
-                raise failed.result()
-            for task in tasks:
-                if task.done():
-                    await task
-        finally:
-            failed.cancel()
+        raise await self._log.failed()
 
     async def close(self) -> None:
         """Finish deliveries, stop listening, commit what was received, disconnect the uplink, and close the log."""
@@ -175,20 +173,21 @@ class Agent:
         kept = await store.load()
         self._endpoint = endpoint = MqttEndpoint(
             store,
-            limits=replace(settings.endpoint_limits, reserved_topics=(COMMAND_TOPICS,)),
+            limits=replace(limits_for_stored_state(settings, kept), reserved_topics=(COMMAND_TOPICS,)),
             on_connect=downlink.look_at,
             on_subscribe=downlink.look_at,
             commit_interval_ms=settings.commit_interval_ms,
+            commit_pause_ms=settings.commit_pause_ms,
             rules=rules,
         )
-        endpoint.restore(kept)
+        endpoint.restore({table: consumed(rows) for table, rows in kept.items()})
         store.on_arrivals = SparkplugCertificates(endpoint).take
         self._devices.restore(kept["devices"])
         for name, access in rules.items():
             if access is not None:
-                self._chores.append(asyncio.create_task(access.watch(partial(endpoint.judge_again, rules=name))))
+                self._chores.append(spawn(access.watch(partial(endpoint.judge_again, rules=name))))
         if settings.sys_interval_s:
-            self._chores.append(asyncio.create_task(publish_sys_topics(endpoint, SOFTWARE, settings.sys_interval_s)))
+            self._chores.append(spawn(publish_sys_topics(endpoint, SOFTWARE, settings.sys_interval_s)))
         return endpoint, {
             name: await _listen(endpoint, name, listener, settings.tls_of(listener))
             for name, listener in settings.all_listeners.items()

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from typing import Any
 
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.uplink.known_bridges import KnownBridges
-from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.enrolment.renewal import asking, keep_renewed
+from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.certificates import REVOKED
 from tidegate_wire.errors import ConfigError
 
@@ -31,8 +32,13 @@ async def credentials_kept(settings: EdgeSettings) -> AsyncIterator[None]:
         raise ConfigError("join is set without tls_certificate, tls_key and tls_authorities", hint="tidegate edge join")
     revoked_in = settings.data_dir if settings.asks_for_certificates else None
     uplink, version_file = MqttUrl.parse(settings.uplink).address, settings.data_dir / "site-list.version"
-    bridge = asking(settings.join, identity, lambda: KnownBridges(settings.data_dir, uplink).joins)
-    keeper = asyncio.create_task(keep_renewed(identity, bridge, revoked_in=revoked_in, version_file=version_file))
+    join = Address.parse(settings.join)
+
+    async def bridge(question: Mapping[str, Any]) -> Mapping[str, Any]:
+        known = KnownBridges(settings.data_dir, uplink)
+        return await asking(str(known.join_for(join)), identity, known.joins, settings.proxy_url)(question)
+
+    keeper = spawn(keep_renewed(identity, bridge, revoked_in=revoked_in, version_file=version_file))
     try:
         yield
     finally:

@@ -117,7 +117,7 @@ SENT_PER_DAY: Final = gauge(
 RECEIVED_PER_DAY: Final = gauge(
     "tidegate_edge_uplink_received_bytes_per_day", "Bytes received per day, based on the last 24 hours."
 )
-HAS_TWIN: Final = gauge("tidegate_edge_has_twin", "1 while a second edge uses the same id.")
+HAS_DUPLICATE_ID: Final = gauge("tidegate_edge_has_twin", "1 while a second edge uses the same id.")
 CLOCK_OFFSET: Final = gauge(
     "tidegate_edge_clock_offset_seconds",
     "How far the edge's clock is ahead of the bridge's. Absent before the first handshake.",
@@ -163,7 +163,7 @@ METRICS: Final = (
     UPLINK_RECEIVED,
     SENT_PER_DAY,
     RECEIVED_PER_DAY,
-    HAS_TWIN,
+    HAS_DUPLICATE_ID,
     CLOCK_OFFSET,
 )
 """All metrics of an edge."""
@@ -256,7 +256,7 @@ def _of_endpoint(stats: EndpointStats) -> list[Reading]:
 def _of_screening(screening: Screening) -> list[Reading]:
     counts = (
         (FILTERED, screening.filtered),
-        (RATE_LIMITED, screening.over_rate),
+        (RATE_LIMITED, screening.withheld.over_rate),
         (UNUSABLE_TIMES, screening.unusable_times),
     )
     return [metric.by({stream: count[stream] for stream in screening.policies}) for metric, count in counts]
@@ -280,7 +280,7 @@ def _of_uplink(uplink: Uplink) -> list[Reading]:
         UPLINK_RECEIVED.of(condition.received.total_bytes),
         SENT_PER_DAY.of(sent),
         RECEIVED_PER_DAY.of(received),
-        HAS_TWIN.of(bool(condition.twin_address)),
+        HAS_DUPLICATE_ID.of(bool(condition.twin_address)),
         CLOCK_OFFSET.each([] if offset_ms is None else [((), offset_ms / 1000)]),
     ]
 

@@ -16,15 +16,19 @@ from tidegate_edge.configuration.accounts import CentralAccounts
 from tidegate_edge.configuration.desired import DesiredConfiguration
 from tidegate_edge.diagnostics.doctor import RemoteDoctor, RunChecks
 from tidegate_edge.diagnostics.recent_logs import RecentLogs, recent_logs_kept
+from tidegate_edge.memory import keep_returning_freed_memory
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.upgrade.remote import RemoteUpgrades
+from tidegate_edge.upgrade.restart import Restart
 from tidegate_runtime.address import MqttUrl
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
-from tidegate_runtime.tasks import first_of
+from tidegate_runtime.tasks import first_of, spawn, spawn_awaited, supervised
 from tidegate_wire.errors import UnreachableError
 from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER
 from tidegate_wire.uplink.diagnostics import LOGS_HANDLER
+from tidegate_wire.uplink.upgrade import RESTART_HANDLER
 
 SWITCH_INTERVAL_S: Final = 50e-6
 """How long a thread waits for the interpreter lock before it asks for it; CPython's default is 5 ms.
@@ -46,32 +50,45 @@ async def run(settings: EdgeSettings, run_checks: RunChecks | None = None) -> No
         TidegateError: the edge can't start or go on; see `errors`.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
+    restart = Restart()
     with recent_logs_kept(settings.data_dir) as logs:
-        wanted, doctor = DesiredConfiguration(settings), RemoteDoctor(run_checks)
+        configuration, doctor = DesiredConfiguration(settings), RemoteDoctor(run_checks)
         accounts = CentralAccounts(settings.data_dir, is_enabled=settings.central_accounts)
+        upgrades = RemoteUpgrades(settings, configuration, accounts)
         try:
-            while True:
+            while not restart.is_requested:
                 try:
-                    await _serve(wanted, accounts, logs, doctor)
+                    await _serve(configuration, accounts, logs, doctor, upgrades=upgrades, restart=restart)
                 except Exception as error:
-                    if not await wanted.recover_from(error):
+                    if not await configuration.recover_from(error):
                         raise
         finally:
+            accounts.close()
             log.info("edge.stopped", edge=settings.id)
+    restart.replace_process()
 
 
 async def _serve(
-    wanted: DesiredConfiguration, accounts: CentralAccounts, logs: RecentLogs, doctor: RemoteDoctor
+    configuration: DesiredConfiguration,
+    accounts: CentralAccounts,
+    logs: RecentLogs,
+    doctor: RemoteDoctor,
+    *,
+    upgrades: RemoteUpgrades,
+    restart: Restart,
 ) -> None:
     """Run one agent, and return when it must be replaced by one with other settings."""
-    settings = wanted.settings
-    agent = Agent(settings, handlers={SETTINGS_HANDLER: wanted.handle, LOGS_HANDLER: logs.answer})
-    wanted.introduce(agent)
+    settings = configuration.settings
+    agent = Agent(settings, handlers={SETTINGS_HANDLER: configuration.handle, LOGS_HANDLER: logs.answer})
+    agent.handlers[RESTART_HANDLER] = restart.handle
+    configuration.introduce(agent)
     accounts.introduce(agent)
     doctor.introduce(agent, settings, accounts)
+    upgrades.introduce(agent, settings)
     try:
-        async with AsyncExitStack() as stack:
-            async with _start_timeout(wanted.start_timeout_s):
+        async with supervised(), AsyncExitStack() as stack:
+            stack.callback(spawn(keep_returning_freed_memory()).cancel)
+            async with _start_timeout(configuration.start_timeout_s):
                 await stack.enter_async_context(credentials_kept(settings))
                 metrics = observable(EdgeMetrics(agent, settings), settings.metrics_listen)
                 metrics_at = await stack.enter_async_context(metrics)
@@ -80,9 +97,15 @@ async def _serve(
             addresses = {"tls_listen": None} | {name: str(at) for name, at in agent.running.addresses.items()}
             announce_ready(settings.ready_file, **addresses, metrics=metrics_at)
             log.info("edge.ready", edge=settings.id, listen=str(address), uplink=str(MqttUrl.parse(settings.uplink)))
-            await first_of(agent.wait(), wanted.accompany(agent), accounts.accompany())
+            await first_of(
+                agent.wait(),
+                configuration.accompany(agent),
+                accounts.accompany(),
+                upgrades.accompany(agent, settings),
+                restart.requested(),
+            )
     finally:
-        closing = asyncio.create_task(agent.close())
+        closing = spawn_awaited(agent.close())
         try:
             await asyncio.shield(closing)
         finally:

@@ -18,6 +18,7 @@ from tidegate_edge.stream_settings import PartitionBy, StreamSettings, check_str
 from tidegate_edge.uplink.settings import UplinkSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import ServerTls, TlsCertificate, TlsIdentity
+from tidegate_runtime.tls.rotations import steps_file
 
 MESSAGE_BYTES_DEFAULT: Final = 1_000_000
 """The default limit for one record batch, both in a bridge and in a Kafka broker."""
@@ -153,7 +154,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
         description="The largest payload. An event must also fit in the bridge's batch_bytes_max",
     )
     sessions_max: int = Field(
-        default=20_000,
+        default=10_000,
         ge=1,
         description="The most sessions to keep, never fewer than connections_max. The one that has been offline "
         "longest is "
@@ -191,7 +192,7 @@ class EdgeSettings(LogSettings, UplinkSettings):
         description="The most bytes queued for one subscriber, counting 300 extra per message. One message always fits",
     )
     queue_total_bytes_max: int = Field(
-        default=64 * _MIB,
+        default=32 * _MIB,
         ge=1,
         validation_alias=AliasChoices("queue_total_bytes_max", "queue_bytes_total_max"),
         description="The most bytes queued for all subscribers together",
@@ -207,13 +208,13 @@ class EdgeSettings(LogSettings, UplinkSettings):
     )
     retain_available: bool = Field(default=True, description="Whether messages are retained for later subscribers")
     retained_messages_max: int = Field(
-        default=100_000,
+        default=50_000,
         ge=0,
         description="The most topics with a retained message. Further messages are not retained, and the edge logs "
         "that",
     )
     retained_bytes_max: int = Field(
-        default=32 * _MIB, ge=0, description="The most bytes of topics and payloads in all retained messages"
+        default=16 * _MIB, ge=0, description="The most bytes of topics and payloads in all retained messages"
     )
     sys_interval_s: float = Field(
         default=10.0, ge=0, le=86_400, description="How often the $SYS/broker/# topics are updated. 0 turns them off"
@@ -286,7 +287,10 @@ class EdgeSettings(LogSettings, UplinkSettings):
             return None
         if not listener.require_certificate:
             return TlsCertificate(certificate, key)
-        return None if authorities is None else TlsIdentity(certificate, key, authorities, edge=self.id)
+        if authorities is None:
+            return None
+        rotations = steps_file(self.tls_certificate or certificate)
+        return TlsIdentity(certificate, key, authorities, edge=self.id, rotations=rotations)
 
     @field_validator("forward", "local")
     @classmethod

@@ -11,18 +11,20 @@ from importlib.metadata import version
 from typing import Final
 
 from tidegate_broker import MqttEndpoint
+from tidegate_edge.devices.policy_check import PolicyReport
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.status_report import DEVICES_MAX, StatusReport, StreamStatus
+from tidegate_wire.uplink.upgrade import UpgradeReport
 
 SOFTWARE: Final = f"tidegate-edge {version('tidegate')}"
 TROUBLE_LENGTH_MAX: Final = 500
 
 
 class EdgeStatus:
-    """The status of one edge since its start. `wanted()` returns the desired configuration's version and problem."""
+    """The status of one edge since its start. `desired()` returns the desired configuration's version and problem."""
 
     def __init__(
         self,
@@ -30,12 +32,18 @@ class EdgeStatus:
         log: EventLog,
         endpoint: MqttEndpoint,
         devices: DeviceTable,
-        wanted: Callable[[], tuple[int, str]] = lambda: (0, ""),
+        desired: Callable[[], tuple[int, str]] = lambda: (0, ""),
         *,
         filtered: Callable[[str], int] = lambda _stream: 0,
+        policy_report: Callable[[], PolicyReport] = PolicyReport,
+        accounts: Callable[[], tuple[str, str]] = lambda: ("", ""),
+        upgrade: Callable[[], UpgradeReport | None] = lambda: None,
     ) -> None:
+        self._upgrade = upgrade
+        self._accounts = accounts
         self._filtered = filtered
-        self._wanted = wanted
+        self._policy_report = policy_report
+        self._desired = desired
         self._settings = settings
         self._log = log
         self._endpoint = endpoint
@@ -54,6 +62,8 @@ class EdgeStatus:
         age_ms = await self._log.backlog_age_ms()
         complete_ms, oldest_ms = await self._log.complete_times_ms()
         report, wear = self.offline(session), self._log.wear
+        accounts, accounts_digest = self._accounts()
+        policy = self._policy_report()
         return replace(
             report,
             online=True,
@@ -65,7 +75,11 @@ class EdgeStatus:
             disk_written_bytes_day=round(wear.bytes_per_day),
             disk_write_budget_bytes_day=round(wear.budget_bytes_per_day) or None,
             certificate_ends_ms=certificate_ends_ms,
-            settings_trouble=self._wanted()[1][:TROUBLE_LENGTH_MAX],
+            settings_trouble=self._desired()[1][:TROUBLE_LENGTH_MAX],
+            policy_trouble="; ".join(policy.troubles)[:TROUBLE_LENGTH_MAX],
+            policy_note="; ".join(policy.notes)[:TROUBLE_LENGTH_MAX],
+            accounts=accounts,
+            accounts_digest=accounts_digest,
             devices_connected=len(self._endpoint.connected),
             devices=self._devices.latest(DEVICES_MAX, self._endpoint.connected),
         )
@@ -87,7 +101,8 @@ class EdgeStatus:
             repeats=self._endpoint.stats.duplicates_answered,
             backlog_bytes_max=self._settings.backlog_bytes_max,
             devices_known=len(self._devices),
-            settings_version=self._wanted()[0],
+            settings_version=self._desired()[0],
+            upgrade=self._upgrade(),
             streams=self._streams(),
         )
 

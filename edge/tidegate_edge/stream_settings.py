@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 import re
+from datetime import UTC
 from typing import Annotated, Final, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_edge.devices.device_topic import DeviceTopic
-from tidegate_edge.devices.exception_filter import ExceptionRule
+from tidegate_edge.devices.event_time import zone_named
+from tidegate_edge.devices.exception_rule import ExceptionRule, Threshold
 from tidegate_edge.devices.rate_limit import RateRule
 from tidegate_edge.devices.screening import IntakePolicy
 from tidegate_edge.stream_policy import PRIORITY_DEFAULT, PRIORITY_MAX, StreamPolicy, WhenFull
@@ -24,7 +26,8 @@ PartitionBy = Literal["edge", "device"]
 
 _PATH_LENGTH_MAX: Final = 256
 _FieldPath = Annotated[str, Field(min_length=1, max_length=_PATH_LENGTH_MAX)]
-_Threshold = Annotated[float, Field(ge=0, allow_inf_nan=False)]
+_FieldPaths = Annotated[tuple[_FieldPath, ...], Field(max_length=256)]
+_Pattern = Annotated[str, Field(max_length=1_024)]
 
 _STREAM_NAME: Final = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._-]{0,248}")
 """A valid Kafka topic name that does not begin with `.` or `-`."""
@@ -62,6 +65,21 @@ def _with_dotted_keys(table: dict[object, object], prefix: str = "") -> dict[str
         else:
             paths[f"{prefix}{key}"] = value
     return paths
+
+
+def _threshold(given: float | str) -> Threshold:
+    is_percent = isinstance(given, str) and given.endswith("%")
+    try:
+        size = float(str(given).removesuffix("%"))
+    except ValueError:
+        size = math.nan
+    if not 0 <= size < math.inf:
+        raise ValueError(f'{given!r} is not a threshold: use a finite number greater than or equal to 0, or "2%"')
+    return Threshold(size, is_percent)
+
+
+def _listed(texts: str | tuple[str, ...] | None) -> tuple[str, ...]:
+    return (texts,) if isinstance(texts, str) else texts or ()
 
 
 class StreamSettings(BaseModel):
@@ -112,11 +130,16 @@ class StreamSettings(BaseModel):
         default=False,
         description="While the stream has a backlog, a copy of the newest event of each device and topic is sent first",
     )
-    device_topic: str | None = Field(
+    device_topic: _Pattern | Annotated[tuple[_Pattern, ...], Field(max_length=32)] | None = Field(
         default=None,
-        max_length=1_024,
-        examples=["zigbee2mqtt/{device}"],
-        description="A pattern that takes the device's name from the topic. If unset, the name is the MQTT client id",
+        examples=["zigbee2mqtt/{device...}"],
+        description="A pattern that takes the device's name from the topic, or a list in which the first match wins. "
+        "By default the name is the MQTT client id",
+    )
+    device_field: _FieldPath | _FieldPaths | None = Field(
+        default=None,
+        examples=["id"],
+        description="The JSON field with the device's name, or a list of fields that are joined by slashes",
     )
     time_field: str | None = Field(
         default=None,
@@ -125,18 +148,36 @@ class StreamSettings(BaseModel):
         examples=["last_seen"],
         description="The dotted path of the JSON field with the event time: Unix time or ISO 8601",
     )
-    deadband: dict[_FieldPath, _Threshold] | None = Field(
+    time_zone: str | None = Field(
+        default=None,
+        max_length=64,
+        examples=["Europe/Berlin"],
+        description="The IANA time zone of device times that have no offset. If unset, they are UTC",
+    )
+    deadband: dict[_FieldPath, float | str] | None = Field(
         default=None,
         max_length=256,
-        examples=[{"temperature": 0.2}],
-        description="JSON fields and thresholds. An event is stored only if one of the fields has changed by that much",
+        examples=[{"temperature": 0.2, "power": "5%"}],
+        description="JSON fields and thresholds, absolute or in per cent. A smaller change of a field does not count",
+    )
+    compare_all_except: _FieldPaths | None = Field(
+        default=None,
+        examples=[["linkquality"]],
+        description="Any change of a JSON field that is neither here nor in deadband is stored at once. If unset, only "
+        "the deadband fields are compared",
+    )
+    always_pass: _FieldPaths | None = Field(
+        default=None,
+        examples=[["action"]],
+        description="An event that has a value in one of these JSON fields is never filtered or held",
     )
     interval_s_min: float | None = Field(
         default=None,
         ge=0,
         le=2**32,
         examples=[10],
-        description="At most one event of each device and topic is stored in this time; the others are filtered",
+        description="After an event is stored, later ones of that device and topic are held for this time. Then the "
+        "last one is stored if it differs",
     )
     interval_s_max: float | None = Field(
         default=None,
@@ -169,12 +210,21 @@ class StreamSettings(BaseModel):
     @property
     def intake_policy(self) -> IntakePolicy:
         """What is applied to an event before it is stored."""
-        exception = ExceptionRule(self.deadband or {}, self.interval_s_min or 0.0, self.interval_s_max or math.inf)
+        ignored = self.compare_all_except
+        exception = ExceptionRule(
+            deadband={path: _threshold(given) for path, given in (self.deadband or {}).items()},
+            interval_s_min=self.interval_s_min or 0.0,
+            interval_s_max=self.interval_s_max or math.inf,
+            always_pass=self.always_pass or (),
+            ignored=None if ignored is None else (*ignored, *_listed(self.time_field)),
+        )
         rate = RateRule(self.device_events_per_s_max, self.device_bytes_per_s_max, self.device_burst_s)
         return IntakePolicy(
-            device_topic=None if self.device_topic is None else DeviceTopic(self.device_topic),
+            device_topics=tuple(map(DeviceTopic, _listed(self.device_topic))),
+            device_fields=_listed(self.device_field),
             time_field=self.time_field,
-            exception=exception if exception.deadband or exception.interval_s_min else None,
+            time_zone=UTC if self.time_zone is None else zone_named(self.time_zone),
+            exception=exception if exception.compares_fields or exception.interval_s_min else None,
             rate=rate if rate.events_per_s or rate.bytes_per_s else None,
             mqtt_headers=self.mqtt_headers,
         )
@@ -203,10 +253,24 @@ class StreamSettings(BaseModel):
 
     @field_validator("device_topic")
     @classmethod
-    def _device_topic(cls, pattern: str | None) -> str | None:
-        if pattern is not None:
+    def _device_topic(cls, patterns: str | tuple[str, ...] | None) -> str | tuple[str, ...] | None:
+        for pattern in _listed(patterns):
             DeviceTopic(pattern)
-        return pattern
+        return patterns
+
+    @field_validator("time_zone")
+    @classmethod
+    def _time_zone(cls, name: str | None) -> str | None:
+        if name is not None:
+            zone_named(name)
+        return name
+
+    @field_validator("deadband")
+    @classmethod
+    def _thresholds(cls, table: dict[str, float | str] | None) -> dict[str, float | str] | None:
+        for given in (table or {}).values():
+            _threshold(given)
+        return table
 
     @field_validator("deadband", mode="before")
     @classmethod

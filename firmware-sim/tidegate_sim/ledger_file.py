@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_sim.errors import FleetFilesError
-from tidegate_wire.ledger import LedgerEntry, LedgerState
+from tidegate_sim.ledger import LedgerEntry, LedgerState
 
 _TAIL_BYTES: Final = 4096
 """A line is shorter than this; the end of the last whole line is found in so many bytes."""

@@ -22,6 +22,7 @@ from tidegate_sim.ledger_file import LedgerFile
 from tidegate_sim.settings import SimSettings
 from tidegate_sim.signals import Trace, bundled_traces, read_trace
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.extras import install_command
 from tidegate_wire.mqtt.packets import ProtocolVersion
 
 CYCLE_S: Final = 0.005
@@ -133,7 +134,7 @@ def _make_links(settings: SimSettings, setups: list[DeviceSetup], network: Netwo
         try:
             from tidegate_sim.sparkplug_node import SparkplugLink  # noqa: PLC0415 # protobuf is optional
         except ModuleNotFoundError as error:
-            raise ConfigError("Sparkplug nodes need protobuf", hint="pip install 'tidegate[sparkplug]'") from error
+            raise ConfigError("Sparkplug nodes need protobuf", hint=install_command("sparkplug")) from error
         return [
             SparkplugLink(network, index=index, setup=setup, group=group, target=targets[index % len(targets)])
             for index, setup in enumerate(setups)

@@ -142,13 +142,17 @@ def read_trace(path: Path) -> Trace:
     """
     hint = f"name a CSV file of rows `timestamp,value`, for example one of {bundled_traces()[0].parent}"
     try:
-        rows, column = _readings(read_rows(path, bytes_max=TRACE_BYTES_MAX), path)
+        rows, column = _readings(read_rows(path, bytes_max=TRACE_BYTES_MAX, is_header=_is_header), path)
         values = read_numbers(rows, column, source=str(path))
     except ConfigError as error:
         raise TraceError(str(error), hint=hint) from error
     if not values:
         raise TraceError(f"the trace {path} has no rows with a number", hint=hint)
     return Trace(quantity=path.stem, values=tuple(values))
+
+
+def _is_header(row: Row) -> bool:
+    return None not in (row.column_of(*_TIME_NAMES), row.column_of(*_VALUE_NAMES))
 
 
 def _readings(rows: list[Row], path: Path) -> tuple[list[Row], int]:

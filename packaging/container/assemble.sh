@@ -7,6 +7,9 @@ pip --python /opt/tidegate/bin/python install --no-cache-dir --no-compile --only
 python=$(basename "$(readlink -f /usr/bin/python3)")
 packages=/opt/tidegate/lib/$python/site-packages
 
+# Tidegate reads this to suggest another image, and not pip, for a missing extra.
+echo container >"$(echo "$packages"/tidegate-*.dist-info)/INSTALLER"
+
 # Remove zstandard's PyPy backend and the debugging symbols, which saves 25 MB.
 rm -f "$packages"/zstandard/_cffi*.so
 strip --preserve-dates "$packages"/zstandard/*.so "$packages"/cryptography/hazmat/bindings/*.so

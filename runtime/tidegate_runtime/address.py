@@ -13,6 +13,8 @@ MQTT_PORTS: Final = {"mqtt": 1883, "mqtts": 8883}
 _HOST_PORT = re.compile(r"(?P<host>\[[0-9a-fA-F:.]+\]|[^\[\]:/\s]+):(?P<port>[0-9]{1,5})")
 _PORT_MAX: Final = 65535
 _PASSWORD = re.compile(r"""(://[^/:@\s"']*):[^\s"']*@""")
+_PASSWORD_IN_STRING = re.compile(r"""("(?i:https?)://[^:"]*):(?:\\.|[^"\\])*@""")
+"""Matches the password of a proxy in a JSON string, where it need not be percent-encoded."""
 _PASSWORD_PARAMETER = re.compile(r"""(password\s*=\s*)(?:'(?:\\.|[^'\\])*'|(?:\\.|[^\s"\\])+)""")
 """Matches a password in a PostgreSQL connection string."""
 
@@ -111,4 +113,5 @@ class MqttUrl:
 
 def hide_password(text: str) -> str:
     """Replace the passwords of URLs and connection strings with asterisks. The text may be JSON."""
-    return _PASSWORD_PARAMETER.sub(r"\1***", _PASSWORD.sub(r"\1:***@", text))
+    text = _PASSWORD.sub(r"\1:***@", _PASSWORD_IN_STRING.sub(r"\1:***@", text))
+    return _PASSWORD_PARAMETER.sub(r"\1***", text)

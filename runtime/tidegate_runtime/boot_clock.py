@@ -29,5 +29,10 @@ class BootClock:
         return _ticks_ms() + self._offset_ms
 
 
+def suspended_ms() -> int:
+    """How long the machine has been suspended since it booted. `time.monotonic` does not count that time."""
+    return round(1000 * (time.clock_gettime(time.CLOCK_BOOTTIME) - time.clock_gettime(time.CLOCK_MONOTONIC)))
+
+
 def _ticks_ms() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000

@@ -1,4 +1,7 @@
-"""Reads CSV files as spreadsheets and people write them: with any separator, titles, empty rows and local numbers."""
+"""Reads CSV files as spreadsheets and people write them, and writes CSV that is safe to open in a spreadsheet.
+
+A file that is read may have any separator, titles, empty rows and local numbers.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import math
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -23,6 +26,9 @@ _NUMBERS: Final = {
     mark: re.compile(rf"[-+]?(\d*|[1-9]\d{{0,2}}([{group} ']\d{{3}})+)([{mark}]\d*)?([eE][-+]?\d+)?")
     for mark, group in (".,", ",.")
 }
+_CELL_START: Final = r"(?:^|(?<=[;\t\r\n]))"
+"""In many countries a spreadsheet splits a line at semicolons, and then ignores quotes that begin after a comma."""
+_FORMULA: Final = r"(?=['\" ]*[-+=@\uff0b\uff0d\uff1d\uff20])"
 _TYPOGRAPHY: Final = str.maketrans("\u2212\u2019", "-'")
 
 
@@ -47,8 +53,29 @@ class Row(NamedTuple):
         return next((plain.index(name) for name in names if name in plain), None)
 
 
-def read_rows(path: Path, *, bytes_max: int = TEXT_BYTES_MAX) -> list[Row]:
+def csv_text(rows: Iterable[Iterable[object]], *, line_end: str = "\n") -> str:
+    """Format rows as CSV. Text that a spreadsheet would run as a formula gets an apostrophe before it."""
+    marks = re.compile(rf"{_CELL_START}{_FORMULA}|^(?=[\t\r])")
+    lines = []
+    for row in rows:
+        line = io.StringIO()
+        # With its default line ending, the writer quotes both kinds of line break in a cell.
+        csv.writer(line).writerow(marks.sub("'", cell) if isinstance(cell, str) else cell for cell in row)
+        lines.append(line.getvalue().removesuffix("\r\n") + line_end)
+    return "".join(lines)
+
+
+def unmarked(cell: str) -> str:
+    """Remove the apostrophes that `csv_text` puts before formulas."""
+    return re.sub(f"{_CELL_START}'{_FORMULA}", "", cell)
+
+
+def read_rows(
+    path: Path, *, bytes_max: int = TEXT_BYTES_MAX, is_header: Callable[[Row], bool] = lambda _row: False
+) -> list[Row]:
     """Return all rows of a file, including titles and the header, except empty rows and `#` comments.
+
+    The separator is the one that splits a line into a header. Otherwise, it is the one that most lines have alike.
 
     Raises:
         ConfigError: the file can't be read, or is not valid CSV.
@@ -58,7 +85,7 @@ def read_rows(path: Path, *, bytes_max: int = TEXT_BYTES_MAX) -> list[Row]:
     if lines and (told := re.fullmatch(r'"?sep=(.)"?\n', lines[0])):  # Excel's way to declare the separator
         separator, lines[0] = told[1], "\n"
     else:
-        separator = _separator(lines[:_SAMPLE_LINES])
+        separator = _separator(lines[:_SAMPLE_LINES], is_header)
     reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
     try:
         rows = [Row(reader.line_num, [cell.strip() for cell in cells]) for cells in reader]
@@ -73,14 +100,17 @@ def _ends_in_quotes(last_row: list[str], separator: str) -> bool:
     return len(list(csv.reader([*last_row, "next\n"], delimiter=separator, skipinitialspace=True))) == 1
 
 
-def _separator(lines: Sequence[str]) -> str:
+def _separator(lines: Sequence[str], is_header: Callable[[Row], bool]) -> str:
     unquoted = [re.sub(r'"[^"]*"', "x", line).strip() for line in lines if line.strip()]
 
     def lines_alike(separator: str) -> int:
         return max(Counter(line.count(separator) for line in unquoted if separator in line).values(), default=0)
 
+    def splits_header(separator: str) -> bool:
+        return any(is_header(Row(0, line.split(separator))) for line in lines if separator in line)
+
     best = max(map(lines_alike, _SEPARATORS))
-    return next(separator for separator in _SEPARATORS if lines_alike(separator) >= 0.6 * best)
+    return max(_SEPARATORS, key=lambda separator: (splits_header(separator), lines_alike(separator) >= 0.6 * best))
 
 
 def is_number(text: str) -> bool:

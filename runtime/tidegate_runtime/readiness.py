@@ -1,4 +1,7 @@
-"""Reports that a component is ready (in a JSON file and to systemd), and feeds systemd's watchdog."""
+"""Reports that a component is ready (in a JSON file and to systemd), and feeds systemd's watchdog.
+
+`systemctl status` shows the status text, and `tidegate COMPONENT install` reads from it whether the service works.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,25 @@ import faulthandler
 import json
 import os
 import socket
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from tidegate_runtime.observability.metric import Readiness
+from tidegate_wire.errors import TidegateError
+
 WAITING_S: Final = 20.0
 """After this long, systemd is told "ready" anyway, so that `systemctl start` does not wait for voters or a broker."""
+REPORTING_S: Final = 600.0
+"""How long after its start a component reports what it is waiting for."""
+
+WORKING: Final = "started, and has passed its readiness check"
+WAITING: Final = "waiting: "
+EXITED: Final = "exited: "
+"""The status texts. A reason follows the last two."""
+
+_is_announced = False
 
 
 def announce_ready(path: Path | None, **facts: Any) -> None:
@@ -21,12 +37,44 @@ def announce_ready(path: Path | None, **facts: Any) -> None:
     Raises:
         OSError: the file can't be written.
     """
+    global _is_announced  # noqa: PLW0603 # systemd knows one state for each process
+    _is_announced = True
     _notify("READY=1\nSTATUS=ready")
     if path is None:
         return
     partial = path.with_name(f"{path.name}.{os.getpid()}.partial")
     partial.write_text(json.dumps(facts) + "\n", encoding="utf-8")
     partial.replace(path)
+
+
+async def report_start(check: Callable[[], Awaitable[Readiness]]) -> None:
+    """Report to systemd what the component is waiting for, until it works. Return at once without systemd."""
+    if "NOTIFY_SOCKET" not in os.environ:
+        return
+    clock_s, pause_s = asyncio.get_running_loop().time, 0.1
+    deadline_s = clock_s() + REPORTING_S
+    while clock_s() < deadline_s:
+        await asyncio.sleep(pause_s := min(1.5 * pause_s, 2.0))
+        if missing := (await check()).missing:
+            _set_status(WAITING + "; ".join(missing))
+        elif _is_announced:
+            _set_status(WORKING)
+            return
+    _set_status("see the log")
+
+
+@contextmanager
+def exit_reported() -> Iterator[None]:
+    """Give systemd the error with which the component exits."""
+    try:
+        yield
+    except TidegateError as error:
+        _set_status(EXITED + "; ".join(filter(None, [str(error), error.hint])))
+        raise
+
+
+def _set_status(text: str) -> None:
+    _notify("STATUS=" + "".join(one if one.isprintable() else " " for one in text[:1_000]))
 
 
 async def feed_watchdog() -> None:

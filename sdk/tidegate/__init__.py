@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from tidegate.event import DeviceId, Event, StreamPartition
     from tidegate.gateway import Gateway
     from tidegate.kafka_settings import ConsumerLimits
+    from tidegate.site_state import SiteState, SiteStatus
     from tidegate.table import Table
     from tidegate_runtime.kafka_client.login import Login
     from tidegate_wire.uplink.commands import Outcome
@@ -28,6 +29,8 @@ __all__ = [
     "Gateway",
     "Login",
     "Outcome",
+    "SiteState",
+    "SiteStatus",
     "StreamPartition",
     "Table",
 ]
@@ -42,6 +45,8 @@ _MODULES = {
     "Gateway": "tidegate.gateway",
     "Login": "tidegate_runtime.kafka_client.login",
     "Outcome": "tidegate_wire.uplink.commands",
+    "SiteState": "tidegate.site_state",
+    "SiteStatus": "tidegate.site_state",
     "StreamPartition": "tidegate.event",
     "Table": "tidegate.table",
 }
@@ -58,6 +63,8 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if error.name != "confluent_kafka":
             raise
+        from tidegate_wire.extras import install_command  # noqa: PLC0415 # it is no name of the SDK
+
         raise ModuleNotFoundError(
-            f"tidegate.{name} needs confluent-kafka: pip install 'tidegate[sdk]'", name=error.name
+            f"tidegate.{name} needs confluent-kafka: {install_command('sdk')}", name=error.name
         ) from error

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Self
 
 from tidegate.errors import ConfigError
-from tidegate.event import Event
+from tidegate.event import Event, metadata_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,21 +18,44 @@ class BatchLimits:
     bytes_max: int | None
     wait_s: float
     yield_empty: bool
+    buffered_bytes_max: int
+    """How many bytes a list may take beyond `bytes_max`, when keys and headers are counted too."""
 
     def __post_init__(self) -> None:
         if self.events_max < 1 or (self.bytes_max is not None and self.bytes_max < 1) or not self.wait_s >= 0:
             raise ConfigError("batches: events_max and bytes_max must be at least 1, and wait_s at least 0")
 
+
+class BatchMeter:
+    """Measures one list while events are added to the consumer's buffer. It measures each event once."""
+
+    def __init__(self, limits: BatchLimits) -> None:
+        self._limits = limits
+        self._count = self._payload_bytes = self._total_bytes = 0
+        self._last: Event | None = None
+
     def fit(self, events: Sequence[Event], first: int) -> tuple[int, bool]:
-        """Return how many events, starting at index `first`, fit into one batch, and whether that batch is full."""
-        count = min(len(events) - first, self.events_max)
-        if self.bytes_max is not None:
-            room = self.bytes_max
-            for index, event in enumerate(events[first : first + count]):
-                room -= len(event.payload)
-                if room <= 0:
-                    return (index + 1 if room == 0 else max(index, 1)), True
-        return count, count == self.events_max
+        """Return how many events, starting at index `first`, fit into the list, and whether the list is full."""
+        limits = self._limits
+        count = min(len(events) - first, limits.events_max)
+        if limits.bytes_max is None and not limits.wait_s:  # the list is what one read returned, which is bounded
+            return count, count == limits.events_max
+        if self._count > count or (self._count and events[first + self._count - 1] is not self._last):
+            self._count = self._payload_bytes = self._total_bytes = 0  # a rebalance or a seek has removed events
+        total_bytes_max = (limits.bytes_max or 0) + limits.buffered_bytes_max
+        payload_bytes_max = limits.bytes_max or total_bytes_max
+        payload_bytes, total_bytes, fitting = self._payload_bytes, self._total_bytes, self._count
+        for event in events[first + fitting : first + count]:
+            size_bytes = len(event.payload)
+            payload_bytes += size_bytes
+            total_bytes += size_bytes + metadata_bytes(event)
+            if payload_bytes >= payload_bytes_max or total_bytes >= total_bytes_max:
+                fits = payload_bytes <= payload_bytes_max and total_bytes <= total_bytes_max
+                return max(fitting + fits, 1), True
+            fitting += 1
+        self._count, self._payload_bytes, self._total_bytes = count, payload_bytes, total_bytes
+        self._last = events[first + count - 1] if count else None
+        return count, count == limits.events_max
 
 
 class BatchIterator:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
 from tidegate.event import StreamPartition
+from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
 COMMIT_MARGIN_MS: Final = 10_000
@@ -26,13 +27,20 @@ Times = dict[str, int | None]
 """A time for each edge id, in ms since the Unix epoch. None means that no report proves any time yet."""
 
 
+class _Claim(NamedTuple):
+    """A time that is proven once the edge has freed this many events of the stream, and this many loss records."""
+
+    time_ms: int
+    events: int
+    loss_records: int
+
+
 @dataclass(slots=True)
 class _Stream:
     """One stream of one edge."""
 
     complete_ms: int = 0
-    awaited: list[tuple[int, int]] = field(default_factory=list)
-    """For older edges, a pair (events stored, time). The time is proven once the edge has freed that many events."""
+    awaited: list[_Claim] = field(default_factory=list)
 
 
 class _Checkpoint(NamedTuple):
@@ -68,19 +76,23 @@ class CompleteTimes:
             streams |= {name: _Stream(streams[_UNREPORTED].complete_ms) for name in new}
         edge_ms = report.time_ms - COMMIT_MARGIN_MS if report.complete_ms is None else report.complete_ms
         edge_ms = min(edge_ms, written_ms)
+        losses = statuses.get(LOSS_STREAM)  # a dropped event counts as freed before its loss record is in the core
+        losses_stored, losses_freed = (losses.stored, losses.freed) if losses else (0, 0)
         for name, stream in streams.items():
-            status, proven = statuses.get(name), []
+            status, awaited = statuses.get(name), stream.awaited
             if has_restarted:
-                stream.awaited.clear()
+                awaited.clear()
             if status is None:
-                proven = [edge_ms] if statuses or report.backlog_events == 0 else []
+                awaited += [_Claim(edge_ms, 0, 0)] if statuses or report.backlog_events == 0 else []
             elif report.complete_ms is not None:
-                proven = [edge_ms if status.complete_ms is None else min(edge_ms, status.complete_ms)]
-            else:
-                stream.awaited = _thinned([*stream.awaited, (status.stored, edge_ms)])
-                proven = [time_ms for stored, time_ms in stream.awaited if stored <= status.freed]
-                stream.awaited = [one for one in stream.awaited if one[0] > status.freed]
-            stream.complete_ms = max([stream.complete_ms, *proven])
+                time_ms = edge_ms if status.complete_ms is None else min(edge_ms, status.complete_ms)
+                awaited.append(_Claim(time_ms, 0, losses_stored))
+            else:  # an older edge
+                awaited.append(_Claim(edge_ms, status.stored, losses_stored))
+            freed = status.freed if status else 0
+            proven = [claim for claim in awaited if claim.events <= freed and claim.loss_records <= losses_freed]
+            stream.awaited = _thinned([claim for claim in awaited if claim not in proven])
+            stream.complete_ms = max([stream.complete_ms, *(claim.time_ms for claim in proven)])
             if status is not None and status.freed > 0:
                 self.delivered_streams.add(name)
 

@@ -15,7 +15,7 @@ from tidegate.complete_times import CompleteTimes
 from tidegate.consumer import Consumer
 from tidegate.errors import ConfigError, UnreachableError
 from tidegate.event import Event, StreamPartition
-from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, Place
+from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin
 from tidegate.watches import write_watch
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -137,14 +137,18 @@ class CompletenessTracker:
         topics = (await self._admin.describe_cluster()).topics
         if self._times.delivered_streams - topics.keys():
             return  # a stream that has events is not visible now, so its end is not known
-        places = [Place(s, part.partition) for s in self._streams if s in topics for part in topics[s].partitions]
-        firsts, ends = await self._offsets(places, EARLIEST), await self._offsets(places, LATEST)
-        if len(firsts) == len(ends) == len(places):  # else a partition has no leader now, and the next call tries again
+        partitions = [
+            StreamPartition(s, part.partition) for s in self._streams if s in topics for part in topics[s].partitions
+        ]
+        firsts, ends = await self._offsets(partitions, EARLIEST), await self._offsets(partitions, LATEST)
+        if (
+            len(firsts) == len(ends) == len(partitions)
+        ):  # else a partition has no leader now, and the next call tries again
             self._times.checkpoint({partition: end for partition, end in ends.items() if end > firsts[partition]})
 
-    async def _offsets(self, places: list[Place], which: int) -> dict[StreamPartition, int]:
-        found = await self._admin.list_offsets(places, which)
-        return {StreamPartition(*place): one.offset for place, one in found.items() if not one.error_code}
+    async def _offsets(self, partitions: list[StreamPartition], which: int) -> dict[StreamPartition, int]:
+        found = await self._admin.list_offsets(partitions, which)
+        return {partition: one.offset for partition, one in found.items() if not one.error_code}
 
     async def _ask_for_reports(self) -> None:
         if self._period_s is None:

@@ -11,17 +11,18 @@ import inspect
 import logging
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from tidegate import kafka_settings, sigterm
-from tidegate.batching import BatchIterator, BatchLimits
+from tidegate.batching import BatchIterator, BatchLimits, BatchMeter
 from tidegate.cluster_identity import ClusterIdentity
 from tidegate.errors import CommitRefusedError, ConfigError, UnreachableError
-from tidegate.event import Event, StreamPartition, require_protobuf
+from tidegate.event import Event, StreamPartition, metadata_bytes, require_protobuf
+from tidegate.gap import Gap
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
 from tidegate.progress import Progress, lost_partition
@@ -160,6 +161,7 @@ class Consumer:
         self._yielded = 0  # how many events of the batch were handed to the application
         self._handled = 0  # how many of those it has handled, which it signals by asking for more
         self._recorded = 0  # how many of those are recorded in `_progress`
+        self._polled_bytes = 0  # what `_stay_active` has added to the batch since it was last empty
         self._polled_s = 0.0
         self._committed_s = 0.0
 
@@ -294,7 +296,8 @@ class Consumer:
 
         Args:
             events_max: The most events in a list. The default is `limits.batch_events_max`.
-            bytes_max: The most payload bytes in a list. A single larger event comes in a list of its own.
+            bytes_max: The most payload bytes in a list. A single larger event comes in a list of its own. With keys
+                and headers, a list takes at most `limits.buffered_bytes_max` more than this.
             wait_s: How long a list that is not full waits for more events, counted from its first event.
             yield_empty: Yield an empty list when no event has come for `wait_s`, so that the loop can do timed work.
 
@@ -302,15 +305,15 @@ class Consumer:
             ConfigError: a limit is zero or negative.
         """
         events_max = self._options.limits.batch_events_max if events_max is None else events_max
-        limits = BatchLimits(events_max, bytes_max, wait_s, yield_empty)
+        limits = BatchLimits(events_max, bytes_max, wait_s, yield_empty, self._options.limits.buffered_bytes_max)
         return BatchIterator(lambda: self._next_batch(limits))
 
     async def _next_batch(self, limits: BatchLimits) -> list[Event]:
         self._handled = self._yielded
-        began_s, has_read = time.monotonic(), False
+        began_s, has_read, meter = time.monotonic(), False, BatchMeter(limits)
         first_event_s: float | None = None
         while not self._stopping:
-            count, is_full = limits.fit(self._batch, self._yielded)
+            count, is_full = meter.fit(self._batch, self._yielded)
             now_s = time.monotonic()
             if count and first_event_s is None:
                 first_event_s = now_s
@@ -322,7 +325,7 @@ class Consumer:
             if self._finished:
                 break
             if is_full:
-                await self._read(1, 0.0)  # only to stay active in the group
+                await self._stay_active()
             else:
                 timeout_s = max(min(left_s, _POLL_TIMEOUT_S), 0.0) if count else _POLL_TIMEOUT_S
                 await self._read(self._options.limits.batch_events_max, timeout_s)
@@ -337,7 +340,7 @@ class Consumer:
         """
         while not self._stopping:
             if self._yielded < len(self._batch):
-                await self._read(1, 0.0)  # only to stay active in the group
+                await self._stay_active()
             elif self._finished:
                 break
             else:
@@ -345,6 +348,14 @@ class Consumer:
             if self._yielded < len(self._batch) and not self._stopping:
                 return
         raise StopAsyncIteration
+
+    async def _stay_active(self) -> None:
+        """Poll while events are still buffered, to stay in the group. A poll may add an event, within a limit."""
+        has_room = self._polled_bytes < self._options.limits.buffered_bytes_max
+        waiting = len(self._batch) - self._yielded
+        await self._read(1 if has_room else 0, 0.0)
+        if len(self._batch) > waiting:
+            self._polled_bytes += len(self._batch[-1].payload) + metadata_bytes(self._batch[-1])
 
     async def _read(self, events_max: int, timeout_s: float) -> None:
         """Call the reader once, then the hooks. If this is cancelled, the next call picks up the result."""
@@ -396,6 +407,8 @@ class Consumer:
             waiting = [event for event in waiting if (event.stream, event.partition) not in revoked]
             self._progress.release(revoked)
             self._unannounced_revoked += sorted(revoked)
+        if not waiting:
+            self._polled_bytes = 0
         self._yielded = self._handled = self._recorded = 0
         self._batch = waiting + reading.events
         self._read_up_to = reading.positions
@@ -500,6 +513,19 @@ class Consumer:
                 raise lost_partition(StreamPartition(event.stream, event.partition))
         self._committed_s = time.monotonic()
 
+    async def annotate(self, metadata: str, unhandled: Sequence[Event] = ()) -> bool:
+        """Store a text as the metadata of this member's committed offsets, now and with each later commit.
+
+        No offset moves. A partition without an offset gets that of its first event in `unhandled`. Return whether
+        there was an offset to store the text with.
+
+        Raises:
+            CommitRefusedError, UnreachableError: as for `commit`.
+        """
+        reader = self._open_reader()
+        starts = {StreamPartition(event.stream, event.partition): event.offset for event in reversed(unhandled)}
+        return await self._call(lambda: reader.annotate(metadata, starts))
+
     def _record(self, count: int) -> None:
         if count > self._recorded:
             self._progress.deliver(self._batch[self._recorded : count])
@@ -551,6 +577,14 @@ class Consumer:
     def expired_events(self) -> int:
         """How many events retention deleted before this consumer read them; each gap is logged as a warning."""
         return self._open_reader().expired_events
+
+    def take_gaps(self) -> list[Gap]:
+        """Return the offsets that `expired_events` and `skipped_events` have counted since the last call.
+
+        A gap may lie after the events that the application has received. Only the last 10,000 are kept.
+        """
+        gaps = self._open_reader().gaps
+        return [gaps.popleft() for _ in range(len(gaps))]
 
     async def lag(self) -> dict[StreamPartition, int]:
         """Return for each assigned partition the number of offsets between the application's position and the end.

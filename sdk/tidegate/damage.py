@@ -38,14 +38,14 @@ class Damage:
         return bool(self.lost_records or self.problem)
 
     def __str__(self) -> str:
-        place = f"{self.stream}[{self.partition}] on node {self.node}"
+        where = f"{self.stream}[{self.partition}] on node {self.node}"
         if self.problem:
-            return f"{place} is damaged and not repaired: {self.problem}"
+            return f"{where} is damaged and not repaired: {self.problem}"
         if not self.lost_records:
-            return f"{place}: damage at offset {self.first_offset} was repaired, nothing is lost"
+            return f"{where}: damage at offset {self.first_offset} was repaired, nothing is lost"
         last_offset = self.first_offset + self.lost_records - 1
         records = "1 record" if self.lost_records == 1 else f"{self.lost_records:,} records"
-        return f"{place}: damage destroyed {records}, offsets {self.first_offset} to {last_offset}"
+        return f"{where}: damage destroyed {records}, offsets {self.first_offset} to {last_offset}"
 
 
 async def read_damage(admin: KafkaAdmin, nodes: Iterable[int]) -> list[Damage]:

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from importlib.util import find_spec
 from operator import methodcaller
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple, overload
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 from tidegate.errors import ConfigError, PayloadError
+from tidegate_wire.extras import install_command
 from tidegate_wire.sparkplug.message import Context, SparkplugError
 from tidegate_wire.sparkplug.message import Message as SparkplugMessage
 from tidegate_wire.sparkplug.topics import parse_topic
+from tidegate_wire.uplink.device_time import quality_of
 from tidegate_wire.uplink.event import (
     HEADER_CLIENT,
     HEADER_CLOCK,
@@ -51,6 +53,11 @@ class StreamPartition(NamedTuple):
     stream: str
     partition: int
 
+    @property
+    def topic(self) -> str:
+        """The stream, under Kafka's name for it."""
+        return self.stream
+
 
 class DeviceId(NamedTuple):
     """Identifies a device across all sites. A device's name alone does not, because sites are often built alike."""
@@ -62,8 +69,67 @@ class DeviceId(NamedTuple):
         return f"{self.edge}/{self.device}" if self.edge else self.device
 
 
+class _LazyHeaders:
+    """Holds a record's headers. They are copied out of librdkafka's message on first use, because that copy is slow."""
+
+    __slots__ = ("_by_name", "_source")
+
+    _by_name: dict[str, bytes | None] | None
+    """The first header of each name, once `_index_by_name` has run."""
+    _source: Message | tuple[Header, ...] | None
+    """The message to copy from, or None once `_by_name` holds all headers.
+
+    Freeing the message early saves the garbage collector much work.
+    """
+
+    def _index_by_name(self) -> dict[str, bytes | None]:
+        source: Any = self._source
+        if source is None:
+            return self._by_name or {}
+        try:
+            headers: Sequence[Header] = source if source.__class__ is tuple else _headers_of(source) or ()
+        except _BAD_HEADER_NAME:
+            headers = ()
+        by_name = dict(headers)
+        if len(by_name) == len(headers):
+            _set_by_name(self, by_name)
+            _set_source(self, None)
+        else:
+            _set_source(self, tuple(headers))
+            _set_by_name(self, by_name := dict(reversed(headers)))
+        return by_name
+
+    def _get_headers(self) -> Sequence[Header]:
+        by_name = self._by_name or self._index_by_name()
+        return _Headers(self._source if isinstance(self._source, tuple) else by_name.items())
+
+    def _set_headers(self, headers: Sequence[Header]) -> None:
+        _set_source(self, tuple(headers))
+        _set_by_name(self, None)
+
+
+# These write the slots although `Event` is frozen.
+_set_by_name: Final = vars(_LazyHeaders)["_by_name"].__set__
+_set_source: Final = vars(_LazyHeaders)["_source"].__set__
+
+
+class _Headers(tuple[Header, ...]):
+    """Headers, which also equal a list of the same headers."""
+
+    __slots__ = ()
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Sequence) and tuple(self) == tuple(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(tuple(self))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class Event(_LazyHeaders):
     """One event: what a device published, which edge received it, and its position in its stream.
 
     Records that were not written by Tidegate are events too: `device` is then the record's key (empty if it has
@@ -91,10 +157,6 @@ class Event:
     sparkplug_context: Context | None = field(default=None, repr=False, compare=False)
     """What `sparkplug()` needs to resolve aliases. A consumer with `sparkplug=True` sets it in Sparkplug events."""
 
-    def __post_init__(self) -> None:
-        if not isinstance(self.headers, LazyHeaders):
-            object.__setattr__(self, "headers", LazyHeaders.of(self.headers))
-
     @property
     def id(self) -> str:
         """Text that identifies this event on any cluster. Use it as the key that keeps duplicates out of a table.
@@ -119,15 +181,13 @@ class Event:
     @property
     def edge(self) -> str:
         """The id of the edge that received the event."""
-        headers: Any = self.headers
-        value: bytes | None = (headers.by_name or headers.index_by_name()).get(HEADER_EDGE)
+        value: bytes | None = (self._by_name or self._index_by_name()).get(HEADER_EDGE)
         return value.decode("utf-8", "backslashreplace") if value else ""
 
     @property
     def topic(self) -> str:
         """The MQTT topic that the event was published to."""
-        headers: Any = self.headers
-        value: bytes | None = (headers.by_name or headers.index_by_name()).get(HEADER_TOPIC)
+        value: bytes | None = (self._by_name or self._index_by_name()).get(HEADER_TOPIC)
         return value.decode("utf-8", "backslashreplace") if value else ""
 
     @property
@@ -170,8 +230,7 @@ class Event:
     @property
     def sequence(self) -> int | None:
         """The sequence number that the edge assigned to the event. It counts from 1 in each of the edge's streams."""
-        headers: Any = self.headers
-        value = (headers.by_name or headers.index_by_name()).get(HEADER_SEQUENCE)
+        value = (self._by_name or self._index_by_name()).get(HEADER_SEQUENCE)
         return int(value) if value and value.isdigit() and len(value) <= _DIGITS_MAX else None
 
     @property
@@ -180,28 +239,32 @@ class Event:
         return _number(self._own_header(HEADER_RECEIVED))
 
     @property
-    def time_quality(self) -> Literal["ok", "off", "unset", "corrected"]:
-        """The state of the edge's clock, which set `receive_time`, and `event_time` unless the device gave one.
+    def time_quality(self) -> Literal["ok", "off", "unset", "corrected", "doubtful"]:
+        """How far `event_time` can be trusted, whether it came from the edge's clock or from the device.
 
-        `ok`: no problem was known. `off`: the clock differed from the bridge's by `clock_offset_ms`. `unset`: the clock
-        had not been set since the machine started, and no bridge had answered yet. `corrected`: it was wrong, and the
-        edge has since added `clock_correction_ms` to the times.
+        `ok`: no problem was known. `off`: it is from a clock that differed from the bridge's by `clock_offset_ms`.
+        `unset`: the edge's clock had not been set, and no bridge had answered yet, so nothing could check the time.
+        `corrected`: the edge's clock was wrong, and the edge has added `clock_correction_ms`. `doubtful`: the device
+        gave a time that is in the future, very old, off by a time zone, or from a clock as wrong as the edge's was.
         """
-        if not self._own_header(HEADER_CLOCK):
-            return "ok" if self.clock_correction_ms is None else "corrected"
-        return "unset" if self.clock_offset_ms is None else "off"
+        offset_ms, correction_ms, received_ms = self.clock_offset_ms, self.clock_correction_ms, self.receive_time_ms
+        if offset_ms is None and self._own_header(HEADER_CLOCK):
+            return "unset"
+        if received_ms is not None and (ahead_ms := self.event_time_ms - received_ms):
+            return quality_of(ahead_ms, offset_ms=offset_ms or 0, correction_ms=correction_ms or 0)
+        return "off" if offset_ms is not None else "ok" if correction_ms is None else "corrected"
 
     @property
     def clock_offset_ms(self) -> int | None:
-        """If `time_quality` is `off`, how far the edge's clock was ahead (negative: behind).
+        """How far the edge's clock was ahead of the bridge's (negative: behind), if the two disagreed.
 
-        Subtract it from the event's times to correct them.
+        To get the bridge's time, subtract it from `receive_time`, and from `event_time` if `time_quality` is `off`.
         """
         return _signed_number(self._own_header(HEADER_CLOCK))
 
     @property
     def clock_correction_ms(self) -> int | None:
-        """If `time_quality` is `corrected`, the amount that the edge has added to the times from its clock."""
+        """The amount that the edge has added to the times from its clock, if it has corrected them."""
         return _signed_number(self._own_header(HEADER_CORRECTED))
 
     @property
@@ -256,8 +319,7 @@ class Event:
 
     def _own_header(self, name: str) -> bytes:
         """Return the first header with this name. The edge writes its own headers before the device's."""
-        headers: Any = self.headers
-        return (headers.by_name or headers.index_by_name()).get(name) or b""
+        return (self._by_name or self._index_by_name()).get(name) or b""
 
     def _datetime(self, time_ms: int) -> datetime:
         try:
@@ -269,6 +331,10 @@ class Event:
         return f"{self.stream}[{self.partition}] offset {self.offset}"
 
 
+# A property can't be declared under the name of a dataclass's field.
+setattr(Event, "headers", property(Event._get_headers, Event._set_headers))  # noqa: B010
+
+
 @cache
 def has_protobuf() -> bool:
     """Whether Sparkplug B payloads can be decoded."""
@@ -278,7 +344,7 @@ def has_protobuf() -> bool:
 def require_protobuf() -> None:
     """Raise `ConfigError` unless Sparkplug B payloads can be decoded."""
     if not has_protobuf():
-        raise ConfigError("decoding Sparkplug B needs protobuf", hint="pip install 'tidegate[sparkplug]'")
+        raise ConfigError("decoding Sparkplug B needs protobuf", hint=install_command("sparkplug"))
 
 
 def _number(text: bytes) -> int | None:
@@ -299,75 +365,8 @@ With a direct call, Python may raise `_BAD_HEADER_NAME` only in some unrelated l
 """
 
 
-class LazyHeaders(Sequence[Header]):
-    """A record's headers. They are copied out of librdkafka's message on first use, because that copy is slow."""
-
-    __slots__ = ("by_name", "source")
-
-    by_name: dict[str, bytes | None] | None
-    """The first header of each name, once `index_by_name` has run."""
-    source: Message | tuple[Header, ...] | None
-    """The message to copy from, or None once `by_name` holds all headers.
-
-    Freeing the message early saves the garbage collector much work.
-    """
-
-    @classmethod
-    def of(cls, headers: Sequence[Header]) -> LazyHeaders:
-        """Wrap headers that are already in memory."""
-        wrapped = cls()
-        wrapped.source, wrapped.by_name = tuple(headers), None
-        return wrapped
-
-    def index_by_name(self) -> dict[str, bytes | None]:
-        """Fill `by_name` and return it."""
-        source: Any = self.source
-        if source is None:
-            return self.by_name or {}
-        try:
-            headers: Sequence[Header] = source if source.__class__ is tuple else _headers_of(source) or ()
-        except _BAD_HEADER_NAME:
-            headers = ()
-        by_name = dict(headers)
-        if len(by_name) == len(headers):
-            self.by_name, self.source = by_name, None
-        else:
-            self.source = tuple(headers)
-            self.by_name = by_name = dict(reversed(self.source))
-        return by_name
-
-    def _read(self) -> tuple[Header, ...]:
-        by_name = self.by_name or self.index_by_name()
-        return self.source if isinstance(self.source, tuple) else tuple(by_name.items())
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return LazyHeaders.of, (self._read(),)
-
-    @overload
-    def __getitem__(self, index: int) -> Header: ...
-    @overload
-    def __getitem__(self, index: slice) -> Sequence[Header]: ...
-    def __getitem__(self, index: int | slice) -> Header | Sequence[Header]:
-        return self._read()[index]
-
-    def __len__(self) -> int:
-        return len(self._read())
-
-    def __iter__(self) -> Iterator[Header]:
-        return iter(self._read())
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Sequence) and self._read() == tuple(other)
-
-    def __hash__(self) -> int:
-        return hash(self._read())
-
-    def __repr__(self) -> str:
-        return repr(self._read())
-
-
 @dataclass(slots=True, init=False)
-class _Draft:
+class _Draft(_LazyHeaders):
     """An event under construction. It has the same slots as `Event`, which is frozen and therefore slow to fill."""
 
     stream: str
@@ -381,12 +380,17 @@ class _Draft:
     sparkplug_context: Context | None
 
 
+def metadata_bytes(event: Event) -> int:
+    """Return the size of an event's key and headers. A device can make them as large as a payload."""
+    by_name = event._by_name or event._index_by_name()
+    if event._source is not None:  # a name occurs twice
+        return len(event.device) + sum(len(name) + len(value or b"") for name, value in event.headers)
+    return len(event.device) + len("".join(by_name)) + sum(map(len, filter(None, by_name.values())))
+
+
 def to_event(message: Message[Any, Any], stream: str, partition: int, offset: int) -> Event:
     """Build the event for a Kafka message, whose stream, partition and offset the caller already has."""
     key, value = message.key(), message.value()
-    headers = LazyHeaders()
-    headers.source = message
-    headers.by_name = None
     draft: Any = _Draft()
     draft.stream = stream
     draft.partition = partition
@@ -394,7 +398,8 @@ def to_event(message: Message[Any, Any], stream: str, partition: int, offset: in
     draft.device = key.decode("utf-8", "backslashreplace") if key else ""
     draft.event_time_ms = message.timestamp()[1]
     draft.payload = value or b""
-    draft.headers = headers
+    draft._source = message
+    draft._by_name = None
     draft.deleted = value is None
     draft.sparkplug_context = None
     draft.__class__ = Event

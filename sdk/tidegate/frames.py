@@ -6,8 +6,10 @@ import importlib
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from tidegate.errors import ConfigError, PayloadError
+from tidegate.errors import ConfigError
 from tidegate.event import Event
+from tidegate.values import values_of
+from tidegate_wire.extras import install_command
 
 _TIMES_MS: Final = range(-62_135_596_800_000, 253_402_300_800_000)
 """The range of times in the years 1 to 9999."""
@@ -18,7 +20,7 @@ def to_arrow(events: Iterable[Event], *, fields: Sequence[str] = ()) -> Any:
 
     Args:
         events: The events, such as one list of `Consumer.batches`.
-        fields: Numbers in JSON payloads that get a column each. `"motor.rpm"` names a nested one. The column is null
+        fields: The values that get a column each, named as by `values_of`, such as `"motor.rpm"`. The column is null
             where a payload has no such number.
 
     Raises:
@@ -38,11 +40,11 @@ def to_arrow(events: Iterable[Event], *, fields: Sequence[str] = ()) -> Any:
         "receive_time": pa.array([_within(event.receive_time_ms, _TIMES_MS) for event in rows], time_type),
         "payload": pa.array([event.payload for event in rows], pa.large_binary()),
     }
-    documents = [_document(event) for event in rows] if fields else []
+    numbers = [{value.name: value.number for value in values_of(event)} for event in rows] if fields else []
     for name in fields:
         if name in columns:
             raise ConfigError(f"fields: the table already has a column {name!r}", hint="read it with event.json()")
-        columns[name] = pa.array([_number(document, name) for document in documents], pa.float64())
+        columns[name] = pa.array([by_name.get(name) for by_name in numbers], pa.float64())
     return pa.table(columns)
 
 
@@ -56,24 +58,8 @@ def _library(name: str) -> Any:
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
-        raise ModuleNotFoundError(f"{name} is not installed: pip install 'tidegate[frames]'", name=name) from error
+        raise ModuleNotFoundError(f"{name} is not installed: {install_command('frames')}", name=name) from error
 
 
 def _within(number: int | None, allowed: range) -> int | None:
     return number if number is not None and number in allowed else None
-
-
-def _document(event: Event) -> Any:
-    try:
-        return event.json()
-    except PayloadError:
-        return None
-
-
-def _number(value: Any, path: str) -> float | None:
-    for key in (path,) if isinstance(value, dict) and path in value else path.split("."):
-        value = value.get(key) if isinstance(value, dict) else None
-    try:
-        return float(value) if isinstance(value, int | float) else None
-    except OverflowError:
-        return None

@@ -8,6 +8,7 @@ import logging
 import secrets
 import socket
 import threading
+import time
 import weakref
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
@@ -22,6 +23,7 @@ from tidegate.errors import ConfigError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
 from tidegate.kafka_errors import NOT_AUTHORIZED, Client, MissingRightError, translated
 from tidegate.kafka_settings import login_settings
+from tidegate.site_state import LastReports, SiteStatus
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import Right, grant_hint, principal
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -39,7 +41,7 @@ from tidegate_wire.uplink.commands import (
     commands_stream,
     payload_bytes,
 )
-from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -177,6 +179,8 @@ class Gateway:
         self._following: asyncio.Task[None] | None = None
         self._looking = asyncio.Lock()
         self._looks_begun = self._last_look_done = 0
+        self._has_no_producer_id = False
+        """Whether the cluster has refused a producer id, as it does for a login that may write no stream."""
         self._producer: Producer
 
     async def __aenter__(self) -> Self:
@@ -295,10 +299,10 @@ class Gateway:
             RefusedError: the command has already ended.
         """
         history = await self._history(lambda command: command.id == id, HISTORY_COUNT)
-        wanted = None if edges is None or edges == ALL else {edges} if isinstance(edges, str) else set(edges)
-        found = {one.edge: (one, outcomes) for one, outcomes in history if wanted is None or one.edge in wanted}
-        if not found or (wanted or set()) - found.keys():
-            where = f" for {min(wanted - found.keys())}" if wanted else ""
+        requested = None if edges is None or edges == ALL else {edges} if isinstance(edges, str) else set(edges)
+        found = {one.edge: (one, outcomes) for one, outcomes in history if requested is None or one.edge in requested}
+        if not found or (requested or set()) - found.keys():
+            where = f" for {min(requested - found.keys())}" if requested else ""
             raise ConfigError(
                 f"{self._stream} has no command with the id {id!r}{where}",
                 hint="`tidegate command list --open` shows the ids",
@@ -317,23 +321,33 @@ class Gateway:
         is_removed = {event.device: event.deleted async for event in self._read(EDGES_STREAM)}
         return sorted(edge for edge in is_removed if not is_removed[edge])
 
+    async def sites(self) -> dict[str, SiteStatus]:
+        """Return the state and the last status report of each site that was not removed, by name.
+
+        Without Read on `tidegate.bridges`, a site whose bridge is gone counts as online until that bridge is back.
+        """
+        reports, now_ms = LastReports(), time.time_ns() // 1_000_000
+        async for event in self._read(EDGES_STREAM):
+            reports.add_edge(event)
+        try:
+            async for event in self._read(BRIDGES_STREAM):
+                reports.add_bridge(event)
+        except MissingRightError:
+            return reports.sites(now_ms, has_read_bridges=False)
+        return reports.sites(now_ms)
+
     async def is_online(self, edge: str) -> bool | None:
-        """Return whether the edge was online in its last status report, or None if it never reported or was removed."""
-        report = (await self.status_reports()).get(edge)
-        return None if report is None else report.online
+        """Return whether the edge is known to be online, or None if it never reported or was removed."""
+        site = (await self.sites()).get(edge)
+        return None if site is None or site.report is None else site.online
 
     async def status_reports(self) -> dict[str, StatusReport]:
         """The last status report of each edge that was not removed, without its devices.
 
-        A last will has no time of its own, so it gets the time of its record.
+        Its `online` is that of `is_online`. A last will has no time of its own, so it gets the time of its record.
         """
-        last = {event.device: event async for event in self._read(EDGES_STREAM)}
-        reports = {}
-        for edge, event in last.items():
-            with suppress(UplinkMessageError):  # the record that removes an edge has no payload
-                report = StatusReport.decode(event.payload, with_devices=False)
-                reports[edge] = replace(report, time_ms=report.time_ms or event.event_time_ms)
-        return reports
+        sites = await self.sites()
+        return {name: replace(site.report, online=site.online) for name, site in sites.items() if site.report}
 
     async def history(
         self, edge: str | None = None, *, count: int = HISTORY_COUNT
@@ -397,7 +411,7 @@ class Gateway:
                 f"the core at {self._core} has no stream {self._stream}",
                 hint="a bridge newer than 0.1 creates it; a named channel must be in the bridge's command_channels",
             )
-        if error.code() in NOT_AUTHORIZED:
+        if error.code() in NOT_AUTHORIZED or self._has_no_producer_id:
             with self._role_hinted():
                 raise MissingRightError(
                     f"the core at {self._core} does not allow it: {principal(self._login)} needs the right to "
@@ -411,8 +425,10 @@ class Gateway:
     def _serve(self, closing: threading.Event) -> None:
         """Poll the producer, which reports deliveries only to a thread that polls it."""
         while not closing.is_set():
-            with suppress(KafkaException):  # a fatal error, which each command's report also gets
+            try:
                 self._producer.poll(_POLL_S)
+            except KafkaException as fatal:  # it precedes the reports of the queued commands, which give no cause
+                self._has_no_producer_id |= fatal.args[0].code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED
         with suppress(KafkaException):
             self._producer.purge()
             self._producer.poll(0)

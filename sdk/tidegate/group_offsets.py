@@ -23,6 +23,7 @@ class GroupOffsets:
         self._client = client
         self._options = options
         self._offsets = offsets
+        self._metadata: tuple[str] | tuple[()] = ()
         self._uncommitted_starts: dict[StreamPartition, int] = {}
 
     def resume_offsets(self, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
@@ -74,7 +75,16 @@ class GroupOffsets:
     def commit(self, positions: Mapping[StreamPartition, int]) -> None:
         """Commit `positions`, and wait for the core's answer."""
         if positions:
-            kafka_errors.offsets_of(self._client.commit(offsets=topic_partitions(positions), asynchronous=False) or ())
+            offsets = [TopicPartition(*partition, offset, *self._metadata) for partition, offset in positions.items()]
+            kafka_errors.offsets_of(self._client.commit(offsets=offsets, asynchronous=False) or ())
+
+    def annotate(self, metadata: str, owned: Sequence[StreamPartition], starts: Mapping[StreamPartition, int]) -> bool:
+        """Store `metadata` with the committed offsets and with all later ones. Return whether there was any offset."""
+        self._metadata = (metadata,)
+        positions = {partition: starts[partition] for partition in owned if partition in starts}
+        positions |= self._committed(owned)
+        self.commit(positions)
+        return bool(positions)
 
 
 def topic_partitions(positions: Mapping[StreamPartition, int]) -> list[TopicPartition]:

@@ -29,7 +29,10 @@ T = TypeVar("T")
 _RETRY_S: Final = 0.05
 
 # librdkafka's own codes begin with an underscore; there are no other names for them.
-_UNREACHABLE: Final = frozenset(
+_OTHER_VERSION: Final = frozenset({KafkaError._UNSUPPORTED_FEATURE, KafkaError.UNSUPPORTED_VERSION})
+"""librdkafka encodes a request for one node, and may retry it at an older one. A new request has the right version."""
+
+_UNREACHABLE: Final = _OTHER_VERSION | frozenset(
     {
         KafkaError._TRANSPORT,
         KafkaError._DESTROY_BROKER,  # it drops the bootstrap connection once it knows the nodes
@@ -46,6 +49,21 @@ _UNREACHABLE: Final = frozenset(
         KafkaError.OFFSET_NOT_AVAILABLE,  # a new leader does not know yet what is committed
         KafkaError.NOT_LEADER_FOR_PARTITION,
         KafkaError.BROKER_NOT_AVAILABLE,
+        KafkaError._UNKNOWN_BROKER,
+        KafkaError._WAIT_CACHE,
+        KafkaError.NETWORK_EXCEPTION,
+        KafkaError.NOT_CONTROLLER,
+        KafkaError.REPLICA_NOT_AVAILABLE,
+        KafkaError.PREFERRED_LEADER_NOT_AVAILABLE,
+        KafkaError.LISTENER_NOT_FOUND,
+        KafkaError.KAFKA_STORAGE_ERROR,  # another replica takes over
+        KafkaError.NOT_ENOUGH_REPLICAS,
+        KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
+        KafkaError.FENCED_LEADER_EPOCH,
+        KafkaError.UNKNOWN_LEADER_EPOCH,
+        KafkaError.FETCH_SESSION_ID_NOT_FOUND,
+        KafkaError.INVALID_FETCH_SESSION_EPOCH,
+        KafkaError.UNSTABLE_OFFSET_COMMIT,
     }
 )
 NOT_AUTHORIZED: Final = frozenset(
@@ -59,7 +77,6 @@ _REFUSED: Final = NOT_AUTHORIZED | {
     KafkaError._AUTHENTICATION,
     KafkaError._SSL,
     KafkaError.SASL_AUTHENTICATION_FAILED,
-    KafkaError.UNSUPPORTED_VERSION,
 }
 _LOGIN_CUT_SHORT: Final = ("Local: Broker transport failure", "Local: Timed out")
 """Only the error's text distinguishes a link that broke during a login from a rejected login."""
@@ -118,14 +135,19 @@ def is_passing(error: KafkaError) -> bool:
     return not error.fatal() and (error.retriable() or error.code() in _UNREACHABLE)
 
 
+def is_about_version(error: KafkaError) -> bool:
+    """Whether a node did not support a request's version, which is routine during a rolling upgrade."""
+    return error.code() in _OTHER_VERSION
+
+
 def is_unreadable(error: KafkaError) -> bool:
     """Whether a record batch is damaged, too large, or in a format that librdkafka does not know."""
     return error.code() in _DAMAGED or error.code() == KafkaError._NOT_IMPLEMENTED
 
 
-def is_rebalance(error: KafkaError) -> bool:
-    """Whether a commit failed because a rebalance is in progress. The member still has its partitions."""
-    return error.code() in (KafkaError.REBALANCE_IN_PROGRESS, KafkaError.STALE_MEMBER_EPOCH)
+def commit_may_pass(error: KafkaError) -> bool:
+    """Whether a commit is worth retrying. While a rebalance is in progress, the member still has its partitions."""
+    return may_pass(error) or error.code() in (KafkaError.REBALANCE_IN_PROGRESS, KafkaError.STALE_MEMBER_EPOCH)
 
 
 def may_pass(error: KafkaError) -> bool:
@@ -222,6 +244,11 @@ def _missing_right(error: KafkaError, client: Client) -> MissingRightError:
 
 def _translate(error: KafkaError, client: Client) -> TidegateError:
     code, words, core, login = error.code(), error.str(), client.core, client.login
+    if is_about_version(error):
+        return (RefusedError if error.fatal() else UnreachableError)(
+            f"a node of the core at {core} does not support a request: {words}",
+            hint="if an upgrade of the nodes is in progress, finish it",
+        )
     if code in _UNREACHABLE:
         return UnreachableError(
             f"the core at {core} does not answer: {words}",
@@ -229,6 +256,12 @@ def _translate(error: KafkaError, client: Client) -> TidegateError:
         )
     if code == KafkaError._INVALID_ARG:
         return ConfigError(f"client_options: {words}")
+    if code == KafkaError.INVALID_SESSION_TIMEOUT:
+        return RefusedError(
+            f"the core at {core} does not accept the session timeout: {words}",
+            hint="set a sink's session_timeout_ms, or a consumer's session.timeout.ms, to 6000 or more, and within the"
+            " nodes' group.min.session.timeout.ms and group.max.session.timeout.ms",
+        )
     if code in _UNKNOWN_STREAM:
         return UnknownStreamError(f"the core at {core} has no such stream any more: {words}")
     if code in _NO_LONGER_OURS:

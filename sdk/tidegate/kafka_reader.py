@@ -12,9 +12,10 @@ import logging
 import sys
 import threading
 import time
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Any, Final
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka import Consumer as KafkaConsumer
@@ -22,11 +23,14 @@ from confluent_kafka import Consumer as KafkaConsumer
 from tidegate import kafka_errors, kafka_settings
 from tidegate.errors import StreamTruncatedError, TidegateError, UnreachableError
 from tidegate.event import Event, StreamPartition, to_event
+from tidegate.gap import Gap
 from tidegate.group_offsets import GroupOffsets, topic_partitions
 from tidegate.kafka_settings import Position, ReaderOptions
 from tidegate.offset_lookup import OffsetLookup
 from tidegate.stream_discovery import StreamDiscovery
 from tidegate.unreadable import OWN_RECORD_BYTES_MAX, OWN_STREAMS, BatchInspector, Unreadable
+
+_GAPS_MAX: Final = 10_000
 
 _log = logging.getLogger("tidegate.consumer")
 
@@ -70,6 +74,8 @@ class KafkaReader:
     def __init__(self, options: ReaderOptions, *, wait_for_streams: bool) -> None:
         self.stop = threading.Event()
         """Set from any thread when the consumer is closing, so that no long call is started."""
+        self.gaps: deque[Gap] = deque(maxlen=_GAPS_MAX)
+        """The skipped ranges that nobody has taken yet. Any thread may take them."""
         self._options = options
         self._missed: TidegateError | None = None  # an error that occurred while nobody was waiting for an event
         # The next offset of each assigned partition, or a negative number if unknown.
@@ -166,7 +172,7 @@ class KafkaReader:
         """Wait at most `timeout_s` for events, and return those that are available.
 
         Args:
-            events_max: How many events to return at most.
+            events_max: How many events to return at most. With 0, the call only keeps the reader in its group.
             timeout_s: How long to wait for the first.
             revoke_commits: Positions to commit for those partitions that the group takes away during the call.
 
@@ -188,6 +194,9 @@ class KafkaReader:
             if self._failure is not None:
                 raise KafkaException(self._failure)
             events = self._without_oversized(self._to_events(messages))
+            if events and not events_max:
+                event = events.pop()
+                self._reposition(StreamPartition(event.stream, event.partition), event.offset)
             self._pass_unreadable(is_drained=len(messages) < events_max and timeout_s > 0)
             self._resume_displaced()
             self._group_offsets.commit_start_offsets()
@@ -238,42 +247,43 @@ class KafkaReader:
     def stay_in_group(self) -> None:
         """Poll to stay in the group while the application is busy. Any result is kept for the next `read`."""
         try:
-            reading = self.read(1, 0.0, {})
+            reading = self.read(0, 0.0, {})
         except TidegateError as error:
             self._missed = error
             return
         self._revoked = reading.revoked
-        for event in reading.events:
-            self._reposition(StreamPartition(event.stream, event.partition), event.offset)
 
     def _to_events(self, messages: Sequence[Message]) -> list[Event]:
         """Convert messages to events. This is the hot path, so per-partition work is done once for each run of them."""
         events: list[Event] = []
-        append, positions = events.append, self._positions
-        run: StreamPartition | None = None
+        positions = self._positions
+        run: StreamPartition | None = None  # its entry in `positions` is written when the run ends
         astray: set[StreamPartition] = set()
-        topic, index, end, wanted = "", -1, 0, False
+        topic, index, position, end, requested = "", -1, 0, 0, False
         for message in messages:
             error = message.error()
-            if error is not None:
-                run = None  # it may move positions
-                self._on_partition_error(message, error)
-                continue
-            if run is None or message.partition() != index or message.topic() != topic:
+            if error is not None or run is None or message.partition() != index or message.topic() != topic:
+                if run is not None and requested:
+                    positions[run] = position
+                if error is not None:
+                    run = None  # it may move positions
+                    self._on_partition_error(message, error)
+                    continue
                 topic, index = sys.intern(message.topic() or ""), message.partition() or 0
                 run = StreamPartition(topic, index)
-                wanted, end = self._is_delivering(run), self._until(run)
-            offset = message.offset()
-            assert offset is not None
-            if not wanted:
+                requested, position, end = self._is_delivering(run), positions.get(run, 0), self._until(run)
+            if not requested:
                 continue
-            if offset < positions[run]:  # librdkafka's lookup of the first offset ended after a seek, and undid it
+            offset: Any = message.offset()
+            if offset < position:  # librdkafka's lookup of the first offset ended after a seek, and undid it
                 astray.add(run)
             elif offset < end:
-                positions[run] = offset + 1
-                append(to_event(message, topic, index, offset))
+                position = offset + 1
+                events.append(to_event(message, topic, index, offset))
             else:
-                positions[run] = max(positions[run], end)
+                position = max(position, end)
+        if run is not None and requested:
+            positions[run] = position
         for partition in astray | self._given_back(messages):
             self._reposition(partition, positions[partition])
         self._core_down = self._core_down and not events
@@ -371,6 +381,7 @@ class KafkaReader:
 
     def _count_skipped(self, skipped: Unreadable) -> None:
         self.skipped_events += skipped.last_offset - skipped.first_offset + 1
+        self.gaps.append(Gap(skipped.partition, skipped.first_offset, skipped.last_offset, "unreadable"))
         _log.warning("skipped %s, which can't be read: %s", skipped, skipped.reason)
 
     # --- librdkafka's errors
@@ -393,7 +404,8 @@ class KafkaReader:
         elif code == KafkaError._MAX_POLL_EXCEEDED:
             _log.warning("left the group: this consumer did not poll for longer than max.poll.interval.ms")
         elif kafka_errors.is_passing(error):
-            _log.debug("transient error of %s[%d]: %s", *partition, error)
+            level = logging.WARNING if kafka_errors.is_about_version(error) else logging.DEBUG
+            _log.log(level, "retrying after an error of %s[%d]: %s", *partition, error)
             if topic is None:  # a group error: librdkafka does not retry a failed request for the group's offsets
                 self._displaced.update(ours for ours, offset in self._positions.items() if offset == OFFSET_STORED)
         else:
@@ -424,6 +436,7 @@ class KafkaReader:
         expired = max(low - position, 0)
         if expired:
             self.expired_events += expired
+            self.gaps.append(Gap(partition, position, low - 1, "expired"))
             _log.warning(
                 "retention deleted %d events of %s[%d] before they were read: offsets %d to %d",
                 expired,
@@ -460,11 +473,11 @@ class KafkaReader:
         partitions = [StreamPartition(item.topic, item.partition) for item in assigned]
         # With OFFSET_STORED, librdkafka fetches the offsets itself. If that fails or the group has none, it reports an
         # error, and `_resume` takes over.
-        places = dict.fromkeys(partitions, OFFSET_STORED)
+        offsets = dict.fromkeys(partitions, OFFSET_STORED)
         if partitions and not self.stop.is_set():  # a closing client answers no requests
             with kafka_errors.unless_it_may_pass():
-                places = self._group_offsets.resume_offsets(partitions)
-        self._take_new(places)
+                offsets = self._group_offsets.resume_offsets(partitions)
+        self._take_new(offsets)
         self._rebalanced_s = time.monotonic()
         for partition in partitions:
             self._check_if_past_end(partition)
@@ -518,9 +531,14 @@ class KafkaReader:
         ours = self._still_ours(positions)
         with kafka_errors.translated(self._identity):
             kafka_errors.patiently(
-                lambda: self._group_offsets.commit(ours), self._options.timeout_s, kafka_errors.is_rebalance
+                lambda: self._group_offsets.commit(ours), self._options.timeout_s, kafka_errors.commit_may_pass
             )
         return ours
+
+    def annotate(self, metadata: str, starts: Mapping[StreamPartition, int]) -> bool:
+        """Store metadata with the offsets of the partitions that this reader owns. Return whether there was any."""
+        with kafka_errors.translated(self._identity):
+            return self._group_offsets.annotate(metadata, list(self._still_ours(self._positions)), starts)
 
     def _still_ours(self, positions: Mapping[StreamPartition, int]) -> dict[StreamPartition, int]:
         """Leave out the partitions that another member owns, or has owned in the meantime."""

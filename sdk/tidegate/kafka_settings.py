@@ -23,8 +23,11 @@ Position = int | Literal["earliest", "latest"]
 _HEARTBEAT_INTERVAL_MS: Final = 1000
 """A member learns of a rebalance from its next heartbeat. librdkafka's default would delay that by three seconds."""
 
-_FETCH_PAUSE_MS: Final = 5
+_FETCH_PAUSE_MS: Final = 1
 """The pause in fetching when the buffer is full. With the default of a second, the client would mostly be paused."""
+
+_HEADERS_BYTES_MAX: Final = 1024 * 1024
+"""A device can fill a whole MQTT packet with user properties, which become its event's headers."""
 
 _METADATA_MAX_AGE_MS: Final = 60_000
 """How soon a group's members notice added partitions. librdkafka's default is five minutes."""
@@ -34,15 +37,16 @@ _METADATA_MAX_AGE_MS: Final = 60_000
 class ConsumerLimits:
     """Limits on a consumer's memory: librdkafka's buffer, one response from each core node, and one batch of events.
 
-    Each buffered event takes about 400 bytes in addition to its size. In measurements, more read-ahead was not faster.
+    Each buffered event takes about 400 bytes in addition to its size. The built-in core ends a response at 16 MiB of
+    decompressed events, however well they compress.
     """
 
     batch_events_max: int = 1000
     """How many events are passed between threads at once: enough to make the cost per event negligible."""
     buffered_events_max: int = 10_000
-    """Fetching a partition pauses when this many of its events are buffered, about 20 ms of work for one CPU core."""
+    """Fetching pauses when this many events are buffered, unless `buffered_bytes_max` pauses it earlier."""
     buffered_bytes_max: int = 16 * 1024 * 1024
-    """Fetching pauses when this many bytes of events are buffered, over all partitions."""
+    """Fetching pauses when the buffered events of all partitions may take this many bytes, with their headers."""
     fetch_bytes_max: int = 4 * 1024 * 1024
     """The size of one Fetch response, as stored (compressed). A single larger batch is still accepted."""
     partition_fetch_bytes_max: int = 256 * 1024
@@ -95,7 +99,6 @@ def is_classic(options: ReaderOptions) -> bool:
 
 def required(options: ReaderOptions) -> dict[str, Any]:
     """Return the settings that the consumer's guarantees and limits depend on. `client_options` can't override them."""
-    limits = options.limits
     assignor = {"partition.assignment.strategy": "cooperative-sticky"} if is_classic(options) else {}
     return {
         **assignor,
@@ -106,15 +109,25 @@ def required(options: ReaderOptions) -> dict[str, Any]:
         "auto.offset.reset": "error",
         "enable.partition.eof": True,
         "check.crcs": True,
-        "queued.min.messages": limits.buffered_events_max,
+        **memory_settings(options.limits),
+        "socket.timeout.ms": max(int(options.timeout_s * 1000), 1000),
+        "topic.metadata.refresh.interval.ms": _METADATA_MAX_AGE_MS,
+    } | login_settings(login_of(options))
+
+
+def memory_settings(limits: ConsumerLimits) -> dict[str, int]:
+    """Translate limits into librdkafka's settings.
+
+    librdkafka counts only the payloads in its buffer. The number of events is the only limit that covers headers too.
+    """
+    return {
+        "queued.min.messages": max(min(limits.buffered_events_max, limits.buffered_bytes_max // _HEADERS_BYTES_MAX), 1),
         "queued.max.messages.kbytes": max(limits.buffered_bytes_max // 1024, 1),
         "fetch.queue.backoff.ms": _FETCH_PAUSE_MS,
         "fetch.max.bytes": limits.fetch_bytes_max,
         "max.partition.fetch.bytes": limits.partition_fetch_bytes_max,
         "message.max.bytes": min(limits.fetch_bytes_max, 1_000_000),  # librdkafka wants it below fetch.max.bytes
-        "socket.timeout.ms": max(int(options.timeout_s * 1000), 1000),
-        "topic.metadata.refresh.interval.ms": _METADATA_MAX_AGE_MS,
-    } | login_settings(login_of(options))
+    }
 
 
 def login_of(options: ReaderOptions) -> Login:

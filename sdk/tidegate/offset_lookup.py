@@ -79,13 +79,13 @@ class OffsetLookup:
         if start == "earliest":
             return dict.fromkeys(partitions, OFFSET_BEGINNING)  # librdkafka asks, and finds the leader by itself
         ask = self.watermarks if self._options.group is None else self._ask_once  # a group's reader retries by itself
-        wanted = [p for p in partitions if p not in starts and p in self.first_partitions]
+        requested = [p for p in partitions if p not in starts and p in self.first_partitions]
         if isinstance(start, Mapping):
-            starts |= {p: start[p.partition] for p in wanted if p.partition in start}
+            starts |= {p: start[p.partition] for p in requested if p.partition in start}
         elif not isinstance(start, datetime):
-            starts |= {p: ask(p)[1] for p in wanted}
-        elif wanted:
-            starts |= _search(self._options, wanted, start, self._stop)
+            starts |= {p: ask(p)[1] for p in requested}
+        elif requested:
+            starts |= _search(self._options, requested, start, self._stop)
         return {p: starts[p] if p in starts else ask(p)[0] for p in partitions}
 
     def watermarks(self, partition: StreamPartition) -> tuple[int, int]:

@@ -7,6 +7,7 @@ has been reassigned.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise
 
 from tidegate.errors import CommitRefusedError
 from tidegate.event import Event, StreamPartition
@@ -26,9 +27,11 @@ class Progress:
 
     def deliver(self, events: Sequence[Event]) -> None:
         """Record that the application has received these events."""
-        delivered = self._delivered
-        for event in events:
-            delivered[event.stream, event.partition] = event.offset + 1
+        for before, after in pairwise(events):  # comparing costs less than storing every event's position
+            if before.partition != after.partition or before.stream != after.stream:
+                self._delivered[before.stream, before.partition] = before.offset + 1
+        for last in events[-1:]:
+            self._delivered[last.stream, last.partition] = last.offset + 1
 
     def release(self, partitions: Iterable[StreamPartition]) -> None:
         """Forget partitions that this consumer no longer owns."""

@@ -51,6 +51,7 @@ class StreamDiscovery:
         """Ask the core for the partitions of the reader's streams.
 
         Raises:
+            UnreachableError: the core does not answer, or can't describe a stream at the moment.
             UnknownStreamError: a stream does not exist, and the reader is not waiting for its creation.
         """
         with kafka_errors.translated(self._identity):
@@ -65,6 +66,9 @@ class StreamDiscovery:
                 self.awaited.discard(stream)
                 found += [StreamPartition(stream, partition) for partition in sorted(topic.partitions)]
             elif stream not in self.awaited:
+                if topic is not None and topic.error is not None and kafka_errors.is_passing(topic.error):
+                    with kafka_errors.translated(self._identity):
+                        raise KafkaException(topic.error)
                 error = UnknownStreamError(
                     f"{self._options.core} has no stream {stream!r}", hint=streams_hint(stream, topics)
                 )

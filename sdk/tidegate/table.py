@@ -81,7 +81,7 @@ class Table(Mapping[Any, Event]):
         async with self._consumer(until_end=True) as consumer:
             async for event in consumer:
                 self._file(event)  # tombstones too: an older value may still come from another partition
-            start = {place.partition: offset for place, offset in consumer.positions.items()}
+            start = {partition.partition: offset for partition, offset in consumer.positions.items()}
         copies_start = await self._read_copies({}, until_end=True)
         self._last = {key: event for key, event in self._last.items() if not event.deleted}
         self._following = asyncio.create_task(self._follow(start, copies_start), name="tidegate-table")
@@ -141,7 +141,7 @@ class Table(Mapping[Any, Event]):
                         self._file(original_of(record))
                         if not until_end:
                             self._changed.set()
-                return {place.partition: offset for place, offset in consumer.positions.items()}
+                return {partition.partition: offset for partition, offset in consumer.positions.items()}
         except (UnknownStreamError, UnreachableError, IntegrityError) as error:
             _log.info("the latest values can't be read now: %s", error)
         except RefusedError as error:

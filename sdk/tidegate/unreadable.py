@@ -107,8 +107,8 @@ class BatchInspector:
         return offset, ""
 
     async def _fetch(self, partition: StreamPartition, offset: int) -> bytes | memoryview:
-        from tidegate.kafka_admin import KafkaAdmin, Place  # noqa: PLC0415 # rarely needed, and slow to load
+        from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # rarely needed, and slow to load
 
         options = self._options
         async with KafkaAdmin(options.core, login=login_of(options), request_timeout_ms=_FETCH_TIMEOUT_MS) as admin:
-            return await admin.fetch_batches(Place(*partition), offset, _FETCH_BYTES)
+            return await admin.fetch_batches(partition, offset, _FETCH_BYTES)

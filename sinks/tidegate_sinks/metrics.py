@@ -13,14 +13,33 @@ DUPLICATES: Final = counter(
 REJECTED: Final = counter(
     "tidegate_sink_rejected_events_total", "Events that the destination does not accept. The log has the reason."
 )
+FILTERED: Final = counter("tidegate_sink_filtered_events_total", "Events that match none of the sink's topic filters.")
+OUTDATED: Final = counter(
+    "tidegate_sink_outdated_events_total", "Events that the MQTT sink left out because their message expiry had passed."
+)
 UNREADABLE: Final = counter("tidegate_sink_unreadable_events_total", "Events in record batches that were skipped.")
 EXPIRED: Final = counter("tidegate_sink_expired_events_total", "Events that retention deleted before they were read.")
 WRITE_SECONDS: Final = histogram("tidegate_sink_write_seconds", "The time to write one batch, including retries.")
 TARGET_UP: Final = gauge("tidegate_sink_target_up", "0 while the sink waits for its destination, otherwise 1.")
+BATCH_AGE: Final = gauge(
+    "tidegate_sink_batch_age_seconds", "For how long the sink has been writing its current batch.", "group"
+)
 LAG: Final = gauge(
     "tidegate_sink_lag_events",
     "Events in this sink's partitions that are not written yet. Missing while the core does not answer.",
     "stream",
 )
 
-METRICS: Final = (WRITTEN, DUPLICATES, REJECTED, UNREADABLE, EXPIRED, WRITE_SECONDS, TARGET_UP, LAG)
+METRICS: Final = (
+    WRITTEN,
+    DUPLICATES,
+    REJECTED,
+    FILTERED,
+    OUTDATED,
+    UNREADABLE,
+    EXPIRED,
+    WRITE_SECONDS,
+    TARGET_UP,
+    BATCH_AGE,
+    LAG,
+)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import gc
 import hashlib
+import math
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Final, Literal, TypeVar
 
 import structlog
@@ -22,19 +23,37 @@ from tidegate.errors import (
     UnknownStreamError,
     UnreachableError,
 )
+from tidegate.gap import Gap
+from tidegate.sink_report import CLIENT_ID
 from tidegate_runtime.observability.metric import Histogram, Readiness, Reading
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
+from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_sinks import metrics
+from tidegate_sinks.registration import register
+from tidegate_sinks.restores import rewound_offsets
 from tidegate_sinks.settings import SinkSettings
-from tidegate_sinks.target import Batch, OffsetsRewoundError, Source, StartOffset, Target, TargetUnavailableError
+from tidegate_sinks.status import UNAVAILABLE_S, SinkStatus
+from tidegate_sinks.target import (
+    Batch,
+    NothingAcceptedError,
+    OffsetsRewoundError,
+    Source,
+    StartOffset,
+    Target,
+    TargetUnavailableError,
+)
 
 RETRY_DELAY_S_MIN: Final = 0.2
 RETRY_DELAY_S_MAX: Final = 5.0
 STOP_TIMEOUT_S: Final = 15.0
 """How long a stopping sink may take to write the events that it has read. The next start reads the rest again."""
 
+REREAD_INTERVAL_S: Final = 45.0
+"""How long the sink repeats a batch of which the destination accepts nothing, before it reads a longer one."""
+
 SOURCES_CHECK_INTERVAL_S: Final = 5.0
+REPORT_CHECK_INTERVAL_S: Final = 2.0
 LAG_TIMEOUT_S: Final = 3.0
 CONSUMER_LIMITS: Final = ConsumerLimits(batch_events_max=10_000, partition_fetch_bytes_max=1024 * 1024)
 """A sink works in large batches, so it reads in larger steps than the SDK's default."""
@@ -49,6 +68,10 @@ _log = structlog.get_logger()
 
 class _SourceChangedError(Exception):
     """A stream was recreated, or another cluster now answers at the core's address."""
+
+
+class _BatchTooShortError(Exception):
+    """Only later events can show whether the destination refuses one event or all."""
 
 
 class Runner:
@@ -74,6 +97,10 @@ class Runner:
         self._announce: Callable[[], None] | None = None
         self._target_problem: str | None = "the sink is connecting"
         self._unwritten: Sequence[Event] = ()
+        self._later_gaps: list[Gap] = []  # they lie after events that the consumer still holds
+        self._batch_began_s: float | None = None
+        self._status = SinkStatus(kind, until_end=settings.until_end)
+        self._assignments = self._filtered = 0
         self._lag_request: asyncio.Task[dict[str, float] | None] | None = None
         self._write_seconds = Histogram()
         self._earlier_unreadable = self._earlier_expired = 0  # counted by consumers that are closed
@@ -89,7 +116,7 @@ class Runner:
             self._announce = partial(
                 announce_ready, self._settings.ready_file, listen=None, group=self._group, metrics=metrics_at
             )
-            copying = asyncio.create_task(self._copy())
+            copying = spawn_awaited(self._copy())
             try:
                 await asyncio.shield(copying)
             finally:
@@ -110,11 +137,15 @@ class Runner:
         await asyncio.gather(copying, return_exceptions=True)
 
     async def _copy(self) -> None:
-        await self._patiently(self._target.open)
+        registering = spawn(self._register())
+        try:
+            await self._patiently(self._target.open)
+        finally:
+            registering.cancel()
         while not self._stopping:
             try:
                 await self._consume()
-            except (OffsetsRewoundError, _SourceChangedError, CommitRefusedError) as error:
+            except (OffsetsRewoundError, _SourceChangedError, _BatchTooShortError, CommitRefusedError) as error:
                 _log.warning("sink_resumes", reason=str(error))
             except StreamTruncatedError as error:
                 # A recreated stream looks the same at first. It has a new id, so the next consumer reads it.
@@ -145,14 +176,15 @@ class Runner:
             sparkplug=True,
             on_assign=self._on_assign,
             client_options={
-                "client.id": "tidegate-sink",
+                "client.id": CLIENT_ID,
                 "session.timeout.ms": settings.session_timeout_ms,
                 "heartbeat.interval.ms": min(1000, settings.session_timeout_ms // 3),
             },
         )
-        self.sources = {}
+        self.sources, self._later_gaps = {}, []
         async with consumer:
             self._consumer = consumer
+            reporting = spawn(self._keep_reporting(consumer))
             try:
                 if self._announce is not None:
                     self._announce()
@@ -165,8 +197,10 @@ class Runner:
                     yield_empty=True,
                 ):
                     await self._write(consumer, events)
+                    del events  # frees this batch while the next one is collected
             finally:
-                self._consumer, self._unwritten = None, ()
+                reporting.cancel()
+                self._consumer, self._unwritten, self._batch_began_s = None, (), None
                 self._earlier_unreadable += consumer.skipped_events
                 self._earlier_expired += consumer.expired_events
 
@@ -176,8 +210,25 @@ class Runner:
         if missing := {partition.stream for partition in partitions} - self.sources.keys():
             raise _SourceChangedError(f"the stream {min(missing)} is not available")
         offsets = await self._patiently(partial(self._target.start_offsets, partitions, self.sources))
+        offsets = {**offsets, **await self._rewind_if_restored(offsets)}
+        self._assignments += 1
         _log.info("sink_assigned", partitions=[f"{stream}[{number}]" for stream, number in sorted(partitions)])
         return offsets
+
+    async def _rewind_if_restored(
+        self, offsets: Mapping[StreamPartition, StartOffset]
+    ) -> Mapping[StreamPartition, StartOffset]:
+        async def has(event: Event) -> bool:
+            return await self._patiently(partial(self._target.has, event, self.sources[event.stream]))
+
+        if not (stored := {partition: offset for partition, offset in offsets.items() if isinstance(offset, int)}):
+            return {}
+        core = ",".join(self._settings.core)
+        if rewound := await rewound_offsets(stored, has, core=core, login=self._login, group=self._group):
+            await self._patiently(partial(self._target.rewind, rewound, self.sources))
+            moves = [f"{one.stream}[{one.partition}]: {stored[one]} to {to}" for one, to in sorted(rewound.items())]
+            _log.warning("sink_rewound", reason="the core lacks events that the destination has", offsets=moves)
+        return {partition: offset or "earliest" for partition, offset in rewound.items()}
 
     async def _check_sources(self, consumer: Consumer) -> None:
         self._sources_checked_s = time.monotonic()
@@ -189,15 +240,40 @@ class Runner:
 
     async def _write(self, consumer: Consumer, events: Sequence[Event]) -> None:
         self._unwritten = events
-        batch = Batch(events=events, sources=self.sources, next_offsets=consumer.next_offsets)
+        selected, filtered = self._split_by_topic(events)
+        offsets, gaps = consumer.next_offsets, [*self._later_gaps, *consumer.take_gaps()]
+        self._later_gaps = [gap for gap in gaps if gap.last_offset >= offsets.get(gap.partition, math.inf)]
+        passed = [gap for gap in gaps if gap.last_offset < offsets.get(gap.partition, 0)]
+        batch = Batch(events=selected, filtered=filtered, gaps=passed, sources=self.sources, next_offsets=offsets)
         if time.monotonic() - self._sources_checked_s > SOURCES_CHECK_INTERVAL_S and not self._stopping:
             with suppress(UnreachableError):
                 await self._check_sources(consumer)
-        began_s = time.monotonic()
-        await self._patiently(partial(self._target.write, batch))
-        self._unwritten = ()
-        if events:
+        self._batch_began_s = began_s = time.monotonic()
+        await self._patiently(partial(self._write_once, batch, began_s))
+        self._unwritten, self._batch_began_s = (), None
+        self._filtered += len(filtered)
+        if selected:
             self._write_seconds.observe(time.monotonic() - began_s)
+
+    def _split_by_topic(self, events: Sequence[Event]) -> tuple[Sequence[Event], Sequence[Event]]:
+        """Return the events that match a topic filter, and the others."""
+        if not self._settings.topic:
+            return events, ()
+        selects = cache(self._settings.selects)
+        selected: list[Event] = []
+        filtered: list[Event] = []
+        for event in events:
+            (selected if selects(event.topic) else filtered).append(event)
+        return selected, filtered
+
+    async def _write_once(self, batch: Batch, began_s: float) -> None:
+        try:
+            await self._target.write(batch)
+        except NothingAcceptedError as error:
+            is_due = time.monotonic() - began_s > REREAD_INTERVAL_S
+            if is_due and sum((await self._lag() or {}).values()) > len(self._unwritten):
+                raise _BatchTooShortError("the destination accepts nothing of a batch, and more events wait") from error
+            raise
 
     async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call to the target until the destination is available. Each new reason is logged once."""
@@ -211,13 +287,45 @@ class Runner:
                     _log.warning("sink_waits_for_target", to=self._target.name, reason=str(error))
                 if self._stopping:
                     raise
-                await asyncio.sleep(delay_s)
-                delay_s = min(2 * delay_s, RETRY_DELAY_S_MAX)
             else:
                 if delay_s > RETRY_DELAY_S_MIN:
                     _log.info("sink_target_available", to=self._target.name)
                 self._target_problem = None
                 return result
+            gc.collect()  # the failed attempt's traceback has cycles, which hold all that it encoded
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, RETRY_DELAY_S_MAX)
+
+    # --- for `tidegate status` and the monitor
+
+    async def _register(self) -> None:
+        """Create the group of a service whose destination is unavailable from the start."""
+        settings = self._settings
+        core = ",".join(settings.core)
+        while not settings.until_end:
+            await asyncio.sleep(UNAVAILABLE_S)
+            report = self._status.update(batch_age_s=0.0, problem=None, set_aside=0)
+            with suppress(TidegateError):  # the consumer reports the same failure later
+                if await register(
+                    report, settings.stream, self._start, core=core, login=self._login, group=self._group
+                ):
+                    return
+
+    async def _keep_reporting(self, consumer: Consumer) -> None:
+        """Store the sink's report with its offsets whenever the report or the assignment changes."""
+        stored = None
+        while True:
+            set_aside = self._target.counts.rejected + self._earlier_unreadable + consumer.skipped_events
+            report = self._status.update(
+                batch_age_s=self._batch_age_s(), problem=self._target_problem, set_aside=set_aside
+            )
+            if (due := (report, self._assignments)) != stored:
+                with suppress(TidegateError):  # the copying meets the same failure, and handles it
+                    stored = due if await consumer.annotate(report.encode(), self._unwritten) else None
+            await asyncio.sleep(REPORT_CHECK_INTERVAL_S)
+
+    def _batch_age_s(self) -> float:
+        return 0.0 if self._batch_began_s is None else time.monotonic() - self._batch_began_s
 
     # --- for the metrics endpoint
 
@@ -229,10 +337,13 @@ class Runner:
             metrics.WRITTEN.of(counts.written),
             metrics.DUPLICATES.of(counts.duplicates),
             metrics.REJECTED.of(counts.rejected),
+            metrics.FILTERED.of(self._filtered),
+            metrics.OUTDATED.of(counts.outdated),
             metrics.UNREADABLE.of(self._earlier_unreadable + (consumer.skipped_events if consumer else 0)),
             metrics.EXPIRED.of(self._earlier_expired + (consumer.expired_events if consumer else 0)),
             metrics.WRITE_SECONDS.of(self._write_seconds.distribution()),
             metrics.TARGET_UP.of(int(self._target_problem is None)),
+            metrics.BATCH_AGE.by({self._group: self._batch_age_s()}),
             metrics.LAG.by(lag or {}),
         ]
 
@@ -247,7 +358,7 @@ class Runner:
     async def _lag(self) -> dict[str, float] | None:
         """The lag by stream, or None if the core does not answer. Only one request is outstanding at a time."""
         if self._lag_request is None or self._lag_request.done():
-            self._lag_request = asyncio.create_task(self._request_lag())
+            self._lag_request = spawn_awaited(self._request_lag())
         request = self._lag_request
         await asyncio.wait([request], timeout=LAG_TIMEOUT_S)
         return request.result() if request.done() else None

@@ -15,6 +15,8 @@ from tidegate_runtime.kafka_client.client_files import GROUP_PREFIX_KEY, ClientP
 from tidegate_runtime.kafka_client.login import bootstrap_servers
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.mqtt.errors import MalformedPacketError
+from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter, filter_matches
 
 MIB: Final = 1024 * 1024
 
@@ -33,6 +35,11 @@ class SinkSettings(BaseModel):
     )
     stream: tuple[str, ...] = Field(
         default=("events",), min_length=1, description="The streams to copy. The sink waits for a missing stream."
+    )
+    topic: tuple[str, ...] = Field(
+        default=(),
+        examples=[["sensors/+/temperature", "alarms/#"]],
+        description="Copy only the events whose MQTT topic matches one of these topic filters. Unset: all events.",
     )
     group: str | None = Field(
         default=None,
@@ -115,6 +122,10 @@ class SinkSettings(BaseModel):
         """The start of the default group's name, which a file from `tidegate reader add` sets."""
         return ClientProperties.read(self.client_properties).get(GROUP_PREFIX_KEY) if self.client_properties else ""
 
+    def selects(self, topic: str) -> bool:
+        """Whether the sink copies the events with this MQTT topic."""
+        return not self.topic or any(filter_matches(one.split("/"), topic.split("/")) for one in self.topic)
+
     def login(self) -> Login:
         """The login to the core.
 
@@ -143,6 +154,18 @@ class SinkSettings(BaseModel):
             if not _STREAM_NAME.fullmatch(name) or name in {".", ".."}:
                 raise ValueError(f"{name!r} is not a stream name: use up to 249 letters, digits, '.', '_' and '-'")
         return tuple(sorted(set(names)))
+
+    @field_validator("topic")
+    @classmethod
+    def _check_topics(cls, filters: tuple[str, ...]) -> tuple[str, ...]:
+        for text in filters:
+            try:
+                check_topic_filter(text)
+            except MalformedPacketError as error:
+                raise ValueError(str(error)) from error
+            if text.startswith(SHARE_PREFIX):
+                raise ValueError(f"{text!r} is a shared subscription: give only its filter, and share with group")
+        return tuple(sorted(set(filters)))
 
     @field_validator("metrics_listen")
     @classmethod

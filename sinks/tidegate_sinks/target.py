@@ -10,12 +10,20 @@ from typing import Literal, NamedTuple, Protocol
 
 from tidegate import Event, StreamPartition
 from tidegate.errors import UnreachableError
+from tidegate.gap import Gap
 
 StartOffset = int | Literal["earliest", "latest"]
 
 
 class TargetUnavailableError(UnreachableError):
     """The destination is down, or can't take data for now. The runner repeats the call until it succeeds."""
+
+
+class NothingAcceptedError(TargetUnavailableError):
+    """The destination refuses an event, and has accepted no other one since. So the event may not be to blame.
+
+    The runner repeats the call, and from time to time with a longer batch, whose later events can settle the question.
+    """
 
 
 class OffsetsRewoundError(Exception):
@@ -40,6 +48,10 @@ class Batch:
     """By stream name."""
     next_offsets: Mapping[StreamPartition, int]
     """Where each partition continues after this batch. It also passes offsets that hold no event."""
+    filtered: Sequence[Event] = ()
+    """The events that were read with these, and match no topic filter. They are not written, and are not missing."""
+    gaps: Sequence[Gap] = ()
+    """The offsets before `next_offsets` whose events the consumer could not get."""
 
 
 @dataclass(slots=True)
@@ -49,12 +61,15 @@ class Counts:
     written: int = 0
     duplicates: int = 0
     rejected: int = 0
+    outdated: int = 0
+    """Not published, because their Message Expiry Interval had passed."""
 
 
 class Target(Protocol):
     """A destination. Any call may raise `TargetUnavailableError`, and must then be safe to repeat.
 
-    Any other `TidegateError` means that an operator has to act, and makes the sink exit.
+    Any other `TidegateError` means that an operator has to act, and makes the sink exit. A target sets an event aside
+    only if the destination refuses it both before and after accepting a control, which is another event.
     """
 
     counts: Counts
@@ -81,6 +96,12 @@ class Target(Protocol):
         self, partitions: Sequence[StreamPartition], sources: Mapping[str, Source]
     ) -> Mapping[StreamPartition, StartOffset]:
         """Where to start newly assigned partitions. A partition that is left out starts at the group's offset."""
+
+    async def has(self, event: Event, source: Source) -> bool:
+        """Whether this is the event that was stored last from its partition, or may be."""
+
+    async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
+        """Lower the stored offsets, because the core has other events there now. All stored events stay."""
 
     async def write(self, batch: Batch) -> None:
         """Return when the destination has stored the batch."""

@@ -1,4 +1,4 @@
-"""The values that the sinks derive from an event."""
+"""The columns that the sinks derive from an event. Its named values come from `tidegate.values`."""
 
 from __future__ import annotations
 
@@ -58,13 +58,14 @@ def is_historical(event: Event) -> bool:
 def json_of(event: Event) -> bytes | None:
     """The event's value for the `json` column as UTF-8 JSON text, or None if it has none.
 
-    This is the one place where a payload is decoded. The check is strict: NaN, lone surrogates and nesting deeper than
-    200 levels are not JSON here, because databases reject them.
+    The check is strict: NaN, lone surrogates and nesting deeper than 200 levels are not JSON here, because databases
+    reject them.
     """
     if event.sparkplug_context is not None and (decoded := sparkplug_json(event, with_transient=False)):
         return decoded
+    text = event.payload.rstrip(b"\0")  # firmware in C often sends the end of its string
     try:
-        from_json(event.payload, allow_inf_nan=False)
+        from_json(text, allow_inf_nan=False)
     except ValueError:
         return None
-    return event.payload
+    return text

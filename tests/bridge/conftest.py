@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.bridge.waiting import TIMEOUT_S, eventually
+from tests.bridge.fake_edge import TIMEOUT_S
+from tests.support.waiting import until
 from tidegate_bridge import service as bridge_service
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
@@ -80,7 +81,7 @@ class Stage:
         batches: list[bytes] = []
         try:
             async with asyncio.timeout(TIMEOUT_S):  # a topic is listed a moment before its partitions have leaders
-                while None in (leaders := (await client.refresh([topic])).topics[topic].leaders):  # noqa: ASYNC110
+                while None in (leaders := await _leaders(client, topic)):  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
             if partition >= len(leaders):
                 return []
@@ -103,7 +104,7 @@ class Stage:
         ready = self.directory / f"ready-{self._count}.json"
         task: asyncio.Task[None] = asyncio.create_task(run(ready))
         await self._stack.enter_async_context(_stopped_at_the_end(task))
-        await eventually(lambda: ready.exists() or task.done(), "the part is ready")
+        await until(lambda: ready.exists() or task.done(), "the part is ready")
         if task.done():
             task.result()
         facts: dict[str, Any] = json.loads(ready.read_text(encoding="utf-8"))
@@ -133,3 +134,8 @@ async def stage(tmp_path: Path) -> AsyncIterator[Stage]:
         yield stage
     finally:
         await stage.close()
+
+
+async def _leaders(client: KafkaClient, topic: str) -> list[int | None]:
+    found = (await client.refresh([topic])).topics.get(topic)
+    return [] if found is None else found.leaders

@@ -13,11 +13,13 @@ from paho.mqtt.client import Client, MQTTMessage
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
 from tests.bridge.batches import SENT_MS
-from tests.bridge.waiting import TIMEOUT_S, eventually
+from tests.support.waiting import until
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.uplink.messages import Ack, Batch, Hello, Welcome
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.topics import UplinkKind, client_id, parse_topic, topic
+
+TIMEOUT_S = 20.0
 
 
 class FakeEdge:
@@ -63,7 +65,7 @@ class FakeEdge:
         # Not in this thread: the bridge may run in this event loop.
         await asyncio.to_thread(self.client.connect, "127.0.0.1", self.port, 30)
         self.client.loop_start()
-        await eventually(lambda: self.subscribed, "the edge is subscribed")
+        await until(lambda: self.subscribed, "the edge is subscribed")
 
     async def disconnect(self) -> None:
         self.client.disconnect()
@@ -78,7 +80,7 @@ class FakeEdge:
         session = f"session-{self._hellos}"
         hello = Hello(edge=self.edge, session=session, streams=streams, wants_producer_id=wants_producer_id)
         self.publish(UplinkKind.HELLO, hello.encode())
-        await eventually(lambda: any(w.session == session for w in self.welcomes), "the welcome", timeout_s)
+        await until(lambda: any(w.session == session for w in self.welcomes), "the welcome", timeout_s)
         return next(welcome for welcome in self.welcomes if welcome.session == session)
 
     def send(self, record_batch: bytes, *, stream: str = "telemetry", partition: int = 0) -> None:
@@ -93,21 +95,21 @@ class FakeEdge:
         return self.acks[-1]
 
     def be_present(self, **fields: Any) -> StatusReport:
-        presence = StatusReport(edge=self.edge, **fields)
-        self.client.publish(topic(self.edge, UplinkKind.PRESENCE), presence.encode(), 1, retain=True)
-        return presence
+        report = StatusReport(edge=self.edge, **fields)
+        self.client.publish(topic(self.edge, UplinkKind.STATUS_REPORT), report.encode(), 1, retain=True)
+        return report
 
     def publish(self, kind: UplinkKind, payload: bytes) -> None:
         self.client.publish(topic(self.edge, kind), payload, 1)
 
     async def wait_for_acks(self, count: int, timeout_s: float = TIMEOUT_S) -> list[Ack]:
-        await eventually(lambda: len(self.acks) >= count, f"{count} acks", timeout_s)
+        await until(lambda: len(self.acks) >= count, f"{count} acks", timeout_s)
         return self.acks[:count]
 
     async def wait_for_stored(self, sequences: Iterable[int], timeout_s: float = TIMEOUT_S) -> None:
         """Until each of these base sequences was acknowledged without an error."""
         wanted = set(sequences)
-        await eventually(
+        await until(
             lambda: wanted <= {ack.base_sequence for ack in self.acks if ack.error is None},
             f"acks for {len(wanted)} batches",
             timeout_s,

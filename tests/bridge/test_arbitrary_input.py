@@ -16,7 +16,7 @@ from structlog.testing import capture_logs
 
 from tests.bridge.batches import SENT_MS, cut
 from tests.bridge.test_record_checks import record, seal
-from tests.bridge.waiting import eventually
+from tests.support.waiting import until
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.producer_progress import ProducerRecord
 from tidegate_bridge.uplink.service import UplinkService
@@ -148,7 +148,7 @@ async def running_bridge(stage):
     asyncio.get_running_loop().set_exception_handler(lambda _loop, context: failures.append(context))
     async with UplinkService(settings, lambda *message: published.append(message), chance=Random(1).random) as service:
         streams = (COMMANDS_STREAM, OUTCOMES_STREAM, EDGES_STREAM, WATCHES_STREAM, PRODUCERS_STREAM)
-        await eventually(lambda: all(map(service.client.partition_count, streams)), "the bridge has its streams")
+        await until(lambda: all(map(service.client.partition_count, streams)), "the bridge has its streams")
         yield service, published
         assert [task.exception() for task in service._tasks if task.done() and task.exception()] == []
     assert failures == []
@@ -168,7 +168,7 @@ async def assert_serves(service, published):
         def found():
             return [payload for name, payload in published if name == topic("good", kind) and word in payload]
 
-        await eventually(found, f"the edge gets {word}")
+        await until(found, f"the edge gets {word}")
         return found()[0]
 
     hello = replace(HELLO, edge="good")
@@ -179,7 +179,7 @@ async def assert_serves(service, published):
     assert Ack.decode(await answer(UplinkKind.ACK, b"")).error is None
     service.receive(
         "good",
-        UplinkKind.PRESENCE,
+        UplinkKind.STATUS_REPORT,
         StatusReport(edge="good", online=True, session="s", time_ms=1, watched=False).encode(),
     )
     await write(service, WATCHES_STREAM, b"", [Watch(edges=("good",)).encode()])
@@ -196,7 +196,7 @@ async def test_a_bridge_serves_the_next_edge_after_arbitrary_uplink_messages(sta
     goods = {
         UplinkKind.HELLO: HELLO,
         UplinkKind.POLL: POLL,
-        UplinkKind.PRESENCE: REPORT,
+        UplinkKind.STATUS_REPORT: REPORT,
         UplinkKind.BATCH: MESSAGES[-2],
     }
     with capture_logs() as logs:
@@ -233,7 +233,7 @@ async def test_a_bridge_skips_and_logs_what_it_cannot_read_in_its_own_streams(st
                 key = b"77" if stream == PRODUCERS_STREAM else EDGE.encode()
                 await write(service, stream, key, [*spoiled(chance, good.encode(), 50), b"last"])
             await assert_serves(service, published)
-            await eventually(
+            await until(
                 lambda: {line["stream"] for line in logs if "skipped_total" in line} == set(goods), "each reader logs"
             )
     assert [line for line in logs if line["log_level"] == "error"] == []
@@ -244,10 +244,10 @@ async def test_setting_the_clock_of_the_bridge_expires_no_command(stage, monkeyp
     async with running_bridge(stage) as (service, published):
         await assert_serves(service, published)
         await write(service, COMMANDS_STREAM, EDGE.encode(), [COMMAND.encode()])
-        await eventually(lambda: (topic(EDGE, UplinkKind.COMMAND), b"{}") in published, "the edge is notified")
+        await until(lambda: (topic(EDGE, UplinkKind.COMMAND), b"{}") in published, "the edge is notified")
         next_year = SimpleNamespace(time_ns=lambda: time.time_ns() + 365 * 86_400 * 10**9)
         monkeypatch.setattr("tidegate_bridge.commands.clock.time", next_year)
         service.receive(EDGE, UplinkKind.POLL, Poll(word="later").encode())
-        await eventually(lambda: any(b"later" in payload for _, payload in published), "the reply")
+        await until(lambda: any(b"later" in payload for _, payload in published), "the reply")
         reply = next(Reply.decode(payload) for _, payload in published if b"later" in payload)
         assert [command.id for command in reply.commands] == [COMMAND.id]

@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 
 from tests.bridge.batches import TIME_MS
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
+from tests.support.waiting import until
 from tidegate import Consumer, StreamPartition
 from tidegate.errors import PayloadError
 from tidegate_bridge.errors import CoreUnreachable
@@ -69,7 +69,7 @@ async def test_events_pass_while_births_cannot_be_written(stage, monkeypatch):
     with monkeypatch.context() as patch, capture_logs() as logs:
         patch.setattr(KafkaClient, "produce", failing)
         assert (await publish(port, "plant-1", birth("m"), DATA)).error is None
-        await eventually(lambda: any(line["event"] == "births_not_written" for line in logs), "the warning")
+        await until(lambda: any(line["event"] == "births_not_written" for line in logs), "the warning")
     while not await stage.read(core, BIRTHS_STREAM):  # noqa: ASYNC110 # the core notifies nobody
         await asyncio.sleep(0.05)
 

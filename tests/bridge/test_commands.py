@@ -11,8 +11,9 @@ from paho.mqtt.enums import CallbackAPIVersion
 from structlog.testing import capture_logs
 
 from tests.bridge.conftest import stop
-from tests.bridge.test_with_edges import EDGE, TIMEOUT_S, Site, mosquitto, until
+from tests.bridge.test_with_edges import EDGE, TIMEOUT_S, Site, mosquitto
 from tests.support.tmpfs import small_disk
+from tests.support.waiting import until
 from tidegate import Gateway
 from tidegate.errors import ConfigError
 from tidegate_bridge.commands import downlink, ledger
@@ -106,7 +107,7 @@ async def test_devices_and_the_edge_answer_and_only_who_subscribed_is_commanded(
         logger.publish("tidegate/commands/new/1", b"from next door", 1)
         logger.publish("done", b"done", 1)
         await until(lambda: logger.got)
-        await site.presence(lambda presence: presence.online)
+        await site.report(lambda report: report.online)
         sent = await gateway.send("*", "*", b"\xff", answer=True)
         *each, whole = [outcome async for outcome in sent.outcomes()]
         assert {one.device: one.answer for one in each} == {"new": b"did \xff", "old": b"did \xff"}

@@ -5,8 +5,9 @@ from pydantic import ValidationError
 
 from tests.bridge.conftest import stop
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.test_with_edges import site, until  # noqa: F401 # a fixture
+from tests.bridge.test_with_edges import site  # noqa: F401 # a fixture
 from tests.support.ports import free_port
+from tests.support.waiting import until  # a fixture
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status import bridge_directory
 from tidegate_bridge.status.bridge_directory import FORGOTTEN_MS, Advertisement, BridgeDirectory, current_bridges

@@ -7,11 +7,15 @@ from types import SimpleNamespace
 import pytest
 
 from tests.bridge.conftest import stop
-from tests.bridge.waiting import eventually
+from tests.support.waiting import until
+from tidegate.kafka_admin import KafkaAdmin, streams
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.sites.enrolment import LATE_MAX
 from tidegate_bridge.status.edge_roster import UNNAMED_WATCHED_MAX, EdgeRoster
 from tidegate_bridge.uplink import producer_progress, producers
 from tidegate_bridge.uplink.producer_progress import SUCCESSORS_MIN, ProducerRecord, Progress
+from tidegate_core.log.producers import EXPIRATION_MS_DEFAULT
 from tidegate_wire.uplink.resumption import Epoch, Mark, Reach
 from tidegate_wire.uplink.status_report import StatusReport, Watch
 
@@ -102,7 +106,7 @@ async def test_all_bridges_forget_retired_ids_and_keep_that_of_an_offline_edge(s
         offline, *ids = [await start(edge) for edge in ["offline", *["restarting"] * 12]]
         await running.read_to_end()
         task = asyncio.create_task(issuer.run(lambda _: False))
-        await eventually(lambda: issuer.owner(ids[0]) is None, "the oldest id is retired")
+        await until(lambda: issuer.owner(ids[0]) is None, "the oldest id is retired")
         await stop(task)
         await issuer.flush()
         for bridge in (issuer, running, later):
@@ -114,6 +118,42 @@ async def test_all_bridges_forget_retired_ids_and_keep_that_of_an_offline_edge(s
         for bridge in (issuer, running, later):
             await bridge.close()
         await client.close()
+
+
+@pytest.mark.slow
+async def test_the_ids_of_one_edge_are_bounded_even_if_it_stores_nothing(stage, monkeypatch):
+    monkeypatch.setattr(producers, "LOOK_S", 0.01)
+    monkeypatch.setattr(producers, "RECORDS_OF_EDGE_MAX", 3)
+    client = KafkaClient([await stage.core()], request_timeout_ms=5_000, chance=Random(1).random)
+    issuer, later = producers.Producers(client), producers.Producers(client)
+    task = asyncio.create_task(issuer.run(lambda _: False))
+    try:
+        ids = [(await issuer.give_out("crashing"))[0] for _ in range(10)]
+        await until(lambda: issuer.owner(ids[-4]) is None, "the old ids are retired")
+        await stop(task)
+        await issuer.flush()
+        await later.read_to_end()
+        assert [one for one in ids if later.owner(one)] == ids[-3:]
+    finally:
+        await stop(task)
+        for bridge in (issuer, later):
+            await bridge.close()
+        await client.close()
+
+
+@pytest.mark.slow
+async def test_producers_are_kept_for_as_long_as_a_site_may_come_back_also_after_an_upgrade(stage):
+    longest_days = next(one.le for one in BridgeSettings.model_fields["site_certificate_days"].metadata[1:])
+    offline_ms = (longest_days + LATE_MAX.days) * 86_400_000
+    assert offline_ms <= EXPIRATION_MS_DEFAULT
+    core, name = await stage.core(), "tidegate.producers"
+    async with KafkaAdmin(str(core)) as admin, asyncio.timeout(60):
+        earlier = {"cleanup.policy": "compact,delete", "retention.ms": "15552000000"}
+        await streams.create_stream(admin, name, partitions=1, replicas=None, settings=earlier)
+        await stage.bridge(core)
+        topic = await streams.find_stream(admin, name)
+        while int((await streams.describe_streams(admin, [topic]))[0].settings["retention.ms"].value) < offline_ms:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
 
 
 def test_a_watch_of_all_edges_reaches_a_limited_number_and_named_ones_besides():

@@ -12,9 +12,9 @@ import pytest
 from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
+from tests.support.waiting import until
 from tidegate_runtime.address import Address
 
 
@@ -89,7 +89,7 @@ async def test_a_bridge_killed_between_the_cores_answer_and_its_own_leaves_exact
                 gate.holds_answers = True
                 for record_batch in batches[1:5]:
                     edge.send(record_batch)
-                await eventually(lambda: gate.held_bytes > 0, "the core answers")
+                await until(lambda: gate.held_bytes > 0, "the core answers")
                 doomed.kill()
                 assert len(edge.acks) == 1
         gate.holds_answers = False

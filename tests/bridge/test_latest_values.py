@@ -4,11 +4,11 @@ import pytest
 
 from tests.bridge.batches import TIME_MS
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
+from tests.support.waiting import until
 from tidegate import Consumer, Table
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.latest import Arrival
-from tidegate_cli.site_events import delete_events, with_side_streams
+from tidegate_admin.sites.events import delete_events, with_side_streams
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.latest import BATCH_BYTES_MAX, latest_stream
 
@@ -48,11 +48,11 @@ async def check_latest_values(core, port):
             assert await send(south, batch("south", 8, padding=bytes(BATCH_BYTES_MAX))) == "message_too_large"
             assert not await send(north, batch("north", 2, producer_id=welcome.producer_id, base=1), "boilers")
             ahead = {"north/hall/1%2F": (3, -1), "south/../north": (7, -1)}
-            await eventually(lambda: values(live) == ahead, "the table has the copies")
+            await until(lambda: values(live) == ahead, "the table has the copies")
             async with table() as fresh:
                 assert values(fresh) == ahead
             assert not await send(north, batch("north", 3, producer_id=welcome.producer_id, base=2), "boilers")
-            await eventually(lambda: values(live)["north/hall/1%2F"] == (3, 2), "the event replaces its copy")
+            await until(lambda: values(live)["north/hall/1%2F"] == (3, 2), "the event replaces its copy")
         async with table() as fresh:
             assert values(fresh)["north/hall/1%2F"] == (3, 2)
     async with Consumer(SIDE, core=str(core), until_end=True) as consumer:

@@ -9,10 +9,10 @@ from structlog.testing import capture_logs
 from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
 from tests.core.server.harness import RawClient
 from tests.core.server.test_access import acl, grant, tls_settings
 from tests.support.certificates import Authority
+from tests.support.waiting import until
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.kafka.acls import Operation, ResourceType
 
@@ -50,5 +50,5 @@ async def test_a_batch_that_may_not_be_written_is_handed_back_and_stored_once_it
                 await grant(admin, acl(ResourceType.TOPIC, "telemetry", Operation.WRITE, user=BRIDGE))
                 stored = await edge.send_and_wait(batch)
                 assert (stored.error, stored.offset) == (None, 0)
-            await eventually(lambda: any(line["event"] == "commands_not_carried" for line in logs), "it says so", 90)
+            await until(lambda: any(line["event"] == "commands_not_carried" for line in logs), "it says so", 90)
         assert [line["edge"] for line in logs if line["event"] == "batch_not_allowed"] == ["edge-1"]

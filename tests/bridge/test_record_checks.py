@@ -101,8 +101,10 @@ def test_the_fast_path_takes_the_records_that_edges_usually_write():
         record(size, OWN + further[: size % 8], value=bytes(size), key=bytes(size % 256)) for size in range(1536)
     ]
     data = b"".join(records)
-    assert match_records(memoryview(data), b"a", 0) == (len(records), len(data))
-    assert match_records(memoryview(record(20_000) + record(20_001)[:-1]), b"a", 20_000) == (1, len(record(20_000)))
+    last_sequence = int(dict(OWN)[b"sequence"])
+    assert match_records(memoryview(data), b"a", 0) == (len(records), len(data), last_sequence)
+    first, truncated = record(20_000, own_headers("a", 77)), record(20_001)[:-1]
+    assert match_records(memoryview(first + truncated), b"a", 20_000) == (1, len(first), 77)
 
 
 @pytest.mark.parametrize("position", [0, 50, 99])

@@ -12,9 +12,10 @@ import pytest
 from kio.schema.delete_topics.v4.request import DeleteTopicsRequest
 
 from tests.bridge import test_with_edges
-from tests.bridge.test_with_edges import stop, until
+from tests.bridge.test_with_edges import stop
 from tests.edge.support import event
 from tests.support.ports import free_port
+from tests.support.waiting import until
 from tidegate import Event
 from tidegate_bridge.errors import refused
 from tidegate_bridge.kafka.api import TopicSpec
@@ -34,7 +35,7 @@ async def events(site):
             partition=0,
             offset=0,
             device="",
-            event_time_ms=0,
+            event_time_ms=one.timestamp_ms,
             payload=one.value,
             headers=[(name.decode(), value) for name, value in one.headers],
         )
@@ -184,7 +185,7 @@ async def test_twins_at_two_bridges_are_named_by_both_edges_and_both_bridges(sit
         await until(
             lambda: first.twin_address and (first.twin_address, second.twin_address) == (second.address, first.address)
         )
-        await site.presence(lambda presence: presence.twin_address)
+        await site.report(lambda report: report.twin_address)
     assert len(site.said("uplink.twin")) == len(site.said("edge_twin")) == 2
 
 

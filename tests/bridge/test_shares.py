@@ -4,7 +4,7 @@ from structlog.testing import capture_logs
 
 from tests.bridge.batches import cut
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
+from tests.support.waiting import until
 from tidegate_bridge.commands import downlink
 from tidegate_bridge.uplink import handshake
 from tidegate_bridge.uplink.allowance import Allowance
@@ -37,7 +37,7 @@ async def test_an_edge_that_has_used_up_its_producer_ids_waits_alone(stage, monk
             edge.publish(
                 UplinkKind.HELLO, Hello(edge="edge-1", session="s", streams=(), wants_producer_id=True).encode()
             )
-            await eventually(lambda: any("share" in line.get("reason", "") for line in logs), "the hello is delayed")
+            await until(lambda: any("share" in line.get("reason", "") for line in logs), "the hello is delayed")
             assert (await other.say_hello("a")).producer_id is not None
             assert len(edge.welcomes) == 2
 

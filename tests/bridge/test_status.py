@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from tests.bridge.batches import checked, cut
 from tests.bridge.conftest import Stage, stop
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
+from tests.support.waiting import until
 from tidegate_bridge import service as bridge_service
 from tidegate_bridge.errors import BridgeConfigError
 from tidegate_bridge.kafka.api import TopicSpec
@@ -27,14 +27,14 @@ from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STR
 async def test_a_busy_bridge_writes_some_journeys_of_a_second_and_says_so(stage: Stage) -> None:
     core = await stage.core()
     client = KafkaClient([core], request_timeout_ms=5_000, chance=Random(1).random)
-    journeys = BatchTraces(client, "bridge-a")
+    traces = BatchTraces(client, "bridge-a")
     for number in range(JOURNEYS_MAX + 50):
-        journeys.note(checked(1, number), number, received_ms=1, produced_ms=2, acked_ms=3)
-    running = asyncio.create_task(journeys.run())
+        traces.note(checked(1, number), number, received_ms=1, produced_ms=2, acked_ms=3)
+    running = asyncio.create_task(traces.run())
     try:
         while len(await stage.read(core, BATCHES_STREAM)) < JOURNEYS_MAX:  # noqa: ASYNC110  # the core tells nobody
             await asyncio.sleep(0.05)
-        journeys.note(checked(1, 1_000), 1_000, received_ms=1, produced_ms=2, acked_ms=3)
+        traces.note(checked(1, 1_000), 1_000, received_ms=1, produced_ms=2, acked_ms=3)
         while len(batches := await stage.read_batches(core, BATCHES_STREAM)) < 2:  # noqa: ASYNC110  # as above
             await asyncio.sleep(0.05)
     finally:
@@ -75,7 +75,7 @@ async def test_a_bridge_whose_status_is_not_taken_says_so_once_and_goes_on(
                 assert (await edge.send_and_wait(cut(producer_id, number, [b"event"]))).error is None
                 number += 1
                 await asyncio.sleep(0.1)
-            await eventually(lambda: said("status_not_written") + said("journeys_not_written") >= 2, "both are said")
+            await until(lambda: said("status_not_written") + said("journeys_not_written") >= 2, "both are said")
     assert (said("status_not_written"), said("journeys_not_written")) == (1, 1)
     assert len(await stage.read(core, "telemetry")) == number
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.bridge.waiting import eventually
+from tests.support.waiting import until
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.status import report_pacing
@@ -42,7 +42,7 @@ async def test_edges_that_repeat_their_handshake_get_one_producer_id_each(stage,
         await asyncio.sleep(0)  # The first few are now in progress, and the others wait for their turn.
         for number in range(200):
             send(hello_of(number, "second"))
-        await eventually(lambda: len(welcomes) >= 200, "all edges are welcomed")
+        await until(lambda: len(welcomes) >= 200, "all edges are welcomed")
     assert sorted(one.session for one in welcomes) == sorted(f"{number}-second" for number in range(200))
     recorded = [int(record.key) for record in await stage.read(core, PRODUCERS_STREAM)]
     assert sorted(recorded) == sorted({one.producer_id for one in welcomes})
@@ -54,7 +54,7 @@ async def test_a_handshake_that_asks_for_something_else_gets_its_own_answer(stag
         send(hello_of(1))
         await asyncio.sleep(0)
         send(replace(hello_of(1, "second"), streams=("alarms",)))
-        await eventually(lambda: len(welcomes) == 2, "both are answered")
+        await until(lambda: len(welcomes) == 2, "both are answered")
     assert [(one.session, one.streams[0].name) for one in welcomes] == [("1-first", "events"), ("1-second", "alarms")]
 
 
@@ -64,9 +64,9 @@ async def test_handshakes_beyond_the_memory_limit_are_counted_and_can_be_repeate
         send(hello_of(1))
         send(hello_of(2))
         assert stats.passed_over == 1
-        await eventually(lambda: len(welcomes) == 1, "the first is answered")
+        await until(lambda: len(welcomes) == 1, "the first is answered")
         send(hello_of(2, "second"))
-        await eventually(lambda: len(welcomes) == 2, "the second is answered")
+        await until(lambda: len(welcomes) == 2, "the second is answered")
 
 
 async def test_callers_share_the_next_request_and_never_the_running_one():
@@ -81,7 +81,7 @@ async def test_callers_share_the_next_request_and_never_the_running_one():
 
     shared = SharedRequest(request)
     first = asyncio.create_task(shared.ask(["bad"]))
-    await eventually(lambda: requests, "the first request runs")
+    await until(lambda: requests, "the first request runs")
     impatient, patient = asyncio.create_task(shared.ask(["a"])), asyncio.create_task(shared.ask(["b"]))
     await asyncio.sleep(0)
     impatient.cancel()

@@ -16,11 +16,12 @@ from tests.bridge.fake_edge import FakeEdge
 from tidegate_bridge.commands import downlink
 from tidegate_bridge.kafka import internal_streams
 from tidegate_bridge.status import batch_traces, edge_reports
-from tidegate_bridge.status.batch_traces import BatchTrace, BridgeReport
+from tidegate_bridge.status.batch_traces import BatchTrace
 from tidegate_bridge.uplink import batch_checks as streams
 from tidegate_bridge.uplink import producers
 from tidegate_edge.event_log import EventLog, LogLimits, Rows
 from tidegate_edge.event_log.event import Event
+from tidegate_wire.uplink.bridge_report import BridgeReport
 from tidegate_wire.uplink.event import (
     BATCHES_STREAM,
     BRIDGES_STREAM,
@@ -29,6 +30,7 @@ from tidegate_wire.uplink.event import (
     PRODUCERS_STREAM,
 )
 from tidegate_wire.uplink.status_report import WATCHES_STREAM, DeviceStatus, StatusReport, StreamStatus, Watch
+from tidegate_wire.uplink.upgrade import UpgradeReport
 
 TEXT = (Path(__file__).parents[2] / "docs" / "reference" / "streams.md").read_text(encoding="utf-8")
 
@@ -42,6 +44,7 @@ KINDS: dict[Any, str] = {
     bool | None: "true or false or null",
     int | None: "number or null",
     float | None: "number or null",
+    UpgradeReport | None: "object or null",
 }
 
 

@@ -11,11 +11,11 @@ from paho.mqtt.enums import MQTTProtocolVersion
 from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
-from tidegate_cli.local.amqtt_broker import amqtt_broker
+from tests.support.waiting import until
+from tidegate_devtools.local.amqtt_broker import amqtt_broker
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.topics import UplinkKind
 
@@ -79,9 +79,9 @@ async def test_presence_through_mosquitto_with_the_last_will(stage: Stage, mosqu
         core = await stage.core()
         await stage.bridge(core, broker=f"mqtt://127.0.0.1:{port}")
         async with FakeEdge("edge-1", port, protocol=MQTTProtocolVersion.MQTTv5) as edge:
-            presence = edge.be_present(online=True)
+            report = edge.be_present(online=True)
             values: list[bytes | None] = []
-            while presence.encode() not in values:
+            while report.encode() not in values:
                 values = [record.value for record in await stage.read(core, EDGES_STREAM)]
 
 
@@ -93,7 +93,7 @@ async def test_a_broker_that_refuses_the_bridge_is_tried_again(stage: Stage, mos
     directory = tmp_path / "closed"
     directory.mkdir()
     with mosquitto_broker(mosquitto, directory, port=port, allow_anonymous=False):
-        await eventually(
+        await until(
             lambda: "not authorised" in (directory / "mosquitto.log").read_text(encoding="utf-8").lower(),
             "the bridge is refused",
         )
@@ -122,7 +122,7 @@ async def test_a_broker_that_restarts_is_joined_again(stage: Stage, mosquitto: s
                     edge.send(cut(producer_id, 1, [b"event 1"]))
                 return bool(edge.acks)
 
-            await eventually(answered, "the bridge is back")
+            await until(answered, "the bridge is back")
             await edge.wait_for_stored([0, 1])
     assert [record.value for record in await stage.read(core, "telemetry")] == [b"event 0", b"event 1"]
 

@@ -12,8 +12,8 @@ from paho.mqtt.enums import MQTTProtocolVersion
 from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage, stop
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
 from tests.support.ports import free_port
+from tests.support.waiting import until
 from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.endpoint_transport import _EdgeAccess
 from tidegate_broker.access import Client
@@ -251,7 +251,7 @@ async def test_a_device_that_mistakes_the_bridge_for_an_edge_is_disconnected(sta
     port = await stage.bridge_port(await stage.core())
     async with FakeEdge("edge-1", port) as device, FakeEdge("edge-2", port) as edge:
         device.client.publish("sensors/temperature", b"20.5", 1)
-        await eventually(lambda: not device.connected, "the device is disconnected")
+        await until(lambda: not device.connected, "the device is disconnected")
         assert edge.connected
         assert (await edge.say_hello("telemetry")).producer_id is not None
 
@@ -260,7 +260,7 @@ async def test_a_device_that_mistakes_the_bridge_for_an_edge_is_disconnected(sta
 async def test_unreadable_messages_change_nothing(stage: Stage, payload: bytes) -> None:
     port = await stage.bridge_port(await stage.core())
     async with FakeEdge("edge-1", port) as edge:
-        for kind in (UplinkKind.HELLO, UplinkKind.BATCH, UplinkKind.PRESENCE):
+        for kind in (UplinkKind.HELLO, UplinkKind.BATCH, UplinkKind.STATUS_REPORT):
             edge.publish(kind, payload)
         assert (await edge.say_hello("telemetry")).producer_id is not None
         assert edge.acks == []
@@ -339,7 +339,7 @@ async def test_a_device_that_publishes_to_the_bridge_is_closed_and_edges_notice_
 
 
 def test_with_tls_an_edge_publishes_and_hears_its_own_topics_alone() -> None:
-    access = _EdgeAccess(UplinkGate())
+    access = _EdgeAccess(UplinkGate(), lambda _edge, _reason: None)
     oslo = Client("tidegate-edge-oslo-3", "oslo-3")
     assert access.may_publish(oslo, "tidegate/v1/oslo-3/batch")
     assert access.may_hear(oslo, "tidegate/v1/oslo-3/ack")

@@ -14,7 +14,6 @@ from structlog.testing import capture_logs
 from tests.bridge.conftest import stop
 from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.test_missing_acls import identity_settings
-from tests.bridge.waiting import eventually
 from tests.edge.support import event
 from tests.observability.scrape import scrape, value_of
 from tests.support.certificates import Authority
@@ -22,13 +21,14 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
 from tests.support.relay import Relay
+from tests.support.waiting import until
 from tidegate_bridge.errors import refused
 from tidegate_bridge.kafka import send_queue
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.status import edge_reports
 from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
 from tidegate_broker.password_file import PasswordHash
-from tidegate_cli.local.amqtt_broker import amqtt_broker
+from tidegate_devtools.local.amqtt_broker import amqtt_broker
 from tidegate_edge.agent import Agent
 from tidegate_edge.metrics import uplink_details
 from tidegate_edge.settings import EdgeSettings
@@ -94,7 +94,7 @@ class Site:
                 await asyncio.sleep(0.05)
         return values
 
-    async def presence(self, holds):
+    async def report(self, holds):
         values = await self.until_read(EDGES_STREAM, lambda values: values and holds(StatusReport.decode(values[-1])))
         return StatusReport.decode(values[-1])
 
@@ -113,10 +113,6 @@ class Site:
 
     def said(self, name):
         return [line for line in self.logs if line["event"] == name]
-
-
-async def until(holds):
-    await eventually(holds, "it holds", TIMEOUT_S)
 
 
 @pytest.fixture
@@ -139,7 +135,7 @@ async def test_an_edge_reports_often_only_while_it_is_watched_and_counts_its_byt
     await site.bridge()
     with Relay(site.port) as relay:
         async with site.edge(relay.port) as edge:
-            quiet = await site.presence(lambda presence: presence.watched is False)
+            quiet = await site.report(lambda report: report.watched is False)
             assert quiet.interval_ms == 6 * 3_600_000
             now_s = time.time()
             assert await site.metric("edge_last_online_timestamp_seconds", edge=EDGE) >= now_s
@@ -147,7 +143,7 @@ async def test_an_edge_reports_often_only_while_it_is_watched_and_counts_its_byt
             await site.write(WATCHES_STREAM, "a monitor", b"not a watch")
             await site.write(WATCHES_STREAM, "a monitor", Watch(edges=(EDGE,), for_ms=600_000).encode())
             await site.until_read(EDGES_STREAM, lambda values: len(values) > 5)
-            watched = await site.presence(lambda presence: presence.link_sent_bytes_day)
+            watched = await site.report(lambda report: report.link_sent_bytes_day)
             assert (watched.watched, watched.interval_ms) == (True, 200)
             carried = relay.bytes_up
             await until(lambda: edge.uplink.condition.sent.total_bytes > carried)
@@ -157,9 +153,9 @@ async def test_an_edge_reports_often_only_while_it_is_watched_and_counts_its_byt
 async def test_a_will_that_another_bridge_writes_late_does_not_stay_the_last_word(site):
     await site.bridge()
     async with site.edge():
-        await site.presence(lambda presence: presence.online)
+        await site.report(lambda report: report.online)
         await site.write(EDGES_STREAM, EDGE, StatusReport(edge=EDGE, online=False, session="an earlier one").encode())
-        await site.presence(lambda presence: presence.online)
+        await site.report(lambda report: report.online)
 
 
 @pytest.mark.slow
@@ -251,15 +247,15 @@ async def test_what_a_broker_retains_tells_of_a_missed_will_but_brings_no_remove
         bridge = await site.bridge(broker, shared_subscription=shared)
         async with FakeEdge("removed", broker) as removed:
             removed.be_present(online=False)
-            await site.presence(lambda presence: presence.edge == "removed")
+            await site.report(lambda report: report.edge == "removed")
         async with site.edge(broker):
-            await site.presence(lambda presence: presence.online)
+            await site.report(lambda report: report.online)
             await stop(bridge)
         await site.write(EDGES_STREAM, "removed", None)
         await site.bridge(broker, shared_subscription=shared)
         values = await site.until_read(EDGES_STREAM, lambda values: values[-1])
         since = [StatusReport.decode(value) for value in values[values.index(None) + 1 :]]
-        assert [(presence.edge, presence.online) for presence in since] == [(EDGE, False)]
+        assert [(report.edge, report.online) for report in since] == [(EDGE, False)]
         assert await site.metric("edge_removed", edge="removed") == 1
 
 
@@ -305,7 +301,7 @@ async def test_an_idle_edge_finds_a_cut_before_its_keep_alive(site, monkeypatch,
     await site.bridge()
     with Relay(site.port) as relay:
         async with site.edge(relay.port, keepalive_s=240) as edge:
-            await site.presence(lambda presence: presence.online)
+            await site.report(lambda report: report.online)
             await until(lambda: edge.uplink.is_up)
             if sign == "a monitor looks":
                 await site.write(WATCHES_STREAM, "a monitor", Watch(edges=(EDGE,), for_ms=600_000).encode())
@@ -396,7 +392,7 @@ async def test_behind_a_bridge_that_may_not_read_watches_edges_report_often(site
     monkeypatch.setattr(edge_reports, "WATCH_RENEWAL_MS", 10)
     await site.bridge()
     async with site.edge():
-        await site.presence(lambda presence: presence.watched)
+        await site.report(lambda report: report.watched)
     assert [line["log_level"] for line in site.said("watches_not_read")].count("warning") == 1
 
 

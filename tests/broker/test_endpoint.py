@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 
 import pytest
 
+from tests.support.waiting import until
+from tidegate_broker.connections import commit_pause
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.listeners.endpoint import MqttEndpoint
 from tidegate_broker.storage.host import Append, PublishRefused
@@ -127,24 +129,13 @@ class Endpoint:
 
 
 @contextlib.asynccontextmanager
-async def serve(
-    append: Append, limits: EndpointLimits | None = None, *, appends_in_flight_max: int = 1, commit_interval_ms: int = 0
-) -> AsyncIterator[Endpoint]:
-    endpoint = MqttEndpoint(
-        append, limits=limits, appends_in_flight_max=appends_in_flight_max, commit_interval_ms=commit_interval_ms
-    )
+async def serve(append: Append, limits: EndpointLimits | None = None, **options: int) -> AsyncIterator[Endpoint]:
+    endpoint = MqttEndpoint(append, limits=limits, **options)
     served = Endpoint(endpoint, await endpoint.start(Address("127.0.0.1", 0)))
     try:
         yield served
     finally:
         await served.close()
-
-
-async def until(condition: Callable[[], bool], what: str) -> None:
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110 - what is waited for has no event
-            await asyncio.sleep(0.005)
-    assert condition(), what
 
 
 def publish(payload: bytes, packet_id: int = 0, topic: str = "t") -> Publish:
@@ -218,6 +209,26 @@ async def test_a_commit_interval_gathers_a_group_and_a_full_group_does_not_wait(
         client.send(*(publish(b"x", packet_id) for packet_id in range(1, 12)))
         await client.read(10)
         assert [len(group) for group in log.groups] == [10]
+
+
+async def test_other_clients_share_a_commit_after_a_pause_and_are_acknowledged_only_then(monkeypatch) -> None:
+    monkeypatch.setattr(commit_pause, "REACTION_S", -1.0)
+    log = Log()
+    async with serve(log.append, commit_pause_ms=3_600_000) as served:
+        busy, *others = [await served.connect(name) for name in "abcde"]
+        for packet_id in (1, 2):
+            busy.send(publish(b"a", packet_id))
+            assert await busy.read() == [Puback(packet_id=packet_id)]
+        for client in others[:2]:
+            client.send(publish(b"x", 1))
+            await client.ping()
+        assert log.started == 2
+        others[2].send(publish(b"x", 1))
+        for client in others[:3]:
+            assert await client.read() == [Puback(packet_id=1)]
+        others[3].send(publish(b"last", 1))
+        await others[3].ping()
+    assert [len(group) for group in log.groups] == [1, 1, 3, 1], "a shutdown does not wait for the pause"
 
 
 async def test_reading_pauses_at_the_limit_of_held_bytes_and_resumes() -> None:

@@ -116,7 +116,7 @@ def test_clients_that_flood_the_intake_wait_and_a_sensor_does_not(has_room):
 
 def test_the_default_limits_of_an_edge_add_up_to_less_than_512_mb(tmp_path):
     limits = EdgeSettings(id="a", data_dir=tmp_path, uplink="mqtt://127.0.0.1:1").endpoint_limits
-    assert sum(memory_plan(limits).values()) < 450 * 2**20  # an idle edge takes about 50 MiB more
+    assert sum(memory_plan(limits).values()) < 335 * 2**20  # before you raise this, run tests/edge/test_memory.py
 
 
 def test_retransmission_windows_shrink_when_more_devices_connect():

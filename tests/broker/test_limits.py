@@ -174,7 +174,7 @@ def test_two_devices_with_one_id_are_named_once():
     assert (warnings(logs), site.stats.client_id_conflicts) == ([("mqtt_client_id_used_twice", "ESP8266Client")], 8)
 
 
-def test_where_not_even_memory_has_room_local_commands_go_on_and_a_client_that_is_not_read_has_its_will():
+def test_where_not_even_memory_has_room_local_commands_go_on_and_a_client_that_is_not_read_has_no_will():
     site = Site(EndpointLimits(held_bytes_max=50_000))
     site.disk.has_room = False
     lamp, switch = site.connect("lamp"), site.connect("switch")
@@ -188,4 +188,4 @@ def test_where_not_even_memory_has_room_local_commands_go_on_and_a_client_that_i
     site.wait(14)
     assert (switch.read(), lamp.payloads()) == ([Puback(packet_id=1)], [b"on"])
     site.wait(2)
-    assert (camera.read(), lamp.payloads()) == ([], [b"gone"])
+    assert (camera.read(), lamp.payloads(), "camera" in site.server.connections) == ([], [], False)

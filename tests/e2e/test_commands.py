@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 import tidegate
-from tests.bridge.waiting import eventually
 from tests.e2e.dev_environment import Dev
 from tests.e2e.test_released_uplink import released  # noqa: F401 # a fixture
 from tests.support.cluster import Cluster
@@ -22,9 +21,11 @@ from tests.support.markdown import programs_of
 from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart, wait_until
-from tidegate.kafka_admin import KafkaAdmin, Place
+from tests.support.waiting import until
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.client import leader_of
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
 
@@ -81,17 +82,17 @@ async def test_nothing_is_doubled_when_edge_bridge_and_leader_are_killed(parts, 
             async with tidegate.Gateway(cluster.bootstrap, timeout_s=TIMEOUT_S) as gateway:
                 sents = await asyncio.gather(*(gateway.send("edge-1", "valve-3", n, once=True) for n in range(120)))
                 async with KafkaAdmin(cluster.bootstrap) as admin:
-                    leader = leader_of(await admin.describe_cluster(), Place(COMMANDS_STREAM, 0))
-                await eventually(lambda: device.output().count("\n") > 10, "commands arrive", TIMEOUT_S)
+                    leader = leader_of(await admin.describe_cluster(), StreamPartition(COMMANDS_STREAM, 0))
+                await until(lambda: device.output().count("\n") > 10, "commands arrive", TIMEOUT_S)
                 parts.kill("edge")
                 bridge.kill()
                 parts.launch("edge")
                 with TidegatePart(arguments, tmp_path, name="second"):
-                    await eventually(lambda: device.output().count("\n") > 60, "they go on", TIMEOUT_S)
+                    await until(lambda: device.output().count("\n") > 60, "they go on", TIMEOUT_S)
                     cluster.kill(leader or 1)
                     sents.append(await gateway.send("edge-1", "valve-3", 120))
                     ends = [end for sent in sents async for end in sent.outcomes(TIMEOUT_S)]
-            await eventually(lambda: device.output().endswith("120\n"), "the last is printed", TIMEOUT_S)
+            await until(lambda: device.output().endswith("120\n"), "the last is printed", TIMEOUT_S)
             got = [int(line) for line in device.output().split()]
     assert got == sorted(set(got))
     assert all(end.in_doubt or (end.ok and number in got) for number, end in enumerate(ends))
@@ -117,11 +118,11 @@ async def test_a_command_waits_through_a_released_edge_and_a_released_bridge(par
         events_pass()
         parts.stop("edge")
         parts.start("edge")
-        await eventually(lambda: [one.status for one in sent.last.values()] == ["accepted"], "it has it", TIMEOUT_S)
+        await until(lambda: [one.status for one in sent.last.values()] == ["accepted"], "it has it", TIMEOUT_S)
         parts.stop("bridge")
         start_released("bridge")
         with valve(parts) as device:
-            await eventually(lambda: device.output() == "open\n", "it is delivered", TIMEOUT_S)
+            await until(lambda: device.output() == "open\n", "it is delivered", TIMEOUT_S)
             events_pass()
             assert "mqtt_publish_refused" not in parts.part("bridge").output()
             parts.stop("bridge")

@@ -15,8 +15,8 @@ from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, POM, RECOVERY_TIMEOUT
 from tests.support.netns import Network
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart, wait_until
-from tidegate_cli.local.apache_kafka import safe_settings
-from tidegate_cli.local.processes import TIDEGATE
+from tidegate_devtools.local.apache_kafka import safe_settings
+from tidegate_devtools.local.processes import TIDEGATE
 
 COMPOSE_FILE = Path(__file__).parents[2] / "compose.yaml"
 BUILT_IN = {"core", "bridge", "broker", "edge"}

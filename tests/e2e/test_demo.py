@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import wait_until
-from tidegate_cli.demo.counts import GroupCounts, Proof
-from tidegate_cli.local.relay import Relay
+from tidegate_devtools.demo.counts import GroupCounts, Proof
+from tidegate_devtools.local.relay import Relay
 from tidegate_runtime.address import Address
 
 SHORT = ["--seconds", "6", "--devices", "10", "--outage", "2"]

@@ -80,7 +80,7 @@ def test_settings_are_applied_outlive_the_process_and_wait_for_an_edge_that_is_a
     text = "[groups.g]\nsites = ['edge-*']\nlocal = ['private/#']\n[sites.edge-1.devices.valve]\nsetpoint = 21"
     changes = ["  + devices.valve.setpoint = 21", '  + local = ["private/#"]']
     assert config(gateway, "apply", text, "--group", "g") == (0, ["edge-1 (version 1): applied", *changes])
-    assert config(gateway, "diff", text) == (0, ["edge-1 (version 1): in step", "  no answer from valve"])
+    assert config(gateway, "diff", text) == (0, ["edge-1 (version 1): in sync", "  no answer from valve"])
     says(gateway, "valve", b'{"version": 1, "error": "too warm"}', b"no JSON", b'{"version": 1e99}')
     says(gateway, "meter", b'{"version": 1}')
     gateway.kill("edge")
@@ -106,7 +106,8 @@ def test_settings_are_applied_outlive_the_process_and_wait_for_an_edge_that_is_a
         in tidegate("config", "explain", "edge", *own, timeout_s=TIMEOUT_S).stdout
     )
     code, lines = config(gateway, "apply", text + ".5", "--all")
-    assert (code, lines[0]) == (3, "edge-1 (version 1): on its way: version 2 waits: the edge is offline")
+    assert code == 3
+    assert lines[0].startswith("edge-1 (version 1): queued: version 2 is pending; the site has been offline since 20")
     gateway.start("edge")
     publish(gateway, "private/2", "public/2")
     logged(gateway, "settings.applied", 2)

@@ -16,7 +16,7 @@ from tests.cli.commands.tidegate import tidegate
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
-from tidegate_cli.dev.data_dir import EdgeLog
+from tidegate_devtools.dev.data_dir import EdgeLog
 from tidegate_sim.plant import equipment_at
 
 pytestmark = pytest.mark.slow

@@ -12,10 +12,10 @@ import pytest
 
 from tests.e2e.dev_environment import Dev
 from tests.support.processes import accepts_connections, wait_until
-from tidegate_cli.dev.data_dir import DataDir, EdgeLog
-from tidegate_cli.dev.options import USUAL, is_free
-from tidegate_cli.dev.state import DevState
-from tidegate_cli.local.processes import identify
+from tidegate_devtools.dev.data_dir import DataDir, EdgeLog
+from tidegate_devtools.dev.options import USUAL, is_free
+from tidegate_devtools.dev.state import DevState
+from tidegate_devtools.local.processes import identify
 
 pytestmark = pytest.mark.slow
 

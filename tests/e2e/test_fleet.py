@@ -23,7 +23,7 @@ from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import how_to, programs_of
 from tests.support.peers import require_peer
 from tests.support.tmpfs import small_disk
-from tidegate_cli.pki import certify, issue, read_authority
+from tidegate_admin.ca.authority import certify, issue, read_authority
 from tidegate_runtime.enrolment.signing import hosts_of, read_pem
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import pem_blocks
@@ -222,6 +222,8 @@ def the_gateway_has_grown(operator):
 
 
 def sites_run(operator):
+    for site in STAYING:
+        operator.fleet.must(f"ssh {site} $(ssh server tidegate site add {site}) --set listen=0.0.0.0:1883")
     assert operator.fleet.must("tidegate site list", "server").count("joined") == len(STAYING) + 2
     state = "var/lib/tidegate/edge/tls"
     stolen = f"--tls-certificate {state}/site.crt --tls-key {state}/site.key --tls-authorities {state}/authority.crt"
@@ -497,7 +499,7 @@ BEFORE = {
 }
 """What happens before the command that has these words; below, after a section."""
 AFTER = {
-    "Add many sites": sites_run,
+    "Add a site": sites_run,
     "Renewal": all_show_new_certificates,
     "Back up and restore": only_what_no_backup_has_is_gone,
     "When something is wrong": all_goes_wrong,

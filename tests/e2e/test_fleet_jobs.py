@@ -23,9 +23,9 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway
+from tidegate_admin.contexts.store import Context, ContextFile
+from tidegate_admin.sites.enrolment import enrol
 from tidegate_bridge.commands.outcome_shares import ALLOWANCE_BYTES
-from tidegate_cli.contexts import Context, ContextFile
-from tidegate_cli.sites import enrol
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.mqtt.packets import Publish, Suback, Subscribe, Subscription
 from tidegate_wire.uplink.commands import OUTCOMES_STREAM, Outcome, Poll, Status

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.ports import free_port
 from tests.support.processes import Process, wait_until
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 
 ROOT = Path(__file__).parents[2]
 WAYS = re.findall(r"^(pip .*?) +# (.*)$", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE)
@@ -45,3 +45,5 @@ def test_an_edge_installed_this_way_starts_elsewhere(site, command, tmp_path):
         wait_until(lambda: ready.exists() or not edge.running(), 60, "the edge is ready")
         assert edge.terminate() == 0
     assert list(site.glob("venv/lib/*/site-packages/**/tidegate-edge.service"))
+    version = subprocess.check_output([sys.executable, site / "checkout/packaging/commit_version.py"], text=True)
+    assert subprocess.check_output([site / "venv/bin/tidegate", "version"], text=True) == f"tidegate {version}"

@@ -46,8 +46,10 @@ def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing
             terminal.wait_for_match(_all_is_well(), "all is well again", 90)
 
             terminal.press("0")
-            terminal.wait_for_match(r"dev-edge-2 +boiler-1 .*temperature +\d+(\.\d)? Cel", "both sites have a boiler")
+            for site in ("dev-edge", "dev-edge-2"):  # the partitions are read in no particular order
+                terminal.wait_for_match(rf"{site} +boiler-1 .*temperature +\d+(\.\d)? Cel", f"{site} has a boiler")
             terminal.press("g")  # the cursor has stayed on whichever sensor arrived first
+            terminal.wait_for_match(r"[▸>] dev-edge +boiler-1 .*temperature", "the first sensor is selected")
             terminal.press("p")
             terminal.wait_for_match(r"1 dev-edge boiler-1 temperature +last \d", "its history is read and plotted")
 

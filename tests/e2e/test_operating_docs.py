@@ -182,12 +182,22 @@ def test_the_extras_are_those_of_the_project_with_what_they_bring() -> None:
 
 
 def test_commands_that_are_not_run_here_install_what_there_is() -> None:
-    commands = [line for program in programs_of(TEXT, "sh") for line in program.splitlines()]
+    commands = [line for program in programs_of(TEXT, "sh") for line in program.replace("\\\n", "").splitlines()]
     for command in commands:
         words = shlex.split(command.removeprefix("sudo "))
-        assert words[0] in {"apt", "python3", "/opt/tidegate/bin/pip", "ln", "install", "systemctl", "tidegate"}, (
-            command
-        )
+        assert words[0] in {
+            "apt",
+            "python3",
+            "/opt/tidegate/bin/pip",
+            "ln",
+            "install",
+            "systemctl",
+            "tidegate",
+            "echo",
+            "make",
+            "gpg",
+            "rm",
+        }, command
         for word in words:
             assert not word.startswith("packaging/") or (ROOT / word).exists(), word
             assert not word.startswith("/opt/tidegate/bin/tidegate") or word == INSTALLED
@@ -199,6 +209,7 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
 def test_settings_metrics_and_tables_that_are_named_are_there() -> None:
     known = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
     known += "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("*/tidegate*/**/*.py"))
+    known += " ".join(path.stem for path in ROOT.glob("tests/**/test_*.py"))
     named = {
         name
         for code in re.findall(r"`([^`]+)`", prose_of(TEXT))

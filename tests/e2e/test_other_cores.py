@@ -24,13 +24,13 @@ from tidegate import Consumer, Login
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.access import set_password
 from tidegate.kafka_admin.streams import create_stream
-from tidegate_cli.dev.data_dir import DataDir
-from tidegate_cli.dev.errors import OtherCoreError
-from tidegate_cli.dev.placement import join_external_core
-from tidegate_cli.dev.state import ExternalCore
-from tidegate_cli.local import topology
-from tidegate_cli.local.amqtt_broker import require_amqtt
-from tidegate_cli.local.core_access import CoreAccess
+from tidegate_devtools.dev.data_dir import DataDir
+from tidegate_devtools.dev.errors import OtherCoreError
+from tidegate_devtools.dev.placement import join_external_core
+from tidegate_devtools.dev.state import ExternalCore
+from tidegate_devtools.local import topology
+from tidegate_devtools.local.amqtt_broker import require_amqtt
+from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_runtime.address import Address
 from tidegate_wire.errors import ConfigError
 

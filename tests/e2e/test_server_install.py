@@ -6,6 +6,7 @@ import socket
 import subprocess
 from contextlib import ExitStack
 
+import psycopg
 import pytest
 from paho.mqtt import publish
 
@@ -15,9 +16,11 @@ from tests.support.commits import unpack
 from tests.support.markdown import how_to
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
+from tests.support.postgres import Postgres
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tidegate import Consumer, Login
+from tidegate_admin.machine import systemd
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -106,6 +109,83 @@ def test_a_reader_keeps_its_password_until_it_is_renewed_or_removed(server):
     assert "not a reader" in server.run("reader", "add", "bridge-1", "--stream", "events", "--renew").stderr
 
 
+def test_a_wildcard_leaves_out_internal_streams_also_for_a_reader_of_an_earlier_version(server):
+    def may_read(stream):
+        result = server.run("tail", stream, "--client-properties", "wide.properties", *FROM_START)
+        assert result.returncode == 0 or "does not allow" in result.stderr, result.stderr
+        return result.returncode == 0
+
+    server.must("reader", "add", "wide", "--stream", "events")
+    server.must("acl", "add", "wide", "--allow", "read", "--stream", "*")  # the ACL that earlier versions added
+    assert may_read("tidegate.edges")
+    assert "a wildcard lets wide read internal streams" in server.run("doctor").stdout
+    assert "reader repair" in server.must("reader", "list").stderr
+    assert "repaired" in server.must("reader", "repair").stderr
+    assert (may_read("events"), may_read("tidegate.edges")) == (True, False)
+    server.must("reader", "add", "wide", "--stream", "tidegate.edges")
+    assert (may_read("tidegate.edges"), may_read("tidegate.producers")) == (True, False)
+    server.must("acl", "remove", "wide", "--allow", "read", "--stream", "tidegate.edges")
+    assert not may_read("tidegate.edges")
+    server.must("acl", "add", "wide", "--role", "monitor")
+    assert "deny" not in server.must("acl", "list", "wide").stdout
+    server.must("reader", "remove", "wide")
+
+
+def test_readers_and_sites_keep_out_of_each_others_names(server):
+    server.must("reader", "add", "app", "--stream", "events")
+    assert "app may no longer use the groups app-2" in server.must("reader", "add", "app-2", "--stream=events").stderr
+    assert "offsets of the reader app" in server.run("reader", "add", "eve", "--stream=events", "--group=app-1").stderr
+    assert "a reader" in server.run("site", "add", "app-2").stderr
+    assert "is reserved" in server.run("reader", "add", "core-7", "--stream=events").stderr
+    assert "can't be named" in server.run("site", "add", "ANONYMOUS").stderr
+    server.must("reader", "remove", "app-2")
+    assert "deny" not in server.must("acl", "list", "app").stdout
+    server.must("site", "add", "app-2")
+    assert "belongs to a site" in server.run("reader", "add", "app-2", "--stream=events", "--renew").stderr
+
+
+@pytest.mark.peer("postgres")
+def test_a_sink_service_gets_its_own_login_and_install_succeeds_only_if_it_works(server):
+    with Postgres() as postgres:
+        dsn = postgres.new_database()
+        refused = server.run("sink", "postgres", "install", f"--set=dsn={dsn}", "--set=table=missing.readings")
+        assert (refused.returncode, "is running" in refused.stderr) == (4, False), refused.stderr
+        assert "logs in as the reader sink-postgres" in refused.stderr
+        assert 'schema "missing"' in refused.stderr
+
+        password = server.root / "home/operator/password"
+        password.parent.mkdir(parents=True)
+        password.write_text(psycopg.conninfo.conninfo_to_dict(dsn)["password"])
+        values = ("table=", f"core=127.0.0.1:{server.ports['core']}", f"dsn_password_file={password}")
+        assert "is running" in server.must("sink", "postgres", "install", *(f"--set={one}" for one in values)).stderr
+        assert "/home/" not in (server.root / "etc/systemd/system/tidegate-sink-postgres.service").read_text()
+        with psycopg.connect(dsn, autocommit=True) as database:
+            wait_until(lambda: database.execute("SELECT * FROM readings").fetchall(), PATIENCE_S, "a row arrives")
+        assert "keeps no offset in tidegate.losses" in server.run("doctor").stdout
+        assert "may not" not in server.run("doctor", "sink-postgres").stdout
+        server.must("acl", "remove", "sink-postgres", "--allow", "read", "--stream", "tidegate.losses")
+        assert (
+            "acl add sink-postgres --allow read --stream tidegate.losses"
+            in server.run("doctor", "sink-postgres").stdout
+        )
+        server.must("sink", "postgres", "uninstall")
+
+
+def test_doctor_knows_that_the_running_service_holds_its_own_ports(server):
+    findings = json.loads(server.run("doctor", "bridge", "--json").stdout)["findings"]
+    (uplink,) = (one for one in findings if one["check"] == f"port 127.0.0.1:{server.ports['uplink']}")
+    assert (uplink["verdict"], uplink["found"]) == ("ok", "tidegate-bridge listens on it")
+
+
+def test_a_bridge_that_reaches_no_core_is_not_reported_as_running(tmp_path, monkeypatch):
+    monkeypatch.setattr(systemd, "WORKING_WITHIN_S", 0)
+    with Machine(tmp_path) as machine:
+        done = machine.run("bridge", "install", "--set=listen=127.0.0.1:0", f"--set=core=127.0.0.1:{free_port()}")
+        assert (done.returncode, "does not work yet" in done.stderr, "is running" in done.stderr) == (3, True, False)
+        status = machine.root / "tidegate-bridge.status"
+        wait_until(lambda: "waiting: the core does not answer" in status.read_text(), PATIENCE_S, "systemd knows why")
+
+
 def test_a_join_that_fails_leaves_nothing(gateway, tmp_path):
     server, used = gateway
     fresh, expired = server.token("plant-2"), server.token("plant-3", "--hours", "0")
@@ -140,7 +220,7 @@ def test_installing_again_changes_no_file_and_needs_no_ca_key(server, tmp_path):
 
 @pytest.mark.parametrize("page", ["access-control", "replace-certificate"])
 def test_a_page_works_as_printed(server, page):
-    server.follow(how_to(page))
+    server.follow(how_to(page).partition("## Replace the CA")[0])  # test_ca_rotation.py has that story
 
 
 @pytest.mark.peer("java")

@@ -14,11 +14,12 @@ import pytest
 from tests.support import site_gateway
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.server import PATIENCE_S, Machine
-from tidegate_cli.server import join
-from tidegate_cli.server.invitation import invite
-from tidegate_cli.server.layout import ServerLayout
-from tidegate_cli.server.token import ServerToken
-from tidegate_cli.sites import SiteOffice, enrol
+from tidegate_admin.machine.server import join
+from tidegate_admin.machine.server.invitation import invite
+from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.server.token import ServerToken
+from tidegate_admin.sites.enrolment import enrol
+from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.enrolment.signing import pem, read_key, read_pem
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
@@ -77,7 +78,7 @@ def refusal(directory, token, role="node", **given):
     """Try to join in this process. It has to fail, and to leave the machine empty."""
     machine = Machine(directory, systemd=False)
     with pytest.raises(TidegateError) as caught:  # noqa: PT012 # either line may refuse
-        joining = join.Joining(ServerLayout(machine.root), ServerToken.parse(token), print)
+        joining = join.Joining(ServerLayout(machine.root), ServerToken.parse(token))
         joining.install(free_settings(machine, role) | given, None)
     assert list(machine.root.iterdir()) == []
     assert caught.value.hint
@@ -144,10 +145,10 @@ def test_a_bridge_joins_without_a_copied_key_and_its_token_works_once(gateway, t
     assert not any(pem(own) in (content or b"") for content in gateway.server.installed().values())
     assert "alarms" in (machine.etc / "bridge.toml").read_text()
 
-    office = SiteOffice(gateway.pki, bridges=[f"127.0.0.1:{machine.ports['join']}"])
-    enrol(office.token("plant-1", hosts=(), hours=1), tmp_path / "plant-1")
-    office.revoke("plant-1", remove=False, force=False)
-    assert office.states() == {"plant-1": "revoked"}
+    registry = SiteRegistry(gateway.pki, bridges=[f"127.0.0.1:{machine.ports['join']}"])
+    enrol(registry.token("plant-1", hosts=(), hours=1), tmp_path / "plant-1")
+    registry.revoke("plant-1", remove=False, force=False)
+    assert registry.states() == {"plant-1": "revoked"}
 
 
 def test_three_nodes_survive_a_new_disk_in_the_first_and_a_bridge_starts_without_it(gateway):
@@ -163,7 +164,7 @@ def test_three_nodes_survive_a_new_disk_in_the_first_and_a_bridge_starts_without
         wait_until(lambda file=file: len(json.loads(file.read_text())["addresses"]) == 3, PATIENCE_S, file.name)
     server.must("core", "uninstall")
     server.must("bridge", "install")
-    first_bridge = SiteOffice(gateway.pki, bridges=[f"localhost:{server.ports['join']}"])
+    first_bridge = SiteRegistry(gateway.pki, bridges=[f"localhost:{server.ports['join']}"])
     assert "core-2" not in first_bridge.states()  # it answers only once it has read the core
 
     shutil.rmtree(state / "core")

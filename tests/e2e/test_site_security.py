@@ -12,9 +12,9 @@ from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority
 from tests.support.processes import wait_until
 from tests.support.site_gateway import ACCEPTED, API_VERSIONS, CONNECT, PATIENCE_S, Gateway, heard, local, wait_for
-from tidegate_cli.doctor.findings import Verdict
-from tidegate_cli.doctor.site_list import check_against_folder, check_at_bridge
-from tidegate_cli.sites import SiteOffice
+from tidegate_admin.machine.doctor.findings import Verdict
+from tidegate_admin.machine.doctor.site_list import check_against_folder, check_at_bridge
+from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_core.cluster.replication.transport.messages import PEER_API
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import new_key, pem
@@ -73,10 +73,10 @@ def test_every_listener_against_every_kind_of_certificate(gateway, tmp_path):
     issued["other-ca"] = Authority(tmp_path / "other").identity("other-ca", role="admin")
     clients = {name: TlsIdentity(one.certificate, one.key, trusted) for name, one in issued.items()}
     (tmp_path / "list.csv").write_text("site,device\nhome,own-device\njoined,other-device\n")
-    for file in gateway.office.issue_devices(tmp_path / "list.csv", days=1, renew=False):
+    for file in gateway.registry.issue_devices(tmp_path / "list.csv", days=1, renew=False):
         clients[file.stem] = TlsIdentity(file, file.with_suffix(".key"), trusted)
     clients["no-certificate"] = TlsTrust(trusted)
-    key, token = new_key(), gateway.office.device_line("home/enrolled-device", hours=1).split(":")[-1]
+    key, token = new_key(), gateway.registry.device_line("home/enrolled-device", hours=1).split(":")[-1]
     request = json.dumps({"ask": "enrol", "statement": token, "key": pem(key.public_key()).decode()}) + "\n"
     clients["enrolled-device"] = enrolled = TlsIdentity(tmp_path / "crt", tmp_path / "key", trusted)
     enrolled.certificate.write_text(json.loads(heard(gateway.join, TlsTrust(trusted), request.encode()))["certificate"])
@@ -120,15 +120,15 @@ def test_a_revocation_survives_a_restore_and_a_bridge_that_is_down(gateway, tmp_
     second = local()
     gateway.words["bridge-2"] += ["--join-listen", second]
     restart("bridge-2")
-    gateway.office.open(join=second, uplink=f"mqtts://{gateway.uplink}")
-    gateway.office.open(join=gateway.join, uplink=f"mqtts://{gateway.uplink}")
+    gateway.registry.open(join=second, uplink=f"mqtts://{gateway.uplink}")
+    gateway.registry.open(join=gateway.join, uplink=f"mqtts://{gateway.uplink}")
     gateway.parts["bridge-1"].kill()
     gateway.site("revoke", "stolen")
     wait_for(gateway.start("stolen"), "its certificate is revoked")
     for name in ("stolen", "bridge-2", "core-1"):
         gateway.parts[name].kill()
     with pytest.raises(UnreachableError, match="kept-out is not locked out yet"):
-        SiteOffice(gateway.pki, pauses_s=()).revoke("kept-out", remove=False, force=True)
+        SiteRegistry(gateway.pki, pauses_s=()).revoke("kept-out", remove=False, force=True)
 
     restored = tidegate("cluster", "restore", backup, "--replace", "--data-dir", data, timeout_s=PATIENCE_S)
     assert "tidegate site sync" in restored.stdout + restored.stderr

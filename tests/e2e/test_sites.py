@@ -36,7 +36,8 @@ from tests.support.site_gateway import (
     wait_for,
 )
 from tidegate import Consumer
-from tidegate_cli.sites import SiteOffice, enrol
+from tidegate_admin.sites.enrolment import enrol
+from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.enrolment.renewal import successors_in
 from tidegate_runtime.enrolment.signing import Signer, new_key, pem, read_key
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
@@ -66,7 +67,7 @@ def first_of(gateway, stream, identity):
 
 
 def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
-    token = gateway.office.token("twins", hosts=[], hours=1)
+    token = gateway.registry.token("twins", hosts=[], hours=1)
     with ThreadPoolExecutor() as pool:
         tries = {name: pool.submit(enrol, token, tmp_path / name) for name in "abcd"}
     (winner,) = (name for name, tried in tries.items() if tried.exception() is None)
@@ -75,7 +76,7 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
 
     assert [path.name for path in tmp_path.iterdir()] == [winner], "a refused machine keeps nothing"
     loser = new_key()
-    other = SiteOffice(Authority(tmp_path / "other").directory)
+    other = SiteRegistry(Authority(tmp_path / "other").directory)
     other.open(join=gateway.join, uplink=f"mqtts://{gateway.uplink}")
     foreign = other.token("twins", hosts=[], hours=1)
     for question, words in (
@@ -90,7 +91,7 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
         assert words in heard(gateway.ready["bridge-2"]["join_listen"], TlsTrust(gateway.authority.certificate), line)
     for bad, words in (
         (foreign, "a different CA"),
-        (gateway.office.token("late", hosts=[], hours=0), "the token expired"),
+        (gateway.registry.token("late", hosts=[], hours=0), "the token expired"),
         (token[:-9], "signature is wrong|not a token"),
         (token[:99], "not a token"),
     ):
@@ -101,7 +102,7 @@ def test_a_token_serves_one_key_once_and_while_it_is_fresh(gateway, tmp_path):
 
 def test_a_site_opens_no_core_and_stays_revoked_until_it_joins_anew(gateway, tmp_path):
     stolen = gateway.enrolled("stolen", tmp_path / "old")
-    unused = gateway.office.token("stolen", hosts=[], hours=1)
+    unused = gateway.registry.token("stolen", hosts=[], hours=1)
     assert heard(gateway.nodes[0], stolen, API_VERSIONS) == b""
     with connect(gateway.uplink, stolen) as session:
         assert answer(session, CONNECT) == ACCEPTED
@@ -140,7 +141,7 @@ def test_a_certificate_that_has_ended_is_renewed_for_a_year(gateway, tmp_path):
 
 def test_a_device_opens_its_own_edge_until_it_is_revoked(gateway, tmp_path):
     gateway.enrolled("north", tmp_path)
-    gateway.office.token("south", hosts=[], hours=1)
+    gateway.registry.token("south", hosts=[], hours=1)
     (tmp_path / "list.csv").write_text("site,device\nnorth,boiler\nnorth,pump\nsouth,boiler\n")
     files = [gateway.directory / file for file in gateway.site("devices", str(tmp_path / "list.csv")).split()]
     believed = tmp_path / "both.crt"
@@ -202,13 +203,13 @@ def test_a_successor_is_given_to_its_owner_when_it_is_due_unless_that_is_revoked
         assert "is damaged" in told(identity, sealed)["error"]
     renewed = x509.load_pem_x509_certificate(told(late, following)["certificate"].encode())
     assert renewed.not_valid_after_utc == late.validity().ends + timedelta(days=10)
-    gateway.office.revoke("core-40", remove=False, force=False)
+    gateway.registry.revoke("core-40", remove=False, force=False)
     assert "is revoked" in told(late, following)["error"]
 
 
 def test_a_device_enrols_by_est_with_one_key_renews_and_goes_with_its_site(gateway, tmp_path):
-    gateway.office.token("east", hosts=[], hours=1)
-    token, unused = (gateway.office.device_line(f"EAST/{name}", hours=1).split(":")[-1] for name in ("fan", "pump"))
+    gateway.registry.token("east", hosts=[], hours=1)
+    token, unused = (gateway.registry.device_line(f"EAST/{name}", hours=1).split(":")[-1] for name in ("fan", "pump"))
 
     def call(route, body=None, password=None, shown=None):
         context = (shown or TlsTrust(gateway.authority.certificate)).client_context()
@@ -246,16 +247,16 @@ def test_a_device_enrols_by_est_with_one_key_renews_and_goes_with_its_site(gatew
         (("simpleenroll", request[:-40], token), 400, b"not a signed certificate request"),
         (("simpleenroll", b"-----", token), 400, b"not a signed certificate request"),
         (("simpleenroll", request_of(new_key()), token), 403, b"another machine"),
-        (("simpleenroll", request, gateway.office.token("east", hosts=[], hours=1)), 403, b"something else"),
+        (("simpleenroll", request, gateway.registry.token("east", hosts=[], hours=1)), 403, b"something else"),
         (("csrattrs",), 404, b"simpleenroll"),
     ):
         code, text = call(*asked)
         assert (code, words in text) == (status, True), text
-    assert gateway.office.states()["east/fan"] == "joined"
-    gateway.office.revoke("east", remove=True, force=False)
+    assert gateway.registry.states()["east/fan"] == "joined"
+    gateway.registry.revoke("east", remove=True, force=False)
     assert b"was revoked" in call("simpleenroll", request, unused)[1]
     assert b"is revoked" in call(*renewal)[1]
-    assert [name for name in gateway.office.states() if name.startswith("east")] == ["east"]
+    assert [name for name in gateway.registry.states() if name.startswith("east")] == ["east"]
 
 
 def test_a_removed_site_takes_no_event_of_another_along(gateway):
@@ -272,11 +273,11 @@ def test_a_removed_site_takes_no_event_of_another_along(gateway):
         with suppress(FileNotFoundError):
             return b"west" in file.read_bytes()
 
-    gateway.office.token("west", hosts=[], hours=1)
+    gateway.registry.token("west", hosts=[], hours=1)
     produce(gateway, "shared", ["west", "west", "other", "west"])
     remove = ["site", "remove", "west", "--core", gateway.nodes[0], *tls_options(gateway.admin), "--delete-events"]
     assert "no stream 'shraed'" in tidegate(*remove, "shraed", cwd=gateway.directory, timeout_s=PATIENCE_S).stderr
-    assert gateway.office.states()["west"] == "added"
+    assert gateway.registry.states()["west"] == "added"
     done = tidegate(*remove, "shared", cwd=gateway.directory, timeout_s=PATIENCE_S)
     assert (done.returncode, "3 of its events deleted, 0 left" in done.stderr) == (0, True), done.stderr
     assert read() == [(2, b"event-2")]
@@ -308,7 +309,7 @@ def test_a_removed_site_leaves_nothing_at_a_broker_and_does_not_come_back_throug
             bridge.wait_ready(PATIENCE_S)
             gateway.start("far")
             wait_until(lambda: b"far" in retained(), PATIENCE_S, "its presence is retained")
-            gateway.office.revoke("far", remove=True, force=True)
+            gateway.registry.revoke("far", remove=True, force=True)
             wait_until(lambda: retained() == b"none\n", PATIENCE_S, "it is cleared")
             with gateway.start("far") as edge:
                 wait_for(bridge, "it was removed")

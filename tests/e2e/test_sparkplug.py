@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient
 from tests.sinks.rig import page
 from tests.support.gateway import Gateway
 from tests.support.markdown import programs_of
-from tidegate_cli.contexts import Context, ContextFile
+from tidegate_admin.contexts.store import Context, ContextFile
 
 
 def run(*command):

@@ -55,9 +55,9 @@ def last(gateway: Gateway, stream: str, key: str) -> dict[str, Any]:
     return dict(read(gateway, stream)).get(key, {})
 
 
-def stored(presence: dict[str, Any], stream: str = "events") -> tuple[int, int]:
+def stored(status: dict[str, Any], stream: str = "events") -> tuple[int, int]:
     """Events that a presence says are stored, and freed."""
-    for fields in presence.get("streams", []):
+    for fields in status.get("streams", []):
         if fields["name"] == stream:
             return fields["stored"], fields["freed"]
     return 0, 0
@@ -97,7 +97,7 @@ def test_the_gateways_own_streams_say_what_was_published_over_an_edges_death(tmp
         assert sum(device["events"] for device in alive["devices"]) == first
         assert all(alive["started_ms"] <= device["last_event_time_ms"] for device in alive["devices"])
 
-        check_journeys(gateway, first)
+        check_traces(gateway, first)
 
         gateway.wait_drained(20)  # on its disk too: a batch that is sent again has a second journey
         gateway.kill("edge")
@@ -123,7 +123,7 @@ def test_the_gateways_own_streams_say_what_was_published_over_an_edges_death(tmp
         assert goodbye["time_ms"] > again["started_ms"], "the edge itself says it"
         assert stored(goodbye) == (first + second, first + second)
 
-        check_journeys(gateway, first + second)
+        check_traces(gateway, first + second)
         report = check_reports(gateway, first + second)
         gateway.stop("bridge")
         last_report = last(gateway, BRIDGES_STREAM, "bridge-a")
@@ -131,15 +131,15 @@ def test_the_gateways_own_streams_say_what_was_published_over_an_edges_death(tmp
         assert last_report["events"] == report["events"]
 
 
-def check_journeys(gateway: Gateway, events: int) -> None:
+def check_traces(gateway: Gateway, events: int) -> None:
     """Every event is in the journey of one batch, and the hops come one after another."""
 
-    def journeys() -> list[dict[str, Any]]:
+    def traces() -> list[dict[str, Any]]:
         return [fields for _, fields in read(gateway, BATCHES_STREAM) if fields["stream"] == "events"]
 
-    wait_until(lambda: sum(fields["count"] for fields in journeys()) >= events, 20, "the journeys are written")
+    wait_until(lambda: sum(fields["count"] for fields in traces()) >= events, 20, "the journeys are written")
     next_offset: dict[int, int] = {}
-    for fields in journeys():
+    for fields in traces():
         assert (fields["edge"], fields["bridge"], fields["sampled"]) == ("edge-1", "bridge-a", False)
         assert fields["base_offset"] == next_offset.get(fields["partition"], 0)
         next_offset[fields["partition"]] = fields["base_offset"] + fields["count"]

@@ -41,7 +41,9 @@ def printed_by(*command: str) -> str:
 
 
 def test_there_is_a_unit_for_each_part() -> None:
-    assert {path.name for path in UNITS.iterdir()} == {f"tidegate-{part}.service" for part in ALL}
+    others = {"tidegate-join.service", "tidegate-backup.service", "tidegate-backup.timer"}
+    others |= {"tidegate-upgrade.service", "tidegate-upgrade.path"}
+    assert {path.name for path in UNITS.iterdir()} == {f"tidegate-{part}.service" for part in ALL} | others
 
 
 @pytest.mark.parametrize("part", ALL)
@@ -73,17 +75,26 @@ def test_the_units_are_hardened_alike() -> None:
     endings = {
         text_of(part)[text_of(part).index("\nDynamicUser=") :].replace(f"tidegate/{part}", "tidegate/PART")
         for part in ALL
+        if part != "edge"
     }
-    assert len(endings) == 1
+    (common,) = (set(ending.splitlines()) for ending in endings)
+    of_edge = set(text_of("edge").replace("tidegate/edge", "tidegate/PART").partition("\nDynamicUser=")[2].splitlines())
+    differences = {line for line in common ^ of_edge if "=" in line and not line.startswith(("#", "DynamicUser"))}
+    assert differences == {"ProtectClock=yes", "SystemCallFilter=adjtimex clock_adjtime clock_adjtime64"}
 
 
-def allowed_calls(analyze: str, group: str) -> set[str]:
-    """System calls of one of systemd's groups, and of the groups in it."""
+@pytest.mark.parametrize("part", ALL)
+def test_a_unit_waits_for_the_disk_on_which_systemd_keeps_its_data(part: str) -> None:
+    state = unit_setting(f"tidegate-{part}", "StateDirectory")
+    assert unit_setting(f"tidegate-{part}", "RequiresMountsFor") == f"/var/lib/private/{state}"
+
+
+def allowed_calls(analyze: str, *names: str) -> set[str]:
+    """The system calls with these names, and those in systemd's groups with these names."""
     calls: set[str] = set()
-    for line in printed_by(analyze, "syscall-filter", "--no-pager", group).splitlines()[1:]:
-        name = line.strip()
+    for name in map(str.strip, names):
         if name.startswith("@"):
-            calls |= allowed_calls(analyze, name)
+            calls |= allowed_calls(analyze, *printed_by(analyze, "syscall-filter", "--no-pager", name).splitlines()[1:])
         elif name and not name.startswith("#"):
             calls.add(name)
     return calls
@@ -114,8 +125,9 @@ def test_no_part_does_what_its_unit_forbids(tmp_path: Path) -> None:
         for part in ("edge", "bridge", "core"):
             assert parts[part].terminate() == 0, parts[part].output()
 
-    allowed = allowed_calls(analyze, "@system-service")
     for part in PARTS:
+        unit = (UNITS / f"tidegate-{part}.service").read_text(encoding="utf-8")
+        allowed = allowed_calls(analyze, *" ".join(re.findall(r"(?m)^SystemCallFilter=(.*)$", unit)).split())
         trace = tmp_path / f"{part}.trace"
         wait_until(lambda trace=trace: "+++ exited with 0 +++" in trace.read_text(), 20, "strace has written all")  # type: ignore[misc]  # the default argument binds the loop's value
         text = trace.read_text(encoding="utf-8", errors="replace")

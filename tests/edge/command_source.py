@@ -6,7 +6,8 @@ import socket
 from contextlib import asynccontextmanager, closing, suppress
 from types import SimpleNamespace
 
-from tests.edge.support import EDGE, until
+from tests.edge.support import EDGE
+from tests.support.waiting import until
 from tidegate_bridge.commands.ledger import CommandLedger
 from tidegate_edge import service
 from tidegate_edge.agent import Agent

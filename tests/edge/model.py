@@ -192,6 +192,8 @@ class World:
         self._written_ms = 0.0
         self._generation = 0
         self._sessions = 0
+        self._issued_for: dict[int, frozenset[str]] = {}
+        self._taken: list[int] = []
         self.refused_records: set[tuple[str, int]] = set()
         self.start_edge()
 
@@ -276,6 +278,7 @@ class World:
                 def take() -> None:
                     assert output.producer_id != self.log.producer
                     self.log.producer = output.producer_id
+                    self._taken.append(output.producer_id)
                     self.window.producer_taken(self.now_ms)
 
                 self.at(later, self._of_this_process(take))
@@ -340,6 +343,8 @@ class World:
                 features=("probe",),
                 window_batches_max=self.window_batches_max,
             )
+            if welcome.producer_id is not None:
+                self._issued_for[welcome.producer_id] = hello.for_streams
             self._to_edge(lambda welcome=welcome: self.window.welcome(self.now_ms, welcome))  # type: ignore[misc]  # a default binds it
 
     def _produce(self, batch: RecordedBatch, records: tuple[tuple[int, str], ...]) -> None:
@@ -399,6 +404,10 @@ class World:
                 stored[stream, sequence] = device
                 assert sequence > last.get(device, 0), f"{stream} {sequence} came after {last[device]}"
                 last[device] = sequence
+        for batch in self.log.batches.values():
+            assert batch.stream in self._issued_for[batch.producer_id], "the bridge tracks the id in this stream"
+            later = self._taken[self._taken.index(batch.producer_id) + 1 :]
+            assert sum(batch.stream in self._issued_for[one] for one in later) < 2, "the bridge may retire the id"
         lost = set(self.log.lost)
         assert len(lost) == len(self.log.lost)
         assert not lost & stored.keys(), "lost, they say, but there"

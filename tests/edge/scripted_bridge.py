@@ -7,7 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from tests.edge.support import EDGE, until
+from tests.edge.support import EDGE
+from tests.support.waiting import until
 from tidegate_edge.uplink.broker_client import BrokerClient
 from tidegate_edge.uplink.link import FastPings
 from tidegate_runtime.address import Address
@@ -34,7 +35,7 @@ class ScriptedBridge:
     hellos: list[Hello] = field(default_factory=list)
     received: list[bytes] = field(default_factory=list)
     """Every batch message as it came."""
-    presences: list[StatusReport] = field(default_factory=list)
+    status_reports: list[StatusReport] = field(default_factory=list)
     stored: dict[tuple[str, int], list[Record]] = field(default_factory=dict)
     next_producer_id: int = 1000
     _ends: dict[tuple[str, int, int], int] = field(default_factory=dict)
@@ -69,8 +70,8 @@ class ScriptedBridge:
     def _received(self, name: str, payload: bytes) -> None:
         parsed = parse_topic(name)
         assert parsed is not None
-        if parsed[1] is UplinkKind.PRESENCE:
-            self.presences.append(StatusReport.decode(payload))
+        if parsed[1] is UplinkKind.STATUS_REPORT:
+            self.status_reports.append(StatusReport.decode(payload))
         elif parsed[1] is UplinkKind.HELLO:
             self._hello(Hello.decode(payload))
         else:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from tests.edge.support import until
+from tests.support.waiting import until
 from tidegate_broker.access import Client, Login
 from tidegate_broker.password_file import ITERATIONS_MAX, PasswordHash, with_password
 from tidegate_edge.devices import access as access_module

@@ -4,7 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.edge.support import event, open_log, until
+from tests.edge.support import event, open_log
+from tests.support.waiting import until
 from tidegate_edge.event_log import Refusal, RefuseEvent
 from tidegate_edge.uplink.backlog import Backlog
 from tidegate_edge.uplink.encoder import BatchEncoder

@@ -1,6 +1,7 @@
 """Accounts that reach an edge over its uplink: what they allow, how they are stored, and how they are paged."""
 
 import asyncio
+import json
 from random import Random
 
 import pytest
@@ -9,7 +10,8 @@ from tests.edge.command_source import command_source, commanded_edge
 from tests.support.device import Device
 from tidegate_broker.access import Client, Login
 from tidegate_broker.password_file import PasswordHash
-from tidegate_edge.configuration.accounts import FILE_NAMES, StoredAccounts
+from tidegate_edge.configuration import accounts as accounts_module
+from tidegate_edge.configuration.accounts import FILE_NAMES, AccountFiles, StoredAccounts
 from tidegate_edge.devices.access import DeviceAccess
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import ProtocolViolationError
@@ -128,6 +130,69 @@ def test_one_damaged_copy_costs_nothing_and_two_keep_the_site_closed(tmp_path):
     assert (found.accounts, found.access.requires_login, bool(found.damage)) == ({}, True, True)
 
 
+def meters(count):
+    return {f"meter-{n:05}": Account(publish=("meters/%u/#",), subscribe=("heating/%u/#",)) for n in range(count)}
+
+
+def import_pages(directory, accounts):
+    files, stored = AccountFiles(directory), StoredAccounts()
+    for page in AccountUpdate.pages(accounts, complete=True):
+        stored = stored.updated(page)
+        files.store(stored, page)
+    return files, stored
+
+
+def test_an_import_encodes_each_account_and_writes_each_byte_a_few_times(monkeypatch, tmp_path):
+    encoded, written = [], []
+    to_fields, replace_file = Account.to_fields, accounts_module.replace_file
+    monkeypatch.setattr(Account, "to_fields", lambda account: encoded.append(1) or to_fields(account))
+    monkeypatch.setattr(
+        accounts_module,
+        "replace_file",
+        lambda path, content, mode: written.append(len(content)) or replace_file(path, content, mode=mode),
+    )
+    _, stored = import_pages(tmp_path, meters(5_000))
+    assert len(encoded) <= 4 * 5_000
+    assert sum(written) < len(FILE_NAMES) * 3 * len(stored.to_json())
+    assert StoredAccounts.read(tmp_path).accounts == meters(5_000)
+
+
+def test_a_torn_or_damaged_update_costs_nothing_and_a_stop_leaves_plain_json(tmp_path):
+    files, stored = import_pages(tmp_path, meters(300))
+    stored = stored.updated(removal := AccountUpdate(remove=("meter-00007",)))
+    files.store(stored, removal)
+    first, second = (tmp_path / name for name in FILE_NAMES)
+    whole = first.read_bytes()
+    assert whole.endswith(removal.encode())
+    for at in range(whole.rindex(b"\x1e") + 1, len(whole), 5):
+        for damaged in (whole[:at], whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :]):
+            first.write_bytes(damaged)
+            assert StoredAccounts.read(tmp_path) == stored
+    AccountFiles(tmp_path).compact(stored)
+    assert first.read_bytes() == second.read_bytes()
+    assert json.loads(first.read_bytes())["state"]["accounts"].keys() == meters(300).keys() - {"meter-00007"}
+
+
+def test_an_update_that_can_not_be_appended_is_written_as_a_snapshot(monkeypatch, tmp_path):
+    files, stored = import_pages(tmp_path, meters(300))
+    (tmp_path / FILE_NAMES[1]).unlink()
+    stored = stored.updated(removal := AccountUpdate(remove=("meter-00007",)))
+    files.store(stored, removal)
+    (tmp_path / FILE_NAMES[0]).unlink()
+    assert StoredAccounts.read(tmp_path) == stored
+
+
+def test_the_file_of_an_earlier_version_is_read_and_written_alike(tmp_path):
+    (tmp_path / FILE_NAMES[0]).write_bytes(
+        earlier := '{"format":1,"crc32":3071271064,'
+        '"state":{"accounts":{"a":{"publish":["s/ü"],"shared":true},"b":{}},"requires_login":false}}'.encode()
+    )
+    stored = StoredAccounts.read(tmp_path)
+    assert stored.accounts == {"a": Account(publish=("s/ü",), shared=True), "b": Account()}
+    stored.write(tmp_path)
+    assert (tmp_path / FILE_NAMES[1]).read_bytes() == earlier
+
+
 def connect_anonymously(port):
     device = Device(port, "stranger")
     return device, int(device.connect().reason_code)
@@ -152,6 +217,7 @@ async def test_only_the_first_password_replaces_the_agent_and_accounts_outlive_t
             assert source.starts == 2
         async with commanded_edge(monkeypatch, source, tmp_path):
             assert (await send()).digest == digest_of(accounts)
+            assert source.agent.accounts_state() == ("present", digest_of(accounts))
             device, code = await asyncio.to_thread(connect_anonymously, source.port)
             device.drop()
             assert code != 0

@@ -1,6 +1,7 @@
 """Unsent events get their true time once the edge learns it, and events that are in a batch never change."""
 
 import time
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -14,6 +15,7 @@ from tidegate_edge.uplink.backlog import Backlog
 from tidegate_edge.uplink.outputs import BuildBatchSet, Settle
 from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_runtime.address import Address
+from tidegate_runtime.kernel_clock import KernelClock, read_kernel_clock
 from tidegate_wire.records import read_records
 from tidegate_wire.uplink.messages import Welcome
 
@@ -161,6 +163,9 @@ async def test_an_event_is_not_made_too_large_to_send(tmp_path, pi):
         (3_600, 0, "waiting", (-3_600, True)),
         (3_600, 0, "none", None),
         (0, 3_600, "synchronized", None),
+        (0, 3_600, "chrony", (0, True)),
+        (0, -3_600, "chrony", (0, True)),
+        (0, None, "chrony", (0, True)),
         (0, 100 * 365 * 86_400, "waiting", None),
     ],
 )
@@ -168,7 +173,9 @@ def test_which_clock_is_trusted(tmp_path, monkeypatch, *, own_s, bridge_s, servi
     now_s, flag = time.time(), tmp_path / "timesync" / "synchronized"
     monkeypatch.setattr(health, "time", SimpleNamespace(time=lambda: now_s + own_s, monotonic=lambda: 0.0))
     monkeypatch.setattr(health, "TIME_SYNCHRONIZED", flag)
-    if service != "none":
+    kernel = KernelClock(round(now_s + own_s), 40 if service == "chrony" else 16_000)
+    monkeypatch.setattr(health, "read_kernel_clock", lambda: kernel)
+    if service in {"waiting", "synchronized"}:
         flag.parent.mkdir()
     if service == "synchronized":
         flag.touch()
@@ -178,3 +185,43 @@ def test_which_clock_is_trusted(tmp_path, monkeypatch, *, own_s, bridge_s, servi
         condition.welcomed(Welcome(session="", streams=(), time_ms=round(1000 * (now_s + bridge_s)), **limits), 0, 0)
     known = condition.true_time()
     assert (known and (round(known.ahead_ms / 1000), known.is_confirmed)) == expected
+
+
+def test_a_suspend_does_not_make_the_clock_look_wrong(monkeypatch):
+    now_s, slept_s = time.time(), 0
+    monkeypatch.setattr(health, "time", SimpleNamespace(time=lambda: now_s + slept_s, monotonic=lambda: 0.0))
+    monkeypatch.setattr(health, "suspended_ms", lambda: 1000 * (50 + slept_s))
+    condition = health.Condition(Address("127.0.0.1", 1))
+    limits = {"producer_id": 1, "producer_epoch": 0, "batch_bytes_max": 1, "window_batches_max": 1}
+    condition.welcomed(Welcome(session="", streams=(), time_ms=round(1000 * now_s), **limits), 0, 0)
+    slept_s = 3_600
+    assert (condition.clock_header(), condition.true_time()) == ("", TrueTime(0, is_confirmed=True))
+
+
+def test_events_are_marked_until_chrony_has_set_the_clock(tmp_path, monkeypatch):
+    monkeypatch.setattr(health, "NTP_SERVICES", (tmp_path,))
+    monkeypatch.setattr(health, "read_kernel_clock", partial(KernelClock, 0, 16_000))
+    condition, headers = health.Condition(Address("127.0.0.1", 1)), []
+    for error_ms in (16_000, 40, 16_000):
+        monkeypatch.setattr(health, "read_kernel_clock", partial(KernelClock, int(time.time()), error_ms))
+        headers.append(condition.clock_header())
+    assert headers == ["unset", "", ""]
+
+
+def test_the_kernel_reports_its_time():
+    before_s, clock = int(time.time()), read_kernel_clock()
+    assert clock is None or before_s - 1 <= clock.time_s <= time.time()
+
+
+@pytest.mark.parametrize("has_stepped", [False, True])
+async def test_waiting_events_are_marked_when_the_bridge_shows_that_the_clock_is_in_doubt(tmp_path, pi, has_stepped):
+    async with open_log(tmp_path, "events") as log:
+        log.true_time = lambda: TrueTime(0, is_confirmed=False)
+        first_ms = await receive(pi, log)
+        pi.wall_ms += DAY_MS * has_stepped
+        second_ms = await receive(pi, log)
+        await log.correct_times("events", 10_000, 1_000_000)
+        log.clock, log.true_time = lambda: "3600000", lambda: None
+        _, data = await cut(Backlog(log, "edge-1"))
+    found = [(one.timestamp_ms, dict(one.headers).get(b"edge-clock")) for one in read_records(data)]
+    assert found == [(first_ms, b"%d" % (3_600_000 - DAY_MS * has_stepped)), (second_ms, b"3600000")]

@@ -11,9 +11,10 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.format1 import write_format1
-from tests.edge.support import EDGE, burst, event, open_log, query, small_disk, until
+from tests.edge.support import EDGE, burst, event, open_log, query, small_disk
 from tests.support import tmpfs
 from tests.support.seeds import seeded
+from tests.support.waiting import until
 from tidegate_edge.devices.router import Router
 from tidegate_edge.event_log import SettleBatchSet
 from tidegate_edge.event_log.changes import Change, Flush

@@ -12,9 +12,10 @@ from pathlib import Path
 import pytest
 import structlog
 
-from tests.edge.support import event, open_log, small_disk, stored, until
+from tests.edge.support import event, open_log, small_disk, stored
 from tests.edge.test_event_log import cut
 from tests.support import tmpfs
+from tests.support.waiting import until
 from tidegate_edge.devices.broker_store import _Fold, encode_note
 from tidegate_edge.errors import EventLogClosed
 from tidegate_edge.event_log import Change, EventLog, SettleBatchSet
@@ -263,6 +264,32 @@ async def test_a_drained_backlog_that_never_left_the_write_ahead_log_makes_room(
             await log.change(SettleBatchSet(cut=batch.cut))
             await asyncio.wait_for(waiting, 20)
             assert [item["sequence"] for item in await stored(log)] == [10_001]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("free_bytes_min", [0, 16 * MIB])
+async def test_drop_oldest_makes_room_on_a_disk_that_is_smaller_than_the_limit(tmp_path, free_bytes_min):
+    limits = small_disk(when_full="drop_oldest", reserve_bytes=16 * MIB, disk_free_bytes_min=free_bytes_min)
+    with tmpfs.small_disk(tmp_path, 56 * MIB) as disk:
+        async with open_log(disk.path, limits=limits) as log:
+            for number in range(300):
+                await asyncio.wait_for(log.append([event(number, payload=bytes(400_000))]), 20)
+            assert log.stats.streams["events"].events == 300 - log.stats.lost_events > 30
+            assert disk.free_bytes >= free_bytes_min - 6 * MIB
+
+
+@pytest.mark.slow
+async def test_alarms_are_stored_on_a_disk_that_another_program_has_filled(tmp_path):
+    limits = small_disk(reserve_bytes=16 * MIB, disk_free_bytes_min=MIB, policies={"alarms": StreamPolicy(priority=9)})
+    with tmpfs.small_disk(tmp_path, 48 * MIB) as disk:
+        async with open_log(disk.path, "events", "alarms", limits=limits) as log:
+            await log.append([event(number) for number in range(1_000)])
+            disk.fill()
+            for number in range(100):
+                await asyncio.wait_for(log.append([event(number, stream="alarms", payload=bytes(20_000))]), 20)
+                assert (log.refusing, log.full) == ({"events"}, "disk_full")
+            disk.make_room()
+            await until(lambda: not log.refusing, "the log has noticed the free space")
 
 
 async def test_what_the_broker_folds_into_its_tables_takes_no_room_from_the_backlog(tmp_path: Path) -> None:

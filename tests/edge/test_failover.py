@@ -70,6 +70,18 @@ async def test_the_list_is_used_even_if_it_cannot_be_saved(tmp_path):
     assert known.uplinks == [B]
 
 
+@pytest.mark.parametrize(
+    ("configured", "uplinks", "joins"),
+    [("a:8883", "a:8883 b:8883 c:8883", "a:8884 b:8884 c:8884"), ("a:443", "a:443 b:443 c:8883", "a:443 b:443 c:8884")],
+)
+def test_an_edge_fails_over_to_shared_ports_only_if_its_uplink_uses_one(configured, uplinks, joins):
+    shared = {"a": "a:443", "b": "b:443", "c": ""}
+    bridges = (BridgeAddresses(uplink=f"{host}:8883", join=f"{host}:8884", shared=at) for host, at in shared.items())
+    known = KnownBridges(None, Address.parse(configured))
+    known.replace(BridgeList.decode(BridgeList(tuple(bridges)).encode()))
+    assert ([*map(str, known.uplinks)], [*map(str, known.joins)]) == (uplinks.split(), joins.split())
+
+
 def test_unusable_addresses_are_skipped_and_a_long_list_is_truncated():
     known = KnownBridges(None, A)
     known.replace(BridgeList.decode(listing("no port", "a..b:1", "a\0:1", "b:99999", *100 * [B]).encode()))

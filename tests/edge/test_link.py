@@ -8,6 +8,7 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.uplink.link import (
     FLIGHT_BYTES_MAX,
     QUICK_PINGS_DAY_MAX,
+    Ceiling,
     FastPings,
     FlowLimit,
     Liveness,
@@ -35,13 +36,13 @@ def settings(**fields):
     return EdgeSettings(**{"id": "plant-7", "uplink": "mqtt://bridge", "data_dir": "data"} | fields)
 
 
-def reports(schedule, seconds, presence_at=lambda _: IDLE, slow_bytes_per_s=None):
+def reports(schedule, seconds, status_report_at=lambda _: IDLE, slow_bytes_per_s=None):
     """The times at which one goes out."""
     times = []
     for now_s in range(0, seconds, 5):
-        presence = replace(presence_at(now_s), watched=schedule.watched(now_s))
-        if schedule.is_due(now_s, presence, 0, slow_bytes_per_s):
-            schedule.sent(now_s, presence, 1_000, 0)
+        report = replace(status_report_at(now_s), watched=schedule.watched(now_s))
+        if schedule.is_due(now_s, report, 0, slow_bytes_per_s):
+            schedule.sent(now_s, report, 1_000, 0)
             times.append(now_s)
     return times
 
@@ -116,6 +117,28 @@ def test_batches_grow_though_they_compress_to_next_to_nothing():
     for _ in range(3):
         flow.confirmed(flow.batch_bytes // 10, flow.batch_bytes // 10, 2, flow.batch_bytes)
     assert flow.batch_bytes > 500_000
+
+
+def test_the_ceiling_rises_with_what_a_steady_link_delivers():
+    ceiling, sizes = Ceiling(), []
+    for size_bytes in (8_000, 4_000, 2_000):
+        ceiling.failed(0, size_bytes)
+    while ceiling.size_bytes(0) < 2**31:
+        sizes.append(ceiling.size_bytes(0))
+        ceiling.delivered(sizes[-1])
+    assert sizes == [1_000, 1_000, 1_000, 1_500, 2_250]
+
+
+def test_a_size_limit_that_no_broker_announces_ends_few_connections():
+    ceiling, failures = Ceiling(), 0
+    for _ in range(10_000):
+        if (size_bytes := min(1_000_000, ceiling.size_bytes(0))) <= 128_000:
+            ceiling.delivered(size_bytes)
+        else:
+            failures += 1
+            ceiling.failed(0, size_bytes)
+            ceiling.disconnected()
+    assert failures <= 7
 
 
 def test_a_packet_that_moves_is_never_given_up():

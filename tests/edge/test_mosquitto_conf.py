@@ -259,7 +259,7 @@ def test_wrong_accounts_are_named_and_only_those_that_worked_are_errors(imported
 
 def test_limits_are_carried_over_or_named(imported):
     settings, _, report = imported(f"{OPEN}max_queued_messages 500000\nmessage_size_limit 500\nmax_packet_size 900")
-    assert (settings.queue_messages_max, settings.queue_bytes_max) == (500_000, 32 << 20)
+    assert (settings.queue_messages_max, settings.queue_bytes_max) == (500_000, 16 << 20)
     assert (settings.message_bytes_max, settings.in_flight_messages_max) == (500, 20)
     assert settings.session_expiry_s_max == 0xFFFF_FFFF
     for name in ("connections_max", "queue_bytes_max", "queue_total_bytes_max", "sessions_max", "retained_bytes_max"):

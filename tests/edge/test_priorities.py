@@ -16,6 +16,7 @@ from tidegate_edge.uplink.outputs import BuildBatchSet, SendBatch, Settle
 from tidegate_wire.uplink.messages import Ack
 
 EVENT_BYTES = 100
+PICTURE_BYTES = 90_000
 
 
 class Link:
@@ -71,10 +72,11 @@ class Link:
                 self._at(self.now_ms, lambda cut: self.window.settled(self.now_ms, cut), output.cut)
 
     def _cut(self, wanted):
-        records = min(self.unbatched[wanted.stream], wanted.target_bytes // EVENT_BYTES)
+        event_bytes = PICTURE_BYTES if wanted.stream == "pictures" else EVENT_BYTES
+        records = min(self.unbatched[wanted.stream], max(1, wanted.target_bytes // event_bytes))
         base = wanted.base_sequences.get(0, 0)
         batch = a_batch(next(self._numbers), base=base, records=records, producer_id=10, stream=wanted.stream)
-        self._batches[batch.number] = batch = replace(batch, size_bytes=records * EVENT_BYTES)
+        self._batches[batch.number] = batch = replace(batch, size_bytes=records * event_bytes)
         self.add(wanted.stream, -records)
         self.window.batches_built(self.now_ms, wanted.stream, [batch], batch.size_bytes)
 
@@ -133,6 +135,19 @@ def test_the_rate_cap_holds_in_every_ten_seconds(cap):
         before = link.stored["events"]
         link.run(10)
         assert 0.65 * cap < (link.stored["events"] - before) * EVENT_BYTES / 10 <= cap
+
+
+@pytest.mark.parametrize("events", [0, 10**7])
+def test_an_alarm_does_not_wait_for_the_pause_after_a_picture_and_the_rate_cap_still_holds(events):
+    link = Link(priorities(alarms=9, events=5, pictures=1), bytes_per_s=10**7, bytes_per_s_max=2_000)
+    link.add("pictures", 1_000)
+    link.add("events", events)
+    for _ in range(100):
+        link.run(30)
+        assert link.seconds_for_one("alarms") < 3
+    sent_bytes = (link.stored["pictures"] - 1) * PICTURE_BYTES + link.stored["events"] * EVENT_BYTES
+    assert link.stored["pictures"] > 2
+    assert 0.7 * 2_000 < sent_bytes / (link.now_ms / 1000) <= 2_000
 
 
 def test_each_stream_lingers_for_its_own_time_and_not_until_its_events_expire():

@@ -52,14 +52,14 @@ class World:
             return await change(one)
 
         resumption = Resumption(log, {"s": bool(self.partitions)})
-        logs = Hello.decode(replace(HELLO, logs=resumption.logs()).encode()).logs
+        logs = Hello.decode(replace(HELLO, logs=resumption.logs({"s"})).encode()).logs
         behind = compare(logs["s"], self.progress.reaches("e", "").get("s", {}).values())
         welcome = Welcome.decode(replace(WELCOME, behind={"s": behind} if behind else {}).encode())
         log.change = until_cut
-        await resumption.catch_up(resumption.welcomed(welcome))
+        await resumption.catch_up(resumption.welcomed(welcome, {"s"}))
         log.change = change
         self.producer_id += 1
-        reach = Reach(resumption.logs()["s"].epochs, self.partitions, {})
+        reach = Reach(resumption.logs({"s"})["s"].epochs, self.partitions, {})
         self.progress.learn(self.producer_id, ProducerRecord("e", 0, "", {"s": reach}).encode())
 
     async def deliver(self, log, rows_max, share):

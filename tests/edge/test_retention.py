@@ -9,8 +9,9 @@ from random import Random
 
 import pytest
 
-from tests.edge.support import burst, event, open_log, small_disk, stored, until
+from tests.edge.support import burst, event, open_log, small_disk, stored
 from tests.edge.test_event_log import cut
+from tests.support.waiting import until
 from tidegate_edge.event_log import SettleBatchSet, runs
 from tidegate_edge.event_log.event import decode_body
 from tidegate_edge.event_log.opening import FILE_NAME, verify
@@ -83,10 +84,37 @@ async def test_a_stream_that_refuses_keeps_its_events_and_takes_room_from_one_th
         await put(log, "bills", 50)
         await put(log, "pictures", 150)
         await put(log, "bills", 200)
-        waiting = asyncio.create_task(put(log, "bills"))
-        await until(lambda: log.blocked == "backlog_full", "the log is full of events that it has to keep")
-        assert kept(log)["bills"] == 250
-        waiting.cancel()
+        assert (kept(log)["bills"], log.refusing, log.full) == (250, {"bills"}, "backlog_full")
+        await put(log, "pictures")
+
+
+@pytest.mark.parametrize("limit", [{"backlog_bytes_max": MIB}, {"backlog_events_max": 100}], ids=["bytes", "events"])
+async def test_each_higher_priority_has_room_of_its_own_however_full_the_log_is(tmp_path, limit):
+    limits = small_disk(**limit, policies={"alarms": StreamPolicy(priority=9), "bulk": StreamPolicy(priority=1)})
+    async with open_log(tmp_path, "alarms", "events", "bulk", limits=limits) as log:
+        await put(log, "bulk", 200, 10_000)
+    for refusing, name in ({"bulk"}, "events"), ({"bulk", "events"}, "alarms"):
+        async with open_log(tmp_path, "alarms", "events", "bulk", limits=limits) as log:
+            for _ in range(7):
+                assert log.refusing == refusing
+                await put(log, name, 1, 10_000)
+            assert log.refusing == {*refusing, name}
+
+
+@pytest.mark.parametrize("limit", [{"backlog_bytes_max": MIB}, {"backlog_events_max": 100}], ids=["bytes", "events"])
+@pytest.mark.parametrize("when_full", ["refuse", "drop_oldest"])
+async def test_alarms_that_drop_are_not_dropped_for_a_lower_priority_and_stay_limited(tmp_path, limit, when_full):
+    policies = {"alarms": StreamPolicy(priority=9, when_full="drop_oldest"), "bulk": StreamPolicy(priority=1)}
+    limits = small_disk(**limit, when_full=when_full, policies=policies)
+    async with open_log(tmp_path, "alarms", "events", "bulk", limits=limits) as log:
+        await put(log, "events", 5, 10_000)
+        await put(log, "bulk", 200, 10_000)
+        for _ in range(7):
+            await put(log, "alarms", 1, 10_000)
+        assert (kept(log)["alarms"], kept(log)["events"]) == (7, 5)
+        for _ in range(15):
+            await put(log, "alarms", 20, 10_000)
+        assert kept(log)["alarms"] < 140
 
 
 async def test_a_stream_stays_within_its_own_limit_also_one_that_is_set_later(tmp_path):

@@ -7,21 +7,22 @@ import json
 import tomllib
 import tracemalloc
 from contextlib import asynccontextmanager
+from datetime import datetime
 
 import pytest
 from pydantic import ValidationError
+from structlog.testing import capture_logs
 
 from tests.support.seeds import seeded
 from tidegate_edge.commands.downlink import Downlink
 from tidegate_edge.configuration.desired import mistake_in
-from tidegate_edge.devices import withheld
+from tidegate_edge.devices import broker_store, screening, withheld
 from tidegate_edge.devices.broker_store import BrokerStore
-from tidegate_edge.devices.exception_filter import ExceptionFilter, ExceptionRule, sample_of
 from tidegate_edge.devices.router import Router
 from tidegate_edge.devices.screening import Screening
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.errors import EventLogClosed
-from tidegate_edge.event_log import Event, EventLog
+from tidegate_edge.event_log import EventLog
 from tidegate_edge.event_log.event import EventEncoder
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.stream_settings import StreamSettings
@@ -33,7 +34,7 @@ NOW_MS = 1_800_000_000_000
 
 
 def stream(**settings):
-    return StreamSettings(name="events", topics=("#",), **settings)
+    return StreamSettings(**{"name": "events", "topics": ("#",), **settings})
 
 
 def message(payload, topic="t", client="c", **fields):
@@ -73,6 +74,14 @@ def test_a_slow_drift_passes_because_values_are_compared_with_the_last_that_pass
         ({"a": 1}, {"a": 1, "b": None}, True),
         ({"a": "on"}, {"a": "on"}, False),
         ({"a": "on"}, {"a": "off"}, True),
+        ({"a": "20.1"}, {"a": " 24"}, False),
+        ({"a": "20"}, {"a": "2.5e1"}, True),
+        ({"a": "20"}, {"a": "nan"}, True),
+        ({"b": "1.1"}, {"b": "1.10"}, True),
+        ({"c": -200}, {"c": -203.9}, False),
+        ({"c": -200}, {"c": "-204"}, True),
+        ({"c": 0}, {"c": 0.001}, True),
+        ({"c": 0}, {"c": 0}, False),
         ({"a": True}, {"a": False}, True),
         ({"a": 1}, {"a": True}, True),
         ({"a": {"x": 1, "y": 2}}, {"a": {"y": 2, "x": 1}}, False),
@@ -83,7 +92,7 @@ def test_a_slow_drift_passes_because_values_are_compared_with_the_last_that_pass
     ],
 )
 def test_what_counts_as_a_change(first, second, passes):
-    rig = Rig(deadband={"a": 5, "b": 0})
+    rig = Rig(deadband={"a": 5, "b": 0, "c": "2%"})
     assert (rig.passes(first), rig.passes(second)) == (True, passes)
 
 
@@ -92,9 +101,9 @@ def test_what_counts_as_a_change(first, second, passes):
     [b"ON", b"\xff\xd8", b"", b'{"t": NaN}', b'{"t": 1e999}', b'{"t": 1', b"[" * 100_000, b'{"other": 1}', b"7"],
     ids=lambda payload: repr(payload[:12]),
 )
-def test_what_cannot_be_compared_always_passes(payload):
+def test_what_cannot_be_compared_passes_and_so_does_the_value_after_it(payload):
     rig = Rig(deadband={"t": 1}, interval_s_min=10)
-    assert [rig.passes({"t": 1}), rig.passes(payload), rig.passes(payload)] == [True] * 3
+    assert [rig.passes({"t": 1}), rig.passes(payload), rig.passes(payload), rig.passes({"t": 1})] == [True] * 4
 
 
 def test_paths_reach_nested_fields_arrays_dotted_keys_and_bare_values():
@@ -148,28 +157,28 @@ def test_a_reader_who_holds_the_last_value_is_never_off_by_the_deadband():
             rig.screen(burst)
             rig.screening.roll_back()
         passed = rig.screen(burst).passed
-        rig.screening.withheld.commit()
+        rig.screening.commit()
         held |= {event.device: json.loads(event.payload)["t"] for event in passed}
         sent, stored = sent + len(devices), stored + len(passed)
         assert all(abs(actual[device] - held[device]) < 0.5 for device in devices)
     assert stored + rig.screening.withheld.filtered("events") == sent > 2 * stored
 
 
-def test_the_filter_stays_within_its_memory_and_passes_what_it_forgot():
-    rule, samples = ExceptionRule({"t": 1}, 0, 60), ExceptionFilter(100_000)
-
-    def sample(number):
-        event = Event("s", "d", f"{number:1000}", NOW_MS + number, NOW_MS, b"", 0, None)
-        return sample_of(rule, event, {"t": "x" * 1000}, float(number))
-
+@pytest.mark.parametrize("values", [[1], [1, 5]], ids=["baselines", "held"])
+def test_endless_device_names_stay_within_the_memory_and_lose_no_held_event(monkeypatch, values):
+    monkeypatch.setattr(screening, "MEMORY_BYTES_MAX", 300_000)
+    rig, stored = Rig(deadband={"t": 1}, interval_s_min=1e6, device_field="id"), 0
     tracemalloc.start()
     try:
-        for number in range(2_000):
-            samples.remember(sample(number))
-        assert tracemalloc.get_traced_memory()[0] < 120_000
+        for number in range(1_200):
+            stored += len(rig.screen(*[message({"id": f"{number:100}", "t": t}) for t in values]).passed)
+            rig.screening.changes()
+            rig.screening.commit()
+        assert tracemalloc.get_traced_memory()[0] < 400_000
     finally:
         tracemalloc.stop()
-    assert [samples.passes(rule, sample(number)) for number in (0, 1_999)] == [True, False]
+    assert stored + len(rig.screen(at_s=2e6).passed) == 1_200 * len(values)
+    assert rig.passes({"id": f"{0:100}", "t": values[-1]}, at_s=2e6)
 
 
 def test_a_device_gets_its_burst_and_then_its_rate_and_others_are_not_affected():
@@ -184,9 +193,15 @@ def test_an_event_larger_than_the_burst_passes_and_is_paid_for_afterwards():
     assert [rig.passes(bytes(999), at_s) for at_s in (0, 5, 9.5)] == [True, False, True]
 
 
-def test_a_change_that_the_rate_limit_dropped_does_not_count_as_passed():
+def test_the_value_after_one_that_the_rate_limit_dropped_passes():
     rig = Rig(deadband={"t": 1}, device_events_per_s_max=1, device_burst_s=1)
-    assert [rig.passes({"t": t}, at_s) for at_s, t in [(0, 1), (0, 5), (2, 5)]] == [True, False, True]
+    assert [rig.passes({"t": t}, at_s) for at_s, t in [(0, 1), (0, 5), (2, 5), (2, 9), (4, 5)]] == [
+        True,
+        False,
+        True,
+        False,
+        True,
+    ]
 
 
 def test_many_devices_over_their_limit_are_counted_in_bounded_memory():
@@ -203,6 +218,10 @@ def test_many_devices_over_their_limit_are_counted_in_bounded_memory():
         ("zigbee2mqtt/{device}", "zigbee2mqtt/lamp/availability", "lamp"),
         ("application/+/device/{device}/#", "application/7/device/a84041/event/up", "a84041"),
         ("a.b/plug-{device}", "a.b/plug-12/power", "12"),
+        ("z/{device...}", "z/kitchen/fridge", "kitchen/fridge"),
+        (["z/{device...}/availability", "z/{device...}"], "z/kitchen/fridge/availability", "kitchen/fridge"),
+        ("rtl/+/{device}/{device}", "rtl/devices/Nexus/17/temperature_C", "Nexus/17"),
+        ("z/{device...}", "z/" + "x/" * 200, None),
         ("a.b/{device}", "axb/lamp", None),
         ("{device}/state", "lamp/states", None),
         ("z/{device}", "z/", None),
@@ -212,6 +231,14 @@ def test_many_devices_over_their_limit_are_counted_in_bounded_memory():
 def test_the_device_comes_from_the_topic_and_the_client_id_stays_in_a_header(pattern, topic, device):
     event = Rig(device_topic=pattern).event(1, topic=topic, client="hub")
     assert (event.device, event.headers) == ((device, (("mqtt-client", "hub"),)) if device else ("hub", None))
+
+
+def test_sensors_that_share_a_topic_are_told_apart_by_fields_and_pass_without_them():
+    rig = Rig(device_field=["model", "id"], deadband={"t": 1})
+    senders = [{"model": "Nexus", "id": 1}, {"model": "Nexus", "id": "2"}, {"model": "Nexus"}, {"id": "\ud800"}]
+    passed = rig.screen(*[message({**sender, "t": 20}) for sender in senders * 2]).passed
+    assert [event.device for event in passed] == ["Nexus/1", "Nexus/2", "Nexus", "c", "Nexus", "c"]
+    assert Rig(device_topic="{device}", device_field="id").event({"id": 7}, topic="attic").device == "attic/7"
 
 
 def test_the_size_of_an_event_covers_the_longest_device_name():
@@ -274,8 +301,38 @@ def test_an_absurd_or_missing_time_falls_back_to_the_arrival_and_is_counted(valu
     assert rig.screening.unusable_times == {"events": 3}
 
 
+@pytest.mark.parametrize(
+    ("local", "arrival", "meant"),
+    [
+        ("2026-07-01T12:00", "2026-07-01T10:00Z", "2026-07-01T10:00Z"),
+        ("2026-07-01T12:00Z", "2026-07-01T12:00Z", "2026-07-01T12:00Z"),
+        ("2026-10-25T02:30", "2026-10-25T00:29Z", "2026-10-25T00:30Z"),  # the hour that repeats
+        ("2026-10-25T02:30", "2026-10-25T01:10Z", "2026-10-25T00:30Z"),
+        ("2026-10-25T02:30", "2026-10-25T01:29Z", "2026-10-25T01:30Z"),
+        ("2026-03-29T02:30", "2026-03-29T00:30Z", "2026-03-29T00:30Z"),  # the hour that is skipped
+        ("2026-03-29T02:30", "2026-03-29T01:30Z", "2026-03-29T01:30Z"),
+    ],
+)
+def test_a_time_without_an_offset_is_read_in_the_time_zone(local, arrival, meant):
+    arrival_ms, meant_ms = (1000 * datetime.fromisoformat(one).timestamp() for one in (arrival, meant))
+    arrivals = message({"at": local}), message({}, user_properties=(("time", local),))
+    screened = Rig(time_field="at", time_zone="Europe/Berlin").screen(*arrivals, at_s=(arrival_ms - NOW_MS) / 1000)
+    assert [event.event_time_ms for event in screened.passed] == [meant_ms] * 2
+
+
+@pytest.mark.parametrize(("hours", "words"), [(-8, "8 h behind"), (5.75, "5.75 h ahead"), (-0.5, ""), (-1.2, "")])
+def test_a_device_whose_times_are_off_by_a_time_zone_is_reported_until_they_are_right(hours, words):
+    rig = Rig(time_field="at")
+    with capture_logs() as logs:
+        rig.screen(*[message({"at": NOW_MS + 3_600_000 * hours - 900})] * 3)
+    assert [(one["event"], one["hours"]) for one in logs] == [("device_time_off", hours)] * bool(words)
+    assert [words in text for text in rig.screening.check.report(0).troubles] == [True] * bool(words)
+    rig.screen(message({"at": NOW_MS}))
+    assert not rig.screening.check.report(0).troubles
+
+
 def test_an_edge_whose_clock_is_wrong_does_not_reject_a_time_for_being_ahead():
-    (event,) = Rig(time_field="at").screen(message({"at": 1_900_000_000}), is_clock_right=False).passed
+    (event,) = Rig(time_field="at").screen(message({"at": 1_900_000_000}), clock="unset").passed
     assert event.event_time_ms == 1_900_000_000_000
 
 
@@ -296,7 +353,12 @@ def test_a_stream_without_these_settings_is_not_screened():
 @pytest.mark.parametrize(
     ("settings", "words"),
     [
-        ({"device_topic": "z/+"}, "exactly once"),
+        ({"device_topic": "z/+"}, "must contain {device}"),
+        ({"device_topic": ["z/{device}", "{device...}/{device...}"]}, "only once"),
+        ({"deadband": {"t": "2 percent"}}, "not a threshold"),
+        ({"time_zone": "CEST"}, "not a known time zone"),
+        ({"time_zone": "../etc"}, "not a known time zone"),
+        ({"time_zone": "Europe"}, "not a known time zone"),
         ({"device_topic": "#/{device}"}, "last level"),
         ({"device_topic": "{site}/{device}"}, "placeholder"),
         ({"deadband": {"t": -1}}, "greater than or equal to 0"),
@@ -315,7 +377,12 @@ def test_a_wrong_setting_is_explained_also_in_desired_configuration(settings, wo
 async def opened(directory, **policy):
     """Leaving it writes nothing more of the store, as in a crash."""
     settings = EdgeSettings(
-        id="e", uplink="mqtt://127.0.0.1:1", data_dir=directory, disk_free_bytes_min=0, streams=(stream(**policy),)
+        id="e",
+        uplink="mqtt://127.0.0.1:1",
+        data_dir=directory,
+        disk_free_bytes_min=0,
+        streams=(stream(**policy),),
+        default_stream="others" if "topics" in policy else "events",
     )
     log = await EventLog.open(directory, edge="e", streams=["events"], limits=settings.log_limits)
     try:
@@ -361,3 +428,35 @@ async def test_a_value_whose_commit_failed_passes_when_it_is_sent_again(tmp_path
     )
     assert [type(error) for error in failed] == [EventLogClosed] * 2
     assert store.screening.withheld.filtered("events") == 0
+
+
+async def test_settings_that_never_match_are_reported_and_a_match_is_remembered(tmp_path):
+    policy = {"deadband": {"t": 1, "tmep": 1}, "always_pass": ["action"], "device_topic": "z/{device}"}
+    async with opened(tmp_path, **policy) as (store, _):
+        await store.append([message({"t": 1, "action": "single"})], [])
+        assert not store.policy_report().troubles
+    async with opened(tmp_path, **policy) as (store, _):
+        with capture_logs() as logs:
+            await store.append([message({"t": 1})] * 30, [])
+        assert [one["setting"] for one in logs] == ["device_topic 'z/{device}'", "deadband 'tmep'"]
+        await store.append([message({"t": 1}, "z/lamp")], [])
+        assert store.policy_report().troubles == ["deadband 'tmep' of the stream events has never matched"]
+
+
+async def test_each_setting_for_rare_events_is_only_a_note_until_it_has_matched_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(broker_store, "PATIENCE_S", 0)
+    policy = {"topics": ("t", "fire/#", "flood"), "always_pass": ["action"], "compare_all_except": ["rssi"]}
+    policy["device_topic"] = ["fire/{device}", "{device}"]
+    async with opened(tmp_path, **policy) as (store, _):
+        with capture_logs() as logs:
+            await store.append([message({"t": 1})] * 10, [])
+            troubles, notes = store.policy_report()
+        unmatched = ["device_topic 'fire/{device}'", "always_pass 'action'", "compare_all_except 'rssi'"]
+        unmatched += ["topics 'fire/#'", "topics 'flood'"]
+        assert (troubles, [note.split(" of ")[0] for note in notes]) == ([], unmatched)
+        assert [(one["log_level"], one["setting"]) for one in logs] == [("info", one) for one in unmatched]
+        await store.append([message({"action": "single", "rssi": 1}, "fire/a")], [])
+        await store.close()
+    async with opened(tmp_path, **policy) as (store, _):
+        await store.append([message({"t": 1})] * 10, [])
+        assert store.policy_report() == ([], ["topics 'flood' of the stream events has not matched an event yet"])

@@ -20,10 +20,11 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from tests.edge.scripted_bridge import ScriptedBridge
-from tests.edge.support import EDGE, query, until
+from tests.edge.support import EDGE, query
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
+from tests.support.waiting import until
 from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.errors import EventLogDamaged
 from tidegate_edge.event_log.opening import FILE_NAME

@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from tests.edge.scripted_bridge import ScriptedBridge, quiet
-from tests.edge.support import EDGE, event, open_log, query, small_disk, until
+from tests.edge.support import EDGE, event, open_log, query, small_disk
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, mosquitto_broker
+from tests.support.waiting import until
 from tidegate_broker import MqttEndpoint
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import EventLog
@@ -247,13 +248,11 @@ async def test_presence_says_online_with_the_backlog_and_offline_at_the_end(tmp_
         bridge.is_answering = False
         await log.append([event(n) for n in range(1, 11)])
         async with running(log, options(broker)):
-            await until(lambda: len(bridge.presences) >= 2, "presence is renewed")
-            presence = bridge.presences[-1]
-            assert (presence.online, presence.backlog_events) == (True, 10)
-            assert 0 <= presence.time_ms - presence.oldest_event_time_ms < 600_000, (
-                "the events' own times are years old"
-            )
-        await until(lambda: not bridge.presences[-1].online, "a goodbye")
+            await until(lambda: len(bridge.status_reports) >= 2, "presence is renewed")
+            report = bridge.status_reports[-1]
+            assert (report.online, report.backlog_events) == (True, 10)
+            assert 0 <= report.time_ms - report.oldest_event_time_ms < 600_000, "the events' own times are years old"
+        await until(lambda: not bridge.status_reports[-1].online, "a goodbye")
 
 
 async def test_live_alarms_do_not_wait_for_a_telemetry_backlog(tmp_path: Path, broker: int) -> None:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import count
+from itertools import count, pairwise
 from typing import Any
 
 import pytest
 
 from tidegate_edge.event_log import RecordedBatch
+from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.in_flight import OUT_OF_ORDER_MS
 from tidegate_edge.uplink.link import MAX_MS, MIN_MS, START_MS, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import (
@@ -49,6 +50,9 @@ def a_batch(
         size_bytes=1000,
         crc=0,
     )
+
+
+PICTURE = replace(a_batch(1, records=1, stream="pictures"), size_bytes=200_000)
 
 
 class Script:
@@ -440,6 +444,15 @@ def test_with_an_older_bridge_a_batch_in_doubt_is_rather_stored_twice_than_lost(
     assert settle == Settle(cut=1, returned=frozenset({1}))
 
 
+def test_events_of_a_forgotten_producer_are_reported_as_possible_duplicates() -> None:
+    batch = a_batch(1, base=10)
+    script = Script(batch)
+    script.welcome(script.connect())
+    *_, notice, _settle = script.ack(batch, "unknown_producer_id")
+    assert (notice.event, notice.facts["last_sequence"]) == ("uplink.may_store_twice", batch.last_sequence)
+    assert script.window.possible_duplicates == batch.record_count
+
+
 PROBE = SendBatch(number=1, is_probe=True)
 
 
@@ -496,14 +509,113 @@ def test_a_core_that_lost_batches_gets_all_that_follow_anew_after_two_answers() 
     assert settles == [Settle(cut=batch.cut, returned=frozenset({batch.number})) for batch in reversed(batches)]
 
 
-@pytest.mark.parametrize("may_be_size", [False, True])
-def test_one_event_is_given_up_only_where_a_broker_hangs_up_on_it_every_time(may_be_size) -> None:
-    script = Script(replace(a_batch(1, records=1), size_bytes=200_000))
+def test_one_event_is_given_up_where_a_broker_hangs_up_on_it_every_time() -> None:
+    script = Script(PICTURE, streams=("pictures",))
     for _ in range(8):
         assert script.welcome(script.connect(), batch_bytes_max=10**6) == [SendBatch(number=1)]
-        script.window.disconnected(script.now_ms, may_be_size=may_be_size)
-    last = script.welcome(script.connect(), batch_bytes_max=10**6)[-1]
-    assert "maximum packet size" in last.refused[1] if may_be_size else last == SendBatch(number=1)
+        script.window.disconnected(script.now_ms, may_be_size=True)
+    assert "maximum packet size" in script.welcome(script.connect(), batch_bytes_max=10**6)[-1].refused[1]
+
+
+def test_a_stuck_event_is_sent_ever_more_rarely_and_as_soon_as_the_link_is_steady() -> None:
+    script, sent_s = Script(PICTURE, streams=("pictures",)), []
+    for now_s in range(0, 3_600, 5):
+        outputs = script.welcome(script.connect(), batch_bytes_max=10**6) + script.wait(5_000)
+        sent_s += [now_s for output in outputs if output == SendBatch(number=1)]
+        script.window.disconnected(script.now_ms)
+        script.outputs()
+    assert [later - earlier for earlier, later in pairwise(sent_s)] == [5, 5, 10, 20, 40, 80, 160, 320, 640, 1_280]
+    assert script.window.stuck == {"pictures": PICTURE}
+    assert script.welcome(script.connect(), batch_bytes_max=10**6) == []
+    assert script.window.next_deadline_ms() == script.now_ms + 5_000
+    assert script.welcome(*script.wait(5_000), batch_bytes_max=10**6) == [SendBatch(number=1)]
+    script.ack(PICTURE)
+    assert script.window.stuck == {}
+
+
+def until_the_picture_is_sent(script: Script, life_s: int) -> int | None:
+    """Connect, and answer handshakes for `life_s`. Return the second in which the picture is sent."""
+    outputs = [script.connect()]
+    for second in range(life_s):
+        if outputs and isinstance(outputs[0], SendHello):
+            outputs = script.welcome(outputs[0], batch_bytes_max=10**6)
+        if SendBatch(number=1) in outputs:
+            return second
+        outputs = script.wait(1_000)
+    return None
+
+
+def test_the_time_that_it_takes_to_detect_a_link_failure_does_not_delay_a_stuck_event() -> None:
+    script = Script(PICTURE, streams=("pictures",))
+    for _ in range(100):
+        until_the_picture_is_sent(script, life_s=8)
+        script.wait(60_000)  # the link is silent
+        script.window.disconnected(script.now_ms)
+        script.outputs()
+    assert until_the_picture_is_sent(script, life_s=600) == 10
+
+
+def test_an_event_that_itself_ends_connections_is_sent_ever_more_rarely() -> None:
+    script, sent_s = Script(PICTURE, streams=("pictures",)), []
+    for _ in range(9):
+        sent_s.append(until_the_picture_is_sent(script, life_s=600))
+        script.window.disconnected(script.now_ms)
+        script.outputs()
+    assert sent_s == [0, 0, 0, 5, 10, 20, 40, 80, 160]
+
+
+def test_a_hello_that_is_queued_after_a_slow_batch_does_not_time_out() -> None:
+    script = Script(PICTURE, streams=("alarms", "pictures"), policies={"alarms": StreamPolicy(priority=9)})
+    assert script.welcome(script.connect(), batch_bytes_max=10**6) == [SendBatch(number=1)]
+    script.wait(1_000)
+    (hello,) = script.rows(1, "alarms") + script.outputs()
+    for _ in range(100):
+        assert script.wait(1_000) == []
+        assert not script.window.hears_no_bridge(script.now_ms)
+    script.confirm(PICTURE)
+    assert isinstance(hello, SendHello)
+    assert any(isinstance(output, SendHello) for output in script.wait(2_000)), "the timeout runs from here on"
+    script.wait(15_000)
+    assert script.window.hears_no_bridge(script.now_ms)
+
+
+def test_a_batch_that_alone_gets_no_answer_is_sent_ever_more_rarely() -> None:
+    script, tries = Script(PICTURE, a_batch(2), streams=("pictures", "events")), 0
+    script.welcome(script.connect(), batch_bytes_max=10**6)
+    script.wait(1)
+    script.ack(a_batch(2))
+    for _ in range(3_600):
+        script.confirm(PICTURE)
+        tries += script.wait(1_000).count(SendBatch(number=1))
+    assert tries < 20
+    assert script.window.stuck == {"pictures": PICTURE}
+
+
+def test_alarms_get_a_producer_id_before_an_inherited_picture_is_sent_and_its_stream_gets_one_afterwards() -> None:
+    script = Script(PICTURE, streams=("alarms", "pictures"), policies={"alarms": StreamPolicy(priority=9)})
+    script.rows(1, "alarms")
+    script.rows(1, "pictures")
+    hello = script.connect()
+    assert hello.for_streams == {"alarms"}, "a bridge would retire the picture's producer id otherwise"
+    assert [type(one) for one in script.welcome(hello, producer_id=10, batch_bytes_max=10**6)] == [TakeProducer]
+    script.window.producer_taken(script.now_ms)
+    alarm, outputs = script.cut(*script.outputs())
+    assert outputs == [SendBatch(number=alarm.number)]
+    assert script.ack(alarm) == [Settle(cut=alarm.cut), SendBatch(number=1)]
+    script.ack(PICTURE)
+    script.window.settled(script.now_ms, PICTURE.cut)
+    (hello,) = script.outputs()
+    assert hello.for_streams == {"alarms", "pictures"}
+    assert [one.producer_id for one in script.rows(1, "alarms")] == [10], "alarms go on meanwhile"
+
+
+def test_no_producer_id_of_another_cluster_is_recorded_before_the_old_batches_are_returned() -> None:
+    script = Script(PICTURE, streams=("alarms", "pictures"), last_producer_id=ProducerId(9), cluster="old")
+    script.rows(1, "alarms")
+    outputs = script.welcome(script.connect(), producer_id=10, cluster="new")
+    assert [type(one) for one in outputs] == [Notice, Settle]
+    script.window.settled(script.now_ms, PICTURE.cut)
+    assert [one.for_streams for one in script.outputs()] == [{"alarms", "pictures"}]
 
 
 def test_that_no_bridge_answers_is_known_over_reconnects_until_one_does() -> None:

@@ -14,7 +14,7 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker, wait_until
 from tests.support.seeds import seeded
-from tidegate_cli.local.amqtt_broker import amqtt_broker
+from tidegate_devtools.local.amqtt_broker import amqtt_broker
 
 BRIDGES: tuple[PartName, ...] = ("bridge", "bridge-2")
 QUICK = ["--keepalive-s", "2", "--reconnect-delay-max-s", "0.5"]

@@ -13,7 +13,7 @@ from tests.support.cluster import Cluster
 from tests.support.processes import Process, wait_until
 from tests.support.seeds import seeded
 from tests.support.trial import PARTITIONS, TOPIC, round_timeout_s, rounds, trial
-from tidegate_cli.local.topology import TIDEGATE
+from tidegate_devtools.local.topology import TIDEGATE
 
 STOPS = 3
 WIPES = 1

@@ -24,7 +24,15 @@ COORDINATING_PARTITION = 3
 
 @contextmanager
 def _member(cluster: Cluster, output: Path) -> Iterator[None]:
-    command = [sys.executable, "-m", "tidegate_cli.demo.group_member", cluster.bootstrap, GROUP, STREAM, str(output)]
+    command = [
+        sys.executable,
+        "-m",
+        "tidegate_devtools.demo.group_member",
+        cluster.bootstrap,
+        GROUP,
+        STREAM,
+        str(output),
+    ]
     with output.with_suffix(".log").open("wb") as log:
         process = subprocess.Popen(command, stderr=log)
         try:

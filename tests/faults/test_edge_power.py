@@ -9,13 +9,13 @@ import time
 import pytest
 
 import tidegate
-from tests.bridge.waiting import eventually
 from tests.e2e.test_commands import TIMEOUT_S, valve
 from tests.support.device import Device
 from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
 from tests.support.power_cut import PowerCutDisks
 from tests.support.processes import wait_until
 from tests.support.seeds import seeded
+from tests.support.waiting import until
 from tidegate_wire.mqtt.packets import Puback, Publish
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
 
@@ -85,16 +85,16 @@ def test_power_cuts_amid_bursts_lose_and_double_nothing_that_was_acknowledged(si
 async def test_power_cuts_lose_no_command_and_double_none_with_once(site):
     gateway, disks = site
     gateway.start("core", "bridge", "edge")
-    await eventually(lambda: COMMANDS_STREAM in gateway.part("bridge").output(), "the streams are made", TIMEOUT_S)
+    await until(lambda: COMMANDS_STREAM in gateway.part("bridge").output(), "the streams are made", TIMEOUT_S)
     async with tidegate.Gateway(gateway.address("core"), timeout_s=TIMEOUT_S) as sender:
         sents = await asyncio.gather(*(sender.send("edge-1", "valve-3", n, once=n % 2 == 1) for n in range(151)))
         with valve(gateway) as device:
             for count in (10, 70):
-                await eventually(lambda count=count: device.output().count("\n") > count, "commands arrive", TIMEOUT_S)
+                await until(lambda count=count: device.output().count("\n") > count, "commands arrive", TIMEOUT_S)
                 cut_power(gateway, disks)
                 gateway.start("edge")
             ends = [end for sent in sents async for end in sent.outcomes(TIMEOUT_S)]
-            await eventually(lambda: device.output().endswith("150\n"), "the last is printed", TIMEOUT_S)
+            await until(lambda: device.output().endswith("150\n"), "the last is printed", TIMEOUT_S)
             got = [int(line) for line in device.output().split()]
     assert got == sorted(got)
     assert all(got.count(number) <= 1 for number in range(1, 151, 2))

@@ -20,6 +20,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
+from tests.admin.state.looking import see, watching
 from tests.cli.commands.tidegate import in_process
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, RECOVERY_TIMEOUT_S, ApacheKafkaCluster
 from tests.support.gateway import Gateway, Wiring
@@ -27,8 +28,7 @@ from tests.support.processes import Process, wait_until
 from tests.support.relay import Relay
 from tests.support.seeds import seeded
 from tests.support.trial import rounds
-from tests.tui.feed.looking import see, watching
-from tidegate_cli.local.topology import EAGER_UPLINK
+from tidegate_devtools.local.topology import EAGER_UPLINK
 
 SITES = ("north", "south", "west")
 BRIDGES = ("bridge", "bridge-2")

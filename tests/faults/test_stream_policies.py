@@ -8,13 +8,13 @@ import time
 import pytest
 
 from tests.bridge.conftest import Stage
-from tests.bridge.waiting import eventually
 from tests.faults.test_edge_power import cut_power, site  # noqa: F401 # a fixture
 from tests.observability.scrape import scrape, value_of
 from tests.support.clock import JumpingClock
 from tests.support.device import Device
 from tests.support.processes import wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import until
 from tidegate import Table
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.packets import Puback
@@ -43,7 +43,7 @@ BEHIND_S = 21 * 86_400
 
 async def wait_for_table(core, expected):
     async with Table("rooms", core=core, key=lambda event: event.topic) as table:
-        await eventually(lambda: {key: one.payload for key, one in table.items()} == expected, "fresh values", 60)
+        await until(lambda: {key: one.payload for key, one in table.items()} == expected, "fresh values", 60)
         return dict(table)
 
 

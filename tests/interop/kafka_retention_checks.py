@@ -3,25 +3,33 @@
 import asyncio
 import json
 import time
+from dataclasses import replace
 from functools import partial
 from random import Random
 
+import pytest
 from structlog.testing import capture_logs
 
 from tests.bridge.batches import TIME_MS, cut
 from tests.bridge.conftest import stop
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.waiting import eventually
 from tests.cli.commands.stream_checks import DAY_MS, Operator
 from tests.cli.commands.tidegate import in_process
+from tests.interop import kafka_duplicate_checks as duplicates
 from tests.sdk.streams import Core
+from tests.support import commits
+from tests.support.gateway import Gateway
 from tests.support.processes import wait_until
-from tidegate.kafka_admin import KafkaAdmin, streams
+from tests.support.waiting import until
+from tidegate.kafka_admin import KafkaAdmin, stream_safety, streams
 from tidegate.kafka_admin.access import add_acls, remove_acls
+from tidegate.kafka_admin.errors import RequestRefused
+from tidegate_admin.machine.doctor.core import judge_core, measure_core
 from tidegate_bridge.errors import CoreUnreachable
+from tidegate_bridge.kafka import api, retention_store
 from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
 from tidegate_bridge.kafka.retention import Retention
-from tidegate_cli.doctor.core import judge_core, measure_core
+from tidegate_runtime.kafka_client.connection import KafkaConnection
 from tidegate_wire.kafka.acls import Acl, AclFilter
 from tidegate_wire.uplink.status_report import StreamStatus
 
@@ -59,6 +67,7 @@ def check_retention_follows_arrival(gateway):
     assert [event.event_time_ms for event in gateway.read("late")] == list(range(TIME_MS, TIME_MS + 10))
     for stream in ("late", "tidegate.losses"):
         described = operator.json(f"stream describe {stream}")
+        assert stored_retention(operator.core, stream) == "-1"
         assert (described["retention_ms"], described["settings"]["flush.messages"]) == (7 * DAY_MS, "1")
         assert [one["setting"] for one in described["problems"]] == ["replication factor"]
 
@@ -111,6 +120,126 @@ def check_existing_stream_is_fixed(gateway):
     wait_until(lambda: "tidegate stream fix" not in alerts(), 60, "the warning ends")
 
 
+def stored_retention(address, stream):
+    """Return `retention.ms` as Kafka's own tools show it."""
+
+    async def read():
+        async with KafkaAdmin(address, request_timeout_ms=30_000) as admin:
+            return (await streams._settings(admin, [stream]))[stream]["retention.ms"].value
+
+    return asyncio.run(read())
+
+
+def check_upgrade(address, directory):
+    """A bridge of the release with format 1 creates a stream and notes its arrivals. Then a new bridge joins it."""
+    (source := directory / "source").mkdir()
+    try:
+        released = commits.unpack("8fcca39", source)
+    except LookupError as error:
+        pytest.skip(str(error))
+    operator = Operator(str(address))
+    for name in ("old", "new"):
+        (directory / name).mkdir()
+    with Gateway(directory / "old") as old, Gateway(directory / "new") as new:
+        old.ports["core"] = new.ports["core"] = address.port
+        with commits.parts_of(released):
+            old.start("bridge")
+        deliver_old_events(old, "upgraded")
+        wait_until(
+            lambda: any(one.device.startswith("upgraded/") for one in old.read("tidegate.arrivals")), 60, "noted"
+        )
+        assert stored_retention(operator.core, "upgraded") == "8433000604800000"
+        assert operator.json("stream describe upgraded")["retention_ms"] == 7 * DAY_MS
+        brief = Core(operator.core).new_stream(1, retention_ms="8433000000008000")
+        Core(operator.core).produce(brief, 3, partitions=1)
+
+        new.start("bridge")
+        for stream in ("upgraded", brief):
+            wait_until(lambda: stored_retention(operator.core, stream) == "-1", 60, "it is converted")  # noqa: B023
+        assert operator.json(f"stream describe {brief}")["retention_ms"] == 8_000
+        wait_until(lambda: held(operator, brief) == 0, 60, "the new bridge enforces the converted retention")
+        described = operator.json("stream describe upgraded")
+        assert (described["retention_ms"], described["events"]) == (7 * DAY_MS, 10)
+
+
+async def check_records_follow_their_topics(address, monkeypatch):
+    monkeypatch.setattr(retention_store, "SETTLE_S", 0)
+    connect = partial(KafkaClient, [address], request_timeout_ms=30_000, chance=Random(1).random)
+    client, core = connect(), Core(str(address))
+    retention = Retention(client, connect)
+    deny = Acl.from_words(["topic", "literal", "tidegate.retention", "User:ANONYMOUS", "*", "all", "deny"])
+
+    async def retention_of(name):
+        (report,) = await streams.describe_streams(admin, [await streams.find_stream(admin, name)])
+        return report.settings["retention.ms"].value if "retention.ms" in report.settings else None
+
+    async with KafkaAdmin(str(address), request_timeout_ms=30_000) as admin, asyncio.timeout(90):
+        try:
+            await client.refresh(())
+            stream = await asyncio.to_thread(core.new_stream, retention_ms="8433000000060000")
+            (problem,) = [
+                one
+                for one in (await streams.read_problems(admin, [await streams.find_stream(admin, stream)]))[stream]
+                if one.setting == "retention.ms"
+            ]
+            assert await stream_safety.correct(admin, stream, problem, only_check=False) == ""
+            assert await asyncio.to_thread(stored_retention, str(address), stream) == "-1"
+            assert await retention_of(stream) == "60000"
+
+            await add_acls(admin, [deny])
+            while await retention_of(stream) is not None:  # noqa: ASYNC110  # it is unknown, and not "forever"
+                await asyncio.sleep(0.05)
+            with pytest.raises(RequestRefused, match=r"tidegate\.retention"):
+                await streams.alter_settings(admin, stream, {"retention.ms": "-1"})
+            await remove_acls(admin, [AclFilter(*deny)])
+            while await retention_of(stream) != "60000":  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+
+            # An operator takes the stream over with Kafka's tools, and later makes it unlimited.
+            await streams._store(admin, stream, {"retention.ms": "999999999"}, only_check=False)
+            await retention.round(client)
+            await streams._store(admin, stream, {"retention.ms": "-1"}, only_check=False)
+            assert await retention_of(stream) == "-1"
+        finally:
+            await client.close()
+
+
+def check_settings_are_read_back(address, monkeypatch):
+    """The cluster accepts any `segment.ms`, but stores at most a day."""
+    call, asked = KafkaConnection.call, {"segment.ms": str(2 * DAY_MS)}
+
+    def capped(one):
+        configs = (replace(it, value=str(DAY_MS)) if it.name == "segment.ms" else it for it in one.configs)
+        return replace(one, configs=tuple(configs))
+
+    def capping(self, request, *args, **options):
+        field = {"CreateTopicsRequest": "topics", "IncrementalAlterConfigsRequest": "resources"}.get(
+            type(request).__name__
+        )
+        changed = {field: tuple(map(capped, getattr(request, field)))} if field else {}
+        return call(self, replace(request, **changed), *args, **options)
+
+    monkeypatch.setattr(KafkaConnection, "call", capping)
+    difference = f"segment.ms was set to {2 * DAY_MS}, but the cluster reports {DAY_MS}"
+    for line in ("create capped", "create altered", "alter altered"):
+        options = ["--set", f"segment.ms={2 * DAY_MS}"] * (line != "create altered")
+        result = in_process("stream", *line.split(), *options, "--core", str(address))
+        assert (result.exit_code, difference in result.stderr) == (0, bool(options)), result.output
+
+    async def create_as_a_bridge():
+        client = KafkaClient([address], request_timeout_ms=30_000, chance=Random(1).random)
+        try:
+            await client.ensure_topics({"capped-too": api.TopicSpec(partitions=1, configs=asked)})
+        finally:
+            await client.close()
+
+    with capture_logs() as lines:
+        asyncio.run(create_as_a_bridge())
+    assert [one["limit"] for one in lines if "was set to" in one.get("limit", "")] == [
+        f"stream capped-too: {difference}"
+    ]
+
+
 async def check_missing_permission(address):
     rule = ["topic", "literal", "guarded", "User:ANONYMOUS", "*"]
     allow, deny = Acl.from_words([*rule, "all", "allow"]), Acl.from_words([*rule, "delete", "deny"])
@@ -129,7 +258,7 @@ async def check_missing_permission(address):
         running = asyncio.create_task(retention.run())
         try:
             with capture_logs() as lines:
-                await eventually(lambda: bool(retention.warnings), "the bridge warns")
+                await until(lambda: bool(retention.warnings), "the bridge warns")
             assert any("--allow delete --stream guarded" in line.get("remedy", "") for line in lines)
             findings = judge_core(await measure_core(str(address), component="bridge"))
             assert any("--allow delete --stream guarded" in finding.remedy for finding in findings)
@@ -143,15 +272,7 @@ async def check_missing_permission(address):
 
 
 async def check_old_batches_are_stored_once(address, stage, monkeypatch):
-    client = KafkaClient([address], request_timeout_ms=30_000, chance=Random(1).random)
-
-    async def kafka_forgets():
-        """Return when Kafka has stored an old batch twice, and so has forgotten all producers of old batches."""
-        batch = cut((await client.init_producer_id())[0], 0, [b"control"])
-        first = await client.produce("forgotten", 1, batch)
-        while await client.produce("forgotten", 1, batch) == first:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)
-
+    kafka_forgets = partial(duplicates.kafka_forgets, address, "forgotten")
     produce, lost = ProducerConnection.produce, []
 
     def lose_one_answer(self, topic, partition, batch, timeout_ms):
@@ -166,18 +287,15 @@ async def check_old_batches_are_stored_once(address, stage, monkeypatch):
         lost.append(batch)
         return asyncio.ensure_future(lose())
 
-    try:
-        async with FakeEdge("edge-1", await stage.bridge_port(address)) as edge, asyncio.timeout(60):
-            producer_id = (await edge.say_hello("forgotten")).producer_id
-            send = partial(edge.send_and_wait, stream="forgotten")
-            await send(cut(producer_id, 0, [b"ready"]), partition=1)
-            assert (await send(cut(producer_id, 0, [b"a", b"b"]))).offset == 0
-            await kafka_forgets()
-            assert (await send(cut(producer_id, 0, [b"a", b"b"]))).offset == 0, "the edge missed the acknowledgement"
-            monkeypatch.setattr(ProducerConnection, "produce", lose_one_answer)
-            assert (await send(cut(producer_id, 2, [b"c"]))).offset == 2, "the bridge missed Kafka's answer"
-            assert (await send(cut(producer_id, 3, [b"d"]))).offset == 3
-    finally:
-        await client.close()
+    async with FakeEdge("edge-1", await stage.bridge_port(address)) as edge, asyncio.timeout(60):
+        producer_id = (await edge.say_hello("forgotten")).producer_id
+        send = partial(edge.send_and_wait, stream="forgotten")
+        await send(cut(producer_id, 0, [b"ready"]), partition=1)
+        assert (await send(cut(producer_id, 0, [b"a", b"b"]))).offset == 0
+        await kafka_forgets()
+        assert (await send(cut(producer_id, 0, [b"a", b"b"]))).offset == 0, "the edge missed the acknowledgement"
+        monkeypatch.setattr(ProducerConnection, "produce", lose_one_answer)
+        assert (await send(cut(producer_id, 2, [b"c"]))).offset == 2, "the bridge missed Kafka's answer"
+        assert (await send(cut(producer_id, 3, [b"d"]))).offset == 3
     assert lost
     assert [record.value for record in await stage.read(address, "forgotten")] == [b"a", b"b", b"c", b"d"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 import time
@@ -13,7 +14,10 @@ import confluent_kafka.admin
 import pytest
 from confluent_kafka.admin import AdminClient
 
+from tests.admin.state.looking import see, watching
+from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage
+from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.test_births import check_aliases_resolve
 from tests.bridge.test_latest_values import check_latest_values
 from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
@@ -22,9 +26,8 @@ from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
-from tests.tui.feed.looking import see, watching
-from tidegate_cli.doctor.core import measure_core
-from tidegate_tui.model import Snapshot
+from tidegate_admin.machine.doctor.core import measure_core
+from tidegate_admin.state.model import Snapshot
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it
 
@@ -138,6 +141,40 @@ async def test_latest_values_overtake_the_history(kafka: ApacheKafka, tmp_path: 
         await check_latest_values(kafka.address, await stage.bridge_port(kafka.address))
     finally:
         await stage.close()
+
+
+async def test_compressible_batches_are_padded_unless_kafka_then_refuses_them(
+    kafka: ApacheKafka, tmp_path: Path
+) -> None:
+    frames, admin = [bytes(900_000)] * 4, AdminClient({"bootstrap.servers": str(kafka.address)})
+    topic = of_admin.ConfigResource(of_admin.ConfigResource.Type.TOPIC, "frames")
+
+    def lower_the_limit() -> None:
+        operation = of_admin.AlterConfigOpType.SET
+        topic.add_incremental_config(of_admin.ConfigEntry("max.message.bytes", "9000", incremental_operation=operation))
+        admin.incremental_alter_configs([topic])[topic].result(30)
+        wait_until(
+            lambda: admin.describe_configs([topic])[topic].result(30)["max.message.bytes"].value == "9000", 30, "set"
+        )
+
+    def stored_bytes() -> int:
+        return sum(file.stat().st_size for file in tmp_path.parent.glob("kafka*/**/frames-0/*.log"))
+
+    stage = Stage(tmp_path)
+    try:
+        async with FakeEdge("edge-1", await stage.bridge_port(kafka.address)) as edge:
+            producer_id = (await edge.say_hello("frames")).producer_id
+            assert producer_id is not None
+            edge.send(cut(producer_id, 0, frames), stream="frames")
+            assert [(ack.offset, ack.error) for ack in await edge.wait_for_acks(1)] == [(0, None)]
+            assert stored_bytes() >= 4 * 900_000 // 32
+            await asyncio.to_thread(lower_the_limit)
+            edge.send(cut(producer_id, 4, frames), stream="frames")
+            last = (await edge.wait_for_acks(2))[-1]
+            assert (last.offset, last.error) == (4, None)
+    finally:
+        await stage.close()
+        admin.delete_topics(["frames"])["frames"].result(30)  # `stream fix` in a later test would find its low limit
 
 
 def test_retention_follows_arrival(kafka: ApacheKafka, gateway: Gateway) -> None:

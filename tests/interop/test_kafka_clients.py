@@ -7,7 +7,7 @@ import itertools
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -34,6 +34,7 @@ from kafka.admin import NewTopic as KafkaPythonTopic
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, wait_until
+from tests.support.waiting import until
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it
 
@@ -442,12 +443,6 @@ async def _aio_values(consumer: Any, count: int) -> list[bytes]:
         return [(await consumer.getone()).value for _ in range(count)]
 
 
-async def _eventually(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():  # noqa: ASYNC110  # the client offers no event for it
-            await asyncio.sleep(0.02)
-
-
 async def test_aiokafka_consumers_share_a_group_commit_and_resume(core: str, topic: str, group: str) -> None:
     admin = AIOKafkaAdminClient(bootstrap_servers=core)
     await admin.start()
@@ -466,10 +461,10 @@ async def test_aiokafka_consumers_share_a_group_commit_and_resume(core: str, top
             )
 
         async with member() as first:
-            await _eventually(lambda: len(first.assignment()) == 4)
+            await until(lambda: len(first.assignment()) == 4)
             async with member() as second:
-                await _eventually(lambda: len(first.assignment()) == len(second.assignment()) == 2)
-            await _eventually(lambda: len(first.assignment()) == 4)
+                await until(lambda: len(first.assignment()) == len(second.assignment()) == 2)
+            await until(lambda: len(first.assignment()) == 4)
             async with aiokafka.AIOKafkaProducer(bootstrap_servers=core) as producer:
                 for number in range(10):
                     await producer.send_and_wait(topic, b"%d" % number, partition=number % 4)

@@ -12,6 +12,7 @@ import pytest
 from kio.schema.alter_client_quotas.v0.request import AlterClientQuotasRequest
 from structlog.testing import capture_logs
 
+from tests.admin.state.looking import see
 from tests.cli.commands.tidegate import tidegate
 from tests.core.server.harness import batch_of, running_core
 from tests.core.server.test_logins import OFFICE, admin_at, cluster_at, listener
@@ -20,17 +21,16 @@ from tests.support.certificates import Authority
 from tests.support.gateway import Gateway, Wiring
 from tests.support.ports import free_ports
 from tests.support.token_server import TokenServer
-from tests.tui.feed.looking import see
 from tidegate import Consumer
 from tidegate.errors import RefusedError
 from tidegate.kafka_admin.access import add_acls, list_acls, list_users, remove_acls, remove_user, set_password
+from tidegate_admin.state.kafka_feed import KafkaFeed
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_core.protocol.translate import compose
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.conversation import CoreUnreachable, LoginRefused
 from tidegate_runtime.kafka_client.login import MECHANISMS, PROTOCOLS, Login
-from tidegate_tui.feed import KafkaFeed
 from tidegate_wire.kafka.acls import Acl, AclFilter
 from tidegate_wire.kafka.messages import ErrorCode
 

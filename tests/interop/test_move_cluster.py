@@ -16,7 +16,7 @@ from tests.support.processes import wait_until
 from tests.support.server import Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, heard
 from tidegate import Consumer, Gateway, Login
-from tidegate_cli.sites import enrol
+from tidegate_admin.sites.enrolment import enrol
 from tidegate_runtime.tls.identity import TlsIdentity
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("java"), pytest.mark.timeout(600)]
@@ -180,7 +180,7 @@ def test_a_gateway_moves_to_apache_kafka_and_back(tmp_path):
         wait_until(lambda: len(waiting(kafka)) == 2, PATIENCE_S, "the edge has restarted with its first account")
         valve = stack.enter_context(Device(offline, "valve", username="valve", password=password))
         wait_until(lambda: not waiting(kafka), PATIENCE_S, "the waiting commands have ended")
-        assert "in step" in server.must("config", "diff", "fleet.toml", "--site", "plant-2").stdout
+        assert "in sync" in server.must("config", "diff", "fleet.toml", "--site", "plant-2").stdout
         server.must("site", "revoke", "plant-4")
         wait_until(lambda: readings(kafka), PATIENCE_S, "events arrive in Kafka")
         ended = history(kafka)

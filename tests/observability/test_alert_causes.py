@@ -1,19 +1,33 @@
 """Tests that a real cause triggers each alert, and no other.
 
-Metrics are captured once all effects of the cause are visible.
+For each row of `CAUSES`, `tidegate status`, the monitor and a Prometheus rule must all name the cause, and must all be
+quiet after the repair. The other tests cover which rule suppresses which. Metrics are captured once all effects of the
+cause are visible.
 """
 
+import asyncio
 import json
 import re
+import shutil
+from collections.abc import Callable
 from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime, timedelta
 from itertools import count
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
 
+from tests.admin.rollout.test_upgrades import REDIRECTION
+from tests.admin.state.looking import see, watching
+from tests.cli.commands.tidegate import in_process, tidegate
 from tests.e2e.test_fleet import TROUBLES
+from tests.e2e.test_one_image import boot, card, new_token
 from tests.observability.time_lapse import RULES, TIMEOUT_S, Camera
+from tests.support import site_gateway
 from tests.support.certificates import Authority, tls_options
 from tests.support.clock import JumpingClock
 from tests.support.cluster import Cluster
@@ -24,9 +38,13 @@ from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
-from tidegate_cli.local import topology
-from tidegate_cli.pki import issue
+from tidegate import Gateway
+from tidegate_admin.ca.authority import issue
+from tidegate_admin.state.causes import NEEDED
+from tidegate_devtools.local import topology
+from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.uplink.device_accounts import ACCOUNTS_HANDLER, Account, AccountUpdate
 
 pytestmark = [pytest.mark.peer("promtool"), pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -54,8 +72,8 @@ class Rig(Camera):
         part.wait_ready()
         return part
 
-    def start_bridge(self, *, is_broker=False):
-        options = [*self.aim("bridge", "bridge"), "--stream-partitions", "1", "--retry-ms", "200"]
+    def start_bridge(self, *options, is_broker=False):
+        options = [*options, *self.aim("bridge", "bridge"), "--stream-partitions", "1", "--retry-ms", "200"]
         self.bridge = self.run(
             topology.bridge(f"127.0.0.1:{self.port}", self.core.bootstrap, *options, is_broker=is_broker)
         )
@@ -154,6 +172,30 @@ def test_a_site_without_link_or_power(site):
     assert site.near_and_far(well, site.when(is_away).lasting(60)) == only("EdgeOffline")
 
 
+def test_a_site_whose_upgrade_was_rolled_back(site, tmp_path):
+    """The edge starts with the record that a rollback leaves. Real rollbacks need the machines of tests/machines."""
+    (tmp_path / "sitecustomize.py").write_text(REDIRECTION)
+    well = site.start_edge(env={"PYTHONPATH": str(tmp_path), "STATE_DIRECTORY": str(tmp_path)})
+    assert site.edge.terminate() == 0
+    record = {"rollout": "r", "version": "9.0", "outcome": "rolled back", "reason": "it crashed"}
+    (site.disk.path / site.name / "upgrade.json").write_text(json.dumps(record))
+    site.edge.start()
+    failed = site.when(lambda now: is_well(now) and now("bridge_edge_upgrade_failed"))
+    assert site.near_and_far(well, failed) == only("EdgeUpgradeFailed")
+
+
+def test_a_machine_that_waits_for_approval(tmp_path):
+    with ExitStack() as stack:
+        gateway, camera = site_gateway.Gateway(tmp_path, stack, nodes=1), Camera(tmp_path)
+        labels = frozenset({"job": "tidegate-bridge", "instance": "bridge-1"}.items())
+        camera.targets["bridge-1"] = gateway.ready["bridge-1"]["metrics"], labels
+        well = camera.when(lambda now: now("bridge_core_connections"))
+        assert "waits for approval" in boot(card(tmp_path / "card", new_token(gateway, "--approve"), "mill"))
+        waiting = camera.when(lambda now: now("bridge_machines_waiting") and now("bridge_core_connections"))
+        anyway = camera.alerts(well, well.lasting(40))  # this gateway's certificates are short-lived
+        assert [one for one in camera.alerts(well, waiting.lasting(40)) if one not in anyway] == ["MachinesWaitToJoin"]
+
+
 def test_a_backlog_that_does_not_drain_and_then_fills(site):
     well = site.start_edge("--backlog-bytes-max", "8000000")
     site.link.drop_publishes(b"/ack")
@@ -228,8 +270,8 @@ def test_a_clock_that_is_an_hour_off(site, tmp_path):
 def test_a_cloned_card(site):
     well = site.start_edge()
     site.run(site.edge_arguments(0, site.disk.path / "clone"))
-    twins = site.when(lambda now: now("bridge_edge_has_twin") and now("bridge_edge_online"))
-    assert site.near_and_far(well, twins.lasting(60)) == only("EdgeHasTwin")
+    duplicates = site.when(lambda now: now("bridge_edge_has_twin") and now("bridge_edge_online"))
+    assert site.near_and_far(well, duplicates.lasting(60)) == only("EdgeHasTwin")
 
 
 @pytest.mark.peer("strace")
@@ -415,3 +457,294 @@ def test_a_followers_disk_that_rots_hangs_and_fails(three):
         three.produce("old")
         failed = three.when(lambda now: now("core_failed_partitions") and is_behind(now))
     assert three.alerts(failed.lasting(60)) == ["ReplicasFailed"]
+
+
+# Each generator provokes a cause, yields the condition under which the metrics show it, and then repairs it.
+
+
+class Operated(Camera):
+    """A gateway as an operator sets it up, with one site and one sink, that all rows of the table share."""
+
+    def __init__(self, directory, stack):
+        super().__init__(directory)
+        self.stack, self.parts, self.words = stack, {}, {}
+        self.disk = stack.enter_context(small_disk(directory, 2**30)).path
+        self.core, self.uplink, join = (f"127.0.0.1:{free_port()}" for _ in range(3))
+        self.pki, self.edge_port, self.broker_port = directory / "pki", free_port(), free_port()
+        self.do("pki", "init", "pki")
+        self.do("site", "init", f"--join={join}", f"--uplink=mqtts://{self.uplink}")
+        self.identities = {role: self.issue(role, 365, renew=False) for role in ("node", "bridge", "admin")}
+        self.login = Login(identity=self.identities["admin"])
+        self.as_admin = ["--core", self.core, *tls_options(self.identities["admin"])]
+        node = ["core", "--listen", self.core, "--data-dir", str(self.disk / "core"), "--offsets-partitions", "1"]
+        node += ["--group-initial-delay-ms", "0", *ANY_DISK, *tls_options(self.identities["node"])]
+        self.start("core", *node)
+        bridge = ["bridge", "--core", self.core, "--streams", "events", *tls_options(self.identities["bridge"])]
+        self.bridge = [*bridge, "--site-authority", str(self.pki / "site-authority.pem")]
+        self.start("bridge", *self.bridge, "--listen", self.uplink, "--join-listen", join, "--stream-partitions", "1")
+        self.join("plant")
+        self.start("plant")
+        self.publish(b"1")
+        self.broker = stack.enter_context(ExitStack())
+        self.start_broker()
+        sink = ["sink", "mqtt", *self.as_admin, "--group", "copy", "--broker", f"mqtt://127.0.0.1:{self.broker_port}"]
+        self.start("sink", *sink)
+
+    def do(self, *words):
+        done = tidegate(*words, cwd=self.directory, timeout_s=TIMEOUT_S)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def issue(self, role, days, *, renew=True):
+        issued = issue(self.pki, role, hosts=["127.0.0.1"], days=days, role=role, renew=renew)
+        return TlsIdentity(issued.certificate, issued.key, self.pki / "authority.crt")
+
+    def join(self, site):
+        token, root = self.do("site", "add", site).split()[-1], self.disk / site
+        self.do("edge", "join", token, f"--root={root}", "--set=listen=127.0.0.1:0", "--set=metrics_listen=127.0.0.1:0")
+        self.words[site] = ["edge", f"--config={root}/etc/tidegate/edge.toml", f"--data-dir={root}/data", *ANY_DISK]
+        self.words[site] += ["--reconnect-delay-s-max", "0.5", *self.aim("edge", site, edge=site)]
+
+    def start(self, name, *words, more=()):
+        if words:
+            self.words[name] = [*words, *self.aim(words[0], name)]
+        if name in self.parts:
+            self.parts[name].kill()
+        part = TidegatePart([*self.words[name], *more], self.directory, name=f"{name}-{next(NUMBERS)}")
+        self.parts[name] = self.stack.enter_context(part)
+        ready = part.wait_ready(TIMEOUT_S)
+        if name == "plant":
+            self.edge_port = int(ready["listen"].rpartition(":")[2])
+
+    def start_broker(self):
+        config = "message_size_limit 1000"
+        mosquitto = require_peer("mosquitto")
+        self.broker.enter_context(
+            mosquitto_broker(mosquitto, self.directory, port=self.broker_port, extra_config=config)
+        )
+
+    def publish(self, *payloads):
+        with Device(self.edge_port, f"meter-{next(NUMBERS)}") as device:
+            device.connect()
+            device.publish_acknowledged(payloads)
+
+    def monitor(self, holds):
+        """Open the monitor's feed, and return its alerts once it has read everything and `holds(alerts)`."""
+
+        def is_seen(snapshot):
+            missing = snapshot.link.missing_streams
+            read = (snapshot.freshness[source].read_at_ms for source in NEEDED if NEEDED[source] not in missing)
+            return (snapshot.alerts or (all(read) and snapshot.bridges)) and holds(snapshot.alerts)
+
+        async def look():
+            async with watching(self.core, login=self.login) as feed:
+                return (await see(feed, is_seen, TIMEOUT_S)).alerts
+
+        return asyncio.run(look())
+
+    def status(self, exit_code, *words):
+        """Wait until `tidegate status --check` ends like this. It may see a later moment than the monitor did."""
+
+        def is_said():
+            done = in_process("status", "--check", *self.as_admin)
+            print(done.output)  # noqa: T201 # pytest shows it after a failure
+            return done.exit_code == exit_code and all(word in done.output for word in words)
+
+        wait_until(is_said, TIMEOUT_S, f"status says {words}")
+
+    def settled(self):
+        """Wait until the monitor and `status` are quiet, and return the metrics of that state."""
+        self.when(lambda now: now("edge_uplink_up") and now("sink_target_up") and now("core_group_committed_offset"))
+        self.monitor(lambda alerts: not alerts)
+        self.status(0, "Nothing needs attention.")
+        return self.when(lambda now: now("bridge_edge_online") and is_sink_idle(now)).without("edge")
+
+
+def is_sink_idle(now):
+    read = now("core_group_committed_offset", group="copy") == now("core_partition_high_watermark", topic="events")
+    return read and now("sink_target_up") and now("sink_batch_age_seconds") < 1
+
+
+def a_site_dies_while_its_bridge_restarts(gateway):
+    gateway.parts["bridge"].kill()
+    gateway.parts["plant"].kill()
+    gateway.start("bridge")
+    yield lambda now: now("bridge_admits_edges")
+    listed = gateway.do("site", "list", "--uplink", *gateway.as_admin)
+    gateway.start("plant")
+    assert re.search(r"^joined +plant +offline$", listed, re.MULTILINE), listed
+
+
+def a_site_joins_and_never_starts(gateway):
+    gateway.join("annex")
+    yield lambda now: now("bridge_edge_never_reported")
+    gateway.do("site", "remove", "annex")
+    del gateway.targets["annex"]
+
+
+def a_site_gets_an_empty_disk(gateway):
+    async def send_accounts():
+        update = AccountUpdate(accounts={"intruder": Account(deny=("#",))})
+        async with Gateway(gateway.core, login=gateway.login) as commands:
+            outcome = await commands.command(
+                "plant", None, update.encode(), topic=ACCOUNTS_HANDLER, timeout_s=TIMEOUT_S
+            )
+            assert outcome.ok, outcome
+            while (await commands.status_reports())["plant"].accounts != "present":  # noqa: ASYNC110
+                await asyncio.sleep(0.5)
+
+    asyncio.run(send_accounts())
+    gateway.parts["plant"].kill()
+    for file in (gateway.disk / "plant" / "data").glob("device-accounts*"):
+        file.unlink()
+    gateway.start("plant")
+    yield lambda now: now("bridge_edge_lacks_accounts")
+    asyncio.run(send_accounts())
+    gateway.start("plant")
+
+
+def a_site_writes_a_forbidden_stream(gateway):
+    gateway.start("plant", more=["--default-stream", "forbidden"])
+    yield lambda now: now("bridge_edge_refused") and now("bridge_edge_online")
+    gateway.words["bridge"] += ["--streams", "forbidden"]
+    gateway.start("bridge")
+    gateway.start("plant")
+
+
+def the_cluster_loses_its_site_list(gateway):
+    for name in ("sink", "bridge", "core"):
+        gateway.parts[name].kill()
+    shutil.rmtree(gateway.disk / "core")
+    gateway.start("core")
+    gateway.start("bridge")
+    del gateway.targets["sink"]
+    yield lambda now: now("bridge_core_connections") and not now("bridge_admits_edges")
+    gateway.do("site", "sync")
+    gateway.publish(b"1")
+    gateway.start("sink", *gateway.words["sink"][:-2])
+
+
+def a_bridge_is_taken_away(gateway):
+    gateway.start("spare", *gateway.bridge, "--listen", "127.0.0.1:0", "--bridge-id", "spare")
+    wait_until(lambda: "spare" in gateway.do("version", "--all", *gateway.as_admin), TIMEOUT_S, "it reports")
+    assert tidegate("bridge", "forget", "spare", *gateway.as_admin).returncode == 4
+    gateway.parts["spare"].terminate()
+    yield bool
+    gateway.do("bridge", "forget", "spare", *gateway.as_admin)
+    del gateway.targets["spare"]
+
+
+def the_node_dies(gateway):
+    gateway.parts["core"].kill()
+    yield lambda now: not now("bridge_core_connections")
+    gateway.start("core")
+
+
+def a_certificate_nears_its_expiry(gateway):
+    gateway.issue("node", 3)
+    yield bool
+    gateway.issue("node", 365)
+
+
+def the_ca_nears_its_expiry(gateway):
+    path = gateway.pki / "authority.crt"
+    original = path.read_bytes()
+    ca = x509.load_pem_x509_certificate(original)
+    key = serialization.load_pem_private_key((gateway.pki / "authority.key").read_bytes(), None)
+    times = ca.not_valid_before_utc, datetime.now(UTC) + timedelta(days=20)
+    aged = x509.CertificateBuilder(ca.issuer, ca.subject, key.public_key(), ca.serial_number, *times, [*ca.extensions])
+    path.write_bytes(aged.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM))
+    yield bool
+    path.write_bytes(original)
+
+
+def the_sink_stops(gateway):
+    gateway.parts["sink"].terminate()
+    yield bool
+    gateway.start("sink")
+
+
+def the_sinks_destination_is_down(gateway):
+    gateway.broker.close()
+    gateway.publish(b"1")
+    yield lambda now: now("sink_batch_age_seconds") > 1 and not now("sink_target_up")
+    gateway.start_broker()
+
+
+def the_sinks_destination_rejects_an_event(gateway):
+    gateway.publish(bytes(2_000), b"1")
+    yield lambda now: now("sink_rejected_events_total") and is_sink_idle(now)
+    gateway.parts["sink"].terminate()
+    gateway.start("sink")
+
+
+def a_group_falls_behind_retention(gateway):
+    gateway.when(is_sink_idle)
+    gateway.do("group", "reset", "billing", "--stream", "events", "--to", "earliest", "--yes", *gateway.as_admin)
+    gateway.do("stream", "alter", "events", "--set", "retention.ms=1000", "--yes", *gateway.as_admin)
+    yield lambda now: now("core_partition_expiring_offset", topic="events")
+    gateway.do("stream", "alter", "events", "--set", "retention.ms=604800000", "--yes", *gateway.as_admin)
+    gateway.do("group", "delete", "billing", "--yes", *gateway.as_admin)
+
+
+class Cause(NamedTuple):
+    provoke: Callable
+    words: str
+    command: str
+    rule: str
+    is_long: bool = False
+
+
+CAUSES = [
+    Cause(the_sink_stops, "sink of group copy is stopped", "tidegate group delete copy", "PartDown"),
+    Cause(
+        the_sinks_destination_rejects_an_event,
+        "has set 1 event aside",
+        "journalctl",
+        "SinkSetsEventsAside",
+        is_long=True,
+    ),
+    Cause(the_sinks_destination_is_down, "sink of group copy is stuck", "journalctl", "SinkStuck", is_long=True),
+    Cause(a_group_falls_behind_retention, "to retention", "tidegate stream alter events", "GroupLosesEvents"),
+    Cause(a_certificate_nears_its_expiry, "certificate of node expires", "pki issue node --renew", "CertificateEnds"),
+    Cause(the_ca_nears_its_expiry, "The CA ", "tidegate pki rotate", "CertificateEndsSoon", is_long=True),
+    Cause(a_site_dies_while_its_bridge_restarts, "plant has been offline", "tidegate doctor edge", "EdgeOffline"),
+    Cause(
+        a_site_joins_and_never_starts, "never reported: annex", "site remove annex", "SiteNeverReported", is_long=True
+    ),
+    Cause(a_site_writes_a_forbidden_stream, "refuses edge plant", "journalctl", "EdgeRefused", is_long=True),
+    Cause(
+        a_site_gets_an_empty_disk, "lost its device accounts", "device sync plant", "EdgeLacksAccounts", is_long=True
+    ),
+    Cause(a_bridge_is_taken_away, "spare has been offline", "tidegate bridge forget spare", "PartDown", is_long=True),
+    Cause(the_node_dies, "be reached", "tidegate doctor", "PartDown", is_long=True),
+    Cause(
+        the_cluster_loses_its_site_list, "refuses every site", "tidegate site sync", "BridgeRefusesSites", is_long=True
+    ),
+]
+
+
+@pytest.fixture(scope="module")
+def operated(tmp_path_factory):
+    with ExitStack() as stack:
+        gateway = Operated(tmp_path_factory.mktemp("operated"), stack)
+        gateway.well = gateway.settled()
+        yield gateway
+
+
+@pytest.mark.peer("mosquitto")
+@pytest.mark.parametrize(
+    "cause", [pytest.param(one, id=one.provoke.__name__, marks=[pytest.mark.long] * one.is_long) for one in CAUSES]
+)
+def test_status_the_monitor_and_a_rule_name_the_cause_until_it_is_repaired(operated, cause):
+    before, steps = operated.well, cause.provoke(operated)
+    is_visible = next(steps)
+    try:
+        operated.monitor(lambda alerts: any(cause.words in one.line and cause.command in one.line for one in alerts))
+        operated.status(3, cause.words, cause.command)
+        troubled = operated.when(is_visible).without("edge")
+        assert operated.alerts(before, troubled.lasting(60)) == [cause.rule]
+    finally:
+        next(steps, None)
+    operated.well = operated.settled()
+    assert operated.alerts(operated.well.lasting(60)) == []

@@ -14,6 +14,7 @@ import pytest
 import tidegate_bridge.metrics
 import tidegate_core.metrics
 import tidegate_edge.metrics
+import tidegate_sinks.metrics
 from tests.observability.conftest import ObservedGateway
 from tests.observability.scrape import ScrapedMetric, metrics_in
 from tidegate_runtime.observability.metric import Metric
@@ -140,7 +141,7 @@ def test_the_dashboard_asks_whichever_prometheus_is_chosen() -> None:
 def test_every_alert_asks_for_metrics_that_are_there(observed: ObservedGateway) -> None:
     named = metrics_named(RULES.read_text(encoding="utf-8"))
     assert named
-    assert named <= all_metrics(observed)
+    assert named <= all_metrics(observed) | {metric.name for metric in tidegate_sinks.metrics.METRICS}
 
 
 def test_every_alert_has_a_case_that_fires_and_one_that_does_not() -> None:
@@ -161,4 +162,4 @@ def test_every_alert_says_what_to_do_first() -> None:
 
 def test_the_scrape_configuration_has_every_part() -> None:
     text = (DOCS / "prometheus" / "prometheus.yml").read_text(encoding="utf-8")
-    assert set(re.findall(r"job_name: tidegate-(\w+)", text)) == set(DESCRIBED)
+    assert set(re.findall(r"job_name: tidegate-(\w+)", text)) == {*DESCRIBED, "sink"}

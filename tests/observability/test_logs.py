@@ -122,7 +122,9 @@ def test_every_line_of_a_log_in_a_file_is_one_json_object(tmp_path: Path) -> Non
             assert all({"event", "level", "timestamp"} <= line.keys() for line in lines), part
 
 
-CONFIGURE = "from tidegate_cli.commands.logs import LogSettings, configure_logs; import logging, structlog, warnings\n"
+CONFIGURE = (
+    "from tidegate_runtime.observability.logs import LogSettings, configure_logs\nimport logging, structlog, warnings\n"
+)
 
 
 def written(program: str, *, terminal: bool, env: dict[str, str] | None = None) -> str:

@@ -14,6 +14,7 @@ from tests.support.ports import free_port
 RULES = PROMETHEUS / "alerts.yml"
 USED = set(re.findall(r"tidegate_\w+", RULES.read_text()))
 TIMEOUT_S = 120
+SINK_BATCH_AGE = "tidegate_sink_batch_age_seconds"
 LAST_ONLINE = "tidegate_bridge_edge_last_online_timestamp_seconds"
 
 
@@ -52,6 +53,8 @@ class Scene:
         if name.endswith("_timestamp_seconds") and value:
             is_heard = name == LAST_ONLINE and self.values["tidegate_bridge_edge_online", labels]
             value += begin_s - self.time_s + 60 * minute * is_heard
+        elif name == SINK_BATCH_AGE and value < 1:
+            pass  # an ordinary write
         elif name.endswith("_age_seconds") and value:
             value += 60 * minute
         elif name.startswith(self.goes_on):

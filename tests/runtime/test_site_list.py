@@ -11,8 +11,8 @@ import pytest
 from cryptography import x509
 
 from tests.support.certificates import Authority
-from tidegate_cli.pki import read_authority
-from tidegate_cli.sites import SiteOffice
+from tidegate_admin.ca.authority import read_authority
+from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.enrolment.register import Register
 from tidegate_runtime.enrolment.signing import Signer, Statement, new_key, pem, read_pem
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
@@ -82,9 +82,9 @@ def test_a_certificate_for_an_address_has_it_as_a_dns_name_too(authority):
 
 
 def test_certificates_pass_the_strict_checks_that_python_3_13_turns_on(authority, tmp_path):
-    site_file = SiteOffice(authority.directory).open(join="bridge:8884", uplink="mqtts://bridge:8883")
+    site_file = SiteRegistry(authority.directory).open(join="bridge:8884", uplink="mqtts://bridge:8883")
     sites = Signer.read(site_file, site_file)
-    for signer in (read_authority(authority.directory), sites, sites.named("Tidegate devices")):
+    for signer in (read_authority(authority.directory), sites, sites.for_devices()):
         key, file, own = new_key(), tmp_path / "own.pem", signer.certificate
         times = {"starts": own.not_valid_before_utc, "ends": own.not_valid_after_utc}
         file.write_bytes(pem(signer.certify("a", key.public_key(), hosts=["127.0.0.1"], **times)) + pem(key))
@@ -103,9 +103,9 @@ def test_certificates_pass_the_strict_checks_that_python_3_13_turns_on(authority
 
 
 def test_an_address_cannot_add_a_command_to_the_line_for_a_device(authority):
-    office = SiteOffice(authority.directory)
+    registry = SiteRegistry(authority.directory)
     with pytest.raises(ConfigError):
-        office.open(join="bridge;date:8884", uplink="mqtts://bridge:8883")
-    office.open(join="[::1]:8884", uplink="mqtts://bridge:8883")
-    office.token("a", hosts=[], hours=1)
-    assert shlex.quote("https://[::1]:8884/.well-known/est/simpleenroll") in office.device_line("a/b", hours=1)
+        registry.open(join="bridge;date:8884", uplink="mqtts://bridge:8883")
+    registry.open(join="[::1]:8884", uplink="mqtts://bridge:8883")
+    registry.token("a", hosts=[], hours=1)
+    assert shlex.quote("https://[::1]:8884/.well-known/est/simpleenroll") in registry.device_line("a/b", hours=1)

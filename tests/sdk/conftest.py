@@ -8,7 +8,7 @@ import pytest
 
 from tests.sdk.streams import Core
 from tests.support.processes import TidegatePart
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 
 
 @pytest.fixture(scope="module")

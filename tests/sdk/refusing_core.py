@@ -16,11 +16,14 @@ from tidegate_wire.kafka.messages import ErrorCode, decode_request_header, encod
 
 
 class RefusingCore:
-    """Passes a core's connections on, and answers OffsetFetch itself for a while; the core advertises this address."""
+    """Passes a core's connections on, and answers some requests itself; the core advertises this address."""
 
     def __init__(self, core: Address) -> None:
         self.refusals_left = 0
         """How many are answered NOT_COORDINATOR from now on."""
+        self.commit_errors: list[ErrorCode] = []
+        """The answers to the next commits, which must be for the first partition of `stream`."""
+        self.stream = ""
         self._core = core
 
     @asynccontextmanager
@@ -58,6 +61,13 @@ class RefusingCore:
                 group = {"group_id": "", "topics": [], "error_code": ErrorCode.not_coordinator}
                 response = lower(Api.OFFSET_FETCH, header.api_version, {"groups": [group]})
                 refused[header.correlation_id] = bytes(encode_response(response, header.correlation_id))
+            if header.api_key == Api.OFFSET_COMMIT and self.commit_errors:
+                # The core gets a request without effect instead, which keeps the responses in order.
+                partition = {"partition_index": 0, "error_code": self.commit_errors.pop(0)}
+                topics = [{"name": self.stream, "partitions": [partition]}]
+                response = lower(Api.OFFSET_COMMIT, header.api_version, {"topics": topics})
+                refused[header.correlation_id] = bytes(encode_response(response, header.correlation_id))
+                frame = struct.pack(">hhih", Api.API_VERSIONS, 0, header.correlation_id, -1)
             writer.write(struct.pack(">i", len(frame)) + frame)
 
 

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 import json
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from confluent_kafka import Producer, TopicPartition
@@ -96,10 +95,3 @@ def assert_in_order(events: Iterable[Event]) -> None:
         place = (event.stream, event.partition)
         assert place not in last or event.offset == last[place] + 1, event
         last[place] = event.offset
-
-
-async def until(condition: Callable[[], bool], timeout_s: float = 40) -> None:
-    """Wait for something that another task, thread or process brings about."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():  # noqa: ASYNC110 # nobody sets an event for it
-            await asyncio.sleep(0.01)

@@ -34,6 +34,14 @@ def test_only_the_backlog_of_the_chosen_streams_holds_the_time_back(streams, exp
     assert times.in_core() == {"north": expected}
 
 
+def test_a_time_waits_for_the_loss_records_that_were_written_before_it() -> None:
+    times = CompleteTimes(["a"])
+    times.note(report(100, ("a", 5, 5, None), ("tidegate.losses", 1, 0, 90)), NEVER)
+    assert times.in_core() == {"north": None}
+    times.note(report(200, ("a", 9, 9, None), ("tidegate.losses", 2, 1, 190)), NEVER)
+    assert times.in_core() == {"north": 100}
+
+
 def test_a_last_will_a_fast_clock_and_a_duplicate_edge_id_do_not_advance_the_time() -> None:
     times = CompleteTimes(["a"])
     times.note(StatusReport(edge="north", online=False), 100)

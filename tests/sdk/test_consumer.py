@@ -13,9 +13,10 @@ from typing import Any
 import pytest
 
 from tests.core.server.harness import running_core
-from tests.sdk.streams import Core, assert_in_order, numbers, until
+from tests.sdk.streams import Core, assert_in_order, numbers
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
+from tests.support.waiting import until
 from tidegate import Consumer, ConsumerLimits, Event, StreamPartition, Table
 from tidegate.errors import ConfigError, IntegrityError, StreamTruncatedError, UnknownStreamError, UnreachableError
 from tidegate_core.protocol.fetch import encode_fetch

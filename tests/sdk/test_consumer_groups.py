@@ -14,14 +14,16 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 
 from tests.sdk.refusing_core import RefusingCore
-from tests.sdk.streams import Core, assert_in_order, numbers, until
+from tests.sdk.streams import Core, assert_in_order, numbers
 from tests.support.ports import free_ports
 from tests.support.processes import TidegatePart, wait_until
-from tidegate import Consumer, ConsumerLimits, Event
+from tests.support.waiting import until
+from tidegate import Consumer, ConsumerLimits, Event, kafka_errors
 from tidegate.errors import CommitRefusedError
 from tidegate.event import StreamPartition
 from tidegate.group_offsets import GroupOffsets
 from tidegate_runtime.address import Address
+from tidegate_wire.kafka.messages import ErrorCode
 
 TIMEOUT_S = 40
 NEW_PROTOCOL = {"group.protocol": "consumer"}
@@ -208,6 +210,40 @@ async def test_a_member_that_is_refused_its_offsets_for_a_moment_goes_on_where_t
             async with member(core, stream) as consumer:
                 assert numbers(await take(consumer, 1)) == [6]
             assert relay.refusals_left == 0
+
+
+@pytest.mark.slow
+async def test_a_commit_outlasts_the_errors_of_nodes_that_restart_or_differ_in_version(tmp_path: Path) -> None:
+    port, advertised = free_ports(2)
+    arguments = ["core", "--node-id", "1", "--listen", f"127.0.0.1:{port}", "--advertise", f"127.0.0.1:{advertised}"]
+    arguments += ["--data-dir", str(tmp_path / "data"), "--group-initial-delay-ms", "0"]
+    errors = [
+        ErrorCode.unsupported_version,
+        ErrorCode.network_exception,
+        ErrorCode.kafka_storage_error,
+        ErrorCode.not_enough_replicas,
+        ErrorCode.unknown_topic_or_partition,
+    ]
+    relay = RefusingCore(Address("127.0.0.1", port))
+    with TidegatePart(arguments, tmp_path) as part:
+        await asyncio.to_thread(part.wait_ready)
+        async with relay.listening(advertised):
+            core = Core(f"127.0.0.1:{advertised}")
+            stream = relay.stream = await asyncio.to_thread(core.new_stream, 1)
+            await asyncio.to_thread(core.produce, stream, 20, partitions=1)
+            async with member(core, stream) as consumer:
+                await take(consumer, 5)
+                relay.commit_errors = errors * 3  # more than librdkafka retries by itself
+                await consumer.commit()
+            assert relay.commit_errors == []
+            async with member(core, stream) as consumer:
+                assert numbers(await take(consumer, 1)) == [6]
+
+
+def test_a_request_that_librdkafka_encoded_for_a_newer_node_is_retried() -> None:
+    """Only a race with a failing coordinator makes librdkafka report this error."""
+    assert kafka_errors.commit_may_pass(KafkaError(KafkaError._UNSUPPORTED_FEATURE))
+    assert not kafka_errors.is_passing(KafkaError(KafkaError._UNSUPPORTED_FEATURE, fatal=True))
 
 
 class Reader:

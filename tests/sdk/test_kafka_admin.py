@@ -14,13 +14,13 @@ from tests.sdk.streams import Core
 from tests.support.cluster import Cluster
 from tests.support.ports import free_port
 from tidegate.errors import RefusedError, UnknownStreamError
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin import (
     EARLIEST,
     LATEST,
     ApiMissing,
     KafkaAdmin,
     PartitionInfo,
-    Place,
     RequestRefused,
     move_leader,
     reset_offsets,
@@ -48,10 +48,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield nodes
 
 
-def _commit(core: str, group: str, offsets: dict[Place, int]) -> None:
+def _commit(core: str, group: str, offsets: dict[StreamPartition, int]) -> None:
     consumer = Consumer({"bootstrap.servers": core, "group.id": group, "enable.auto.commit": False})
     try:
-        wanted = [TopicPartition(place.topic, place.partition, offset) for place, offset in offsets.items()]
+        wanted = [
+            TopicPartition(partition.stream, partition.partition, offset) for partition, offset in offsets.items()
+        ]
         consumer.commit(offsets=wanted, asynchronous=False)
     finally:
         consumer.close()
@@ -85,14 +87,14 @@ async def test_a_core_tells_its_nodes_streams_and_where_they_end(core: Core, adm
     assert [(p.partition, p.leader, p.replicas, p.in_sync) for p in topic.partitions] == [
         (index, 1, (1,), (1,)) for index in range(PARTITIONS)
     ]
-    places = [Place(stream, index) for index in range(PARTITIONS)]
-    latest = await admin.list_offsets(places, LATEST)
-    assert [latest[place].offset for place in places] == [2, 3, 3, 2]
+    partitions = [StreamPartition(stream, index) for index in range(PARTITIONS)]
+    latest = await admin.list_offsets(partitions, LATEST)
+    assert [latest[partition].offset for partition in partitions] == [2, 3, 3, 2]
     core.delete_before(stream, 1, 2)
-    earliest = await admin.list_offsets(places, EARLIEST)
-    assert [earliest[place].offset for place in places] == [0, 2, 0, 0]
-    by_time = await admin.list_offsets([places[2]], 1_700_000_000_000 + 3)
-    assert by_time[places[2]].offset == 1
+    earliest = await admin.list_offsets(partitions, EARLIEST)
+    assert [earliest[partition].offset for partition in partitions] == [0, 2, 0, 0]
+    by_time = await admin.list_offsets([partitions[2]], 1_700_000_000_000 + 3)
+    assert by_time[partitions[2]].offset == 1
     assert await admin.probe(1) > 0
 
 
@@ -101,7 +103,7 @@ async def test_a_core_tells_of_its_disk_and_of_its_quorum(core: Core, admin: Kaf
     core.produce(stream, 1000, partitions=1)
     await admin.describe_cluster()
     disk = await admin.describe_disk(1)
-    assert disk.sizes[Place(stream, 0)] > 1000
+    assert disk.sizes[StreamPartition(stream, 0)] > 1000
     assert disk.total_bytes is not None
     assert disk.free_bytes is not None
     assert 0 < disk.free_bytes < disk.total_bytes
@@ -127,9 +129,9 @@ async def test_a_group_is_listed_with_its_members_their_partitions_and_its_offse
         (only,) = described.members
         assert only.client_id == "reader"
         assert only.host
-        assert only.partitions == tuple(Place(stream, index) for index in range(PARTITIONS))
+        assert only.partitions == tuple(StreamPartition(stream, index) for index in range(PARTITIONS))
         committed = await admin.committed_offsets({group.name: 1})
-        assert committed[group.name][Place(stream, 2)] == 7
+        assert committed[group.name][StreamPartition(stream, 2)] == 7
     finally:
         member.consumer.close()
 
@@ -138,15 +140,15 @@ async def test_offsets_of_an_empty_group_are_reset_to_either_end_and_to_a_time(c
     stream = core.new_stream(PARTITIONS)
     core.produce(stream, 40)
     group = f"group-of-{stream}"
-    places = [Place(stream, index) for index in range(PARTITIONS)]
-    _commit(core.address, group, {places[0]: 3})
+    partitions = [StreamPartition(stream, index) for index in range(PARTITIONS)]
+    _commit(core.address, group, {partitions[0]: 3})
 
     async def committed() -> list[int | None]:
         found = (await admin.committed_offsets({group: await admin.find_coordinator(group)}))[group]
-        return [found.get(place) for place in places]
+        return [found.get(partition) for partition in partitions]
 
     assert await committed() == [3, None, None, None]
-    assert await reset_offsets(admin, group, stream, LATEST) == dict.fromkeys(places, 10)
+    assert await reset_offsets(admin, group, stream, LATEST) == dict.fromkeys(partitions, 10)
     assert await committed() == [10, 10, 10, 10]
     await reset_offsets(admin, group, stream, EARLIEST)
     assert await committed() == [0, 0, 0, 0]
@@ -173,7 +175,7 @@ async def test_a_stream_that_is_not_there_is_named_with_those_that_are(core: Cor
         await reset_offsets(admin, "group", "no-such-stream", EARLIEST)
     assert stream in refused.value.hint
     with pytest.raises(UnknownStreamError, match="no partition 5"):
-        await move_leader(admin, Place(stream, 5), 1)
+        await move_leader(admin, StreamPartition(stream, 5), 1)
 
 
 async def test_nobody_at_the_address_is_said_so_and_at_once_the_second_time() -> None:
@@ -197,15 +199,15 @@ async def _reported_in_sync(admin: KafkaAdmin, partition: int) -> PartitionInfo:
 async def test_a_leader_moves_to_a_replica_that_was_not_the_preferred_one(cluster: Cluster) -> None:
     async with KafkaAdmin(cluster.bootstrap) as admin:
         for partition in range(PARTITIONS):
-            place = Place(STREAM, partition)
+            stream_partition = StreamPartition(STREAM, partition)
             info = await _reported_in_sync(admin, partition)
             wanted = next(node for node in reversed(info.replicas) if node != info.leader)
-            assert await move_leader(admin, place, wanted) == info.leader
+            assert await move_leader(admin, stream_partition, wanted) == info.leader
             after = (await admin.describe_cluster()).topics[STREAM].partitions[partition]
             assert (after.leader, after.replicas[0]) == (wanted, wanted)
             assert sorted(after.replicas) == sorted(info.replicas)
             assert after.leader_epoch > info.leader_epoch
-            assert await move_leader(admin, place, wanted) == wanted
+            assert await move_leader(admin, stream_partition, wanted) == wanted
 
 
 @pytest.mark.slow
@@ -215,9 +217,9 @@ async def test_a_leader_moves_only_to_a_node_that_can_lead(cluster: Cluster) -> 
         info = (await admin.describe_cluster()).topics["narrow"].partitions[0]
         (without,) = set(cluster.node_ids) - set(info.replicas)
         with pytest.raises(RefusedError, match="has no replica"):
-            await move_leader(admin, Place("narrow", 0), without)
+            await move_leader(admin, StreamPartition("narrow", 0), without)
         with pytest.raises(RefusedError, match="has no node 9"):
-            await move_leader(admin, Place("narrow", 0), 9)
+            await move_leader(admin, StreamPartition("narrow", 0), 9)
 
 
 @pytest.mark.slow
@@ -237,7 +239,7 @@ async def test_a_cluster_without_one_of_its_nodes_is_still_described(cluster: Cl
                     if victim not in leaders and None not in leaders:
                         break
                     await asyncio.sleep(0.1)
-            ends = await admin.list_offsets([Place(STREAM, index) for index in range(PARTITIONS)], LATEST)
+            ends = await admin.list_offsets([StreamPartition(STREAM, index) for index in range(PARTITIONS)], LATEST)
             assert len(ends) == PARTITIONS
             await admin.list_groups()
         finally:
@@ -252,12 +254,12 @@ async def test_what_another_kafka_does_not_have_is_named_and_the_rest_works() ->
     assert producer.flush(10) == 0
     nodes = producer.list_topics(timeout=10).brokers.values()
     core = ",".join(f"{node.host}:{node.port}" for node in nodes)
-    place = Place(STREAM, 1)
+    partition = StreamPartition(STREAM, 1)
     async with KafkaAdmin(core) as admin:
         cluster = await admin.describe_cluster()
         assert len(cluster.nodes) == 3
-        ends = await admin.list_offsets([place], LATEST)
-        assert ends[place].offset == 5
+        ends = await admin.list_offsets([partition], LATEST)
+        assert ends[partition].offset == 5
         for asked, api in (
             (admin.list_groups, "ListGroups"),
             (admin.describe_quorum, "DescribeQuorum"),
@@ -274,7 +276,7 @@ async def test_what_another_kafka_does_not_have_is_named_and_the_rest_works() ->
 def test_a_members_partitions_are_read_whatever_the_version_of_its_assignment(version: int) -> None:
     topic = struct.pack(">h", len(STREAM)) + STREAM.encode() + struct.pack(">iii", 2, 3, 1)
     assignment = struct.pack(">hi", version, 1) + topic + struct.pack(">i", -1) + b"added later" * (version > 0)
-    assert decode_assignment(assignment) == (Place(STREAM, 1), Place(STREAM, 3))
+    assert decode_assignment(assignment) == (StreamPartition(STREAM, 1), StreamPartition(STREAM, 3))
 
 
 @pytest.mark.parametrize("assignment", [b"", b"\0", b"\0\0", b"\0\0\xff\xff\xff\xff", b"\0\0\x7f\xff\xff\xff", b"{}[]"])

@@ -4,9 +4,10 @@ from dataclasses import replace
 
 import pytest
 
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin.controller import Reassignment
 from tidegate.kafka_admin.health import KafkaObservation, judge_kafka
-from tidegate.kafka_admin.values import ClusterInfo, PartitionInfo, Place, TopicInfo
+from tidegate.kafka_admin.values import ClusterInfo, PartitionInfo, TopicInfo
 from tidegate.kafka_admin.voters import MetadataQuorum, MetadataReplica
 from tidegate_runtime.address import Address
 
@@ -41,7 +42,7 @@ def test_each_problem_has_its_true_reason(state, problems):
 
 
 def test_a_replica_that_is_being_added_is_not_behind():
-    moving = {Place("events", 0): Reassignment(target=ALL, adding=(3,))}
+    moving = {StreamPartition("events", 0): Reassignment(target=ALL, adding=(3,))}
     health = judge_kafka(replace(observed(in_sync=(1, 2)), reassignments=moving))
     assert (health.problems, health.moving) == ((), 1)
 

@@ -20,9 +20,9 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, accepts_connections, wait_until
 from tidegate_sim.errors import FleetFilesError, NoTargetAnsweredError
+from tidegate_sim.ledger import read_ledger
 from tidegate_sim.service import run
 from tidegate_sim.settings import SimSettings
-from tidegate_wire.ledger import read_ledger
 
 CONFIG = """
 user root

@@ -13,9 +13,9 @@ import pytest
 from tidegate_broker import MqttEndpoint
 from tidegate_broker.access import Client, Login
 from tidegate_runtime.address import Address
+from tidegate_sim.ledger import read_ledger
 from tidegate_sim.service import run
 from tidegate_sim.settings import SimSettings
-from tidegate_wire.ledger import read_ledger
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 

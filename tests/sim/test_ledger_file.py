@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tidegate_sim.errors import FleetFilesError
+from tidegate_sim.ledger import LedgerEntry, read_ledger
 from tidegate_sim.ledger_file import LedgerAccount, LedgerFile
-from tidegate_wire.ledger import LedgerEntry, read_ledger
 
 
 def test_an_event_sent_and_acknowledged_again_is_entered_once(tmp_path: Path) -> None:

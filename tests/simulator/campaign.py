@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from tests.simulator.cluster_seeds import run_cluster_seed, run_groups_seed, run_voters_seed
+from tests.simulator.edge_seeds import run_edge_seed
 from tests.simulator.invariants import Violation
 from tests.simulator.raft_seeds import run_raft_seed, run_raft_voters_seed
 
@@ -24,6 +25,7 @@ LEVELS: Final[dict[str, Callable[[int, Callable[[str], None] | None], object]]] 
     "cluster": run_cluster_seed,
     "voters": run_voters_seed,
     "groups": run_groups_seed,
+    "edge": run_edge_seed,
 }
 """What can be run, by name: a function of the seed and of what shows the trace."""
 

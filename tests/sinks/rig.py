@@ -17,16 +17,23 @@ from tests.sdk.streams import Core
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart, wait_until
 from tidegate import Event, StreamPartition
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 from tidegate_sinks.target import Batch, Source
 
 DEADLINE_S = 90
 SOURCES = {"events": Source("events", "cluster", "stream")}
 PARTITION = StreamPartition("events", 0)
 
-STORABLE_JSON = [b'{"a": 1}', b"21.5", b'"\\\\u0000"', b'{"big": 1e400}', b'{"\'); DROP TABLE readings; --": 1}']
+STORABLE_JSON = [
+    b'{"a": 1}',
+    b"21.5",
+    b'"\\\\u0000"',
+    b'{"big": 1e400}',
+    b'"\\"3e12345678"',
+    b'{"\'); DROP TABLE readings; --": 1}',
+]
 NOT_JSON = [b"", b"NaN", b'{"a": Infinity}', b'"\\ud800"', b"\x00\xff\xfe", b"\\.\n", b"[" * 100_000 + b"]" * 100_000]
-NOT_JSONB = [b'{"a": "\\u0000"}', b"1e999999"]
+NOT_JSONB = [b'{"a": "\\u0000"}', b"1e999999", b"[%b1]" % (b"1e131000,1E-016000," * 8)]
 """Valid JSON that PostgreSQL's jsonb can't hold."""
 
 PAYLOADS = [*STORABLE_JSON, *NOT_JSON, *NOT_JSONB]

@@ -8,9 +8,9 @@ import yaml
 from pydantic import ValidationError
 
 from tests.sinks.rig import tidegate
-from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.components import COMPONENTS
-from tidegate_cli.configuration.loading import load_settings
+from tidegate_admin.components import COMPONENTS
+from tidegate_admin.settings.loading import load_settings
+from tidegate_admin.settings.models import settings_model
 from tidegate_runtime.address import hide_password
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.parquet.settings import ParquetSettings

@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.sinks.rig import DEADLINE_S, minio, page, produce_reading
+from tests.sinks.rig import DEADLINE_S, event, minio, page, produce_reading
 from tests.support.markdown import programs_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
 from tests.support.postgres import PASSWORD, query
 from tests.support.processes import mosquitto_broker
+from tidegate_sinks.parquet.files import encode_file
 
 
 @pytest.fixture(scope="module")
@@ -41,15 +42,18 @@ def test_the_postgres_page(addresses, postgres, tmp_path):
     query(postgres.dsn(), "CREATE DATABASE sensors")
     text = page("postgres", addresses | {"127.0.0.1:5432": f"127.0.0.1:{postgres.port}"})
     assert_prints_what_the_page_shows(text, tmp_path, PGPASSWORD=PASSWORD)
-    dsn, (plot, report) = postgres.dsn("sensors"), programs_of(text, "sql")
+    dsn, (plot, report, gaps) = postgres.dsn("sensors"), programs_of(text, "sql")
     assert [row[1:] for row in query(dsn, plot)] == [("plant-7/boiler", 71.3)]
-    assert query(dsn, report) == []
+    assert query(dsn, report) == query(dsn, gaps) == []
     query(dsn, "INSERT INTO readings_complete VALUES ('plant-7', '{events}', now() + interval '1 hour')")
     assert [row[2] for row in query(dsn, report)] == [71.3]
 
 
 @pytest.mark.peer("minio")
 def test_the_parquet_page(addresses, tmp_path):
+    odd = tmp_path / "archive/events/written=2026-01-01/odd.parquet"
+    odd.parent.mkdir(parents=True)
+    odd.write_bytes(encode_file([event(0, b'{"celsius": "unavailable"}')]))
     ports = free_ports(2)
     text = page("parquet", addresses | {"127.0.0.1:9000": f"127.0.0.1:{ports[0]}"})
     run(["bash", "-ec", *programs_of(text, "sh")], tmp_path)

@@ -2,21 +2,24 @@
 
 import json
 import subprocess
+import time
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 
 import pytest
 from paho.mqtt.client import Client
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
-from tests.sdk.streams import until
 from tests.sinks.rig import DEADLINE_S, batch_of, event, hostile_events, sink, tidegate
 from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker, wait_until
 from tests.support.relay import Relay
+from tests.support.waiting import until
 from tidegate.errors import RefusedError
 from tidegate_sinks.mqtt.settings import MqttSettings
 from tidegate_sinks.mqtt.target import MqttTarget
-from tidegate_sinks.target import TargetUnavailableError
+from tidegate_sinks.target import NothingAcceptedError, TargetUnavailableError
+from tidegate_wire.uplink.event import HEADER_CLOCK, HEADER_EXPIRY, HEADER_RECEIVED, HEADER_RETAIN
 
 pytestmark = pytest.mark.peer("mosquitto")
 
@@ -104,12 +107,87 @@ async def test_an_event_that_the_broker_never_takes_blocks_nothing(tmp_path, con
     assert (target.counts.written, target.counts.rejected) == (2, 1)
 
 
-async def test_a_topic_that_the_acl_denies_is_a_clear_error(tmp_path):
-    (tmp_path / "acl").write_text("topic readwrite other/#\n")
-    with broker(tmp_path, f"acl_file {tmp_path / 'acl'}") as port:
+async def test_a_refused_event_is_skipped_also_as_the_first_or_the_only_one_of_a_batch(tmp_path):
+    with broker(tmp_path) as port, subscriber(port) as messages:
         async with opened(port) as target:
-            with pytest.raises(RefusedError, match="does not allow the sink to publish to 'plant-7/t'"):
-                await target.write(batch_of([event(0)]))
+            await write(target, [event(0, topic="level/" * 300), event(1, b"between")])
+            await write(target, [event(2, topic="level/" * 300)])
+            await write(target, [event(3, b"after")])
+        await until(lambda: messages and messages[-1].payload == b"after")
+    assert list(dict.fromkeys(message.payload for message in messages)) == [b"between", b"after"]
+    assert (target.counts.written, target.counts.rejected) == (2, 2)
+
+
+def acl_config(directory):
+    """With `max_queued_messages 0`, some versions of mosquitto disconnect a client after each denial."""
+    return f"max_queued_messages 10000\nacl_file {directory / 'acl'}"
+
+
+async def test_a_denied_topic_blocks_nothing_if_the_broker_also_disconnects(tmp_path):
+    (tmp_path / "acl").write_text("topic readwrite plant-7/t\n")
+    with broker(tmp_path, f"acl_file {tmp_path / 'acl'}") as port, subscriber(port) as messages:
+        async with opened(port) as target:
+            await write(target, [event(0, b"before"), event(1, topic="a"), event(2, topic="b"), event(3, b"after")])
+        await until(lambda: messages and b"after" in [one.payload for one in messages])
+    assert target.counts.rejected == 2
+
+
+async def test_a_topic_that_the_acl_denies_blocks_nothing_and_causes_no_duplicates(tmp_path):
+    (tmp_path / "acl").write_text("topic read #\npattern write plant-7/%c\n")
+    events = [event(offset, b"%d" % offset, topic="mine" if offset % 3 == 2 else "other") for offset in range(600)]
+    with broker(tmp_path, acl_config(tmp_path)) as port, subscriber(port) as messages:
+        async with opened(port, client_id="mine") as target:
+            for batch in (events[:597], events[597:598], events[598:]):
+                await target.write(batch_of(batch))
+        await until(lambda: messages and messages[-1].payload == b"599")
+    assert [message.payload for message in messages] == [one.payload for one in events[2::3]]
+    assert (target.counts.written, target.counts.rejected) == (200, 400)
+
+
+@pytest.mark.parametrize(("until_end", "error"), [(True, RefusedError), (False, NothingAcceptedError)])
+async def test_no_event_is_skipped_if_the_acl_denies_every_topic(tmp_path, until_end, error):
+    (tmp_path / "acl").write_text("topic readwrite other/#\n")
+    with broker(tmp_path, acl_config(tmp_path)) as port:
+        async with opened(port, until_end=until_end) as target:
+            batch = batch_of([event(0), event(1, topic="u")])
+            for _ in range(2):
+                with pytest.raises(error, match="does not allow the sink to publish to 'plant-7/t'"):
+                    await target.write(batch)
+    assert target.counts.rejected == 0
+
+
+async def test_messages_are_retained_and_expire_as_at_the_site(tmp_path):
+    def published(topic, *, retain=True, expiry_s=None, age_s=100, clock=None):
+        headers = {HEADER_RECEIVED: round(1000 * (time.time() - age_s)), HEADER_EXPIRY: expiry_s, HEADER_CLOCK: clock}
+        headers[HEADER_RETAIN] = 1 if retain else None
+        plain = event(0, topic=topic)
+        own = [(name, str(value).encode()) for name, value in headers.items() if value]
+        return replace(plain, headers=[*own, *plain.headers])
+
+    events = [
+        published("door"),
+        published("button", retain=False),
+        published("old button", retain=False, expiry_s=5),
+        published("alarm"),
+        published("alarm", expiry_s=5),
+        published("alarm", expiry_s=5),
+        published("slow clock", expiry_s=3600, age_s=7200, clock=-7_200_000),
+        published("forecast", expiry_s=3600),
+    ]
+    with broker(tmp_path) as port, subscriber(port) as live:
+        async with opened(port, retain_as_published=True) as target:
+            await target.write(batch_of(events))
+            await until(lambda: live and live[-1].topic == "plant-7/forecast")
+            seen = [(one.topic.removeprefix("plant-7/"), one.payload) for one in live]
+            with subscriber(port) as late:
+                await target.write(batch_of([event(0, topic="end")]))
+                await until(lambda: late and late[-1].topic == "plant-7/end")
+    assert seen[:3] == [("door", b"1"), ("button", b"1"), ("alarm", b"1")]
+    assert seen[3:] == [("alarm", b""), ("slow clock", b"1"), ("forecast", b"1")]
+    retained = {one.topic.removeprefix("plant-7/"): one for one in late[:-1]}
+    assert retained.keys() == {"door", "slow clock", "forecast"}
+    assert 3000 < retained["forecast"].properties.MessageExpiryInterval <= 3501
+    assert target.counts.outdated == 3
 
 
 def test_a_wrong_password_is_a_clear_error_and_doctor_accepts_the_right_one(core, tmp_path):
@@ -153,3 +231,23 @@ def test_every_event_arrives_in_order_through_an_outage_and_a_kill(core, tmp_pat
             json.loads(one.payload)["sequence"] for one in messages if one.topic == f"plant-7/plant/7/d-{device}"
         ]
         assert list(dict.fromkeys(arrived)) == list(range(device or 4, 1_205, 4))
+
+
+@pytest.mark.slow
+def test_status_reports_a_sink_that_has_never_reached_its_broker(core, tmp_path):
+    def reported():
+        attention = json.loads(tidegate("status", "--core", core.address, "--json").stdout)["attention"]
+        return [one["text"] for one in attention if one["subject"] == "group:never"]
+
+    stream = core.new_stream()
+    core.produce(stream, 3)
+    with broker(tmp_path) as port, subscriber(port) as messages, Relay(port) as link:
+        link.cut()
+        with sink("mqtt", core, stream, tmp_path, "--broker", f"mqtt://127.0.0.1:{link.port}", "--group", "never"):
+            wait_until(
+                lambda: any("can't start. It lags by 3 events" in text for text in reported()),
+                DEADLINE_S,
+                "status reports the sink",
+            )
+            link.mend()
+            wait_until(lambda: len(messages) == 3 and not reported(), DEADLINE_S, "every event arrives")

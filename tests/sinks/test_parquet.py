@@ -1,10 +1,12 @@
 """The Parquet sink, with DuckDB as the reader and MinIO as the S3 server."""
 
 import itertools
+import json
 import shutil
 
 import duckdb
 import pyarrow.fs
+import pyarrow.parquet
 import pytest
 
 from tests.sinks.rig import (
@@ -58,6 +60,21 @@ async def test_duckdb_reads_hostile_events(tmp_path):
     assert [row[1] for row in rows if row[3] is None] == NOT_JSON
 
 
+@pytest.mark.slow
+def test_topic_filters_choose_the_events_and_the_sink_continues_after_the_others(core, tmp_path):
+    stream = core.new_stream()
+    core.produce(stream, 12)
+    copy_to_end("parquet", core, stream, "--to", tmp_path, "--topic", "+/+/d-1", "--topic", "plant/7/d-2/#")
+    assert select(tmp_path) == [(1,), (2,), (5,), (6,), (9,), (10,)]
+    assert [json.loads(path.read_text())["next_offset"] for path in tmp_path.rglob("*.json")] == [3] * 4
+
+
+@pytest.mark.parametrize("text", ["", "a/#/b", "a+", "$share/g/a"])
+def test_a_wrong_topic_filter_is_refused(text):
+    with pytest.raises(ValueError, match=r"not a topic filter|shared subscription"):
+        ParquetSettings(core=["127.0.0.1:1"], to="archive", topic=[text])
+
+
 @pytest.mark.parametrize("crashing_write", range(3))
 @pytest.mark.parametrize("restarts", [True, False])
 async def test_a_failure_at_any_write_leaves_each_event_once(tmp_path, monkeypatch, crashing_write, restarts):
@@ -79,6 +96,32 @@ async def test_a_failure_at_any_write_leaves_each_event_once(tmp_path, monkeypat
     target, offset = await resumed(tmp_path) if restarts else (target, 10)
     await target.write(batch_of(events[offset:]))
     assert select(tmp_path) == numbered(30)
+
+
+async def test_a_truncated_file_does_not_count_as_written(tmp_path, monkeypatch):
+    events, write = [event(offset) for offset in range(30)], Folder.write
+
+    def truncating_write(self, path, content, *, scratch):
+        write(self, path, content[:-100] if path.endswith(".parquet") else content, scratch=scratch)
+        if path.endswith(".parquet"):
+            raise TargetUnavailableError("the upload broke")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Folder, "write", truncating_write)
+        with pytest.raises(TargetUnavailableError):
+            await (await resumed(tmp_path))[0].write(batch_of(events[:10]))
+    target, offset = await resumed(tmp_path)
+    assert offset == 0
+    await target.write(batch_of(events))
+    assert select(tmp_path) == numbered(30)
+
+
+async def test_a_large_batch_is_encoded_in_row_groups(tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate_sinks.parquet.files.ROW_GROUP_BYTES", 1_000)
+    events = [event(offset, b'"%0148d"' % offset) for offset in range(10)]
+    await (await resumed(tmp_path))[0].write(batch_of(events))
+    assert pyarrow.parquet.read_metadata(next(tmp_path.rglob("*.parquet"))).num_row_groups == 3
+    assert select(tmp_path, "payload, json") == [(one.payload, one.payload.decode()) for one in events]
 
 
 async def test_a_former_owner_of_a_partition_adds_no_duplicates(tmp_path):
@@ -136,8 +179,8 @@ def test_s3_gets_each_event_once_through_an_outage_and_a_kill(core, tmp_path):
     with minio(tmp_path, *ports) as s3:
         s3.create_dir("sensors")
         for password, bucket, reason in (
-            ("wrong", "sensors", "SIGNATURE"),
-            ("correct-horse", "none", "NO_SUCH_BUCKET"),
+            ("wrong", "sensors", "SignatureDoesNotMatch"),
+            ("correct-horse", "none", "NoSuchBucket"),
         ):
             secret.write_text(password)
             refused = tidegate("sink", "parquet", "--core", core.address, "--to", f"s3://{bucket}", *login)

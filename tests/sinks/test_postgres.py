@@ -3,7 +3,8 @@
 import asyncio
 import random
 import signal
-from contextlib import asynccontextmanager
+import time
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from urllib.request import ProxyHandler, build_opener
 
@@ -31,14 +32,15 @@ from tests.support.postgres import PASSWORD, Postgres, postgres_programs, query,
 from tests.support.processes import wait_until
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.target import PostgresTarget
-from tidegate_sinks.target import OffsetsRewoundError, Source
+from tidegate_sinks.runner import Runner
+from tidegate_sinks.target import NothingAcceptedError, OffsetsRewoundError, Source
 
 pytestmark = pytest.mark.peer("postgres")
 
 
 @asynccontextmanager
-async def opened(dsn, table="readings"):
-    target = PostgresTarget(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, table=table))
+async def opened(dsn, table="readings", **settings):
+    target = PostgresTarget(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, table=table, **settings))
     try:
         await target.open()
         await target.start_offsets([PARTITION], SOURCES)
@@ -73,13 +75,19 @@ async def test_no_payload_name_or_time_stops_the_sink_or_is_lost(dsn):
     await assert_stores_hostile_events(dsn)
 
 
-async def test_the_table_is_a_hypertable_where_timescaledb_exists():
+@contextmanager
+def timescale():
     programs = postgres_programs()
     if programs is None or not list(programs.parent.glob("lib/timescaledb*.so")):
         pytest.skip("this PostgreSQL has no TimescaleDB; TIDEGATE_POSTGRES_BIN can name one that has")
     with Postgres("--shared_preload_libraries=timescaledb", "--timescaledb.telemetry_level=off", "--jit=off") as server:
         dsn = server.new_database()
         query(dsn, "CREATE EXTENSION timescaledb")
+        yield dsn
+
+
+async def test_the_table_is_a_hypertable_where_timescaledb_exists():
+    with timescale() as dsn:
         await assert_stores_hostile_events(dsn)
         assert query(dsn, "SELECT hypertable_name FROM timescaledb_information.hypertables") == [("readings",)]
         moved = {"events": Source("events", "another cluster", "")}
@@ -105,6 +113,7 @@ async def test_last_values_follow_the_sequence_and_the_view_has_a_row_for_each_n
         ("celsius", 71.5),
         ("motor.rpm.0", 10),
         ("motor.rpm.1", 20),
+        ("on", 1),
         ("value", 1),
         ("value", 2),
     ]
@@ -129,6 +138,119 @@ async def test_a_row_that_the_users_constraint_rejects_is_set_aside(dsn):
         await target.write(batch_of([event(0), event(1, b"x", device="stranger"), event(2)]))
     assert sequences(dsn) == [1, 3]
     assert query(dsn, "SELECT payload, reason ~ 'known' FROM readings_rejected") == [(b"x", True)]
+
+
+def add_trigger(dsn, condition, timing="BEFORE INSERT ON readings FOR EACH ROW", action="RAISE 'over quota'"):
+    body = f"BEGIN IF {condition} THEN {action}; END IF; RETURN new; END"
+    query(dsn, f"CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ {body} $$")
+    query(dsn, f"CREATE TRIGGER refuse {timing} EXECUTE FUNCTION refuse()")
+
+
+@pytest.mark.parametrize(
+    ("condition", "timing"),
+    [
+        ("(SELECT count(*) FROM readings) >= 3", "BEFORE INSERT ON readings FOR EACH ROW"),
+        ("true", "AFTER INSERT ON readings FOR EACH STATEMENT"),
+        ("true", "BEFORE UPDATE ON readings_last FOR EACH ROW"),
+    ],
+)
+async def test_a_trigger_that_refuses_every_row_is_waited_for(dsn, condition, timing):
+    events = [event(offset) for offset in range(10)]
+    async with opened(dsn) as target:
+        await target.write(batch_of(events[:1]))
+    add_trigger(dsn, condition, timing)
+    async with opened(dsn) as target:
+        for _ in range(3):
+            with pytest.raises(NothingAcceptedError, match="over quota"):
+                await target.write(batch_of(events[1:]))
+        query(dsn, "DROP FUNCTION refuse CASCADE")
+        await target.write(batch_of(events[1:]))
+    assert query(dsn, "SELECT sequence FROM readings WHERE json = '1' ORDER BY 1") == [(n,) for n in range(1, 11)]
+    assert (row_count(dsn), row_count(dsn, "readings_rejected")) == (10, 0)
+
+
+async def test_a_refused_row_is_set_aside_whole_also_as_the_first_or_the_only_one(dsn):
+    async with opened(dsn) as target:
+        query(dsn, "ALTER TABLE readings ADD celsius float NOT NULL GENERATED ALWAYS AS ((json->'c')::float) STORED")
+        await target.write(batch_of([event(0, b"{}"), event(1, b'{"c": 1}')]))
+    async with opened(dsn) as target:
+        await target.write(batch_of([event(2, b'{"c": "x"}')]))
+    assert query(dsn, "SELECT id FROM readings UNION ALL SELECT id FROM readings_last") == [(event(1).id,)] * 2
+    assert query(dsn, "SELECT json FROM readings_rejected ORDER BY sequence") == [({},), ({"c": "x"},)]
+
+
+@pytest.mark.slow
+async def test_a_refused_first_event_waits_for_a_later_one_and_then_blocks_nothing(core, dsn, monkeypatch):
+    monkeypatch.setattr("tidegate_sinks.runner.REREAD_INTERVAL_S", 0)
+    monkeypatch.setattr("gc.set_threshold", lambda _: None)
+    create_stream(core, "refused-first").produce("refused-first", 1, partitions=1)
+    async with opened(dsn):
+        add_trigger(dsn, "new.sequence = 1")
+    settings = PostgresSettings(core=[core.address], stream=["refused-first"], dsn=dsn)
+    runner = Runner("postgres", settings, PostgresTarget(settings))
+    running = asyncio.create_task(runner.run())
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            while "over quota" not in str((await runner.readiness()).missing):  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        core.produce("refused-first", 2, first=2, partitions=1)
+        await asyncio.to_thread(wait_for_rows, dsn, 2)
+    finally:
+        running.cancel()
+        await asyncio.gather(running, return_exceptions=True)
+    assert (sequences(dsn), query(dsn, "SELECT sequence FROM readings_rejected")) == ([2, 3], [(1,)])
+
+
+async def test_a_missing_partition_for_the_present_is_waited_for(dsn):
+    async with opened(dsn):
+        query(dsn, "ALTER TABLE readings RENAME TO model")
+    query(dsn, "CREATE TABLE readings (LIKE model INCLUDING ALL) PARTITION BY RANGE (event_time)")
+    query(dsn, "CREATE TABLE old PARTITION OF readings FOR VALUES FROM ('2023-01-01') TO ('2024-01-01')")
+    events = [event(0, time_ms=0), event(1), event(2, time_ms=round(time.time() * 1000)), event(3)]
+    async with opened(dsn) as target:
+        with pytest.raises(NothingAcceptedError, match="no partition"):
+            await target.write(batch_of(events))
+        query(dsn, "CREATE TABLE new PARTITION OF readings FOR VALUES FROM ('2024-01-01') TO (MAXVALUE)")
+        await target.write(batch_of(events))
+    assert (sequences(dsn), query(dsn, "SELECT sequence FROM readings_rejected")) == ([2, 3, 4], [(1,)])
+
+
+async def test_the_sink_leaves_nothing_in_its_session_and_lets_the_database_freeze(dsn):
+    async with opened(dsn) as target:
+        for offset in range(10):
+            await target.write(batch_of([event(offset, b"1e999999" if offset == 5 else b"1")]))
+        query(dsn, "DO $$ BEGIN FOR n IN 1..2000 LOOP PERFORM txid_current(); COMMIT; END LOOP; END $$")
+        query(dsn, "VACUUM FREEZE")
+        assert query(dsn, "SELECT age(datfrozenxid) < 1000 FROM pg_database WHERE datname = current_database()")[0][0]
+        async with target._database.connection() as session:
+            assert session.info.transaction_status.name == "IDLE"
+            for leftovers in (
+                "SELECT name FROM pg_settings WHERE source = 'session' AND setting <> reset_val AND name !~ '^tcp'",
+                "SELECT name FROM pg_prepared_statements",
+                "SELECT relname FROM pg_class WHERE relpersistence = 't'",
+                "SELECT mode FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()",
+            ):
+                assert await (await session.execute(leftovers)).fetchall() == []
+
+
+async def test_a_batch_may_take_several_statements(dsn, monkeypatch):
+    monkeypatch.setattr("tidegate_sinks.postgres.target._STATEMENT_BYTES", 500)
+    monkeypatch.setattr("tidegate_sinks.postgres.target._CHUNK_BYTES", 200)
+    events, moved = [event(offset) for offset in range(50)], {"events": Source("events", "another cluster", "")}
+    async with opened(dsn) as target:
+        await target.write(batch_of(events[:25]))
+        await target.start_offsets([PARTITION], moved)
+        await target.write(replace(batch_of(events), sources=moved))
+    assert (sequences(dsn), query(dsn, "SELECT sequence FROM readings_last")) == (list(range(1, 51)), [(50,)])
+    assert (target.counts.written, target.counts.duplicates) == (50, 25)
+
+
+async def test_a_device_that_a_new_constraint_bans_blocks_nothing(dsn):
+    async with opened(dsn) as target:
+        await target.write(batch_of([event(0), event(1, device="banned")]))
+        query(dsn, "ALTER TABLE readings ADD CHECK (device <> 'banned') NOT VALID")
+        await target.write(batch_of([event(2, device="banned"), event(3, device="banned")]))
+    assert (sequences(dsn), row_count(dsn, "readings_rejected")) == ([1, 2], 2)
 
 
 async def test_a_foreign_records_edge_header_stops_nothing(dsn):

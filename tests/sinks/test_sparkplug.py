@@ -48,7 +48,8 @@ async def test_metrics_become_rows_and_historical_ones_do_not_replace_the_last(d
     assert query(dsn, fields)[:2] == [("tank/level", 5, 1), ("tank/level", -12, 2)]
     assert query(dsn, "SELECT payload FROM readings_last") == [(events[2].payload,)]
     (current,) = programs_of(page("sparkplug", {"readings": "readings"}), "sql")
-    assert [row[1:5] for row in query(dsn, current)][:2] == [
-        ("n", "tank", "level", -12),
-        ("n", "tank", "note", "\\x00"),
-    ]
+    newest = {row[2]: row[3:5] for row in query(dsn, current)}
+    assert (newest["tank/level"], newest["tank/note"]) == ((-12, None), (None, "\\x00"))
+    assert query(dsn, "SELECT count(*) FROM readings_metrics") == [(5,)]
+    metrics = "SELECT node_id, device_id, value, quality FROM readings_metrics WHERE name = 'level' ORDER BY time"
+    assert query(dsn, metrics) == [("n", "tank", 5, "good"), ("n", "tank", -12, "good")]

@@ -27,8 +27,8 @@ from tests.support.kafka_requests import PartitionView, ask, view_cluster
 from tests.support.peers import peer_is_missing, require_peer
 from tests.support.ports import free_ports
 from tests.support.processes import Process, wait_until
-from tidegate_cli.local import apache_kafka
-from tidegate_cli.local.apache_kafka import STARTED, class_archive, plan_cluster
+from tidegate_devtools.local import apache_kafka
+from tidegate_devtools.local.apache_kafka import STARTED, class_archive, plan_cluster
 from tidegate_wire.kafka.messages import MessageError
 
 ROOT: Final = Path(__file__).parents[2]

@@ -19,7 +19,7 @@ from confluent_kafka.cimpl import NewTopic
 from tests.support.kafka_requests import ClusterView, view_caught_up, view_cluster
 from tests.support.ports import free_ports
 from tests.support.processes import READY_TIMEOUT_S, TidegatePart, accepts_connections, of_threads, wait_until
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import MessageError
 

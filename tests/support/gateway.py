@@ -15,9 +15,9 @@ from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, wait_until
 from tidegate import Consumer, Event
 from tidegate.errors import UnknownStreamError
-from tidegate.verification import Verdict, Verification
-from tidegate_cli.local import topology
-from tidegate_wire.ledger import read_ledger
+from tidegate_devtools.local import topology
+from tidegate_devtools.verify.verification import Verdict, Verification
+from tidegate_sim.ledger import read_ledger
 from tidegate_wire.uplink.event import LOSS_STREAM
 
 PartName = Literal["core", "bridge", "bridge-2", "edge"]

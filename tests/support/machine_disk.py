@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 
-from tidegate_tui.feed.edges import NEARLY_FULL
+from tidegate_admin.state.edges import NEARLY_FULL
 
 _MARGIN = 0.02
 """Other tests write and delete files between an edge's report and this check."""

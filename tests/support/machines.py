@@ -22,7 +22,7 @@ from typing import Final, Self
 
 from tests.support.homes import clean_environment, private_home
 from tests.support.processes import Process, wait_until
-from tidegate_cli.contexts import Context, ContextFile
+from tidegate_admin.contexts.store import Context, ContextFile
 
 UNITS: Final = Path(__file__).parents[2] / "packaging" / "systemd"
 INSTALLED: Final = "/opt/tidegate/bin/tidegate"

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import ClassVar, Self
 
 from tests.support.ports import free_port
-from tidegate_cli.local import processes
+from tidegate_devtools.local import processes
 
 READY_TIMEOUT_S = processes.READY_TIMEOUT_S
 

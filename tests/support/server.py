@@ -2,6 +2,7 @@
 
 import os
 import re
+import select
 import shlex
 import signal
 import subprocess
@@ -38,9 +39,17 @@ class Machine:
         return self
 
     def __exit__(self, *_):
+        self.kill()
+
+    def kill(self):
+        """Kill the services, and wait until they have released their ports."""
         for file in self.root.glob("*.pid"):
             with suppress(ProcessLookupError):
-                os.kill(int(file.read_text()), signal.SIGKILL)
+                process = os.pidfd_open(int(file.read_text()))
+                signal.pidfd_send_signal(process, signal.SIGKILL)
+                select.select([process], [], [], PATIENCE_S)
+                os.close(process)
+            file.unlink()
 
     def run(self, *words):
         """Commands run in this process to save time, except those that need a real stdout or another commit's code."""

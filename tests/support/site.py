@@ -9,7 +9,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
-from tidegate_cli.local import topology
+from tidegate_devtools.local import topology
 from tidegate_runtime.address import Address
 
 DEADLINE_S = 60

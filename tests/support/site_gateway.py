@@ -9,7 +9,8 @@ from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, wait_until
-from tidegate_cli.sites import SiteOffice, enrol
+from tidegate_admin.sites.enrolment import enrol
+from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import TlsIdentity
 
@@ -32,7 +33,7 @@ class Gateway:
         self.pki = self.authority.directory
         self.nodes, self.join, self.uplink = [local() for _ in range(nodes)], local(), local()
         self.site("init", "--join", self.join, "--uplink", f"mqtts://{self.uplink}")
-        self.office = SiteOffice(self.pki)
+        self.registry = SiteRegistry(self.pki)
         voters = ",".join(f"{number}@{node}" for number, node in enumerate(self.nodes, 1))
         for number, node in enumerate(self.nodes, 1):
             own = ["--node-id", str(number), "--listen", node, "--data-dir", str(directory / f"data-{number}")]
@@ -68,7 +69,7 @@ class Gateway:
 
     def enrolled(self, name, home):
         """The identity of a site that has joined; `start(name)` runs its edge."""
-        enrol(self.office.token(name, hosts=["127.0.0.1"], hours=1), home / "tls")
+        enrol(self.registry.token(name, hosts=["127.0.0.1"], hours=1), home / "tls")
         identity = TlsIdentity(*(home / "tls" / file for file in ("site.crt", "site.key", "authority.crt")))
         links = ["--uplink", f"mqtts://{self.uplink}", "--join", self.join, "--listen", "127.0.0.1:0"]
         self.words[name] = ["edge", "--id", name, "--data-dir", str(home), *links, *tls_options(identity)]

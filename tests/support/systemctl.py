@@ -9,18 +9,40 @@ import signal
 import socket
 import subprocess
 import sys
+from collections import deque
+from contextlib import suppress
 from pathlib import Path
 
 PATIENCE_S = 300
 
 
+def running_pid(root, unit):
+    with suppress(FileNotFoundError, ProcessLookupError):
+        pid = int((root / f"{unit}.pid").read_text())
+        return 0 if select.select([os.pidfd_open(pid)], [], [], 0)[0] else pid
+    return 0
+
+
 def stop(root, unit):
-    file = root / f"{unit}.pid"
-    if file.exists():
-        process = os.pidfd_open(int(file.read_text()))
+    if pid := running_pid(root, unit):
+        process = os.pidfd_open(pid)
         signal.pidfd_send_signal(process, signal.SIGTERM)
         assert select.select([process], [], [], PATIENCE_S)[0], f"{unit} does not end"
-        file.unlink()
+    (root / f"{unit}.pid").unlink(missing_ok=True)
+
+
+def show(root, unit):
+    pid, status = running_pid(root, unit), root / f"{unit}.status"
+    sys.stdout.write(f"MainPID={pid}\nStatusText={status.read_text() if status.exists() else ''}\n")
+
+
+def statuses(notices, ended, file):
+    """Save and yield each status text of a service, until it exits."""
+    while notices in select.select([notices, ended], [], [], PATIENCE_S)[0]:
+        if text := notices.recv(8192).partition(b"STATUS=")[2]:
+            file.with_suffix(".new").write_bytes(text)
+            file.with_suffix(".new").replace(file)
+            yield text
 
 
 def start(root, unit):
@@ -37,14 +59,16 @@ def start(root, unit):
         environment["NOTIFY_SOCKET"] = f"@{notices.getsockname()[1:].decode()}"
         pid = subprocess.Popen(shlex.split(command), env=environment, stdout=log, stderr=log).pid
         (root / f"{unit}.pid").write_text(str(pid))
-        ended, notice = os.pidfd_open(pid), b""
-        while b"STATUS=ready" not in notice:
-            assert select.select([notices, ended], [], [], PATIENCE_S)[0] == [notices], f"{unit} does not start"
-            notice = notices.recv(1024)
+        reports = statuses(notices, os.pidfd_open(pid), root / f"{unit}.status")
+        assert b"ready" in reports, f"{unit} does not start"
+        if not os.fork():  # a child takes the later reports
+            os.closerange(0, 3)
+            deque(reports, 0)
+            os._exit(0)
 
 
 if __name__ == "__main__":
-    verbs = {"start": [start], "stop": [stop], "restart": [stop, start], "disable": [stop]}
+    verbs = {"start": [start], "stop": [stop], "restart": [stop, start], "disable": [stop], "show": [show]}
     for unit in (word.removesuffix(".service") for word in sys.argv[2:] if not word.startswith("-")):
         for action in (verbs | {"enable": []})[sys.argv[1]]:
             action(Path(os.environ["TIDEGATE_ROOT"]), unit)

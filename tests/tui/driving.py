@@ -6,8 +6,8 @@ from typing import Any
 
 from tests.tui import pictures
 from tests.tui.fake_feed import FakeFeed
+from tidegate_admin.state.model import Snapshot
 from tidegate_tui.app import MonitorApp
-from tidegate_tui.model import Snapshot
 
 ROOMY = (120, 34)
 SMALL = (80, 24)

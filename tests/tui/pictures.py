@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate_tui.model import (
+from tidegate_admin.state.model import (
     Alert,
     BridgeView,
     DeviceView,

@@ -8,12 +8,13 @@ import pytest
 
 from tests.support.device import Device
 from tests.support.gateway import Gateway
+from tests.support.waiting import until
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
+from tidegate_admin.state.commands import SHOWN_MAX, CommandTracker
+from tidegate_admin.state.kafka_feed import KafkaFeed
+from tidegate_admin.state.model import Source
 from tidegate_tui.app import MonitorApp
-from tidegate_tui.feed.commands import SHOWN_MAX, CommandTracker
-from tidegate_tui.feed.kafka_feed import KafkaFeed
-from tidegate_tui.model import Source
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Command, Status
 
@@ -27,12 +28,6 @@ def book_of(records):
             COMMANDS_STREAM if isinstance(one, Command) else OUTCOMES_STREAM, 0, one.time_ms, one.edge, one.encode()
         )
     return book
-
-
-async def until(holds):
-    async with asyncio.timeout(90):
-        while not holds():  # noqa: ASYNC110 # a screen tells nobody
-            await asyncio.sleep(0.05)
 
 
 async def shows(app, words):

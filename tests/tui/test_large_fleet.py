@@ -5,13 +5,13 @@ from dataclasses import replace
 
 import pytest
 
+from tests.admin.state.states import NOW_MS, NOW_S, STREAM, last_will, report, status_report
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, feed_of, monitor, screen_text
-from tests.tui.feed.states import NOW_MS, NOW_S, STREAM, last_will, presence, report
-from tidegate_tui.feed.edges import ESTIMATES_AT_ONCE
-from tidegate_tui.feed.integrity import AuditResult
-from tidegate_tui.feed.state import FeedState
-from tidegate_tui.feed.watches import WatchSchedule
+from tidegate_admin.state.edges import ESTIMATES_AT_ONCE
+from tidegate_admin.state.integrity import AuditResult
+from tidegate_admin.state.tracker import FeedState
+from tidegate_admin.state.watches import WatchSchedule
 from tidegate_wire.uplink.event import BRIDGES_STREAM
 
 QUIET = {"watched": False, "interval_ms": 6 * 3_600_000}
@@ -37,17 +37,17 @@ def test_edges_are_asked_while_they_stay_on_the_screen():
 
 def test_only_an_edge_that_was_asked_is_expected_to_answer(state):
     for name in ("asked", "other"):
-        report(state, presence(name, **QUIET), NOW_MS)
+        report(state, status_report(name, **QUIET), NOW_MS)
     state.asked_edges(["asked"], "", NOW_MS)
     assert [edge.state for edge in state.snapshot(NOW_MS + 20_000, NOW_S).edges] == ["silent", "online"]
     state.asked_edges([], "", NOW_MS + 60_000)
     assert [edge.state for edge in state.snapshot(NOW_MS + 60_000, NOW_S).edges] == ["silent", "online"]
-    report(state, presence("asked", time_ms=NOW_MS + 61_000, **QUIET), NOW_MS + 61_000)
+    report(state, status_report("asked", time_ms=NOW_MS + 61_000, **QUIET), NOW_MS + 61_000)
     assert state.snapshot(NOW_MS + 61_000, NOW_S).alerts == ()
 
 
 def test_the_rates_of_the_overview_include_edges_that_are_not_watched(state):
-    report(state, presence("quiet", **QUIET), NOW_MS)
+    report(state, status_report("quiet", **QUIET), NOW_MS)
     for at_ms, events in ((NOW_MS - 5_000, 0), (NOW_MS, 5_000)):
         state.take_report(BRIDGES_STREAM, "b", json.dumps({"events": events, "time_ms": at_ms}).encode(), at_ms)
     assert [hop.rate_per_s for hop in state.snapshot(NOW_MS, NOW_S).hops[:3]] == [1_000] * 3
@@ -55,21 +55,21 @@ def test_the_rates_of_the_overview_include_edges_that_are_not_watched(state):
 
 def test_after_a_large_outage_every_edge_gets_its_estimate_in_turn(state):
     for number in range(2 * ESTIMATES_AT_ONCE):
-        report(state, presence(f"edge-{number}", received_events=3_600), NOW_MS)
+        report(state, status_report(f"edge-{number}", received_events=3_600), NOW_MS)
         report(state, last_will(f"edge-{number}"), NOW_MS)
     state.snapshot(NOW_MS + 100_000, NOW_S)
     assert {edge.held_events for edge in state.snapshot(NOW_MS + 100_001, NOW_S).edges} == {100}
 
 
 def test_no_more_events_are_shown_as_read_than_the_edge_reported(state):
-    report(state, presence("a", stored=419, freed=415), NOW_MS)
+    report(state, status_report("a", stored=419, freed=415), NOW_MS)
     state.audited = (AuditResult(edge="a", stream=STREAM, read=432, read_from=1, read_to=432),)
     (row,) = state.snapshot(NOW_MS, NOW_S).integrity
     assert (row.acknowledged, row.committed, row.read, row.read_to, row.read_after_report) == (419, 415, 415, 415, 17)
 
 
 def test_complete_up_to_stands_still_while_an_edge_is_offline(state):
-    report(state, presence("a", stored=5, freed=5, complete_ms=NOW_MS - 300), NOW_MS)
+    report(state, status_report("a", stored=5, freed=5, complete_ms=NOW_MS - 300), NOW_MS)
     report(state, last_will("a"), NOW_MS + 60_000)
     report(state, last_will("never-reported"), NOW_MS)
     assert state.snapshot(NOW_MS + 90_000, NOW_S).complete_up_to_ms == {"a": NOW_MS - 300, "never-reported": None}

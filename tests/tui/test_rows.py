@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
-from tidegate_tui import units
+from tidegate_admin import units
 from tidegate_tui.export import quoted
 from tidegate_tui.symbols import ASCII, UNICODE, Symbols
 from tidegate_tui.text import fitted, safe_text

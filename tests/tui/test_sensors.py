@@ -8,19 +8,19 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.admin.state.states import cluster, topic
 from tests.tui import pictures
 from tests.tui.driving import SMALL, feed_of, monitor, screen_text
-from tests.tui.feed.states import cluster, topic
 from tests.tui.pictures import NOW_MS
 from tests.tui.tail.scripted import HOSTILE, event
-from tidegate.kafka_admin import Place
+from tidegate.event import StreamPartition
+from tidegate_admin.state.cluster import StreamTracker
+from tidegate_admin.state.readers import RECENT_EVENTS, recent_offsets
 from tidegate_tui.events.event_text import columns_for, row_line
 from tidegate_tui.events.fields import value_text
 from tidegate_tui.events.plot import plot_lines
 from tidegate_tui.events.sensors import HISTORY_VALUES, SensorIndex, SensorKey
 from tidegate_tui.events.series import Point, RangeSeries
-from tidegate_tui.feed.cluster import StreamTracker
-from tidegate_tui.feed.readers import RECENT_EVENTS, recent_offsets
 from tidegate_tui.symbols import UNICODE
 from tidegate_tui.text import plain
 
@@ -56,6 +56,13 @@ def test_sensors_are_told_apart_by_site_device_topic_and_field():
         "north door value": "open",
         "north boiler temperature": 71.3,
     }
+
+
+def test_states_and_quoted_numbers_are_plotted_and_values_of_bad_quality_are_not():
+    index = SensorIndex()
+    index.add(map(reading, ["ON", b"off\0", {"value": "21.5"}, {"value": 0, "quality": "Bad"}]))
+    sensors = {sensor.key.field: (sensor.value, sensor.history) for sensor in index.sensors()}
+    assert sensors["value"] == ("bad quality", (1, 0, 21.5))
 
 
 def test_a_copy_of_a_latest_value_outranks_the_backlog_until_that_has_caught_up():
@@ -116,8 +123,8 @@ def test_a_row_of_tail_shows_the_site_and_the_value_at_80_columns():
 def test_the_list_starts_with_the_recent_events_of_every_partition():
     streams = StreamTracker()
     streams.describe(cluster(topic("events", 3)), NOW_MS)
-    ends = {Place("events", 0): 10**6, Place("events", 1): 50, Place("events", 2): 0}
-    streams.read(ends, {Place("events", 1): 40}, 0.0, NOW_MS)
+    ends = {StreamPartition("events", 0): 10**6, StreamPartition("events", 1): 50, StreamPartition("events", 2): 0}
+    streams.read(ends, {StreamPartition("events", 1): 40}, 0.0, NOW_MS)
     assert recent_offsets("events", streams, {}) == {0: 10**6 - RECENT_EVENTS + 10, 1: 40, 2: 0}
     assert recent_offsets("events", streams, {0: 999_999, 1: 60}) == {0: 999_999, 1: 60, 2: 0}
 

@@ -11,7 +11,7 @@ from textual.dom import DOMNode
 
 from tests.tui import pictures
 from tests.tui.driving import ROOMY, feed_of, monitor
-from tidegate_tui import units
+from tidegate_admin import units
 
 
 async def test_of_500_edges_only_those_that_are_seen_are_written_out(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -203,6 +203,22 @@ def test_a_death_counts_only_for_the_connection_that_it_belongs_to():
     assert (death.stale, death.time_ms) == ({"": ("n", "bdSeq"), "a": ("m",)}, site.time_ms)
 
 
+@pytest.mark.parametrize("in_birth", ["bdSeq", "bdseq", "Node Info/bdSeq"])
+@pytest.mark.parametrize(
+    ("name", "alias", "kind"),
+    [("bdSeq", None, int), ("BDSEQ", None, str), ("bd_seq", None, float), (None, 9, int), (None, None, int)],
+)
+def test_a_death_is_recognised_however_it_names_its_connection(in_birth, name, alias, kind):
+    site = Site(archive := BirthArchive())
+    site.publish("NBIRTH", [Metric(in_birth, "Int64", 4, alias=9), Metric("other/node/bdSeq", "Int64", 3)])
+    datatype = {int: "UInt64", str: "String", float: "Double"}[kind]
+    others = [Metric("reason", "Int64", 3)] if name or alias else []
+    earlier, own = (site.publish("NDEATH", [*others, Metric(name, datatype, kind(n), alias=alias)]) for n in (3, 4))
+    assert read_alone(archive, earlier).stale is None
+    assert read_alone(archive, own).stale is not None
+    assert read_alone(archive, site.publish("NDEATH", [])).stale is not None
+
+
 def test_a_site_that_floods_births_does_not_displace_another_site():
     archive = BirthArchive(bytes_max=20_000)
     quiet, flooding = Site(archive, "quiet"), Site(archive, "flooding")

@@ -19,9 +19,10 @@ from textual.pilot import Pilot
 from textual.screen import ModalScreen, Screen
 from textual.widget import AwaitMount
 
+from tidegate_admin.state.feed import Feed
+from tidegate_admin.state.model import LinkState, Snapshot
 from tidegate_tui import gc_schedule, symbols
 from tidegate_tui.context import MonitorContext
-from tidegate_tui.model import Feed, LinkState, Snapshot
 from tidegate_tui.navigation import SCREENS, ScreenEntry, open_screen
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.themes import DEFAULT_THEME, THEMES, AsciiFilter
@@ -32,8 +33,8 @@ from tidegate_wire.errors import UnreachableError
 
 def palette_commands(app: MonitorApp) -> Iterator[SystemCommand]:
     """Yield all palette commands, in the order in which they are listed before anything is typed."""
-    for place in SCREENS:
-        yield SystemCommand(f"Go to {place.title}", f"{place.about} (key {place.key})", partial(app.go_to, place.name))
+    for entry in SCREENS:
+        yield SystemCommand(f"Go to {entry.title}", f"{entry.about} (key {entry.key})", partial(app.go_to, entry.name))
     screen = app.monitor_screen
     if screen is not None:
         yield SystemCommand("Copy", "Copy the selection to the clipboard (key c)", screen.action_copy)
@@ -85,7 +86,7 @@ class MonitorApp(App[None]):
     TITLE = "Tidegate"
     CSS_PATH = "monitor.tcss"
     BINDINGS: ClassVar[list[BindingType]] = [
-        *[Binding(place.key, f"open('{place.name}')", place.title, show=False) for place in SCREENS],
+        *[Binding(entry.key, f"open('{entry.name}')", entry.title, show=False) for entry in SCREENS],
         Binding("q", "quit", "Quit", tooltip="Quit the monitor"),
         Binding("ctrl+q", "quit", "Quit", show=False),
     ]
@@ -116,8 +117,8 @@ class MonitorApp(App[None]):
             self.register_theme(own)
         self.theme = theme
         self.set_class(ascii_only, "-ascii")
-        for place in SCREENS:
-            self.add_mode(place.name, partial(_make_screen, place, self.context))
+        for entry in SCREENS:
+            self.add_mode(entry.name, partial(_make_screen, entry, self.context))
 
     def switch_mode(self, mode: str) -> AwaitMount:
         """Show another screen.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import json
 import os
 import shlex
@@ -13,14 +11,12 @@ from pathlib import Path, PurePath
 from typing import TypeAlias
 
 from tidegate.event import Event
-from tidegate_tui.model import TailFrom
+from tidegate_admin.state.feed import TailFrom
+from tidegate_runtime.csv_tables import csv_text
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 
 # Tables as files: JSONL or CSV, by the name's ending.
-
-_FORMULA_SIGNS = ("=", "+", "-", "@", "\t", "\r")
-"""The characters that start a formula in a spreadsheet. A name that a device chose must never run as one."""
 
 
 Scalar: TypeAlias = str | int | float | bool | None
@@ -45,11 +41,7 @@ def export_text(export: Export, name: str) -> tuple[str, int]:
     rows = list(export.rows)
     match PurePath(name).suffix:
         case ".csv":
-            file = io.StringIO()
-            table = csv.writer(file)
-            table.writerow(export.columns)
-            table.writerows([_csv_value(value) for value in row] for row in rows)
-            return file.getvalue(), len(rows)
+            return csv_text([export.columns, *rows], line_end="\r\n"), len(rows)
         case ".jsonl":
             return "".join(json.dumps(dict(zip(export.columns, row, strict=True))) + "\n" for row in rows), len(rows)
         case _:
@@ -77,12 +69,6 @@ def write_export(export: Export, name: str) -> str:
 def rows_in_words(count: int) -> str:
     """`1 row`, `12 rows`."""
     return f"{count:,} {'row' if count == 1 else 'rows'}"
-
-
-def _csv_value(value: Scalar) -> Scalar:
-    if isinstance(value, str) and value.startswith(_FORMULA_SIGNS):
-        return "'" + value
-    return "" if value is None else value
 
 
 # Shell commands that show the selection outside the monitor.
@@ -117,8 +103,8 @@ def edge_list_command(core: str) -> str:
 def device_command(core: str, stream: str, edge: str, device: str) -> str:
     """Return a command that follows a device's events."""
     read = _line("tidegate", "tail", stream, "--core", core, "--json")
-    wanted = ("--arg", "edge", edge, "--arg", "device", device, "select(.edge == $edge and .device == $device)")
-    return f"{read} | {_line('jq', '-c', *wanted)}"
+    requested = ("--arg", "edge", edge, "--arg", "device", device, "select(.edge == $edge and .device == $device)")
+    return f"{read} | {_line('jq', '-c', *requested)}"
 
 
 def stream_command(core: str, stream: str) -> str:

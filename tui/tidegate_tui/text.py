@@ -111,11 +111,11 @@ def plain(line: Line) -> str:
 def cut_line(line: Line, width: int, ellipsis: str) -> Line:
     """The line in at most `width` cells, with an ellipsis where it was cut."""
     left = width
-    for place, piece in enumerate(line):
+    for index, piece in enumerate(line):
         length = cell_len(piece.text)
-        more = any(later.text for later in line[place + 1 :])
+        more = any(later.text for later in line[index + 1 :])
         if length > left or (length == left and more):
             last = piece._replace(text=set_cell_size(piece.text, max(0, left - 1)) + (ellipsis if left > 0 else ""))
-            return (*line[:place], last)
+            return (*line[:index], last)
         left -= length
     return line

@@ -12,12 +12,9 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import replace
-from datetime import timedelta
 from typing import Final
 
 import structlog
-from kio.static.primitive import i32Timedelta
 
 from tidegate_bridge.commands.clock import CommandClock
 from tidegate_bridge.commands.ledger import COMMANDS_KEPT_MS, OUTCOMES_KEPT_MS, CommandLedger, Stage
@@ -29,6 +26,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import SkipLog
 from tidegate_bridge.status.edge_roster import EDGES_MAX
 from tidegate_runtime.boot_clock import BootClock
+from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
@@ -112,9 +110,8 @@ class _Cursor:
             if self.stream == OUTCOMES_STREAM:
                 self.restored_ms = max(self.restored_ms, await self._client.restored_ms(connection))
         start = self.position if last is None else Offset(last.offset)
-        request = api.fetch_request(self.stream, self._partition, start, BATCH_BYTES)
-        request = replace(request, max_wait=i32Timedelta.parse(timedelta(milliseconds=wait_ms)))
-        fetched = api.read_fetched(await connection.call(request))
+        request = fetch_request(self.stream, self._partition, start, BATCH_BYTES, wait_ms=wait_ms)
+        fetched = read_fetched(await connection.call(request))
         if fetched.error_code is ErrorCode.offset_out_of_range:
             earliest = await self._client.earliest_offset(self.stream, self._partition)
             if earliest <= start:

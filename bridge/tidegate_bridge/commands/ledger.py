@@ -229,7 +229,7 @@ class CommandLedger:
         told = {outcome.id for outcome in poll.outcomes}
         commands: list[Command] = []
         bytes_max, size_bytes = poll.bytes_max - _REPLY_OVERHEAD_BYTES, 0
-        with closing(self._wanted(edge, poll.again_after, now_ms)) as rows:
+        with closing(self._requested(edge, poll.again_after, now_ms)) as rows:
             for name, stage, fields in rows:
                 if name in told:
                     continue
@@ -263,7 +263,7 @@ class CommandLedger:
             held=self._count(edge, Stage.AT_EDGE),
         )
 
-    def _wanted(self, edge: str, again_after: str | None, now_ms: int) -> sqlite3.Cursor:
+    def _requested(self, edge: str, again_after: str | None, now_ms: int) -> sqlite3.Cursor:
         """Select the commands to send, by channel and then in the order written. Every bridge gets the same order."""
         after = self._db.execute("SELECT channel, number FROM commands WHERE edge = ? AND id = ?", (edge, again_after))
         rows = _WAITING if again_after is None else _HELD

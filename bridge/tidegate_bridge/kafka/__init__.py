@@ -2,8 +2,7 @@
 
 It keeps to the public protocol, so that the core may be this project's or any Apache Kafka from 2.4 on.
 
-    api.py           the requests and responses other than Produce, and who leads which partition (sans-IO)
-    produce.py       Produce by hand: the batch's bytes are passed on, not copied into a message
+    api.py           the requests that only the bridge sends (sans-IO)
     limits.py        what the cluster limits, asked before the first batch
-    client.py        connections whose versions fit, reconnects, metadata refresh
+    client.py        the runtime's cluster client, with channels for batches and the creation of missing topics
 """

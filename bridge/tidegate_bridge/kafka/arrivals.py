@@ -1,8 +1,13 @@
 """Remembers when a stream's offsets arrived, and works out which of them are past their retention. No I/O.
 
 Each record of `tidegate.arrivals` is a checkpoint: the end offsets of one topic, read before the record was written.
-The cluster gives the record its timestamp. So every checkpoint is true on its own, whichever bridge wrote it and
-whatever that bridge's clock says. If a checkpoint is lost or overwritten, records are only kept for longer.
+A checkpoint has the times of two independent clocks, and it expires only when both agree:
+
+- The cluster's wall clock, which gives the record its timestamp.
+- The running time of the bridges. They count it with their monotonic clocks, and pass it on in the same stream. A
+  bridge's wall clock would not be independent, because a bridge may share a machine or a time server with the cluster.
+
+If a checkpoint is lost or overwritten, records are only kept for longer.
 """
 
 from __future__ import annotations
@@ -10,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
@@ -23,16 +28,29 @@ SLOTS: Final = 64
 """The most checkpoints of one stream. A checkpoint's key is `STREAM/SLOT`, so compaction bounds their number."""
 
 CLOCK_KEY: Final = "clock"
-"""The key of the records that a bridge writes only to learn the cluster's time."""
+"""The key of the records with which a bridge passes the running time on, and learns the cluster's time."""
+
+STEP_MS_MAX: Final = 120_000
+"""The most running time that one step counts. A bridge that was disconnected must not get ahead of the others."""
+
+SKEW_MS_MIN: Final = 5_000
+"""The nodes' clocks differ a little, so a step back of less than this, or than a checkpoint interval, is tolerated."""
+
+
+class Moment(NamedTuple):
+    """A point in time by both clocks."""
+
+    cluster_ms: int
+    running_ms: int
 
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """Every record below `ends` arrived in the topic with this id before `time_ms`."""
+    """Every record below `ends` arrived in the topic with this id before `time`."""
 
     topic_id: str
     ends: tuple[int, ...]
-    time_ms: int
+    time: Moment
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,12 +62,20 @@ class Retained:
     retention_ms: int
     partitions: int
 
+    @property
+    def interval_ms(self) -> int:
+        """The time between two checkpoints."""
+        return max(INTERVAL_MS_MIN, self.retention_ms // CHECKPOINTS_PER_RETENTION)
+
 
 class Arrivals:
-    """The checkpoints that were read from `tidegate.arrivals`."""
+    """The checkpoints and the running time that were read from `tidegate.arrivals`."""
 
     def __init__(self) -> None:
-        self._slots: dict[str, dict[int, Checkpoint]] = {}
+        self._slots: dict[str, dict[int, Checkpoint | None]] = {}
+        """None stands for a checkpoint that is not trusted, and is still to be deleted."""
+        self._running_ms = 0
+        self._monotonic_ms: int | None = None
 
     @property
     def streams(self) -> set[str]:
@@ -60,7 +86,18 @@ class Arrivals:
         """Return the keys of a stream's checkpoints."""
         return [f"{stream}/{slot}" for slot in self._slots.get(stream, ())]
 
-    def learn(self, record: Record) -> None:
+    def running_ms(self, monotonic_ms: int) -> int:
+        """Advance the running time to now, and return it."""
+        if self._monotonic_ms is not None:
+            self._running_ms += min(monotonic_ms - self._monotonic_ms, STEP_MS_MAX)
+        self._monotonic_ms = monotonic_ms
+        return self._running_ms
+
+    def clock_record(self, monotonic_ms: int) -> bytes:
+        """Return the value for `CLOCK_KEY`."""
+        return to_json({"running_ms": self.running_ms(monotonic_ms)})
+
+    def learn(self, record: Record, monotonic_ms: int) -> None:
         """Apply a record.
 
         Raises:
@@ -68,48 +105,73 @@ class Arrivals:
         """
         key = (record.key or b"").decode(errors="replace")
         if key == CLOCK_KEY:
+            self._learn_time(from_json(record.value or b"{}", "clock"), monotonic_ms)
             return
         stream, _, slot = key.rpartition("/")
         if slot not in map(str, range(SLOTS)):
             raise UplinkMessageError("the key is not STREAM/SLOT")
         slots = self._slots.setdefault(stream, {})
-        slots.pop(int(slot), None)
-        if record.value is None or record.timestamp_ms <= 0:  # a bridge writes 0, and the cluster must replace it
+        if record.value is None:
+            slots.pop(int(slot), None)
             return
+        slots[int(slot)] = None
         fields = from_json(record.value, "checkpoint")
-        ends = tuple(get(fields, "end_offsets", list))
+        # Format 1 has the time of only one clock. A bridge writes the timestamp 0, and the cluster must replace it.
+        if "running_ms" not in fields or record.timestamp_ms <= 0:
+            return
+        ends = tuple(get(fields, "ends", list))
         if not all(type(end) is int and 0 <= end < 2**63 for end in ends):
-            raise UplinkMessageError("end_offsets is not a list of offsets")
-        slots[int(slot)] = Checkpoint(get(fields, "topic_id", str), ends, record.timestamp_ms)
+            raise UplinkMessageError("ends is not a list of offsets")
+        time = Moment(record.timestamp_ms, self._learn_time(fields, monotonic_ms))
+        slots[int(slot)] = Checkpoint(get(fields, "topic_id", str), ends, time)
 
-    def is_due(self, stream: Retained, now_ms: int) -> bool:
-        """Whether the stream's newest checkpoint is old enough to take another."""
-        interval_ms = max(INTERVAL_MS_MIN, stream.retention_ms // CHECKPOINTS_PER_RETENTION)
-        return all(abs(now_ms - one.time_ms) >= interval_ms for one in self._of(stream).values())
+    def _learn_time(self, fields: dict[str, Any], monotonic_ms: int) -> int:
+        running_ms: int = get(fields, "running_ms", int, 0)
+        if not 0 <= running_ms < 2**53:
+            raise UplinkMessageError("running_ms is not a duration")
+        self._running_ms = max(self.running_ms(monotonic_ms), running_ms)
+        return running_ms
 
-    def checkpoint(self, stream: Retained, ends: Mapping[int, int], now_ms: int) -> dict[str, bytes | None]:
-        """Return the records that note these end offsets. A partition without a leader may be missing from `ends`."""
+    def distrust(self, stream: Retained, ends: Mapping[int, int], now: Moment) -> str:
+        """Drop all checkpoints of a stream if time or an offset has gone backwards. Return which, or an empty string.
+
+        `ends` must have been read after the checkpoints. A partition without a leader may be missing from it.
+        """
+        known = self._of(stream).values()
+        back_ms = max((one.time.cluster_ms - now.cluster_ms for one in known), default=0)
+        if back_ms > max(SKEW_MS_MIN, stream.interval_ms):
+            reason = f"the cluster's clock has gone back by at least {back_ms // 1000} s"
+        elif any(ends.get(partition, end) < end for one in known for partition, end in enumerate(one.ends)):
+            reason = "the end offset of a partition has gone back"  # so new records get offsets that are covered
+        else:
+            return ""
+        self._slots[stream.name] = dict.fromkeys(self._slots[stream.name])
+        return reason
+
+    def checkpoint(self, stream: Retained, ends: Mapping[int, int], now: Moment) -> dict[str, bytes | None]:
+        """Return the records that note these end offsets if that is due, and that delete untrusted checkpoints."""
         known = self._of(stream)
-        # After a truncation, such as a restore, new records get offsets that old checkpoints cover.
-        truncated = [
-            slot
-            for slot, one in known.items()
-            if any(ends.get(partition, end) < end for partition, end in enumerate(one.ends))
-        ]
-        records: dict[str, bytes | None] = {f"{stream.name}/{slot}": None for slot in truncated}
-        ordered = sorted((one.time_ms, slot) for slot, one in known.items() if slot not in truncated)
+        records: dict[str, bytes | None] = {
+            f"{stream.name}/{slot}": None for slot in self._slots.get(stream.name, ()) if slot not in known
+        }
+        ordered = sorted((one.time.running_ms, slot) for slot, one in known.items())
+        if ordered and now.running_ms - ordered[-1][0] < stream.interval_ms:
+            return records
         newest = dict(enumerate(known[ordered[-1][1]].ends)) if ordered else {}
         offsets = [ends.get(partition, newest.get(partition, 0)) for partition in range(stream.partitions)]
         if any(offset > newest.get(partition, 0) for partition, offset in enumerate(offsets)):
-            slot = _free_slot(ordered, now_ms - stream.retention_ms)
-            records[f"{stream.name}/{slot}"] = to_json({"topic_id": stream.topic_id, "end_offsets": offsets})
+            is_covered = len(ordered) > 1 and _has_expired(known[ordered[1][1]], stream, now)
+            slot = ordered[0][1] if is_covered else _free_slot(ordered)
+            # A bridge that knows only format 1 reads `end_offsets`. It trusts one clock, so it gets nothing to delete.
+            value = {"topic_id": stream.topic_id, "ends": offsets, "running_ms": now.running_ms, "end_offsets": []}
+            records[f"{stream.name}/{slot}"] = to_json(value)
         return records
 
-    def expired(self, stream: Retained, now_ms: int) -> dict[int, int]:
+    def expired(self, stream: Retained, now: Moment) -> dict[int, int]:
         """Return for each partition the offset below which all records are past their retention, unless that is 0."""
         offsets: dict[int, int] = {}
         for one in self._of(stream).values():
-            if one.time_ms + stream.retention_ms <= now_ms:
+            if _has_expired(one, stream, now):
                 for partition, end in enumerate(one.ends[: stream.partitions]):
                     if end > offsets.get(partition, 0):
                         offsets[partition] = end
@@ -117,13 +179,16 @@ class Arrivals:
 
     def _of(self, stream: Retained) -> dict[int, Checkpoint]:
         """A checkpoint of an earlier topic with this name, or one that was mirrored from another cluster, is void."""
-        return {slot: one for slot, one in self._slots.get(stream.name, {}).items() if one.topic_id == stream.topic_id}
+        slots = self._slots.get(stream.name, {})
+        return {slot: one for slot, one in slots.items() if one is not None and one.topic_id == stream.topic_id}
 
 
-def _free_slot(ordered: list[tuple[int, int]], expired_ms: int) -> int:
+def _has_expired(checkpoint: Checkpoint, stream: Retained, now: Moment) -> bool:
+    return all(now_ms - then_ms >= stream.retention_ms for now_ms, then_ms in zip(now, checkpoint.time, strict=True))
+
+
+def _free_slot(ordered: list[tuple[int, int]]) -> int:
     """Choose a slot, given the time and the slot of each checkpoint, oldest first."""
-    if len(ordered) > 1 and ordered[1][0] <= expired_ms:  # the second has expired too, and covers the first
-        return ordered[0][1]
     if unused := set(range(SLOTS)) - {slot for _, slot in ordered}:
         return min(unused)
     # The retention was raised. Give up the checkpoint whose records the next one covers soonest.

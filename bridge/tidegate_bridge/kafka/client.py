@@ -1,4 +1,4 @@
-"""Connects the bridge to the core's nodes, and tracks which node leads each partition."""
+"""Adds what only the bridge needs to the cluster client: channels for batches, missing topics, and frozen leaders."""
 
 from __future__ import annotations
 
@@ -14,20 +14,29 @@ import structlog
 
 from tidegate_bridge.errors import Backoff, Chance, CoreRefused, CoreTooOld, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
-from tidegate_bridge.kafka.api import ClusterView
 from tidegate_bridge.kafka.limits import ClusterLimits, node_setting, read_node_settings
-from tidegate_bridge.kafka.produce import ProduceResult, decode_produce_response, encode_produce
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_runtime.address import Address
-from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection, diagnosed
-from tidegate_runtime.kafka_client.conversation import ApiMissing, LoginRefused
+from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.cluster import OVERDUE_S, ClusterClient
+from tidegate_runtime.kafka_client.connection import ClientOptions, KafkaConnection
+from tidegate_runtime.kafka_client.conversation import LoginRefused
+from tidegate_runtime.kafka_client.fetch import Fetched, fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login
-from tidegate_runtime.kafka_client.stream_creation import Answer, create_with_safeguards
+from tidegate_runtime.kafka_client.metadata import ClusterInfo, TopicInfo
+from tidegate_runtime.kafka_client.offsets import EARLIEST, LATEST, offsets_request
+from tidegate_runtime.kafka_client.produce import ACKS_ALL, ProduceResult
+from tidegate_runtime.kafka_client.stream_creation import (
+    Answer,
+    create_topic_request,
+    create_with_safeguards,
+    read_created,
+)
+from tidegate_runtime.kafka_client.topic_settings import StreamOptions
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset, ProducerEpoch, ProducerId
-from tidegate_wire.kafka import topic_settings
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
-from tidegate_wire.kafka.topic_settings import StreamOptions
 
 THROTTLE_TOLD_INTERVAL_S: Final = 600.0
 
@@ -60,35 +69,24 @@ class ProducerConnection(KafkaConnection):
         return connection
 
     def produce(
-        self, topic: str, partition: int, batch: bytes | memoryview, timeout_ms: int
+        self, topic: str, partition: int, batch: bytes | memoryview, timeout_ms: int, acks: int = ACKS_ALL
     ) -> asyncio.Future[ProduceResult]:
-        """Send one record batch now. The future fails with `CoreUnreachable` if the batch's fate is unknown."""
+        """Send one record batch now, and remember its partition."""
         if not self.conversation.waiting:
             self.partitions.clear()
         self.partitions.add((topic, partition))
-        correlation_id = self.conversation.next_correlation_id()
-        head = encode_produce(
-            correlation_id,
-            self.options.client_id.encode(),
-            topic.encode(),
-            partition=partition,
-            batch_bytes=len(batch),
-            timeout_ms=timeout_ms,
-        )
-        return self.send([head, batch], correlation_id, self._read_produced)
+        return super().produce(topic, partition, batch, timeout_ms, acks)
 
-    def _read_produced(self, frame: memoryview) -> ProduceResult:
-        throttle_ms = int.from_bytes(frame[-4:], signed=True)  # the last field
-        if throttle_ms > 0:
-            self.throttled(throttle_ms)
-            if self.heard_at - self._throttle_told_at > THROTTLE_TOLD_INTERVAL_S:
-                self._throttle_told_at = self.heard_at
-                _log.warning(
-                    "core_limit",
-                    limit=f"{self.address} throttles this bridge, for {throttle_ms} ms now: events wait at the edges",
-                    remedy="raise the user's producer_byte_rate, or the cluster's throughput",
-                )
-        return decode_produce_response(frame)
+    def throttled(self, throttle_ms: int) -> None:
+        """Note the pause, and log it now and then."""
+        super().throttled(throttle_ms)
+        if self.heard_at - self._throttle_told_at > THROTTLE_TOLD_INTERVAL_S:
+            self._throttle_told_at = self.heard_at
+            _log.warning(
+                "core_limit",
+                limit=f"{self.address} throttles this bridge, for {throttle_ms} ms now: events wait at the edges",
+                remedy="raise the user's producer_byte_rate, or the cluster's throughput",
+            )
 
 
 CLIENT_ID: Final = "tidegate-bridge"
@@ -98,8 +96,6 @@ FETCH_BYTES_MAX: Final = 1024 * 1024
 """The size of one Fetch of a compacted topic at start-up. It holds some ten thousand small records."""
 TOPIC_CREATION_TIMEOUT_MS: Final = 10_000
 """The timeout from CreateTopics until each partition has a leader. A healthy cluster takes well under a second."""
-OVERDUE_S: Final = 1.0
-"""After this long without a response, the client asks other nodes who leads, because a frozen node reports nothing."""
 
 BATCH_CHANNELS: Final = 8
 """The connections to each node that carry edges' batches. The bridge's own requests use channel 0.
@@ -123,8 +119,8 @@ _RESTORED: Final = "tidegate.restored.ms"
 R = TypeVar("R")
 
 
-class KafkaClient:
-    """A Kafka client that bootstraps from any node of the core. All methods must run in one event loop."""
+class KafkaClient(ClusterClient[ProducerConnection]):
+    """The bridge's client of the core. All methods must run in one event loop."""
 
     def __init__(
         self,
@@ -135,31 +131,40 @@ class KafkaClient:
         login: Login | None = None,
         batch_bytes_max: int = 1_000_000,
     ) -> None:
+        login = login or Login()
+        super().__init__(
+            bootstrap,
+            login,
+            connect=self._connect,
+            pause_s=lambda failures: RECONNECT.delay_ms(failures, chance) / 1000,
+            is_patient=True,
+            chance=chance,
+        )
         self._diagnosed: set[Address] = set()
-        self._bootstrap = tuple(bootstrap)
         self._options = ClientOptions(
             client_id=CLIENT_ID,
-            login=login or Login(),
+            login=login,
             connect_timeout_ms=CONNECT_TIMEOUT_MS,
             request_timeout_ms=request_timeout_ms,
         )
         self.limits = ClusterLimits(batch_bytes_max)
         self.before_use: Callable[[], Awaitable[None]] | None = None
         """Awaited before topics are looked up for use. It raises `CoreUnreachable` to keep the bridge off them."""
+        self.after_creation: Callable[[], Awaitable[None]] | None = None
+        """Awaited when this client has created topics."""
         self.inherited_restored_ms = 0
         """When a cluster from which the gateway has moved here was restored from a backup."""
         self._request_timeout_ms = request_timeout_ms
-        self._chance = chance
-        self._view = ClusterView()
-        self._pool = ConnectionPool(self._connect, lambda failures: RECONNECT.delay_ms(failures, chance) / 1000)
         self._failures: dict[Address, tuple[str, int]] = {}
         """For each node that can't be connected to, the last reason and the number of failures in a row."""
         self._batch_channels = 1
         self._producer_id_requests = itertools.count()
         self._producer_id_turns = asyncio.Semaphore(PRODUCER_IDS_AT_ONCE)
         self._watch: asyncio.Task[None] | None = None
-        self._metadata = SharedRequest(self._refresh)
-        self._topic_ids = SharedRequest(self._ask_for_topic_ids)
+        self._metadata: SharedRequest[str, ClusterInfo] = SharedRequest(lambda topics: self.describe(set(topics)))
+        self._topic_ids: SharedRequest[str, ClusterInfo] = SharedRequest(
+            lambda topics: self.describe_with_ids(sorted(set(topics)))
+        )
 
     async def close(self) -> None:
         """Close every connection; requests without an answer fail."""
@@ -168,7 +173,7 @@ class KafkaClient:
         if self._watch is not None:
             self._watch.cancel()
             await asyncio.gather(self._watch, return_exceptions=True)
-        await self._pool.close()
+        await super().close()
 
     @property
     def connections(self) -> int:
@@ -177,16 +182,7 @@ class KafkaClient:
 
     def nodes(self) -> list[Address]:
         """Return the addresses of the nodes in the newest metadata."""
-        return self._view.addresses()
-
-    @property
-    def cluster_id(self) -> str:
-        """The cluster id. It is empty before the first metadata, or if the cluster has none."""
-        return self._view.cluster_id
-
-    def partition_count(self, topic: str) -> int | None:
-        """How many partitions `topic` had when it was last looked up; None if it never was."""
-        return self._view.partition_count(topic)
+        return list(self.addresses.values())
 
     def batch_channel(self, producer_id: int, partition: int) -> int:
         """Return the channel for a producer's batches to a partition. They all use the same one, to stay in order."""
@@ -194,7 +190,7 @@ class KafkaClient:
 
     def ready_leader(self, topic: str, partition: int, channel: int) -> ProducerConnection | None:
         """An open connection with room to write to the partition's leader, if there is one now."""
-        address = self._view.leader(topic, partition)
+        address = self.leader_address(topic, partition)
         connection = None if address is None else self._pool.ready((address, channel))
         return connection if connection is not None and connection.writable else None
 
@@ -205,40 +201,29 @@ class KafkaClient:
             CoreUnreachable: there is no leader, or it can't be connected to.
             CoreRefused: the core says that there is no such topic.
         """
-        address = self._view.leader(topic, partition)
+        address = self.leader_address(topic, partition)
         if address is None:
-            metadata = (await self.refresh([topic])).topics.get(topic)
-            address = self._view.leader(topic, partition)
+            code = (await self.refresh([topic])).errors.get(topic)
+            address = self.leader_address(topic, partition)
             if address is None:
-                if metadata is not None and metadata.error_code is not ErrorCode.none:
-                    raise refused(f"topic {topic}", metadata.error_code)
+                if code is not None:
+                    raise refused(f"topic {topic}", code)
                 raise CoreUnreachable(f"partition {partition} of {topic} has no leader")
         try:
             connection = await self._pool.get((address, channel))
         except CoreUnreachable:
-            self._view.forget_leader(topic, partition)
+            self.forget_leader(topic, partition)
             raise
         await connection.drained()
         return connection
 
-    def forget_leader(self, topic: str, partition: int) -> None:
-        """Forget a leader that has denied leading or does not answer, so that it is looked up before the next
-        request.
-        """
-        self._view.forget_leader(topic, partition)
-
-    async def refresh(self, topics: Iterable[str]) -> api.ClusterMetadata:
+    async def refresh(self, topics: Iterable[str]) -> ClusterInfo:
         """Ask for the metadata of `topics`. Calls that arrive while a request is in flight share the next one.
 
         Raises:
             CoreUnreachable: no node answered.
         """
         return await self._metadata.ask(topics)
-
-    async def _refresh(self, topics: list[str]) -> api.ClusterMetadata:
-        metadata = api.read_metadata(await self.call_any(api.metadata_request(set(topics))))
-        self._view.update(metadata)
-        return metadata
 
     async def ensure_topics(
         self, specs: Mapping[str, api.TopicSpec], may_create: Callable[[str], bool] = lambda _topic: True
@@ -254,11 +239,10 @@ class KafkaClient:
         """
         if self.before_use is not None:
             await self.before_use()
-        topics = (await self.refresh(specs)).topics
+        cluster = await self.refresh(specs)
+        topics = dict(cluster.topics)
         missing = {
-            name: spec
-            for name, spec in specs.items()
-            if name not in topics or topics[name].error_code is ErrorCode.unknown_topic_or_partition
+            name: spec for name, spec in specs.items() if cluster.error_of(name) is ErrorCode.unknown_topic_or_partition
         }
         withheld = {name for name in missing if not may_create(name)}
         missing = {name: spec for name, spec in missing.items() if name not in withheld}
@@ -270,15 +254,16 @@ class KafkaClient:
                     self.limits.not_created(name, spec, refusal)
                     not_made[name] = refusal
             created = missing.keys() - not_made.keys()
-            topics = topics | await self._wait_for_leaders(created)
+            topics |= await self._wait_for_leaders(created)
+            if self.after_creation is not None:
+                await self.after_creation()
         found: dict[str, int | CoreRefused] = {}
         for name in specs.keys() - not_made.keys() - withheld:
-            topic = topics[name]
-            if topic.leaders:
-                found[name] = len(topic.leaders)
+            if name in topics and topics[name].partitions:
+                found[name] = len(topics[name].partitions)
             else:
-                found[name] = refused(f"topic {name}", topic.error_code)
-        await self._look_at_limits({name: topics[name].replicas for name in found if topics[name].leaders})
+                found[name] = refused(f"topic {name}", cluster.error_of(name))
+        await self._look_at_limits({name: topics[name].replicas for name in found if isinstance(found[name], int)})
         return found | not_made
 
     async def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
@@ -288,15 +273,8 @@ class KafkaClient:
             CoreUnreachable: no node answered.
         """
         names = list(topics)
-        found = await self._topic_ids.ask(names)
-        return {name: found[name] for name in names if name in found}
-
-    async def _ask_for_topic_ids(self, topics: list[str]) -> dict[str, str]:
-        try:
-            response = await self.call_any(api.topic_ids_request(set(topics)))
-        except ApiMissing:
-            return {}
-        return {topic.name: topic.topic_id.hex for topic in response.topics if topic.topic_id is not None}
+        found = (await self._topic_ids.ask(names)).topics
+        return {name: found[name].topic_id for name in names if name in found and found[name].topic_id}
 
     async def restored_ms(self, connection: ProducerConnection) -> int:
         """Return when that node was restored from a backup (Unix time), or 0 if it reports no restore.
@@ -304,37 +282,25 @@ class KafkaClient:
         Raises:
             CoreUnreachable: the node does not answer.
         """
-        node = self._view.node_at(connection.address)
+        node = self.node_at(connection.address)
         return await node_setting(connection.call, node, _RESTORED) or 0
-
-    async def is_built_in_core(self) -> bool:
-        """Return whether the cluster is Tidegate's own core.
-
-        Raises:
-            CoreUnreachable: no node answered.
-        """
-        if not self._pool.open_ones():
-            await self.refresh(())
-        for connection in self._pool.open_ones():
-            return topic_settings.is_built_in_core(connection.conversation.versions)
-        raise CoreUnreachable("the core has closed the connection")
 
     async def _defaults(self) -> dict[str, str]:
         """Return those of the cluster's defaults for new topics that it reveals. One node stands for all."""
         failure = CoreUnreachable("the cluster has not named any of its nodes yet")
-        for address in self._candidates():
-            if (node := self._view.node_at(address)) is not None:
+        for address in self.candidates():
+            if (node := self.node_at(address)) is not None:
                 try:
-                    return await read_node_settings(partial(self._call, address), node, topic_settings.NODE_SETTINGS)
+                    return await read_node_settings(partial(self.call_at, address), node, topic_settings.NODE_SETTINGS)
                 except CoreUnreachable as error:
                     failure = error
         raise failure
 
     async def _look_at_limits(self, replicas: Mapping[str, int]) -> None:
         await self.limits.look_at_topics(self.call_any, replicas, is_built_in=await self.is_built_in_core())
-        for address in self._candidates():
-            if (node := self._view.node_at(address)) is not None:
-                await self.limits.look_at_node(partial(self._call, address), node)
+        for address in self.candidates():
+            if (node := self.node_at(address)) is not None:
+                await self.limits.look_at_node(partial(self.call_at, address), node)
                 return
 
     async def _create_topic(
@@ -343,12 +309,12 @@ class KafkaClient:
         """Create a topic, or return why the cluster refuses it. `defaults` is None for the built-in core."""
 
         async def create(options: StreamOptions, *, only_check: bool) -> Answer:
-            request = api.create_topic_request(
+            request = create_topic_request(
                 name, spec.partitions, options, timeout_ms=self._request_timeout_ms, only_check=only_check
             )
-            controller = self._view.controller_address()
-            response = await (self.call_any(request) if controller is None else self._call(controller, request))
-            return api.read_created(response)
+            controller = None if self.controller is None else self.addresses.get(self.controller)
+            response = await (self.call_any(request) if controller is None else self.call_at(controller, request))
+            return read_created(response)
 
         asked = StreamOptions(settings=spec.configs)
         safeguards: list[topic_settings.Safeguard] = [
@@ -356,31 +322,31 @@ class KafkaClient:
         ]
         if defaults is not None:
             safeguards += topic_settings.safeguards(name, asked, node=defaults, nodes=len(self.nodes()))
-        code, message = await create_with_safeguards(create, asked, safeguards)
+        code, message, settings = await create_with_safeguards(create, asked, safeguards)
         if code is ErrorCode.none:
-            self.limits.created(name, spec, defaults)
+            self.limits.created(name, spec, defaults, settings)
         elif code.retriable:
             raise CoreUnreachable(f"topic {name} can't be created now: {code.name}")
         elif code is not ErrorCode.topic_already_exists:  # another bridge may have been faster
             return refused(f"topic {name}", code, message)
         return None
 
-    async def _wait_for_leaders(self, names: Iterable[str]) -> dict[str, api.TopicMetadata]:
-        wanted = set(names)
+    async def _wait_for_leaders(self, names: Iterable[str]) -> dict[str, TopicInfo]:
+        requested = set(names)
         failures = 0
         try:
             async with asyncio.timeout(TOPIC_CREATION_TIMEOUT_MS / 1000):
                 while True:
-                    topics = (await self.refresh(wanted)).topics
-                    found = {name: topics[name] for name in wanted if name in topics}
-                    if len(found) == len(wanted) and all(
-                        topic.leaders and None not in topic.leaders for topic in found.values()
+                    topics = (await self.refresh(requested)).topics
+                    found = {name: topics[name] for name in requested if name in topics}
+                    if len(found) == len(requested) and all(
+                        topic.partitions and None not in topic.leaders for topic in found.values()
                     ):
                         return found
                     failures += 1
                     await asyncio.sleep(TOPIC_POLL.delay_ms(failures, self._chance) / 1000)
         except TimeoutError as error:
-            raise CoreUnreachable(f"topics without a leader: {', '.join(sorted(wanted))}") from error
+            raise CoreUnreachable(f"topics without a leader: {', '.join(sorted(requested))}") from error
 
     async def init_producer_id(self) -> tuple[ProducerId, ProducerEpoch]:
         """Request a new producer id.
@@ -404,10 +370,7 @@ class KafkaClient:
             CoreRefused: the core does not say.
         """
         return await self._ask_leader(
-            topic,
-            partition,
-            api.earliest_offset_request(topic, partition),
-            api.read_offset,
+            topic, partition, offsets_request({topic: {partition: EARLIEST}}), api.read_offset
         )
 
     async def end_offset(self, topic: str, partition: int) -> Offset:
@@ -417,7 +380,7 @@ class KafkaClient:
             CoreUnreachable: no leader, no answer, or a new leader does not know that offset yet.
             CoreRefused: the core does not say.
         """
-        request = api.offsets_request({topic: {partition: api.LATEST}})
+        request = offsets_request({topic: {partition: LATEST}})
         return await self._ask_leader(topic, partition, request, api.read_offset)
 
     async def check_readable(self, topic: str, partition: int) -> None:
@@ -431,7 +394,7 @@ class KafkaClient:
         if not topic_settings.is_built_in_core(connection.conversation.versions):
             await self.end_offset(topic, partition)
 
-    async def fetch(self, topic: str, partition: int, offset: Offset) -> api.Fetched:
+    async def fetch(self, topic: str, partition: int, offset: Offset) -> Fetched:
         """What the partition has from `offset` on; OFFSET_OUT_OF_RANGE is left to the caller.
 
         Raises:
@@ -439,12 +402,12 @@ class KafkaClient:
             CoreRefused: the core refuses.
         """
 
-        def read(response: Any) -> tuple[ErrorCode, api.Fetched]:
-            fetched = api.read_fetched(response)
+        def read(response: Any) -> tuple[ErrorCode, Fetched]:
+            fetched = read_fetched(response)
             code = ErrorCode.none if fetched.error_code is ErrorCode.offset_out_of_range else fetched.error_code
             return code, fetched
 
-        request = api.fetch_request(topic, partition, offset, FETCH_BYTES_MAX)
+        request = fetch_request(topic, partition, offset, FETCH_BYTES_MAX)
         await self.check_readable(topic, partition)
         return await self._ask_leader(topic, partition, request, read)
 
@@ -457,7 +420,8 @@ class KafkaClient:
         """
         connection = await self.leader(topic, partition)
         try:
-            result = await connection.produce(topic, partition, batch, self._request_timeout_ms)
+            stored = self.limits.to_store(topic, batch)
+            result = await connection.produce(topic, partition, stored, self._request_timeout_ms)
         except CoreUnreachable:
             self.forget_leader(topic, partition)
             raise
@@ -478,58 +442,15 @@ class KafkaClient:
         _raise_for(code, f"partition {partition} of {topic}")
         return answer
 
-    async def call_any(self, request: Any, channel: int = 0) -> Any:
-        """Send a request to one node after another, until one answers.
-
-        Raises:
-            CoreUnreachable: no node answered.
-        """
-        last_error: TidegateError | None = None
-        for address in self._candidates():
-            try:
-                return await self._call(address, request, channel)
-            except ApiMissing:
-                raise
-            except TidegateError as error:
-                last_error = await self._explained(error, address)
-        assert last_error is not None, "at least one bootstrap address"
-        raise last_error
-
-    async def _explained(self, error: TidegateError, address: Address) -> TidegateError:
-        """Explain a closed connection.
-
-        A listener that requires a login accepts a client without one, and closes at its first request.
-        """
-        if not isinstance(error, CoreUnreachable) or not error.is_down:
-            return error
-        if address in self._failures or self._view.addresses():  # it did not connect, or the login has worked
-            return error
-        explained = await diagnosed(error, address, self._options.login)
+    async def _diagnose(self, failure: CoreUnreachable, address: Address) -> CoreUnreachable:
+        explained = await super()._diagnose(failure, address)
         if explained.is_diagnosed and address not in self._diagnosed:
             self._diagnosed.add(address)
             _log.warning("core_unreachable", address=str(address), reason=str(explained), hint=explained.hint)
         return explained
 
-    async def _call(self, address: Address, request: Any, channel: int = 0) -> Any:
-        return await (await self._pool.get((address, channel))).call(request)
-
-    def _candidates(self) -> list[Address]:
-        """Return every known address.
-
-        Those with a connection come first, then those whose next attempt is due, and those with an overdue response
-        last.
-        """
-
-        def order(address: Address) -> tuple[bool, bool, float, float]:
-            connection, failure = self._pool.ready((address, 0)), self._pool.failures.get((address, 0))
-            is_overdue = connection is not None and connection.waited_s > OVERDUE_S
-            return is_overdue, connection is None, 0.0 if failure is None else failure.retry_at, self._chance()
-
-        return sorted({*self._view.addresses(), *self._bootstrap}, key=order)
-
-    async def _connect(self, key: tuple[Address, int]) -> ProducerConnection:
+    async def _connect(self, address: Address) -> ProducerConnection:
         """Open a channel to a node. Only changes in the node's state are logged, not each channel's."""
-        address, _ = key
         try:
             connection = await ProducerConnection.open(address, self._options)
         except TidegateError as error:
@@ -544,7 +465,7 @@ class KafkaClient:
         _, count = self._failures.pop(address, ("", 0))
         if count or all(other.address != address for other in self._pool.open_ones()):
             _log.info("core_connected", address=str(address), after_failures=count)
-        self._watch = self._watch or asyncio.create_task(self._watch_leaders())
+        self._watch = self._watch or spawn(self._watch_leaders())
         return connection
 
     async def _watch_leaders(self) -> None:
@@ -558,12 +479,11 @@ class KafkaClient:
 
     async def _leave_if_replaced(self, silent: ProducerConnection) -> None:
         """Close a silent connection whose node no longer leads, so that its batches are sent to the new leaders."""
-        other = self._candidates()[0]
+        other = self.candidates()[0]
         if other == silent.address:
             return
-        request = api.metadata_request({topic for topic, _ in silent.partitions})
-        self._view.update(api.read_metadata(await self._call(other, request)))
-        leaders = {self._view.leader(topic, partition) for topic, partition in silent.partitions}
+        await self.describe({topic for topic, _ in silent.partitions}, at=other)
+        leaders = {self.leader_address(topic, partition) for topic, partition in silent.partitions}
         if leaders - {None, silent.address} and silent.waited_s > OVERDUE_S:
             silent.close(CoreUnreachable(f"the core at {silent.address} does not answer, and another node leads"))
 

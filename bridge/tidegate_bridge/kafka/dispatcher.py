@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
 from tidegate_bridge.errors import Chance, CoreRefused, CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
-from tidegate_bridge.kafka.duplicates import Duplicates
-from tidegate_bridge.kafka.produce import ProduceResult
+from tidegate_bridge.kafka.duplicates import Duplicates, Finding
 from tidegate_bridge.kafka.send_queue import (
     Answer,
     QueuedBatch,
@@ -24,10 +23,14 @@ from tidegate_bridge.kafka.send_queue import (
 )
 from tidegate_bridge.status.batch_traces import BatchTraces
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_runtime.kafka_client.produce import ProduceResult
 from tidegate_runtime.observability.metric import Histogram
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.uplink.messages import AckError
+
+_NO_FINDING: Final = Finding()
 
 _log = structlog.get_logger()
 
@@ -38,13 +41,15 @@ LaneKey = tuple[int, int, str, int]
 class _QueueState:
     """A send queue, and the timer or connection that it waits for."""
 
-    __slots__ = ("key", "lane", "search", "timer")
+    __slots__ = ("checked", "key", "lane", "search", "timer")
 
     def __init__(self, key: LaneKey, lane: SendQueue) -> None:
         self.key = key
         self.lane = lane
         self.search: asyncio.Task[None] | None = None
         """The task that looks for a connection to the leader, and for a batch that the leader may have already."""
+        self.checked: tuple[QueuedBatch, Finding] | None = None
+        """The batch that the task has looked for, until it is sent."""
         self.timer: asyncio.TimerHandle | None = None
 
 
@@ -52,13 +57,20 @@ class Dispatcher:
     """Produces batches, each producer's in order."""
 
     def __init__(
-        self, client: KafkaClient, journeys: BatchTraces, *, produce_timeout_ms: int, retry_ms: int, chance: Chance
+        self,
+        client: KafkaClient,
+        traces: BatchTraces,
+        duplicates: Duplicates,
+        *,
+        produce_timeout_ms: int,
+        retry_ms: int,
+        chance: Chance,
     ) -> None:
         self.produce_seconds = Histogram()
         """The time from each request to its response or failure."""
         self._client = client
-        self._duplicates = Duplicates(client)
-        self._journeys = journeys
+        self._duplicates = duplicates
+        self._traces = traces
         self._produce_timeout_ms = produce_timeout_ms
         self._retry_ms = retry_ms
         self._chance = chance
@@ -96,31 +108,35 @@ class Dispatcher:
             return
         producer_id, _, stream, partition = way.key
         channel = self._client.batch_channel(producer_id, partition)
-        while True:
+        while (entry := way.lane.peek(now_ms := self._now_ms())) is not None:
             connection = self._client.ready_leader(stream, partition, channel)
-            if (connection is None or self._duplicates.needs_search(way.key)) and way.lane.can_take(self._now_ms()):
-                way.search = self._loop.create_task(self._find_leader(way))
+            finding = way.checked[1] if way.checked is not None and way.checked[0] is entry else None
+            if connection is None or (finding is None and self._duplicates.needs_check(entry.batch)):
+                way.search = spawn(self._prepare(way, entry))
                 return
-            entry = None if connection is None else way.lane.take(self._now_ms())
-            if connection is None or entry is None:
-                break
-            self._send(way, entry, connection)
+            way.checked = None
+            way.lane.take(now_ms)
+            self._send(way, entry, connection, finding or _NO_FINDING)
         self._rest(way)
 
-    def _send(self, way: _QueueState, entry: QueuedBatch, connection: ProducerConnection) -> None:
+    def _send(self, way: _QueueState, entry: QueuedBatch, connection: ProducerConnection, finding: Finding) -> None:
         _, _, stream, partition = way.key
         future: asyncio.Future[ProduceResult]
-        if (offset := self._duplicates.stored_at(way.key, entry.batch)) is None:
-            future = connection.produce(stream, partition, entry.batch.record_batch, self._produce_timeout_ms)
+        entry.may_be_duplicate |= finding.may_be_duplicate
+        if finding.result is None:
+            batch = entry.batch.record_batch
+            if entry.may_be_padded:
+                batch = self._client.limits.to_store(stream, batch)
+                entry.may_be_padded = batch is not entry.batch.record_batch
+            future = connection.produce(stream, partition, batch, self._produce_timeout_ms)
         else:
             future = self._loop.create_future()
-            future.set_result(ProduceResult(error_code=ErrorCode.none, base_offset=offset, message=""))
-        lowest_offset = self._duplicates.lowest_offset(way.key)
+            future.set_result(finding.result)
         sent_s = self._loop.time()
 
         def answered(future: asyncio.Future[ProduceResult]) -> None:
             self.produce_seconds.observe(self._loop.time() - sent_s)
-            self._answered(way, entry, future, sent_s, lowest_offset)
+            self._answered(way, entry, future, sent_s)
 
         future.add_done_callback(answered)
 
@@ -137,13 +153,14 @@ class Dispatcher:
         way.timer = None
         self._pump(way)
 
-    async def _find_leader(self, way: _QueueState) -> None:
+    async def _prepare(self, way: _QueueState, entry: QueuedBatch) -> None:
         producer_id, _, stream, partition = way.key
         try:
             await self._client.leader(stream, partition, self._client.batch_channel(producer_id, partition))
-            if self._duplicates.needs_search(way.key):
-                await self._duplicates.search(way.key)
-        except TidegateError as error:
+            is_checked = way.checked is not None and way.checked[0] is entry
+            if not is_checked and self._duplicates.needs_check(entry.batch):
+                way.checked = entry, await self._duplicates.check(entry.batch)
+        except (TidegateError, MessageError) as error:
             code = error.code.name if isinstance(error, CoreRefused) else ErrorCode.network_exception.name
             refusal = AckError(code=code, reason=str(error), retriable=True)
             way.lane.unreachable(Answer(verdict=Verdict.RETRY, error=refusal), self._now_ms())
@@ -152,12 +169,7 @@ class Dispatcher:
         self._pump(way)
 
     def _answered(
-        self,
-        way: _QueueState,
-        entry: QueuedBatch,
-        future: asyncio.Future[ProduceResult],
-        sent_s: float,
-        lowest_offset: int,
+        self, way: _QueueState, entry: QueuedBatch, future: asyncio.Future[ProduceResult], sent_s: float
     ) -> None:
         if self._closed:
             if not future.cancelled():
@@ -168,22 +180,20 @@ class Dispatcher:
         if error is None:
             answer = self._read(way, entry, future.result())
             if answer.offset is not None:
-                self._note_journey(entry, answer.offset, sent_s)
+                self._note_trace(entry, answer.offset, sent_s)
         else:
             assert isinstance(error, CoreUnreachable), error
             self._client.forget_leader(stream, partition)
             refusal = AckError(code=ErrorCode.network_exception.name, reason=str(error), retriable=True)
             answer = Answer(verdict=Verdict.RETRY, error=refusal)
         if answer.offset is not None:
-            self._duplicates.note_stored(way.key, entry.batch, answer.offset)
-        elif answer.verdict is Verdict.RETRY:
-            self._duplicates.note_failed(way.key, entry.batch, lowest_offset)
+            self._duplicates.note_stored(entry.batch, answer.offset, may_be_duplicate=entry.may_be_duplicate)
         way.lane.settle(entry, answer, self._now_ms())
         self._pump(way)
 
-    def _note_journey(self, entry: QueuedBatch, offset: int, sent_s: float) -> None:
+    def _note_trace(self, entry: QueuedBatch, offset: int, sent_s: float) -> None:
         now_ms, wall_ms = self._now_ms(), time.time_ns() // 1_000_000
-        self._journeys.note(
+        self._traces.note(
             entry.batch,
             offset,
             received_ms=wall_ms - (now_ms - entry.added_ms),
@@ -198,6 +208,8 @@ class Dispatcher:
         if verdict is Verdict.STORED:
             known = code is ErrorCode.none and result.base_offset >= 0
             return Answer(verdict=verdict, offset=result.base_offset if known else None)
+        if code is ErrorCode.message_too_large and entry.may_be_padded:  # the topic's limit was lowered
+            verdict, entry.may_be_padded = Verdict.RETRY, False
         if tells_of_another_leader(code):
             self._client.forget_leader(stream, partition)
         details: dict[str, Any] = {"stream": stream, "partition": partition, "producer_id": producer_id}

@@ -1,33 +1,40 @@
-"""Recognises the retransmission of a batch whose producer Apache Kafka may have forgotten.
+"""Recognises the retransmission of a batch whose producer the cluster may have forgotten.
 
-Kafka expires a producer by the timestamp of its last batch, which here is the event time. It therefore forgets the
-producer of an old backlog within minutes, or at a restart, and would store a retransmission again. So the bridge
-remembers each producer's last stored batch. If it never received the answer to an old batch, it searches the end of the
-partition before it sends that batch again. Whenever the bridge is not sure, it sends the batch.
+Apache Kafka expires a producer by the timestamp of its last batch, which here is the event time, and after 24 days at
+the latest. It would then store a retransmission again. So before the bridge sends a batch, it checks in this order:
+
+1. Its own memory of each producer's last stored batch.
+2. The producer's progress in `tidegate.producers`, which outlasts bridges and the stream's retention, but can lag.
+3. If the batch is old, the partition itself, from the producer's last known position on.
+
+Whenever the bridge is not sure, it sends the batch, and tells the edge that it may be a duplicate.
+
+The built-in core refuses the batches of a producer that it has evicted, except for the first. Only that one is checked.
 """
 
 from __future__ import annotations
 
-import asyncio
+import math
 import time
 from collections import OrderedDict
-from contextlib import suppress
 from typing import Final, NamedTuple
 
 import structlog
 
 from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.kafka.batch_search import BatchSearch, Found
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
-from tidegate_wire.identifiers import Offset
+from tidegate_bridge.uplink.producers import Producers
+from tidegate_runtime.kafka_client.produce import ProduceResult
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import BatchError, BatchHeader, iter_batches
+from tidegate_wire.records import SEQUENCE_MAX
 
 PRODUCERS_MAX: Final = 100_000
 """The most pairs of producer and partition that are remembered, at about 400 bytes each. The oldest are forgotten."""
 
-SEARCH_RECORDS_MAX: Final = 1_000_000
-"""How far before the end of a partition a search begins, at most."""
+RECENT_S: Final = 60.0
+"""For this long, the bridge's own memory of a producer is enough, and a missing permission is not tried again."""
 
 Key = tuple[int, int, str, int]
 """Producer id, producer epoch, stream and partition."""
@@ -35,108 +42,139 @@ Key = tuple[int, int, str, int]
 _log = structlog.get_logger()
 
 
+class Finding(NamedTuple):
+    """What a check has found out about a batch."""
+
+    result: ProduceResult | None = None
+    """The answer of a cluster that remembers the producer, or None if the batch is to be sent."""
+    may_be_duplicate: bool = False
+
+
+_OUT_OF_ORDER: Final = Finding(
+    ProduceResult(ErrorCode.out_of_order_sequence_number, -1, "the producer has already used this sequence")
+)
+
+
 class _Last(NamedTuple):
-    """A producer's last batch in a partition."""
+    """A producer's last stored batch in a partition."""
 
     base_sequence: int
     record_count: int
     crc: int
-    time_ms: int
     offset: int
-    """Where the batch is stored. If that is in doubt, it is the lowest offset at which the batch can be."""
+    stored_s: float
+    may_be_duplicate: bool
+
+    def is_same(self, batch: CheckedBatch) -> bool:
+        return self[:3] == (batch.header.base_sequence, batch.header.record_count, batch.header.crc)
 
 
 class Duplicates:
-    """Remembers the last batch of each producer, on a cluster that expires producers by event time."""
+    """Stands in for the producer state that a cluster has dropped."""
 
-    def __init__(self, client: KafkaClient) -> None:
+    def __init__(self, client: KafkaClient, producers: Producers) -> None:
         self._client = client
+        self._producers = producers
+        self._search = BatchSearch(client)
         self._stored: OrderedDict[Key, _Last] = OrderedDict()
-        self._in_doubt: OrderedDict[Key, _Last] = OrderedDict()
-        self._offsets: dict[tuple[str, int], int] = {}
-        self._searching = asyncio.Lock()
-        self._has_warned = False
+        self._refused_s: dict[str, float] = {}
+        """When the bridge last found that it may not read a stream."""
 
-    def lowest_offset(self, key: Key) -> int:
-        """Return an offset below which a batch that is sent now can't be stored."""
-        return self._offsets.get(key[2:], 0)
-
-    def note_stored(self, key: Key, batch: CheckedBatch, offset: int) -> None:
+    def note_stored(self, batch: CheckedBatch, offset: int, *, may_be_duplicate: bool) -> None:
         """The cluster has stored a batch."""
-        if self._client.limits.producer_expiration_ms is not None:
-            self._offsets[key[2:]] = offset
-            self._in_doubt.pop(key, None)
-            _remember(self._stored, key, batch.header, offset)
+        if self._client.limits.producer_expiration_ms is None:
+            return
+        key, header = _key(batch), batch.header
+        last = self._stored.pop(key, None)
+        if last is None or _is_after(header.base_sequence, last.base_sequence):
+            identity = header.base_sequence, header.record_count, header.crc
+            last = _Last(*identity, offset, time.monotonic(), may_be_duplicate)
+        self._stored[key] = last
+        if len(self._stored) > PRODUCERS_MAX:
+            self._stored.popitem(last=False)
 
-    def note_failed(self, key: Key, batch: CheckedBatch, lowest_offset: int) -> None:
-        """An attempt has failed, but the cluster may have stored the batch."""
-        known = self._in_doubt.get(key)
-        is_new = known is None or known.base_sequence != batch.header.base_sequence
-        if is_new and self._client.limits.producer_expiration_ms is not None:
-            _remember(self._in_doubt, key, batch.header, lowest_offset)
+    def may_be_duplicate(self, batch: CheckedBatch) -> bool:
+        """Whether a stored batch was sent although an earlier transmission could not be ruled out."""
+        last = self._stored.get(_key(batch)) if self._stored else None
+        return last is not None and last.may_be_duplicate and last.is_same(batch)
 
-    def stored_at(self, key: Key, batch: CheckedBatch) -> int | None:
-        """Return the offset of a batch that is stored and must not be sent again, because Kafka may not know it."""
-        last, header = self._stored.get(key), batch.header
-        if last is None or last[:3] != (header.base_sequence, header.record_count, header.crc):
-            return None
-        return last.offset if self._is_old(last) else None
+    def needs_check(self, batch: CheckedBatch) -> bool:
+        """Whether `check` must be awaited before this batch is sent."""
+        if self._client.limits.producer_expiration_ms is None:
+            if batch.header.base_sequence != 0:
+                return False
+        elif self._is_old(batch):
+            return True
+        elif self._follows_recent(batch):
+            return False
+        return self._producers.is_last_recorded(batch)
 
-    def needs_search(self, key: Key) -> bool:
-        """Whether `search` must be awaited before this producer's next batch is sent."""
-        last = self._in_doubt.get(key)
-        return last is not None and self._is_old(last)
-
-    async def search(self, key: Key) -> None:
-        """Find out which of the old batches in doubt the partition has. One search serves all of its producers.
+    async def check(self, batch: CheckedBatch) -> Finding:
+        """Find out whether the partition has, or had, a batch.
 
         Raises:
-            CoreUnreachable: the partition's leader does not answer. The batches stay in doubt.
+            CoreUnreachable, CoreRefused: the cluster does not answer, so the batch must wait.
         """
-        async with self._searching:
-            if not self.needs_search(key):
-                return
-            sought = {one: last for one, last in self._in_doubt.items() if one[2:] == key[2:] and self._is_old(last)}
+        header, last = batch.header, self._stored.get(_key(batch))
+        floor, is_overtaken = 0, False
+        if last is not None and _is_after(header.base_sequence, last.base_sequence):
+            floor = last.offset + last.record_count
+        elif last is not None and last.is_same(batch):
+            return _stored_at(last.offset)
+        if not self._follows_recent(batch):
+            mark, first_offset = await self._producers.position(batch)
+            floor = max(floor, first_offset)
+            if mark is not None and mark.offset is not None:
+                if mark.sequence == batch.last_sequence:
+                    return _stored_at(mark.offset)
+                is_overtaken = mark.sequence > batch.last_sequence
+                floor = floor if is_overtaken else max(floor, mark.offset)
+        if not self._is_old(batch):
+            return Finding()
+        found = await self._find(batch, floor)
+        for one in found.batches:
+            if one[:2] == (header.base_sequence, header.record_count):
+                return _stored_at(one.offset)
+        if is_overtaken or any(not _is_after(header.base_sequence, one.base_sequence) for one in found.batches):
+            return _OUT_OF_ORDER
+        return Finding(may_be_duplicate=not found.is_complete)
+
+    async def _find(self, batch: CheckedBatch, floor: int) -> Found:
+        stream, now_s = batch.stream, time.monotonic()
+        if now_s - self._refused_s.get(stream, -math.inf) >= RECENT_S:
             try:
-                await self._find(*key[2:], sought)
+                return await self._search.find(stream, batch.partition, _key(batch)[:2], floor)
             except CoreRefused as error:
-                if not self._has_warned:
-                    self._has_warned = True
+                if not self._refused_s:
                     _log.warning(
                         "core_limit",
                         limit=f"a batch of old events may be stored twice, because the bridge can't read {error}",
-                        remedy=f"run `tidegate acl add BRIDGE --allow read --stream {key[2]}`",
+                        remedy=f"run `tidegate acl add BRIDGE --allow read --stream {stream}`",
                     )
-            for one in sought:
-                self._in_doubt.pop(one, None)
+                self._refused_s[stream] = now_s
+        return Found((), is_complete=False)
 
-    async def _find(self, stream: str, partition: int, sought: dict[Key, _Last]) -> None:
-        start = await self._client.earliest_offset(stream, partition)
-        offset = max(start, min(last.offset for last in sought.values()))
-        end = None
-        while end is None or offset < end:
-            fetched = await self._client.fetch(stream, partition, Offset(offset))
-            if fetched.error_code is not ErrorCode.none:
-                return
-            end, asked = end or fetched.high_watermark, offset
-            offset = max(offset, end - SEARCH_RECORDS_MAX)
-            with suppress(BatchError):  # a response may end in the middle of a batch
-                for header in map(BatchHeader.parse, iter_batches(fetched.records)):
-                    key = header.producer_id, header.producer_epoch, stream, partition
-                    if key in sought and sought[key][:2] == (header.base_sequence, header.record_count):
-                        self._stored[key] = sought[key]._replace(offset=header.base_offset)
-                    offset = max(offset, header.last_offset + 1)
-            if offset == asked:
-                return
+    def _follows_recent(self, batch: CheckedBatch) -> bool:
+        last = self._stored.get(_key(batch))
+        if last is None or time.monotonic() - last.stored_s >= RECENT_S:
+            return False
+        return (last.base_sequence + last.record_count) & SEQUENCE_MAX == batch.header.base_sequence
 
-    def _is_old(self, last: _Last) -> bool:
+    def _is_old(self, batch: CheckedBatch) -> bool:
         """Half of the expiration allows for a difference between this machine's clock and the cluster's."""
         expiration_ms = self._client.limits.producer_expiration_ms
-        return expiration_ms is not None and time.time_ns() // 1_000_000 - last.time_ms > expiration_ms // 2
+        age_ms = time.time_ns() // 1_000_000 - batch.header.max_timestamp_ms
+        return expiration_ms is not None and age_ms > expiration_ms // 2
 
 
-def _remember(batches: OrderedDict[Key, _Last], key: Key, header: BatchHeader, offset: int) -> None:
-    batches[key] = _Last(header.base_sequence, header.record_count, header.crc, header.max_timestamp_ms, offset)
-    batches.move_to_end(key)
-    while len(batches) > PRODUCERS_MAX:
-        batches.popitem(last=False)
+def _key(batch: CheckedBatch) -> Key:
+    return batch.header.producer_id, batch.header.producer_epoch, batch.stream, batch.partition
+
+
+def _is_after(sequence: int, other: int) -> bool:
+    """Sequences wrap around, so the shorter distance decides."""
+    return 0 < (sequence - other) & SEQUENCE_MAX <= SEQUENCE_MAX // 2
+
+
+def _stored_at(offset: int) -> Finding:
+    return Finding(ProduceResult(ErrorCode.none, offset, ""))

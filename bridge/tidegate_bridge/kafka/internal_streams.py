@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import structlog
@@ -41,7 +41,16 @@ _log = structlog.get_logger()
 class CompactedWriter:
     """Writes the latest value of each key to a compacted stream. `put` queues a value, and `run` writes."""
 
-    def __init__(self, client: KafkaClient, stream: str, *, chance: Chance, spec: TopicSpec = TOPIC) -> None:
+    def __init__(
+        self,
+        client: KafkaClient,
+        stream: str,
+        *,
+        chance: Chance,
+        spec: TopicSpec = TOPIC,
+        headers: Callable[[str], Sequence[tuple[bytes, bytes]]] = lambda _key: (),
+    ) -> None:
+        self._headers = headers
         self._spec = spec
         self._client = client
         self._stream = stream
@@ -103,7 +112,7 @@ class CompactedWriter:
         for key, value in values.items():
             partition = partition_for(key, found)
             builder = builders.setdefault(partition, RecordBatchBuilder())
-            builder.append(now_ms, key.encode(), value)
+            builder.append(now_ms, key.encode(), value, self._headers(key))
             if builder.size_bytes > bytes_max:
                 await self._client.produce(self._stream, partition, builders.pop(partition).build())
         for partition, builder in builders.items():

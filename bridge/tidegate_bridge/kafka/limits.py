@@ -1,24 +1,34 @@
 """Checks the settings of the cluster and of each stream that the bridge uses, and warns once about each problem.
 
-`tidegate_wire.kafka.topic_settings` does the judging. A setting that the cluster does not reveal is assumed to fit.
+`kafka_client.topic_settings` does the judging. A setting that the cluster does not reveal is assumed to fit.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import structlog
 from kio.schema.describe_configs.v1.request import DescribeConfigsRequest, DescribeConfigsResource
+from kio.schema.incremental_alter_configs.v1 import request as alter_configs
 from kio.static.primitive import i8
 
-from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.conversation import ApiMissing
+from tidegate_runtime.kafka_client.topic_settings import (
+    MESSAGE_BYTES,
+    PRODUCER_EXPIRATION,
+    REPLICATION,
+    RETENTION,
+    Problem,
+)
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.kafka import topic_settings
-from tidegate_wire.kafka.topic_settings import MESSAGE_BYTES, PRODUCER_EXPIRATION, REPLICATION, RETENTION, Problem
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.records.expansion import padded
 
 BATCH_BYTES_MIN: Final = 1024
 """The lowest batch size limit that the bridge gives an edge."""
@@ -29,6 +39,9 @@ _KAFKA_EXPIRATION_MS: Final = 86_400_000
 """Kafka's default, which is assumed if the cluster does not reveal its own."""
 
 _TOPIC, _BROKER = 2, 4
+
+_READS_BACK_MAX, _READ_BACK_S = 50, 0.1
+"""A node shows a change a little after the controller has accepted it."""
 
 Call = Callable[[Any], Awaitable[Any]]
 
@@ -45,6 +58,10 @@ class ClusterLimits:
         self._problems: dict[str, list[Problem]] = {}
         self._expected: set[str] = set()
         self._not_created: set[str] = set()
+        self._unread: dict[str, Mapping[str, str]] = {}
+        """The settings with which this bridge has created topics, until they are read back."""
+        self.unrecorded_retentions_ms: dict[str, int] = {}
+        """The retention of the streams that this bridge has created, until it is in `tidegate.retention`."""
         self._knows_node = False
         self.producer_expiration_ms: int | None = None
         """How old a producer's last timestamp may be before the cluster forgets it. None on the built-in core."""
@@ -58,9 +75,21 @@ class ClusterLimits:
         return max(BATCH_BYTES_MIN, max(self._topics.values(), default=self._wanted_bytes))
 
     @property
-    def retention_by_event_time(self) -> list[str]:
-        """The streams that this bridge uses, and from which Kafka would delete an old backlog."""
-        return sorted(name for name, found in self._problems.items() if RETENTION in {one.setting for one in found})
+    def retention_problems(self) -> dict[str, list[str]]:
+        """What is wrong with the retention of the streams that this bridge uses, and which streams are affected."""
+        affected: dict[str, list[str]] = {}
+        for name, found in sorted(self._problems.items()):
+            for problem in (one for one in found if one.setting == RETENTION):
+                affected.setdefault(problem.text, []).append(name)
+        return affected
+
+    def to_store(self, topic: str, batch: bytes | memoryview) -> bytes | memoryview:
+        """Return a batch as it is to be produced. Only the built-in core limits what a Fetch response expands to."""
+        return batch if self.producer_expiration_ms is None else padded(batch, self._topics.get(topic, 0))
+
+    def uses(self, topic: str) -> bool:
+        """Whether this bridge, or one of its edges, uses a topic."""
+        return topic in self._problems or topic in self._expected
 
     async def look_at_topics(self, call: Call, replicas: Mapping[str, int], *, is_built_in: bool) -> None:
         """Check the topics that were not checked yet, given each one's number of replicas.
@@ -68,6 +97,8 @@ class ClusterLimits:
         Raises:
             CoreUnreachable: no answer; they are asked about again.
         """
+        for topic, stored in (await _describe(call, _TOPIC, sorted(replicas.keys() & self._unread.keys()))).items():
+            _report_differences(topic, self._unread.pop(topic, {}), stored)
         new = sorted(replicas.keys() - self._topics.keys())
         settings = await read_topic_settings(call, new)
         if not is_built_in:
@@ -92,7 +123,7 @@ class ClusterLimits:
 
     def judge(self, topic: str, settings: Mapping[str, str], replicas: int) -> None:
         """Warn about the new problems of a topic, if this bridge uses it. The settings may have changed."""
-        if topic not in self._problems and topic not in self._expected:
+        if not self.uses(topic):
             return
         self._problems.setdefault(topic, [])
         # The size limit has its own warning, because the bridge adapts to it.
@@ -129,12 +160,15 @@ class ClusterLimits:
             )
             _log.warning("core_limit", limit=problem.text, remedy=remedy)
 
-    def created(self, topic: str, spec: TopicSpec, node: Mapping[str, str] | None) -> None:
+    def created(self, topic: str, spec: TopicSpec, node: Mapping[str, str] | None, settings: Mapping[str, str]) -> None:
         """This bridge has created a topic. `node` holds the cluster's defaults, or is None for the built-in core."""
         _log.info("topic_created", topic=topic, partitions=spec.partitions)
-        if node is None or RETENTION in spec.configs or not topic_settings.has_event_times(topic):
+        self._unread[topic] = settings
+        if node is None or not topic_settings.needs_retention_record(topic, settings):
             return
-        if topic_settings.default_retention_ms(node) is None:
+        if (retention_ms := topic_settings.retention_to_record(spec.configs.get(RETENTION), node)) is not None:
+            self.unrecorded_retentions_ms[topic] = retention_ms
+        if RETENTION not in spec.configs and topic_settings.default_retention_ms(node) is None:
             _log.warning(
                 "core_limit",
                 limit=f"the cluster does not reveal its default retention, so stream {topic} keeps its events forever",
@@ -148,6 +182,11 @@ class ClusterLimits:
             settings = "".join(f", {name}={value}" for name, value in spec.configs.items())
             remedy = f"create {topic} yourself: partitions={spec.partitions}{settings}"
             _log.warning("core_limit", limit=f"can't create {refusal}", remedy=remedy)
+
+
+def _report_differences(topic: str, requested: Mapping[str, str], stored: Mapping[str, str]) -> None:
+    for difference in topic_settings.differences(topic, requested, stored):
+        _log.warning("core_limit", limit=difference, remedy="ask the cluster's operator which values it supports")
 
 
 def _remedy(topic: str, problem: Problem) -> str:
@@ -180,10 +219,41 @@ async def read_topic_settings(call: Call, topics: Sequence[str]) -> dict[str, di
     return await _describe(call, _TOPIC, topics, topic_settings.STREAM_SETTINGS)
 
 
-async def _describe(call: Call, kind: int, names: Sequence[str], settings: Sequence[str]) -> dict[str, dict[str, str]]:
+async def change_topic_setting(call: Call, topic: str, setting: str, value: str, *, only_check: bool = False) -> None:
+    """Change one setting of a topic, read it back, and warn if the cluster has stored another value.
+
+    Raises:
+        CoreUnreachable, CoreRefused: the cluster does not answer, or refuses the change.
+    """
+    schema: Any = alter_configs  # kio has a distinct type for every number
+    config = schema.AlterableConfig(name=setting, config_operation=0, value=value)
+    resource = schema.AlterConfigsResource(resource_type=_TOPIC, resource_name=topic, configs=(config,))
+    request = schema.IncrementalAlterConfigsRequest(resources=(resource,), validate_only=only_check)
+    what = f"changing {setting} of {topic}"
+    try:
+        (result,) = (await call(request)).responses
+    except ApiMissing as error:
+        raise refused(what, ErrorCode.unsupported_version) from error
+    if result.error_code.retriable:
+        raise CoreUnreachable(f"{what}: {result.error_code.name}")
+    if result.error_code is not ErrorCode.none:
+        raise refused(what, result.error_code, result.error_message)
+    if only_check:
+        return
+    for _ in range(_READS_BACK_MAX):
+        stored = (await read_topic_settings(call, [topic])).get(topic, {})
+        if not topic_settings.differences(topic, {setting: value}, stored):
+            break
+        await asyncio.sleep(_READ_BACK_S)
+    _report_differences(topic, {setting: value}, stored)
+
+
+async def _describe(
+    call: Call, kind: int, names: Sequence[str], settings: Sequence[str] | None = None
+) -> dict[str, dict[str, str]]:
+    keys = None if settings is None else tuple(settings)
     resources = tuple(
-        DescribeConfigsResource(resource_type=i8(kind), resource_name=name, configuration_keys=tuple(settings))
-        for name in names
+        DescribeConfigsResource(resource_type=i8(kind), resource_name=name, configuration_keys=keys) for name in names
     )
     found: dict[str, dict[str, str]] = {name: {} for name in names}
     with contextlib.suppress(ApiMissing):

@@ -47,8 +47,7 @@ class MoveFence:
             raise CoreUnreachable(self._closed_by.describe())
 
     async def _read(self) -> None:
-        topic = (await self._client.refresh([MOVES_STREAM])).topics.get(MOVES_STREAM)
-        code = ErrorCode.unknown_topic_or_partition if topic is None else topic.error_code
+        code = (await self._client.refresh([MOVES_STREAM])).error_of(MOVES_STREAM)
         self._is_authorized = code is not ErrorCode.topic_authorization_failed
         if self._is_authorized and code is not ErrorCode.unknown_topic_or_partition:
             if not self._client.partition_count(MOVES_STREAM):

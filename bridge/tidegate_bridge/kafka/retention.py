@@ -1,7 +1,7 @@
 """Deletes the records that arrived longer ago than their stream's retention, on a cluster other than the built-in core.
 
 Kafka would count retention from each record's own timestamp, and so delete an old backlog as soon as it arrives. For
-streams whose `retention.ms` asks for it, the bridges therefore delete records instead (see `topic_settings`). Any
+the streams in `tidegate.retention`, the bridges therefore delete records instead (see `arrivals` for when). Any
 failure here only keeps records for longer. Several bridges may do this side by side.
 """
 
@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, Final
 
 import structlog
 
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
-from tidegate_bridge.kafka.arrivals import CLOCK_KEY, Arrivals, Retained
+from tidegate_bridge.kafka.arrivals import CLOCK_KEY, Arrivals, Moment, Retained
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import BATCH_BYTES_MAX, StreamReader
 from tidegate_bridge.kafka.limits import read_topic_settings
-from tidegate_runtime.kafka_client.conversation import ApiMissing
+from tidegate_bridge.kafka.retention_store import RetentionStore, Settings, Topics
+from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.metadata import TopicInfo
+from tidegate_runtime.kafka_client.offsets import LATEST, offsets_request
 from tidegate_wire.errors import RefusedError, TidegateError
-from tidegate_wire.kafka import topic_settings
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.json_fields import UplinkMessageError
@@ -39,6 +41,7 @@ ROUND_S_MAX: Final = 5.0
 """The pause between rounds is a tenth of the shortest retention, within these limits."""
 
 ROUND_S_PER_TOPIC: Final = 0.1
+TOPICS_PAUSE_S_MAX: Final = 60.0
 """A round reads the settings of every topic, so a cluster with many topics gets a longer pause."""
 
 TOPICS_ASKED_MAX: Final = 50
@@ -62,8 +65,12 @@ class Retention:
         self._arrivals = Arrivals()
         self._reading = ""
         """The topic id of the stream that `_reader` reads."""
-        self._clock_offset_ms: int | None = None
-        """The cluster's time minus the monotonic time. It decides when to act, but never what to delete."""
+        self._clock_offset = -1
+        """The offset of this bridge's last clock record."""
+        self._store = RetentionStore(client)
+        client.after_creation = self._store.record_created
+        self.end_offsets: dict[str, tuple[int, ...]] = {}
+        """By topic id, offsets that the partitions of a stream of events have reached a few seconds ago."""
         self._deleted: _Offsets = {}
         """By topic id, the offsets up to which this bridge has deleted."""
         self._pause_s = ROUND_S_MAX
@@ -74,11 +81,8 @@ class Retention:
     def warnings(self) -> tuple[str, ...]:
         """The problems with retention that the monitor shows."""
         found = [] if self._obstacle is None else ["; ".join(self._obstacle)]
-        if streams := self._client.limits.retention_by_event_time:
-            found.append(
-                f"the retention of stream {_some(streams)} counts from event time, so Kafka deletes an old "
-                "backlog before it is read; run `tidegate stream fix`"
-            )
+        for text, streams in self._client.limits.retention_problems.items():
+            found.append(f"stream {_some(streams)}: {text}; run `tidegate stream fix`")
         return tuple(found)
 
     async def run(self) -> None:
@@ -119,13 +123,20 @@ class Retention:
         """
         topics = await _describe(own, None)
         self._client.limits.forget_others(topics)
-        streams = await self._retained(own, topics)
+        settings = await self._read_settings(own, topics)
+        await self._store.follow(topics, settings)
+        streams = self._retained(topics, settings)
         tenth_s = min((stream.retention_ms / 10_000 for stream in streams), default=ROUND_S_MAX)
-        self._pause_s = max(ROUND_S_MIN, min(tenth_s, ROUND_S_MAX), len(topics) * ROUND_S_PER_TOPIC)
-        if identified := [stream for stream in streams if stream.topic_id]:
-            await self._read(topics.get(ARRIVALS_STREAM))
-            await self._take_checkpoints(own, identified, topics)
-            await self._delete(own, [stream for stream in identified if topics[stream.name].may_delete])
+        topics_s = min(len(topics) * ROUND_S_PER_TOPIC, TOPICS_PAUSE_S_MAX)
+        self._pause_s = max(ROUND_S_MIN, min(tenth_s, ROUND_S_MAX), topics_s)
+        identified = [stream for stream in streams if stream.topic_id]
+        cluster_ms = await self._read_time(topics.get(ARRIVALS_STREAM)) if identified else 0
+        used = {name for name in topics if topic_settings.has_event_times(name) and self._client.limits.uses(name)}
+        ends = await self._read_ends(own, {name: topics[name] for name in used | {one.name for one in identified}})
+        if identified:
+            now = Moment(cluster_ms, self._arrivals.running_ms(_monotonic_ms()))
+            await self._take_checkpoints(own, identified, topics, ends, now)
+            await self._delete(own, [stream for stream in identified if topics[stream.name].may_delete], ends, now)
         if len(identified) < len(streams):
             raise RefusedError("the cluster has no topic ids", hint="upgrade it to Apache Kafka 2.8 or later")
         if forbidden := [stream.name for stream in streams if not topics[stream.name].may_delete]:
@@ -134,32 +145,53 @@ class Retention:
                 hint=f"run `tidegate acl add BRIDGE --allow delete --stream {forbidden[0]}` for each of these streams",
             )
 
-    async def _retained(self, own: KafkaClient, topics: Mapping[str, api.TopicMetadata]) -> list[Retained]:
-        """Read the topics' settings, have them checked again, and return the streams with retention by arrival."""
-        names, found = sorted(topics), []
+    async def _read_settings(self, own: KafkaClient, topics: Topics) -> Settings:
+        """Read the topics' settings, and have them checked again."""
+        names = sorted(topics)
+        found: dict[str, dict[str, str]] = {}
         for start in range(0, len(names), TOPICS_ASKED_MAX):
-            described = await read_topic_settings(own.call_any, names[start : start + TOPICS_ASKED_MAX])
-            for name, settings in described.items():
-                topic, retention_ms = topics[name], topic_settings.arrival_retention_ms(settings)
-                self._client.limits.judge(name, settings, topic.replicas)
-                if retention_ms is not None and topic_settings.deletes(settings):
-                    count = len(topic.leaders)
-                    found.append(
-                        Retained(name=name, topic_id=topic.topic_id, retention_ms=retention_ms, partitions=count)
-                    )
+            found |= await read_topic_settings(own.call_any, names[start : start + TOPICS_ASKED_MAX])
+        for name, settings in found.items():
+            self._client.limits.judge(name, settings, topics[name].replicas)
         return found
 
-    async def _read(self, topic: api.TopicMetadata | None) -> None:
-        """Read new checkpoints. If their stream was deleted or replaced, start again."""
+    def _retained(self, topics: Topics, settings: Settings) -> list[Retained]:
+        """Return the streams with a limited retention by arrival."""
+        found = []
+        for name, values in settings.items():
+            topic = topics[name]
+            retention_ms = self._store.records.retention_ms(name, topic.topic_id, values)
+            if retention_ms is not None and retention_ms >= 0 and topic_settings.deletes(values):
+                count = len(topic.leaders)
+                found.append(Retained(name=name, topic_id=topic.topic_id, retention_ms=retention_ms, partitions=count))
+        return found
+
+    async def _read_time(self, topic: TopicInfo | None) -> int:
+        """Read new checkpoints, pass the running time on, and return the cluster's time.
+
+        If the stream of checkpoints was deleted, replaced or truncated, start again.
+        """
         if topic is None or topic.topic_id != self._reading:
             found = (await self._client.ensure_topics({ARRIVALS_STREAM: TOPIC}))[ARRIVALS_STREAM]
             if not isinstance(found, int):
                 raise found
             self._reader, self._arrivals = StreamReader(self._client, ARRIVALS_STREAM, TOPIC), Arrivals()
-            self._reading = "" if topic is None else topic.topic_id
-        await self._read_on()
-        if self._clock_offset_ms is None:
-            await self._write({})
+            self._reading, self._clock_offset = "" if topic is None else topic.topic_id, -1
+            await self._read_on()
+        offset = await self._write({CLOCK_KEY: self._arrivals.clock_record(_monotonic_ms())})
+        if offset <= self._clock_offset:
+            self._reading = ""
+            raise CoreUnreachable(f"{ARRIVALS_STREAM} was truncated")
+        self._clock_offset = offset
+        now_ms = await self._read_on(offset)
+        if now_ms < 0:
+            raise CoreUnreachable(f"a record of {ARRIVALS_STREAM} can't be read back yet")
+        if now_ms == 0:
+            raise RefusedError(
+                f"the cluster does not set the timestamps of {ARRIVALS_STREAM}",
+                hint=f"set message.timestamp.type=LogAppendTime on {ARRIVALS_STREAM}",
+            )
+        return now_ms
 
     async def _read_on(self, offset: int = -1) -> int:
         """Read to the end, and return the timestamp of the record at `offset`, or -1 if it was not among them."""
@@ -169,64 +201,62 @@ class Retention:
                 if record.offset == offset and record.key == CLOCK_KEY.encode():
                     time_ms = record.timestamp_ms
                 try:
-                    self._arrivals.learn(record)
+                    self._arrivals.learn(record, _monotonic_ms())
                 except UplinkMessageError as error:
                     self._reader.skips.record(record, str(error))
         return time_ms
 
     async def _write(self, records: Mapping[str, bytes | None]) -> int:
-        """Write records and read them back. Return the cluster's time."""
+        """Write records, and return the offset of the first."""
         builder = RecordBatchBuilder()
         for key, value in records.items():
             if builder.size_bytes > BATCH_BYTES_MAX:
                 break  # the others are still due in the next round
             builder.append(0, key.encode(), value)
-        if records:
-            await self._client.produce(ARRIVALS_STREAM, 0, builder.build())
-        builder = RecordBatchBuilder()
-        builder.append(0, CLOCK_KEY.encode(), b"{}")
-        now_ms = await self._read_on(await self._client.produce(ARRIVALS_STREAM, 0, builder.build()))
-        if now_ms < 0:
-            raise CoreUnreachable(f"a record of {ARRIVALS_STREAM} can't be read back yet")
-        if now_ms == 0:
-            raise RefusedError(
-                f"the cluster does not set the timestamps of {ARRIVALS_STREAM}",
-                hint=f"set message.timestamp.type=LogAppendTime on {ARRIVALS_STREAM}",
-            )
-        self._clock_offset_ms = now_ms - _monotonic_ms()
-        return now_ms
+        return await self._client.produce(ARRIVALS_STREAM, 0, builder.build())
 
-    def _estimated_ms(self) -> int:
-        return _monotonic_ms() + (self._clock_offset_ms or 0)
-
-    async def _take_checkpoints(self, own: KafkaClient, streams: Sequence[Retained], topics: Iterable[str]) -> None:
-        now_ms = self._estimated_ms()
-        due = [stream for stream in streams if self._arrivals.is_due(stream, now_ms)]
-        ends: _Offsets = {stream.name: {} for stream in due}
-        asked = {stream.name: dict.fromkeys(range(stream.partitions), api.LATEST) for stream in due}
-        async for response in _ask_leaders(own, asked, api.offsets_request):
+    async def _read_ends(self, own: KafkaClient, topics: Topics) -> _Offsets:
+        """Return the end offsets of the partitions whose leader answers."""
+        ends: _Offsets = {name: {} for name in topics}
+        asked = {name: dict.fromkeys(range(len(topic.leaders)), LATEST) for name, topic in topics.items()}
+        async for response in _ask_leaders(own, asked, offsets_request):
             for topic in response.topics:
                 answered = [one for one in topic.partitions if one.error_code is ErrorCode.none and one.offset >= 0]
                 ends[topic.name] |= {one.partition_index: one.offset for one in answered}
+        self.end_offsets = {
+            topic.topic_id: tuple(ends[name].get(partition, 0) for partition in asked[name])
+            for name, topic in topics.items()
+            if topic.topic_id
+        }
+        return ends
+
+    async def _take_checkpoints(
+        self, own: KafkaClient, streams: Sequence[Retained], topics: Topics, ends: _Offsets, now: Moment
+    ) -> None:
         records: dict[str, bytes | None] = {}
-        for stream in due:
-            records |= self._arrivals.checkpoint(stream, ends[stream.name], now_ms)
+        for stream in streams:
+            if reason := self._arrivals.distrust(stream, ends[stream.name], now):
+                _log.warning("retention_restarted", stream=stream.name, reason=reason)
+            records |= self._arrivals.checkpoint(stream, ends[stream.name], now)
         if unlisted := self._arrivals.streams - set(topics):
-            for name, one in (await own.refresh(unlisted)).topics.items():
-                if one.error_code is ErrorCode.unknown_topic_or_partition:  # and not merely hidden from this bridge
+            for name, code in (await own.refresh(unlisted)).errors.items():
+                if code is ErrorCode.unknown_topic_or_partition:  # and not merely hidden from this bridge
                     records |= dict.fromkeys(self._arrivals.keys(name))
         if records:
             await self._write(records)
 
-    async def _delete(self, own: KafkaClient, streams: Sequence[Retained]) -> None:
+    async def _delete(self, own: KafkaClient, streams: Sequence[Retained], ends: _Offsets, now: Moment) -> None:
         self._deleted = {stream.topic_id: self._deleted.get(stream.topic_id, {}) for stream in streams}
-        due = [stream.name for stream in streams if self._to_delete(stream, self._estimated_ms())]
+        due = [stream.name for stream in streams if self._to_delete(stream, ends[stream.name], now)]
         if not due:
             return
-        now_ms = await self._write({})
         # DeleteRecords names a topic without its id. So the ids and the retention are read again just before it.
-        current = {stream.name: stream for stream in await self._retained(own, await _describe(own, due))}
-        asked = {name: self._to_delete(stream, now_ms) for name, stream in current.items()}
+        topics = await _describe(own, due)
+        settings = await self._read_settings(own, topics)
+        if any(topic_settings.needs_retention_record(*one) for one in settings.items()):
+            await self._store.read()
+        current = {stream.name: stream for stream in self._retained(topics, settings)}
+        asked = {name: self._to_delete(stream, ends[name], now) for name, stream in current.items()}
         refusal = None
         async for response in _ask_leaders(own, asked, lambda some: api.delete_request(some, DELETE_TIMEOUT_MS)):
             for topic in response.topics:
@@ -239,19 +269,17 @@ class Retention:
         if refusal is not None:
             raise refusal
 
-    def _to_delete(self, stream: Retained, now_ms: int) -> dict[int, int]:
+    def _to_delete(self, stream: Retained, ends: Mapping[int, int], now: Moment) -> dict[int, int]:
+        """A partition whose end is unknown is left alone, because it may have been truncated."""
         deleted = self._deleted.get(stream.topic_id, {})
-        expired = self._arrivals.expired(stream, now_ms)
-        return {partition: end for partition, end in expired.items() if end != deleted.get(partition)}
+        expired = self._arrivals.expired(stream, now)
+        return {index: end for index, end in expired.items() if index in ends and end != deleted.get(index)}
 
 
-async def _describe(own: KafkaClient, names: Sequence[str] | None) -> dict[str, api.TopicMetadata]:
+async def _describe(own: KafkaClient, names: Sequence[str] | None) -> dict[str, TopicInfo]:
     """Return those of the topics that exist, or all that this bridge may see, with their ids."""
-    try:
-        response = await own.call_any(api.topic_ids_request(names, with_operations=True))
-    except ApiMissing:
-        response = await own.call_any(api.metadata_request(names))
-    return {name: topic for name, topic in api.read_metadata(response).topics.items() if topic.leaders}
+    topics = (await own.describe_with_ids(names, with_operations=True)).topics
+    return {name: topic for name, topic in topics.items() if topic.partitions}
 
 
 async def _ask_leaders(own: KafkaClient, asked: _Offsets, request: Callable[[_Offsets], Any]) -> AsyncIterator[Any]:

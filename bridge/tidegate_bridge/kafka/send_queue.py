@@ -121,6 +121,10 @@ class QueuedBatch:
     added_ms: int
     waiters: list[Settled] = field(default_factory=list)
     """The callbacks for the result. There are several if an edge resent the batch while it was queued."""
+    may_be_duplicate: bool = False
+    """Whether it was sent although the cluster may have stored it before, and forgotten its producer since."""
+    may_be_padded: bool = True
+    """False once the batch is known to need no padding, or to be too large with it."""
 
     @property
     def key(self) -> tuple[int, int]:
@@ -133,7 +137,7 @@ class QueuedBatch:
             waiter(offset, error)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # a frozen one takes several times as long to make
 class Answer:
     """The result of one attempt to produce a batch."""
 
@@ -179,17 +183,15 @@ class SendQueue:
         if len(self._waiting) > 1 and _comes_before(entry, self._waiting[-2]):
             self._sort_waiting()
 
-    def can_take(self, now_ms: int) -> bool:
-        """Whether `take` gives a batch now."""
+    def peek(self, now_ms: int) -> QueuedBatch | None:
+        """The batch that `take` would give now."""
         blocked = self._returned or len(self._in_flight) >= IN_FLIGHT_MAX or now_ms < self._hold_until_ms
-        return bool(self._waiting) and not blocked
+        return self._waiting[0] if self._waiting and not blocked else None
 
     def take(self, now_ms: int) -> QueuedBatch | None:
         """The next batch to send now, if any."""
-        if not self.can_take(now_ms):
-            return None
-        entry = self._waiting.pop(0)
-        self._in_flight.append(entry)
+        if (entry := self.peek(now_ms)) is not None:
+            self._in_flight.append(self._waiting.pop(0))
         return entry
 
     def settle(self, entry: QueuedBatch, answer: Answer, now_ms: int) -> None:

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, TypeVar
 
+from tidegate_runtime.tasks import spawn_awaited
+
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
@@ -30,9 +32,9 @@ class SharedRequest(Generic[Item, Result]):
         """
         self._items.extend(items)
         if self._next is None:
-            self._next = asyncio.create_task(self._run())
+            self._next = spawn_awaited(self._run())
             self._tasks.add(self._next)
-            self._next.add_done_callback(self._finished)
+            self._next.add_done_callback(self._tasks.discard)
         return await asyncio.shield(self._next)
 
     async def close(self) -> None:
@@ -46,8 +48,3 @@ class SharedRequest(Generic[Item, Result]):
         async with self._running:
             items, self._items, self._next = self._items, [], None
             return await self._request(items)
-
-    def _finished(self, task: asyncio.Task[Result]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled():
-            task.exception()  # any caller has received it; without callers it is not worth a warning

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from itertools import islice
@@ -19,9 +19,11 @@ import structlog
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import Encoding, load_pem_public_key
+from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.sites.authorities import Progress, SiteAuthorityFile
+from tidegate_bridge.sites.claims import ContestedNames, NameTakenError, claim, lost_claim
 from tidegate_bridge.sites.follower import SiteListFollower, default_copy_file
 from tidegate_bridge.sites.listener import Answer, JoinListener
 from tidegate_bridge.sites.servers import Servers
@@ -29,12 +31,27 @@ from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, NEW_SERVER_TOKEN, WAIT_S
-from tidegate_runtime.enrolment.renewal import asking, keep_renewed
-from tidegate_runtime.enrolment.signing import PublicKey, Signer, Statement, fingerprint, hosts_of, pem, read_pem
+from tidegate_runtime.enrolment.renewal import asking, follow_rotations, keep_renewed
+from tidegate_runtime.enrolment.rotation import extended
+from tidegate_runtime.enrolment.signing import (
+    SITE_CA_NAME,
+    PublicKey,
+    Signer,
+    Statement,
+    fingerprint,
+    has_issued,
+    hosts_of,
+    pem,
+    read_pem,
+    to_der,
+)
 from tidegate_runtime.enrolment.site_list import SERVERS, SiteRecord
+from tidegate_runtime.enrolment.tokens import REQUIRES_LOGIN
+from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.acceptor import REVIEW_INTERVAL_S
-from tidegate_runtime.tls.certificates import REVOKED, Certificate
-from tidegate_runtime.tls.identity import ListenerContext
+from tidegate_runtime.tls.certificates import REVOKED, Certificate, pem_blocks
+from tidegate_runtime.tls.identity import ListenerContext, trusted_in
+from tidegate_runtime.tls.rotations import last_number
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 LATE_MAX: Final = timedelta(days=365)
@@ -67,44 +84,47 @@ class Sites:
             )
         site_ca = read_pem(authority)[0]
         has_key = settings.join is None or b"PRIVATE KEY" in authority.read_bytes()
-        signer = Signer.read(authority, authority) if has_key else None
-        self._identity, self._authorities = identity, identity.authorities
-        self._signers = None if signer is None else (signer, signer.named("Tidegate devices"))
+        self._identity, self._own_file = identity, SiteAuthorityFile.read(authority) if has_key else None
+        self._overdue = max(datetime.now(UTC) - identity.validity().ends, timedelta())
+        """For how long the gateway was switched off with an expired certificate, in which time nobody could renew."""
         self._context = ListenerContext.of(
             identity.certificate,
             identity.key,
             (identity.authorities, authority),
             lenient=True,
-            further=pem(self._devices.certificate).decode() if has_key else "",
+            further=self._device_cas() if has_key else "",
         )
         self._settings, self._gate = settings, gate
         self._lifetime = timedelta(days=settings.site_certificate_days)
-        self._issuer = Certificate.decode(site_ca.public_bytes(Encoding.DER)).serial.issuer
+        self._issuer = Certificate.decode(to_der(site_ca)).serial.issuer
         file = settings.site_list_file or default_copy_file(identity.certificate)
-        self._list = SiteListFollower(
-            service.client, gate, authorities=identity.authorities, file=file, forget=service.forget
-        )
+        self._list = SiteListFollower(service.client, gate, identity=identity, file=file, forget=service.forget)
+        self._progress = Progress(file.with_suffix(".rotation"))
+        service.directory.rotation_step = lambda: self._step
         service.shut_out = self._list.known.removed
+        service.joined, self._has_reported = self._joined_sites, service.has_reported
+        self._contested = ContestedNames()
+        service.waiting = lambda: self._list.listed.waiting()  # noqa: PLW0108 # a restore replaces `listed`
+        service.contested = lambda: self._contested.current(time.monotonic())
         gate.checks.append(self._check_listed)
         self._servers = Servers(settings, service.client, self._list)
+        self.listener = JoinListener(self._answer)
+        self.guest = self.listener.as_guest(self._context)
 
     @property
-    def _signer(self) -> Signer:
-        """The site CA."""
-        return self._require_signers()[0]
+    def _step(self) -> int:
+        return last_number(self._identity.steps())
 
-    @property
-    def _devices(self) -> Signer:
-        """The device CA. Edges trust it instead of the site CA, so one site's certificate can't access another site."""
-        return self._require_signers()[1]
-
-    def _require_signers(self) -> tuple[Signer, Signer]:
-        if self._signers is None:
+    def _signers(self) -> SiteAuthorityFile:
+        if self._own_file is None:
             raise UnreachableError(
                 "this bridge signs no certificates, because it does not have the site CA's key",
                 hint=f"use the bridge at {self._settings.join}",
             )
-        return self._signers
+        return self._own_file
+
+    def _device_cas(self) -> str:
+        return b"".join(pem(one.certificate) for one in self._signers().devices).decode()
 
     @asynccontextmanager
     async def serving(self) -> AsyncIterator[str | None]:
@@ -114,34 +134,59 @@ class Sites:
             ConfigError: it can't be listened on.
         """
         async with AsyncExitStack() as stack:
-            stack.callback(asyncio.create_task(self._list.run(), name="sites").cancel)
-            ask = self._ask_self if self._signers else asking(str(self._settings.join), self._identity)
-            stack.callback(asyncio.create_task(keep_renewed(self._identity, ask)).cancel)
+            ask = self._ask_self if self._own_file else asking(str(self._settings.join), self._identity)
+            if self._own_file:
+                await self._follow_own_file()
+            stack.callback(spawn(self._list.run(), name="sites").cancel)
+            stack.callback(spawn(keep_renewed(self._identity, ask, is_server=not self._own_file)).cancel)
             listen = self._settings.join_listen
-            listener = JoinListener(self._answer)
-            yield listen and await stack.enter_async_context(listener.open(Address.parse(listen), self._context))
+            yield listen and await stack.enter_async_context(self.listener.open(Address.parse(listen), self._context))
+
+    async def _follow_own_file(self) -> None:
+        """Apply the rotation steps in `site_authority` before anybody connects."""
+        try:
+            await follow_rotations(self._identity, self._ask_self)
+        except (RefusedError, OSError) as error:
+            hint = getattr(error, "hint", "give the bridge write access to the folder of its certificate")
+            raise ConfigError(f"the bridge can't follow the CA rotation: {error}", hint=hint) from error
+
+    def _joined_sites(self) -> Iterator[str]:
+        known = self._list.known
+        return (name for name in known.joined if "/" not in name and not known.is_revoked(name))
 
     async def _check_listed(self, shown: Certificate) -> None:
         """Raise `UnreachableError` if the site list is out of date, which a joined site's certificate may reveal."""
-        if shown.serial.issuer == self._issuer:
+        if shown.serial.issuer == self._issuer or SITE_CA_NAME.encode() in shown.serial.issuer:
             await self._list.note_joined(shown)
+            self._gate.check_open()
+            await self._restore_claim(shown)
         self._gate.check_open()
 
     async def _answer(self, question: Mapping[str, Any], shown: bytes | None) -> Answer:
         asked = question.get("ask")
         if asked == "authorities":
-            return {"authorities": b"".join(map(pem, read_pem(self._authorities))).decode()}
+            return {"authorities": b"".join(map(pem, self._list.authorities())).decode()}
         if asked == "cacerts":
             # An EST client trusts only these from now on, so they include the CA of the bridge's own certificate.
-            anchors = [*read_pem(self._authorities), self._signer.certificate, self._devices.certificate]
-            return {"certificate": b"".join(dict.fromkeys(map(pem, anchors))).decode()}
+            anchors = [*self._list.authorities(), *(one.certificate for one in self._signers().sites)]
+            return {"certificate": b"".join(dict.fromkeys(map(pem, anchors))).decode() + self._device_cas()}
+        if asked == "rotations":
+            return self._rotations(question.get("next"))
+        if asked == "reissue":
+            return self._reissue(str(question.get("certificate")))
         if asked == "status":
             return {"closed": self._gate.closed_because}
         if asked == "check" and shown is not None:
-            return await self._check(shown, question)
+            return {**await self._check(shown, question), **({"step": self._step} if self._step else {})}
         if asked == "reenrol":
             return await self._reenrol(shown, _public_key(str(question.get("key"))))
-        signed = str(question.get("statement"))
+        if asked == "claim":
+            key = _public_key(str(question.get("key")))
+            return await self._claim(str(question.get("secret")), str(question.get("site")), key)
+        return await self._answer_with_statement(question)
+
+    async def _answer_with_statement(self, question: Mapping[str, Any]) -> Answer:
+        asked, signed = question.get("ask"), str(question.get("statement"))
         statement = self._verified(signed)
         await self._list.read()
         if asked in ("gateway", "apply", "collect", "deliver"):
@@ -153,7 +198,8 @@ class Sites:
                 return await self._revoke(statement, signed)
             case "list", "list":
                 known = self._list.known
-                return {"joined": known.joined, "revoked": REVOKED.until_s, "removed": sorted(known.removed)}
+                listed = {"joined": known.joined, "revoked": REVOKED.until_s, "removed": sorted(known.removed)}
+                return listed | {"step": self._step, "steps": self._progress.steps, "has_tokens": True}
             case "records", "list":
                 await self._list.note_version(question.get("version"))
                 return self._page(question.get("offset"))
@@ -177,7 +223,7 @@ class Sites:
         raise RefusedError("the token is for something else")
 
     def _verified(self, signed: str) -> Statement:
-        statement = Statement.verified(signed, read_pem(self._authorities))
+        statement = Statement.verified(signed, self._list.authorities())
         if statement.expires_s < time.time():
             ended = datetime.fromtimestamp(statement.expires_s, UTC)
             hint = _NEW_TOKEN if statement.nonce else "is the clock of this machine right?"
@@ -203,7 +249,7 @@ class Sites:
     async def _sync(self, values: object) -> Answer:
         if not isinstance(values, list):
             raise RefusedError("records must be a list")
-        authorities = read_pem(self._authorities)
+        authorities = self._list.authorities()
         records = list(filter(self._list.listed.lacks, (SiteRecord.decode(str(one), authorities) for one in values)))
         await self._list.write(records)
         await self._list.read()
@@ -213,7 +259,7 @@ class Sites:
 
     async def _join(self, token: Statement, signed: str, key: PublicKey) -> Answer:
         """Enrol with a token. The same key may use a token again, because the response may have been lost."""
-        self._require_signers()
+        self._signers()
         if REVOKED.has(token.name, token.starts_s):
             raise RefusedError(f"{token.name} was revoked after this token was made", hint=_NEW_TOKEN)
         self._gate.check_open()
@@ -232,13 +278,50 @@ class Sites:
         if token.kind == "enrol":
             _log.info("device_enrolled", site=site, device=device)
             return self._certify_device(site, device, key, starts)
+        return self._admit(site, token, key)
+
+    async def _claim(self, secret: str, site: str, key: PublicKey) -> Answer:
+        """Enrol with a reusable token. A key that asks again gets the same site, and uses nothing up."""
+        self._signers()
+        for _ in range(2):
+            await self._list.read()
+            self._gate.check_open()
+            listed, own = self._list.listed, fingerprint(key)
+            try:
+                record = claim(listed, secret, site, own, now_s=time.time(), has_reported=self._has_reported)
+            except NameTakenError as error:
+                self._contested.note(site, time.monotonic())
+                raise RefusedError(str(error), hint=error.hint) from error  # the client would retry any other class
+            if own in listed.claims:
+                join = listed.joins.get((record.name, record.statement.starts_s))
+                if join is None or join.key != own:
+                    return {"site": record.name, "is_waiting": True}
+                return self._admit(record.name, record.statement, key)
+            await self._list.write([record])
+        raise UnreachableError("the core has not returned the record that was just written")
+
+    def _admit(self, site: str, token: Statement, key: PublicKey) -> Answer:
         _log.info("site_joined", site=site)
-        certificate = self._certify(site, key, starts, token.hosts)
-        return {"certificate": certificate, "devices": pem(self._devices.certificate).decode()}
+        self._contested.settle(site)
+        starts = datetime.fromtimestamp(token.starts_s, UTC)
+        return {
+            "site": site,
+            "certificate": self._certify(self._signers().sites[-1], site, key, starts, token.hosts),
+            "devices": self._device_cas(),
+            "requires_login": token.nonce.endswith(REQUIRES_LOGIN) or self._list.listed.requires_login(site),
+            "time_s": time.time(),
+        }
+
+    async def _restore_claim(self, shown: Certificate) -> None:
+        """List a site again that has joined with a reusable token after the backup that the cluster is from."""
+        if shown.role == "edge" and (lost := lost_claim(self._list.listed, shown.name or "", shown.starts.timestamp())):
+            key = cast("PublicKey", x509.load_der_x509_certificate(shown.der).public_key())
+            if self._list.listed.lacks(record := lost._replace(key=fingerprint(key))):
+                await self._list.write([record])
 
     async def _reenrol(self, der: bytes | None, key: PublicKey) -> Answer:
         """Renew a device's certificate. The start time is kept, so that one revocation covers both certificates."""
-        if der is None or not self._devices.has_issued(x509.load_der_x509_certificate(der)):
+        if der is None or not _issuer_among(self._signers().devices, x509.load_der_x509_certificate(der)):
             raise RefusedError(
                 "to renew, a device must present its current certificate",
                 hint="use curl --cert and --key; for a device that was enrolled from a list, run `tidegate site "
@@ -254,8 +337,11 @@ class Sites:
         return self._certify_device(str(shown.device_of), str(shown.name), key, shown.starts)
 
     def _certify_device(self, site: str, device: str, key: PublicKey, starts: datetime) -> Answer:
-        ends = self._devices.certificate.not_valid_after_utc
-        made = self._devices.certify(device, key, starts=starts, ends=ends, device_of=site)
+        """During a rotation, the new device CA signs only once the device's edge trusts it."""
+        is_ready = self._has_followed(site)
+        signer = self._signers().devices[0 if is_ready else -1]
+        made = signer.certify(device, key, starts=starts, ends=signer.certificate.not_valid_after_utc, device_of=site)
+        self._progress.note(f"{site}/{device}", self._step if is_ready else 0)
         return {"certificate": pem(made).decode()}
 
     async def _revoke(self, statement: Statement, signed: str) -> Answer:
@@ -268,10 +354,15 @@ class Sites:
         return {}
 
     async def _check(self, der: bytes, question: Mapping[str, Any]) -> Answer:
+        shown, seen, wait = Certificate.decode(der), question.get("seen"), bool(question.get("wait"))
+        if "successor" in question and shown.ends < datetime.now(UTC):
+            return self._succession(der, str(question["successor"]))  # the core may be unreadable until this renewal
         if not self._list.has_read:
             await self._list.read()
-        shown, seen, wait = Certificate.decode(der), question.get("seen"), bool(question.get("wait"))
-        self._check_standing(shown)
+        self._check_not_revoked(shown)
+        step = question.get("step")
+        self._progress.note(shown.full_name or "", self._step if step == self._step else 0)
+        wait = wait and step in (None, self._step)
         await self._list.note_version(question.get("version"))
         await self._check_listed(shown)
         if "successor" in question:
@@ -293,29 +384,34 @@ class Sites:
 
         It can't wait for the site list, because the core may refuse this bridge until it is renewed.
         """
-        if "successor" not in question:
-            return {"again_s": CHECK_INTERVAL_S}
-        own = read_pem(self._identity.certificate)[0]
-        return self._succession(own.public_bytes(Encoding.DER), question["successor"])
+        if question["ask"] != "check":
+            return await self._answer(question, None)
+        own, answer = read_pem(self._identity.certificate)[0], {"again_s": CHECK_INTERVAL_S, "step": self._step}
+        self._progress.note(self._identity.name() or "", self._step)
+        return {**answer, **self._succession(to_der(own), question["successor"])} if "successor" in question else answer
 
     def _succession(self, der: bytes, sealed: str) -> Answer:
         """Answer the renewal request of a node or a bridge."""
-        self._check_standing(Certificate.decode(der))
-        successor, due_s = self._signer.unseal(sealed, of=x509.load_der_x509_certificate(der))
+        self._check_not_revoked(Certificate.decode(der))
+        signers, current = self._signers().sites, x509.load_der_x509_certificate(der)
+        try:
+            successor, due_s = signers[0].unseal(sealed, of=current)
+        except RefusedError:  # during a rotation, it may be sealed for the old site CA
+            successor, due_s = signers[-1].unseal(sealed, of=current)
         if (left_s := due_s - time.time()) > 0:
             return {"again_s": min(left_s, CHECK_INTERVAL_S)}
         return {"certificate": pem(successor).decode(), "again_s": 0}
 
-    def _check_standing(self, shown: Certificate) -> None:
+    def _check_not_revoked(self, shown: Certificate, *, is_retired: bool = False) -> None:
         is_site = shown.role in (None, "edge")
         hint = _NEW_TOKEN if is_site else f"`tidegate pki issue {shown.name} --renew` makes new files"
-        if objection := self._context.objection(shown):
+        if (objection := self._context.objection(shown)) and (not is_retired or self._context.is_revoked(shown)):
             raise RefusedError(f"{shown.name} is refused: {objection}", hint=hint)
-        if datetime.now(UTC) - shown.ends > LATE_MAX:
+        if datetime.now(UTC) - shown.ends > LATE_MAX + self._overdue:
             raise RefusedError(f"the certificate of {shown.name} expired more than a year ago", hint=hint)
 
     def _news_for(self, shown: Certificate, seen: object) -> dict[str, object]:
-        self._check_standing(shown)
+        self._check_not_revoked(shown)
         revoked = self._list.known.revoked_at(shown.name or "")
         mark = sum(revoked.values())  # it grows with every revocation, and is the same at every bridge
         return {} if seen in (None, mark) else {"revoked": revoked, "seen": mark}
@@ -325,18 +421,67 @@ class Sites:
 
         It keeps its key, so that only one file changes, and its start time, which revocation uses.
         """
-        if self._signers is None:
+        if self._own_file is None or (signer := _issuer_among(self._own_file.sites, certificate)) is None:
             return {}
-        due = min(datetime.now(UTC) + self._lifetime * 2 / 3, self._signer.certificate.not_valid_after_utc)
-        if shown.ends >= due or not self._signer.has_issued(certificate):
-            return {}
-        _log.info("site_certificate_renewed", site=shown.name)
+        name, hosts, newest = shown.name or "", hosts_of(certificate), self._own_file.sites[0]
         key = cast("PublicKey", certificate.public_key())
-        return {"certificate": self._certify(shown.name or "", key, shown.starts, hosts_of(certificate))}
+        # Devices verify a certificate that has hosts, so it stays with the old CA until that is retired.
+        if signer is not newest and not hosts and self._has_followed(name) and self._join_of(shown, key):
+            signer = newest
+        elif shown.ends >= min(datetime.now(UTC) + self._lifetime * 2 / 3, signer.certificate.not_valid_after_utc):
+            return {}
+        _log.info("site_certificate_renewed", site=name)
+        return {"certificate": self._certify(signer, name, key, shown.starts, hosts)}
 
-    def _certify(self, name: str, key: PublicKey, starts: datetime, hosts: Sequence[str]) -> str:
+    def _has_followed(self, site: str) -> bool:
+        return self._progress.steps.get(site) == self._step
+
+    def _join_of(self, shown: Certificate, key: PublicKey) -> Statement | None:
+        """Return the token with which this key has joined. A thief of the site CA's key can't forge that."""
+        join = self._list.listed.joins.get((shown.full_name or "", int(shown.starts.timestamp())))
+        return join.statement if join and join.statement.kind == "join" and join.key == fingerprint(key) else None
+
+    def _rotations(self, shown_step: object) -> Answer:
+        """Return the signed steps. A client that has the next one proves that this gateway was restored."""
+        known = self._identity.steps()
+        if self._own_file is None:
+            return {"steps": [step.signed for step in known]}
+        own = [step for step in known if step.number <= len(self._own_file.steps)]
+        if len(extended(own, trusted_in(self._identity.authorities, ()), [shown_step])) > len(own):
+            self._list.note_lost_rotation()
+        return {"steps": self._own_file.steps}
+
+    def _reissue(self, text: str) -> Answer:
+        """Replace a certificate of a retired CA. Anybody may ask, because only the same key is certified."""
+        try:
+            old = x509.load_pem_x509_certificate(text.encode())
+            shown, key = Certificate.decode(to_der(old)), cast("PublicKey", old.public_key())
+        except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
+            raise RefusedError("this is not a certificate") from error
+        signers, steps = self._signers(), self._identity.steps()
+        if content := signers.server_certificate(old):
+            self._check_not_revoked(Certificate.decode(pem_blocks(content)[0]))
+            return {"certificate": content.decode()}
+        retired = [x509.load_der_x509_certificate(step.old.sites) for step in steps if step.retires]
+        if not any(has_issued(one, old) for one in retired):
+            raise RefusedError(
+                f"the CA of {shown.name} is retired, and the bridge has no new certificate for its key",
+                hint="copy the new files from the CA's folder to this machine",
+            )
+        self._gate.check_open()
+        self._check_not_revoked(shown, is_retired=True)
+        if (token := self._join_of(shown, key)) is None:
+            raise RefusedError(f"the site list has no join of {shown.name} with this key", hint=_NEW_TOKEN)
+        _log.info("site_certificate_renewed", site=token.name)
+        return {"certificate": self._certify(signers.sites[-1], token.name, key, shown.starts, token.hosts)}
+
+    def _certify(self, signer: Signer, name: str, key: PublicKey, starts: datetime, hosts: Sequence[str]) -> str:
         ends = datetime.now(UTC) + self._lifetime
-        return pem(self._signer.certify(name, key, starts=starts, ends=ends, hosts=hosts, role="edge")).decode()
+        return pem(signer.certify(name, key, starts=starts, ends=ends, hosts=hosts, role="edge")).decode()
+
+
+def _issuer_among(signers: Sequence[Signer], certificate: x509.Certificate) -> Signer | None:
+    return next((one for one in signers if has_issued(one.certificate, certificate)), None)
 
 
 def _public_key(text: str) -> PublicKey:

@@ -6,6 +6,9 @@ A bridge can know this in three ways:
 - An operator's command or an edge shows a signed version that is newer than the cluster's.
 - An edge shows a certificate from a join that the cluster does not list, and that no version covers.
 
+A restored server signs a new version, whose nonce is the time of the last version that it knew. A version between those
+two is evidence too: the CA's folder has then lost a change.
+
 The bridge can't know what else the cluster has lost, so it waits for `tidegate site sync`. That command writes the
 records of the CA's folder and then a new version. When a bridge reads that version, it adds the records that only its
 own copy has, and admits edges again.
@@ -22,17 +25,20 @@ from pathlib import Path
 from typing import Final
 
 import structlog
+from cryptography import x509
 
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import TOPIC as COMPACTED
 from tidegate_bridge.uplink.admission import UplinkGate
-from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, SITES_STREAM, SYNC_HINT
+from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, LOST_ROTATION, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.register import Register
-from tidegate_runtime.enrolment.signing import read_pem
+from tidegate_runtime.enrolment.signing import read_trusted
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord, StoredSiteList
 from tidegate_runtime.tls.certificates import REVOKED, Certificate
+from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_runtime.tls.rotations import retired_issuers
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder
@@ -62,7 +68,7 @@ class SiteListFollower:
     """Owns the bridge's copy of the list, and opens and closes the gate."""
 
     def __init__(
-        self, client: KafkaClient, gate: UplinkGate, *, authorities: Path, file: Path, forget: Callable[[str], None]
+        self, client: KafkaClient, gate: UplinkGate, *, identity: TlsIdentity, file: Path, forget: Callable[[str], None]
     ) -> None:
         """`forget(site)` is called for each removed site.
 
@@ -74,12 +80,14 @@ class SiteListFollower:
         self.has_read = False
         self.news = asyncio.Event()
         """Set, and then replaced, when a revocation arrives."""
-        self._client, self._gate, self._authorities, self._forget = client, gate, authorities, forget
-        self._register = Register(authorities, REVOKED, self._take)
+        self._client, self._gate, self._identity, self._forget = client, gate, identity, forget
+        self._register = Register(identity.authorities, REVOKED, self._take, identity.steps)
+        self._lacks_rotation = False
         self._reading = asyncio.Lock()
         self._handled_version_s = self.known.version_s
         self._unlisted: Certificate | None = None
         self._reminded_s: float | None = None
+        self._doubted_version_s = 0
         self._save_failed = False
         REVOKED.add(self.known.revoked.until_s)
         gate.close("the bridge has not read the site list from the core yet")
@@ -93,6 +101,17 @@ class SiteListFollower:
     def unreadable(self) -> int:
         """How many records of the stream can't be read."""
         return self._register.unreadable
+
+    def authorities(self) -> list[x509.Certificate]:
+        """Return the CAs whose statements are valid. Raises `ConfigError` if they can't be read."""
+        return read_trusted(self._identity.authorities, self._identity.steps())
+
+    def note_lost_rotation(self) -> None:
+        """Admit no edge any more, because the CA has signed a rotation step that this bridge does not have."""
+        if not self._lacks_rotation:
+            _log.error("ca_rotation_lost", reason=f"no edge is admitted: {LOST_ROTATION}")
+        self._lacks_rotation = True
+        self._gate.close(LOST_ROTATION)
 
     async def run(self) -> None:
         """Follow the stream until cancelled."""
@@ -133,7 +152,7 @@ class SiteListFollower:
         for start in range(0, len(records), _BATCH_RECORDS_MAX):
             builder, now_ms = RecordBatchBuilder(), time.time_ns() // 1_000_000
             for record in records[start : start + _BATCH_RECORDS_MAX]:
-                builder.append(now_ms, record.statement.name.encode(), record.encode().encode())
+                builder.append(now_ms, record.name.encode(), record.encode().encode())
             await self._client.produce(SITES_STREAM, 0, builder.build())
 
     async def delete_status(self, site: str) -> None:
@@ -146,9 +165,12 @@ class SiteListFollower:
     async def note_version(self, signed: object) -> None:
         """Take the version that a client shows. One that the CA has not signed is ignored."""
         try:
-            record = SiteRecord.decode(json.dumps({"statement": signed}), read_pem(self._authorities))
+            record = SiteRecord.decode(json.dumps({"statement": signed}), self.authorities())
         except (RefusedError, RecursionError):
             return
+        if self._was_lost(record):
+            self._doubted_version_s = self.known.version_s
+            self._judge()
         if record.statement.kind != "version" or not self.known.lacks(record):
             return
         await self.read()  # it may have been written a moment ago
@@ -163,6 +185,13 @@ class SiteListFollower:
         if not self._covers(certificate):
             self._unlisted = certificate
             self._judge()
+
+    def _was_lost(self, shown: SiteRecord) -> bool:
+        """Whether this is a version that the CA signed after the backup from which the server was restored."""
+        current, other = self.known.version, shown.statement
+        if current is None or not current.statement.nonce.isdecimal() or other.kind != "version" or other.nonce:
+            return False
+        return int(current.statement.nonce) < other.starts_s < current.statement.starts_s
 
     def _covers(self, certificate: Certificate) -> bool:
         joined_s = self.listed.joined.get(certificate.full_name or "", 0)
@@ -186,6 +215,7 @@ class SiteListFollower:
     def _take(self, record: SiteRecord) -> None:
         revocations, name = self.known.revoked.version, record.statement.name
         self.known.add(record)
+        self.known.replace_signature(record)
         if record.statement.kind == "remove" and name in self.known.removed and is_edge_id(name):
             self._forget(name)
         if self.known.revoked.version != revocations:
@@ -193,6 +223,8 @@ class SiteListFollower:
             self.news = asyncio.Event()
 
     def _judge(self) -> None:
+        if self._lacks_rotation:
+            return
         reason, now_s = self._evidence_of_loss(), time.monotonic()
         if reason is None:
             if self._reminded_s is not None:
@@ -206,9 +238,11 @@ class SiteListFollower:
             _log.error("site_list_out_of_date", reason=f"{reason}; no edge is admitted", hint=SYNC_HINT)
 
     def _evidence_of_loss(self) -> str | None:
+        if self.listed.version is None and retired_issuers(self._identity.steps()):
+            return f"the new CA has not signed the joins and revocations in {SITES_STREAM} yet"
         known, listed = self.known.records, self.listed.records
         if len(known) > len(listed):
-            authorities = read_pem(self._authorities)
+            authorities = self.authorities()
             for identity in known.keys() - listed.keys():
                 try:
                     SiteRecord.decode(known[identity], authorities)
@@ -218,11 +252,13 @@ class SiteListFollower:
                     return f"{SITES_STREAM} lacks {len(known) - len(listed)} of the joins and revocations that it had"
         if (version := self.known.version) is not None and self.listed.lacks(version):
             try:
-                SiteRecord.decode(version.encode(), read_pem(self._authorities))
+                SiteRecord.decode(version.encode(), self.authorities())
             except RefusedError:
                 self.known.version = self.listed.version
             else:
                 return f"the CA has signed a newer version of the site list than {SITES_STREAM} has"
+        if 0 < self.listed.version_s <= self._doubted_version_s:
+            return "a site has seen a site list that the server's backup lacked, so a revocation may be lost"
         if self._unlisted is not None and not self._covers(self._unlisted):
             return f"{SITES_STREAM} does not list the join of {self._unlisted.full_name}"
         return None

@@ -14,7 +14,8 @@ import structlog
 from tidegate_bridge.sites import est
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S, QUESTION_BYTES_MAX, WAIT_S
-from tidegate_runtime.tls.acceptor import TlsAcceptor
+from tidegate_runtime.tasks import spawn_for_client
+from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
 from tidegate_runtime.tls.identity import ListenerContext
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 
@@ -22,6 +23,8 @@ STRANGERS_MAX: Final = 256
 """The most connections without a certificate, and the most handshakes. The oldest is closed to make room."""
 REFUSALS_LOGGED_MAX: Final = 20
 """The most refusals that are logged in a minute."""
+
+_MQTT_CONNECT: Final = b"\x10"
 
 Answer = Mapping[str, object]
 
@@ -51,8 +54,16 @@ class JoinListener:
         finally:
             server.close()
             acceptor.close()
-            for connection in [connection for connections in self._connections.values() for connection in connections]:
-                connection.transport.abort()
+            self.close()
+
+    def as_guest(self, context: ListenerContext) -> Guest:
+        """Return what serves these requests on a port that MQTT uses too."""
+        return Guest(context, lambda: _Connection(self), takes=lambda first_byte: first_byte != _MQTT_CONNECT)
+
+    def close(self) -> None:
+        """Close all connections."""
+        for connection in [connection for connections in self._connections.values() for connection in connections]:
+            connection.transport.abort()
 
     def enter(self, connection: _Connection) -> None:
         """Count a new connection, and close the oldest ones of the same certificate beyond its limit."""
@@ -104,12 +115,12 @@ class _Connection(asyncio.BufferedProtocol):
         elif self._filled == QUESTION_BYTES_MAX:
             self.transport.abort()
         elif received.endswith(b"\n"):
-            self._task = asyncio.create_task(self._respond(None))
+            self._task = spawn_for_client(self._respond(None), on_failure=self.transport.abort)
 
     def _take_http(self, received: bytes) -> None:
         try:
             if request := est.read_request(received, bytes_max=QUESTION_BYTES_MAX):
-                self._task = asyncio.create_task(self._respond(request))
+                self._task = spawn_for_client(self._respond(request), on_failure=self.transport.abort)
         except est.BadRequestError as error:
             self._note_refusal(error)
             self._end_with(error.response)

@@ -71,6 +71,7 @@ class Servers:
             "nodes": {str(node): str(address) for node, address in sorted(nodes.items())},
             "is_built_in": await self._client.is_built_in_core(),
             "needs_login": bool(settings.client_properties or settings.sasl_username or settings.security_protocol),
+            "shared_port": settings.shared_listen and Address.parse(settings.shared_listen).port,
             "bridge_settings": settings.model_dump(mode="json", include=shared, exclude_none=True),
         }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from importlib.metadata import version
 from typing import Final
 
@@ -17,6 +17,7 @@ from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.uplink.bridge_report import INTERVAL_MS
 from tidegate_wire.uplink.event import BATCHES_STREAM
 from tidegate_wire.uplink.json_fields import to_json
 
@@ -41,7 +42,7 @@ TOPIC: Final = TopicSpec(
 _log = structlog.get_logger()
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)  # a frozen one takes several times as long to make
 class BatchTrace:
     """The timings of one batch, in Unix time. `sent_ms` is from the edge's clock, the others from the bridge's."""
 
@@ -101,84 +102,42 @@ class BatchTraces:
             await asyncio.sleep(INTERVAL_S)
             if not self._unwritten:
                 continue
-            journeys, self._unwritten = self._unwritten, []
+            traces, self._unwritten = self._unwritten, []
             sampled, self._passed_over = self._passed_over > 0, 0
             try:
-                await self._write(journeys, sampled=sampled)
+                await self._write(traces, sampled=sampled)
                 failed = False
             except TidegateError as error:
                 if not failed:
                     _log.warning("journeys_not_written", stream=BATCHES_STREAM, reason=str(error))
                 failed = True
 
-    async def _write(self, journeys: list[BatchTrace], *, sampled: bool) -> None:
+    async def _write(self, traces: list[BatchTrace], *, sampled: bool) -> None:
         found = (await self._client.ensure_topics({BATCHES_STREAM: TOPIC}))[BATCHES_STREAM]
         if isinstance(found, CoreRefused):
             raise found
         now_ms = time.time_ns() // 1_000_000
         builder = RecordBatchBuilder()
-        for journey in journeys:
-            value = to_json(vars(journey) | {"sampled": sampled})  # asdict would hold up all batches for milliseconds
-            builder.append(now_ms, journey.edge.encode(), value)
+        for trace in traces:
+            value = to_json(vars(trace) | {"sampled": sampled})  # asdict would hold up all batches for milliseconds
+            builder.append(now_ms, trace.edge.encode(), value)
         await self._client.produce(BATCHES_STREAM, 0, builder.build())
 
 
-REPORT_INTERVAL_S: Final = 5.0
-"""How often the bridge reports.
-
-That is enough for a rate that a person watches, and costs about 300 bytes each time.
-"""
+REPORT_INTERVAL_S: Final = INTERVAL_MS / 1000
 
 SOFTWARE: Final = f"tidegate-bridge {version('tidegate')}"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class BridgeReport:
-    """A bridge's status report. Its counts start when the bridge starts."""
-
-    bridge: str
-    online: bool
-    time_ms: int
-    """When the bridge wrote this (Unix time)."""
-    started_ms: int
-    software: str
-    interval_ms: int
-    edges_online: int
-    batches: int
-    """The batches that the core has stored."""
-    events: int
-    size_bytes: int
-    """The bytes of those batches, as the edges sent them."""
-    refused_batches: int
-    """The batches that were answered with an error, including retriable errors."""
-    batches_in_flight: int
-    produce_p50_ms: float | None
-    """The median duration of the Produce requests since the last report, or None if there were none.
-
-    Its precision is that of a histogram bucket.
-    """
-    produce_p99_ms: float | None
-    uplink_address: str = ""
-    """The setting `advertise`, or empty if it is unset."""
-    join_address: str = ""
-    """The host of `advertise` with the port of `join_listen`, or empty unless both are set."""
-    warnings: tuple[str, ...] = ()
-    """Problems that an operator must act on, each with its remedy."""
-
-    def encode(self) -> bytes:
-        """The JSON value of the record."""
-        return to_json(asdict(self))
 
 
 def quantile_ms(before: Distribution, now: Distribution, share: float) -> float | None:
     """Estimate a quantile of the values observed since `before`, assuming an even spread within each bucket."""
     counts = [new - old for old, new in zip(before.counts, now.counts, strict=True)]
-    wanted = share * sum(counts)
-    if not wanted:
+    requested = share * sum(counts)
+    if not requested:
         return None
     below, low = 0, 0.0
     for bound, count in zip(now.bounds, counts, strict=False):
-        if count and below + count >= wanted:
-            return round(1000 * (low + (bound - low) * (wanted - below) / count), 3)
+        if count and below + count >= requested:
+            return round(1000 * (low + (bound - low) * (requested - below) / count), 3)
         below, low = below + count, bound
     return 1000 * now.bounds[-1]

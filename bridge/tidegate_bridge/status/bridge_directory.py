@@ -53,6 +53,7 @@ class BridgeDirectory:
     def __init__(self, client: KafkaClient, send: Callable[[str, bytes], None]) -> None:
         self._reader = StreamReader(client, BRIDGES_STREAM, internal_streams.TOPIC)
         self._send = send
+        self.rotation_step: Callable[[], int] = lambda: 0
         self._advertised: dict[str, Advertisement] = {}
         self._listed = BridgeList(())
         self._edges: set[str] = set()
@@ -88,7 +89,7 @@ class BridgeDirectory:
                     self._take(record)
                 except UplinkMessageError as error:
                     self._reader.skips.record(record, str(error))
-        listed = current_bridges(self._advertised, REVOKED.until_s)
+        listed = BridgeList(current_bridges(self._advertised, REVOKED.until_s).bridges, self.rotation_step())
         if listed.bridges and listed != self._listed:
             self._listed, payload = listed, listed.encode()
             _log.info("bridges_listed", bridges=[bridge.uplink for bridge in listed.bridges])
@@ -98,7 +99,8 @@ class BridgeDirectory:
     def _take(self, record: Record) -> None:
         name, fields = (record.key or b"").decode(errors="replace"), from_json(record.value or b"{}", "bridge report")
         if uplink := get(fields, "uplink_address", str, ""):
-            addresses = BridgeAddresses(uplink=uplink, join=get(fields, "join_address", str, ""))
+            join, shared = (get(fields, key, str, "") for key in ("join_address", "shared_address"))
+            addresses = BridgeAddresses(uplink=uplink, join=join, shared=shared)
             self._advertised[name] = Advertisement(addresses, record.timestamp_ms)
         else:
             self._advertised.pop(name, None)

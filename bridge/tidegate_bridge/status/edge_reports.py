@@ -10,6 +10,7 @@ import asyncio
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from itertools import chain, islice
 from typing import Final
 
@@ -23,6 +24,7 @@ from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_bridge.status.edge_roster import EDGES_MAX, UNNAMED_WATCHED_MAX, EdgeRoster
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import Record
+from tidegate_wire.uplink.bridge_report import HAD_ACCOUNTS, BridgeProcess
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.json_fields import from_portable_json
 from tidegate_wire.uplink.status_report import (
@@ -41,6 +43,9 @@ WATCHES_TOPIC: Final = TopicSpec(partitions=1, configs={"retention.ms": "3600000
 
 POLL_S: Final = 1.0
 """The streams are polled, because a waiting Fetch would delay later Produce requests on its connection."""
+
+RECONNECT_S: Final = 40.0
+"""How long after its start a bridge waits for its edges to reconnect, before it writes their last wills."""
 
 _log = structlog.get_logger()
 
@@ -63,27 +68,33 @@ class EdgeReports:
     """Handles status reports. `run` reads the streams, `writer.run` writes, and `call(edge, call)` sends to an edge."""
 
     def __init__(
-        self, client: KafkaClient, call: Callable[[str, Call], None], *, is_behind_broker: bool, chance: Chance
+        self, client: KafkaClient, call: Callable[[str, Call], None], *, process: BridgeProcess | None, chance: Chance
     ) -> None:
+        """`process` is None behind a broker, where the connections of edges outlive the bridge."""
         self.roster = EdgeRoster()
         self._limits = client.limits
-        self.writer = CompactedWriter(client, EDGES_STREAM, chance=chance)
+        self.writer = CompactedWriter(client, EDGES_STREAM, chance=chance, headers=self._headers)
         self._edges = StreamReader(client, EDGES_STREAM, internal_streams.TOPIC)
         self._watches = StreamReader(client, WATCHES_STREAM, WATCHES_TOPIC)
         self._call = call
-        self._is_behind_broker = is_behind_broker
+        self._process = process
+        self.has_read = False
+        """Whether the roster knows every edge that has reported to this cluster."""
+        self._orphans: dict[str, tuple[StatusReport, float]] = {}
+        """The edges that were connected to an earlier run of this bridge, and have not reported since."""
+        self._orphans_due_s = time.monotonic() + RECONNECT_S
         self._retained: dict[str, tuple[StatusReport, bytes]] = {}
         """The retained reports from the broker, which wait until the bridge has read what the core has."""
         self._has_read_watches = False
 
-    def put(self, presence: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
+    def put(self, edge_report: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
         """Queue a status report from an edge, or a retained one from a broker. Return False if too many are waiting."""
-        self._retained.pop(presence.edge, None)
+        self._retained.pop(edge_report.edge, None)
         if not is_retained:
-            return self._take(presence, payload, is_retained=False)
+            return self._take(edge_report, payload, is_retained=False)
         if len(self._retained) >= EDGES_MAX:
             return False
-        self._retained[presence.edge] = (presence, payload)
+        self._retained[edge_report.edge] = (edge_report, payload)
         return True
 
     async def run(self) -> None:
@@ -105,39 +116,62 @@ class EdgeReports:
                 _log.debug("watches_not_read", reason=str(error))
             else:
                 self._take_retained()
-                self._call_twins()
+                self._write_missing_wills()
+                self._notify_duplicate_ids()
             await asyncio.sleep(POLL_S)
 
-    def _take(self, presence: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
-        if not self.roster.is_news(presence, is_retained=is_retained):
+    def _take(self, edge_report: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
+        if not self.roster.is_news(edge_report, is_retained=is_retained):
             return True
-        self._note(presence, time.time())
-        return self.writer.put(presence.edge, payload)
+        self._note(edge_report, time.time())
+        return self.writer.put(edge_report.edge, payload)
+
+    def _headers(self, edge: str) -> list[tuple[bytes, bytes]]:
+        headers = list(self._process.headers() if self._process else ())
+        state = self.roster.state_of(edge)
+        if edge in self.roster.had_accounts and (state is None or state.last.accounts != "present"):
+            headers.append(HAD_ACCOUNTS)  # compaction deletes the report that proves it
+        return headers
+
+    def _write_missing_wills(self) -> None:
+        """Write the last wills that this bridge's earlier run could not, for readers of `tidegate.edges` alone.
+
+        A will has no session. So if the edge has just moved to another bridge, that one asks it for a new report.
+        """
+        if time.monotonic() < self._orphans_due_s:
+            return
+        orphans, self._orphans = self._orphans, {}
+        known = self.roster.edges if orphans else {}
+        for edge, (report, written_s) in orphans.items():
+            if edge not in known:
+                will = StatusReport(edge=edge, online=False, software=report.software)
+                self.roster.note(report, written_s)
+                self._take(will, will.encode(), is_retained=False)
 
     def _take_retained(self) -> None:
         retained, self._retained = self._retained, {}
-        for presence, payload in retained.values():
-            self._take(presence, payload, is_retained=True)
+        for edge_report, payload in retained.values():
+            self._take(edge_report, payload, is_retained=True)
 
-    def _note(self, presence: StatusReport, time_s: float) -> None:
-        self._check_will(presence)
-        self.roster.note(presence, time_s)
-        if presence.online and presence.watched is False:
-            self._call_if_watched([presence.edge])
+    def _note(self, edge_report: StatusReport, time_s: float) -> None:
+        self._check_will(edge_report)
+        self.roster.note(edge_report, time_s)
+        if edge_report.online and edge_report.watched is False:
+            self._call_if_watched([edge_report.edge])
 
-    def _check_will(self, presence: StatusReport) -> None:
+    def _check_will(self, edge_report: StatusReport) -> None:
         """Ask for a report from an edge that is connected although its last will was written.
 
         Otherwise it could appear offline for six hours.
         """
-        if self.roster.is_late_will(presence):
-            self._call(presence.edge, Call(watched_for_ms=0))
+        if self.roster.is_late_will(edge_report):
+            self._call(edge_report.edge, Call(watched_for_ms=0))
 
-    def _call_twins(self) -> None:
-        for edge, address, twin, is_news in self.roster.twins_to_call(time.time()):
-            self._call(edge, Call(watched_for_ms=0, twin_address=twin))
+    def _notify_duplicate_ids(self) -> None:
+        for edge, address, duplicate, is_news in self.roster.duplicate_id_calls(time.time()):
+            self._call(edge, Call(watched_for_ms=0, twin_address=duplicate))
             if is_news:
-                _log.warning("edge_twin", edge=edge, reason=f"another edge has this id: {address} and {twin}")
+                _log.warning("edge_twin", edge=edge, reason=f"another edge has this id: {address} and {duplicate}")
 
     def _call_if_watched(self, edges: Iterable[str]) -> None:
         now_s = time.monotonic()
@@ -179,19 +213,26 @@ class EdgeReports:
                     self._read_edge(record)
                 except UplinkMessageError as error:
                     self._edges.skips.record(record, str(error))
+        self.has_read = True
 
     def _read_edge(self, record: Record) -> None:
         edge = (record.key or b"").decode(errors="replace")
         if not is_edge_id(edge):
             raise UplinkMessageError("the key is not an edge id")
         self.roster.set_removed(edge, is_removed=record.value is None)
+        self._orphans.pop(edge, None)
         if record.value is None:
             return
-        if (presence := StatusReport.decode(record.value, with_devices=False)).edge != edge:
+        if (edge_report := StatusReport.decode(record.value, with_devices=False)).edge != edge:
             raise UplinkMessageError("the status report names another edge than its key does")
-        self._limits.expect(stream.name for stream in presence.streams)
-        self.roster.note_written(presence, record.timestamp_ms / 1000)
-        if self._is_behind_broker:
-            self._note(presence, record.timestamp_ms / 1000)
+        self._limits.expect(stream.name for stream in edge_report.streams)
+        self.roster.note_accounts(edge_report, had_accounts=HAD_ACCOUNTS in record.headers)
+        self.roster.note_written(edge_report, record.timestamp_ms / 1000)
+        if self._process is None:
+            self._note(edge_report, record.timestamp_ms / 1000)
         else:
-            self._check_will(presence)
+            self._check_will(edge_report)
+            writer = BridgeProcess.from_headers(record.headers)
+            is_orphan = writer is not None and writer != self._process and writer.bridge == self._process.bridge
+            if is_orphan and edge_report.online and len(self._orphans) < EDGES_MAX:
+                self._orphans[edge] = replace(edge_report, streams=()), record.timestamp_ms / 1000

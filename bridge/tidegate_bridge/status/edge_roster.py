@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, TypeVar
 
-from tidegate_wire.uplink.messages import TWIN_MS
+from tidegate_wire.uplink.messages import DUPLICATE_ID_MS
 from tidegate_wire.uplink.status_report import StatusReport, Watch
 
 EDGES_MAX: Final = 25_000
@@ -62,7 +62,7 @@ class EdgeState:
 class _Instances:
     addresses: dict[str, str] = field(default_factory=dict)
     """The addresses by instance. The instance with the latest handshake comes last."""
-    twins_until_s: float = 0.0
+    duplicate_until_s: float = 0.0
 
 
 @dataclass(slots=True)
@@ -91,6 +91,9 @@ class EdgeRoster:
     """The state of all edges, built from status reports, tombstones, watches and handshakes."""
 
     def __init__(self) -> None:
+        self.had_accounts: dict[str, None] = {}
+        """The edges that have reported device accounts at some time, to any bridge."""
+        self._written: dict[str, None] = {}
         self._reporters: dict[str, _Reporters] = {}
         self._edges: dict[str, EdgeState] = {}
         self._removed: dict[str, None] = {}
@@ -114,42 +117,56 @@ class EdgeRoster:
         """How many edges say that they are online."""
         return sum(edge.last.online for edge in self.edges.values())
 
-    def note(self, presence: StatusReport, now_s: float) -> None:
+    def note(self, report: StatusReport, now_s: float) -> None:
         """Record a status report, which may be the edge's last will."""
-        presence = replace(presence, streams=(), devices=())
-        state = self._edges.get(presence.edge) or _put(self._edges, presence.edge, EdgeState(presence, presence))
-        state.heard_s = now_s if presence.online else state.last_online_s(now_s)
-        state.last, state.has_moved = presence, False
-        if presence.time_ms > 0:  # a last will was written before the edge knew when it would die
-            state.figures = presence
-        if presence.online:
-            self.set_removed(presence.edge, is_removed=False)
+        report = replace(report, streams=(), devices=())
+        state = self._edges.get(report.edge) or _put(self._edges, report.edge, EdgeState(report, report))
+        state.heard_s = now_s if report.online else state.last_online_s(now_s)
+        state.last, state.has_moved = report, False
+        if report.time_ms > 0:  # a last will was written before the edge knew when it would die
+            state.figures = report
+        if report.online:
+            self.set_removed(report.edge, is_removed=False)
         else:
-            self._unnamed_watched.discard(presence.edge)
+            self._unnamed_watched.discard(report.edge)
+
+    def state_of(self, edge: str) -> EdgeState | None:
+        """Return the state of an edge that has reported to this bridge."""
+        return self._edges.get(edge)
+
+    def has_reported(self, edge: str) -> bool:
+        """Return whether the edge has reported to any bridge."""
+        return edge in self._written or edge in self._edges
+
+    def note_accounts(self, report: StatusReport, *, had_accounts: bool) -> None:
+        """Record what a record of `tidegate.edges` says about the edge's device accounts."""
+        if had_accounts or report.accounts == "present":
+            _put(self.had_accounts, report.edge, None)
 
     def is_away(self, edge: str) -> bool:
         """Return whether the edge was offline in its last report."""
         state = self._edges.get(edge)
         return state is not None and not state.last.online
 
-    def note_written(self, presence: StatusReport, time_s: float) -> None:
+    def note_written(self, report: StatusReport, time_s: float) -> None:
         """Record a status report that any bridge has written to `tidegate.edges`."""
-        if not presence.online or presence.started_ms is None:
+        _put(self._written, report.edge, None)
+        if not report.online or report.started_ms is None:
             return
-        state = self._edges.get(presence.edge)
-        if state is not None and not state.last.online and presence.session != state.last.session:
+        state = self._edges.get(report.edge)
+        if state is not None and not state.last.online and report.session != state.last.session:
             state.has_moved |= time_s >= (state.heard_s or 0)  # an older report is from an earlier connection
-        known = self._reporters.get(presence.edge) or _put(self._reporters, presence.edge, _Reporters())
-        process = str(presence.started_ms)
+        known = self._reporters.get(report.edge) or _put(self._reporters, report.edge, _Reporters())
+        process = str(report.started_ms)
         if process != next(reversed(known.addresses), process):
-            is_back = process in known.addresses and time_s - known.changed_s < TWIN_MS / 1000
+            is_back = process in known.addresses and time_s - known.changed_s < DUPLICATE_ID_MS / 1000
             known.returns = known.returns + 1 if is_back else 0
             known.changed_s, known.is_asked = time_s, False
         known.addresses.pop(process, None)
-        address = presence.address[:ADDRESS_LENGTH_MAX].encode(errors="replace").decode()  # it goes into a call
+        address = report.address[:ADDRESS_LENGTH_MAX].encode(errors="replace").decode()  # it goes into a call
         _put(known.addresses, process, address or "an unknown address", INSTANCES_MAX)
 
-    def twins_to_call(self, now_s: float) -> Iterator[DuplicateIdCall]:
+    def duplicate_id_calls(self, now_s: float) -> Iterator[DuplicateIdCall]:
         """Yield the edges that are online here while another process has reported with the same id.
 
         Two edges with one id at different bridges do not disconnect each other, and may not report for hours. So each
@@ -157,44 +174,48 @@ class EdgeRoster:
         """
         for edge, known in self._reporters.items():
             state = None if known.is_asked else self._edges.get(edge)
-            if state is None or not state.can_be_called or now_s - known.changed_s > TWIN_MS / 1000:
+            if state is None or not state.can_be_called or now_s - known.changed_s > DUPLICATE_ID_MS / 1000:
                 continue
             own = str(state.last.started_ms)
-            twin = next(address for process, address in reversed(known.addresses.items()) if process != own)
+            duplicate = next(address for process, address in reversed(known.addresses.items()) if process != own)
             if known.returns < RETURNS_OF_TWINS:
                 if own != next(reversed(known.addresses)):
                     known.is_asked = True
                     yield DuplicateIdCall(edge, state.last.address, "", is_news=False)
-            elif now_s - known.told_s > TWIN_MS / 3000:
-                yield DuplicateIdCall(edge, state.last.address, twin, is_news=now_s - known.told_s > TWIN_MS / 1000)
+            elif now_s - known.told_s > DUPLICATE_ID_MS / 3000:
+                yield DuplicateIdCall(
+                    edge, state.last.address, duplicate, is_news=now_s - known.told_s > DUPLICATE_ID_MS / 1000
+                )
                 known.is_asked, known.told_s = True, now_s
 
     def set_removed(self, edge: str, *, is_removed: bool) -> None:
         """Whether the edge's last record is a tombstone."""
         if is_removed:
             _put(self._removed, edge, None)
+            self.had_accounts.pop(edge, None)
+            self._written.pop(edge, None)
             self._unnamed_watched.discard(edge)
         else:
             self._removed.pop(edge, None)
 
-    def is_news(self, presence: StatusReport, *, is_retained: bool) -> bool:
+    def is_news(self, report: StatusReport, *, is_retained: bool) -> bool:
         """Return whether to write the report.
 
         A broker retains a report for ever, but the core keeps a tombstone for a day.
         """
-        if presence.edge in self._removed:
-            return presence.online and not is_retained
+        if report.edge in self._removed:
+            return report.online and not is_retained
         if not is_retained:
             return True
-        state = self._edges.get(presence.edge)
-        return presence.online if state is None else state.last != replace(presence, streams=(), devices=())
+        state = self._edges.get(report.edge)
+        return report.online if state is None else state.last != replace(report, streams=(), devices=())
 
-    def is_late_will(self, presence: StatusReport) -> bool:
+    def is_late_will(self, report: StatusReport) -> bool:
         """Return whether this last will belongs to an earlier connection than the edge's current one."""
-        state = self._edges.get(presence.edge)
-        if presence.online or state is None:
+        state = self._edges.get(report.edge)
+        if report.online or state is None:
             return False
-        return state.can_be_called and state.last.session != presence.session
+        return state.can_be_called and state.last.session != report.session
 
     def watch(self, watch: Watch, since_s: float) -> None:
         """Record that a monitor is watching."""
@@ -224,11 +245,11 @@ class EdgeRoster:
         """
         known = self._instances.get(edge) or _put(self._instances, edge, _Instances())
         if instance in known.addresses and instance != next(reversed(known.addresses)):
-            known.twins_until_s = now_s + TWIN_MS / 1000
+            known.duplicate_until_s = now_s + DUPLICATE_ID_MS / 1000
         known.addresses.pop(instance, None)
-        twin = next(reversed(known.addresses.values()), "")
+        duplicate = next(reversed(known.addresses.values()), "")
         _put(known.addresses, instance, address, INSTANCES_MAX)
-        return twin if now_s < known.twins_until_s else ""
+        return duplicate if now_s < known.duplicate_until_s else ""
 
 
 def _put(table: dict[str, V], key: str, value: V, keys_max: int = EDGES_MAX) -> V:

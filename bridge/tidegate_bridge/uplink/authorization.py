@@ -18,10 +18,18 @@ import structlog
 from tidegate_bridge.errors import Backoff, Chance, CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.send_queue import Settled
-from tidegate_bridge.uplink.batch_checks import STREAM_NOT_ALLOWED, CheckedBatch, check_partition, check_stream, refuse
+from tidegate_bridge.uplink.batch_checks import (
+    INTERNAL_ERROR,
+    STREAM_NOT_ALLOWED,
+    CheckedBatch,
+    check_partition,
+    check_stream,
+    refuse,
+)
 from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.stream_finder import StreamFinder
+from tidegate_runtime.tasks import spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.messages import AckError
@@ -69,7 +77,7 @@ class Admission:
             self._decide(batch, settled)
         else:
             self._queues[key] = deque([(batch, settled)])
-            task = asyncio.create_task(self._work(key))
+            task = spawn_for_client(self._work(key), on_failure=lambda: self._give_up(key, INTERNAL_ERROR))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
@@ -115,17 +123,20 @@ class Admission:
             if failure is None:
                 if queue[0][0].may_have_births and self._refusal(queue[0][0]) is None:
                     await self._births.keep(queue[0][0])
-                self._decide(*queue.popleft())
+                self._decide(*queue[0])
+                queue.popleft()
                 continue
             if not failure.retriable:
                 queue.popleft()[1](None, failure)
                 continue
             # The core does not answer, so the edge must send all of these batches again.
-            given_up = list(queue)
-            queue.clear()
-            for _, settled in given_up:
-                settled(None, failure)
+            self._give_up(key, failure)
+            return
         del self._queues[key]
+
+    def _give_up(self, key: tuple[str, int], failure: AckError) -> None:
+        for _, settled in self._queues.pop(key, ()):
+            settled(None, failure)
 
     async def _ask(self, batch: CheckedBatch) -> AckError | None:
         """Ask the core for what is missing; return an error if it does not answer in time, or the stream is refused."""

@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from tidegate_bridge.kafka.api import TopicSpec
-from tidegate_wire.kafka.topic_settings import ANY_EVENT_TIME
+from tidegate_runtime.kafka_client.topic_settings import ANY_EVENT_TIME
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, CorruptBatch, check_batch
 from tidegate_wire.records.compression import portable_zstd_bytes
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -25,6 +25,8 @@ _TOPIC_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _FROM_EDGES: Final = frozenset({LOSS_STREAM})
 """The streams named `tidegate.` that edges write themselves; the others are the bridge's own."""
 
+_ALLOWED_REMEMBERED: Final = 1_024
+
 
 class StreamPolicy:
     """Decides which streams edges may write to, by shell patterns such as `plant-*`."""
@@ -32,9 +34,12 @@ class StreamPolicy:
     def __init__(self, patterns: Iterable[str], *, partitions: int) -> None:
         self._patterns = tuple(patterns)
         self._partitions = partitions
+        self._allowed: set[str] = set()
 
     def refusal(self, stream: str) -> str | None:
         """Why edges may not write `stream`; None if they may."""
+        if stream in self._allowed:
+            return None
         if not _TOPIC_NAME.fullmatch(stream) or stream in {".", ".."}:
             return "a stream's name is 1 to 249 letters, digits, '.', '_' and '-'"
         if stream in _FROM_EDGES:
@@ -45,6 +50,8 @@ class StreamPolicy:
             return "stream names that begin with tidegate. are reserved for Tidegate"
         if not any(fnmatchcase(stream, pattern) for pattern in self._patterns):
             return f"this bridge accepts only the streams {', '.join(self._patterns)}"
+        if len(self._allowed) < _ALLOWED_REMEMBERED:
+            self._allowed.add(stream)
         return None
 
     def spec(self, stream: str) -> TopicSpec:
@@ -106,6 +113,12 @@ def make_ack(
         error=error,
         records=None if header is None else header.record_count,
     )
+
+
+INTERNAL_ERROR: Final = AckError(
+    code="unknown_server_error", reason="the bridge failed on this batch; see the bridge's log", retriable=True
+)
+"""The answer to a batch that ran into a bug. The edge keeps the batch and sends it again."""
 
 
 def refuse(code: str, reason: str) -> AckError:

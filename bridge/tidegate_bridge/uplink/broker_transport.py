@@ -114,7 +114,7 @@ class BrokerTransport:
         If this message is lost, the next subscription shows the report again.
         """
         if self._connection is not None:
-            self._connection.publish(topic(edge, UplinkKind.PRESENCE), b"", retain=True)
+            self._connection.publish(topic(edge, UplinkKind.STATUS_REPORT), b"", retain=True)
 
     async def run(self, service: UplinkService, on_ready: Callable[[], None]) -> None:
         """Receive uplinks until cancelled. `on_ready` is called once the first subscriptions are granted."""
@@ -166,7 +166,7 @@ class BrokerTransport:
             )
         prefix = f"$share/{SHARE_GROUP}/" if is_shared else ""
         if is_shared:  # a shared subscription delivers no retained messages, such as wills that no bridge has received
-            connection.ask_for_retained(filter_for(UplinkKind.PRESENCE))
+            connection.ask_for_retained(filter_for(UplinkKind.STATUS_REPORT))
         for kind in FROM_EDGE:
             if kind is not UplinkKind.POLL and not await connection.subscribe(prefix + filter_for(kind)):
                 raise BrokerUnreachable(f"the broker refuses the subscription to {filter_for(kind)}")

@@ -13,16 +13,19 @@ neither publish nor receive.
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+import time
+from collections.abc import Callable, Container, Sequence
 from dataclasses import replace
 from typing import Final
 
+from tidegate_bridge.status.refusals import CONNECTION
 from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_broker import EndpointLimits, MqttEndpoint, PublishRefused
 from tidegate_broker.access import Client, Login
 from tidegate_broker.storage.host import MemoryHost
 from tidegate_runtime.address import Address
+from tidegate_runtime.tls.acceptor import Guest
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
@@ -72,7 +75,7 @@ class EndpointTransport:
                 # Every edge may be half-way through a batch on a slow link.
                 buffered_bytes_max=connections_max * batch_bytes_max,
             ),
-            access=None if tls is None else _EdgeAccess(self._gate),
+            access=None if tls is None else _EdgeAccess(self._gate, self._refused),
         )
         self._tls = tls
         self._service: UplinkService | None = None
@@ -84,9 +87,9 @@ class EndpointTransport:
 
     def forget(self, edge: str) -> None:
         """Clear what is retained of an edge."""
-        self._endpoint.publish(topic(edge, UplinkKind.PRESENCE), b"", retain=True)
+        self._endpoint.publish(topic(edge, UplinkKind.STATUS_REPORT), b"", retain=True)
 
-    async def start(self, service: UplinkService, address: Address) -> Address:
+    async def start(self, service: UplinkService, address: Address, guest: Guest | None = None) -> Address:
         """Listen, and hand what comes to `service`; returns the address it really listens on.
 
         Raises:
@@ -94,7 +97,7 @@ class EndpointTransport:
             OSError: the address can't be listened on.
         """
         self._service = service
-        listening = await self._endpoint.start(address, self._tls)
+        listening = await self._endpoint.start(address, self._tls, guest=guest)
         self._is_listening = True
         return listening
 
@@ -107,6 +110,10 @@ class EndpointTransport:
         """Disconnect every edge."""
         self._is_listening = False
         await self._endpoint.close()
+
+    def _refused(self, edge: str, reason: str) -> None:
+        if self._service is not None:
+            self._service.refusals.refused(edge, CONNECTION, reason, time.monotonic())
 
     def _gather_s(self) -> float:
         return min(_GATHER_S_MAX, len(self._endpoint.connected) // 1_000 * _GATHER_S_PER_THOUSAND_EDGES)
@@ -134,8 +141,9 @@ class EndpointTransport:
 class _EdgeAccess:
     """The access rules that limit each edge to the name in its certificate."""
 
-    def __init__(self, gate: UplinkGate) -> None:
+    def __init__(self, gate: UplinkGate, refused: Callable[[str, str], None]) -> None:
         self._gate = gate
+        self._refused = refused
 
     async def admit(self, login: Login) -> Client:
         certificate, name = login.certificate, login.certificate_name
@@ -149,6 +157,8 @@ class _EdgeAccess:
             if is_uplink or certificate.role != "admin":
                 await self._gate.check_edge(certificate)
         except TidegateError as error:
+            if is_uplink and not self._gate.closed_because:
+                self._refused(name, str(error))
             code = ReasonCode.NOT_AUTHORIZED if type(error) is RefusedError else ReasonCode.SERVER_UNAVAILABLE
             raise ProtocolViolationError(str(error), code) from error
         return Client(login.client_id, name)

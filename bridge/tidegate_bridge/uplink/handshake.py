@@ -21,6 +21,7 @@ from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.allowance import Allowance
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.stream_finder import StreamFinder
+from tidegate_runtime.tasks import spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.messages import PARTITION_BATCHES_MAX, Feature, Hello, StreamInfo, Welcome
 from tidegate_wire.uplink.resumption import Reach
@@ -98,7 +99,7 @@ class Handshakes:
         waiting = self._waiting[hello.edge] = _Waiting(hello, size_bytes + TASK_BYTES, time.monotonic())
         self._waiting_bytes += waiting.size_bytes
         if hello.edge not in self._tasks:
-            self._tasks[hello.edge] = asyncio.create_task(self._work(hello.edge))
+            self._tasks[hello.edge] = spawn_for_client(self._work(hello.edge))
         return True
 
     async def close(self) -> None:

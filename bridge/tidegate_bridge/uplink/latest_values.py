@@ -12,8 +12,9 @@ from typing import Final
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.send_queue import Settled
-from tidegate_bridge.uplink.batch_checks import STREAM_NOT_ALLOWED, TOO_LARGE, CheckedBatch, refuse
+from tidegate_bridge.uplink.batch_checks import INTERNAL_ERROR, STREAM_NOT_ALLOWED, TOO_LARGE, CheckedBatch, refuse
 from tidegate_bridge.uplink.stream_finder import StreamFinder
+from tidegate_runtime.tasks import spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Compression, RecordBatchBuilder, read_records
@@ -42,7 +43,7 @@ class LatestValues:
 
     def write(self, batch: CheckedBatch, settled: Settled) -> None:
         """Write the copies, and then call `settled`. The bridge's in-flight window limits how many batches wait."""
-        task = asyncio.create_task(self._settle(batch, settled))
+        task = spawn_for_client(self._settle(batch, settled), on_failure=lambda: settled(None, INTERNAL_ERROR))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

@@ -20,10 +20,7 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get,
 from tidegate_wire.uplink.resumption import OPEN_END, Mark, Reach, read_epochs, read_row
 
 RECORDS_OF_EDGE_MAX: Final = 400
-"""How many of an edge's newest producers are remembered.
-
-It allows two starts a day for as long as the topic keeps them.
-"""
+"""How many of an edge's newest producers are remembered, in a fleet of any size. Older ids are retired."""
 
 TABLE_BYTES_MAX: Final = 64 * 1024 * 1024
 """The limit for all records, of about 250 bytes each. At the limit, a new record replaces its edge's oldest."""
@@ -57,6 +54,7 @@ class ProducerRecord:
         """As JSON."""
         streams = {
             name: [*reach[:2], [[partition, *mark] for partition, mark in reach.marks.items()], reach.topic_id]
+            + [reach.floors] * bool(reach.floors)
             for name, reach in self.streams.items()
         }
         progress = {"cluster": self.cluster, "streams": streams} if streams else {}
@@ -75,7 +73,9 @@ class ProducerRecord:
             epochs, partitions, rows = read_row(row, list, int, list)
             marks = {partition: Mark(*mark) for partition, *mark in (read_row(one, int, int, int) for one in rows)}
             (topic_id,) = read_row(row[3:] or [""], str)
-            self.streams[name] = Reach(read_epochs(epochs), partitions, marks, topic_id)
+            (offsets,) = read_row(row[4:] or [[]], list)
+            floors = tuple(read_row(offsets, *[int] * len(offsets)))
+            self.streams[name] = Reach(read_epochs(epochs), partitions, marks, topic_id, floors)
         return self
 
     def succeeds(self, other: ProducerRecord) -> bool:
@@ -199,6 +199,12 @@ class Progress:
             for stream, reach in record.streams.items() if record and record.cluster == cluster else ():
                 found.setdefault(stream, {})[producer_id] = reach
         return found
+
+    def reach(self, batch: CheckedBatch, cluster: str) -> Reach | None:
+        """How far a batch's producer has got in the batch's stream, if that is known."""
+        self._apply_marks(batch.edge)
+        record = self._record(batch.edge, batch.header.producer_id)
+        return record.streams.get(batch.stream) if record and record.cluster == cluster else None
 
     def _write_down(self, edge: str) -> None:
         writing = self._writing.get(edge)

@@ -18,13 +18,20 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
+import structlog
+
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import PROMPT_COMPACTION, CompactedWriter, StreamReader
+from tidegate_bridge.kafka.limits import change_topic_setting, read_topic_settings
 from tidegate_bridge.kafka.shared_request import SharedRequest
-from tidegate_bridge.uplink.producer_progress import ProducerRecord, Progress
+from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_bridge.uplink.producer_progress import RECORDS_OF_EDGE_MAX, ProducerRecord, Progress
+from tidegate_runtime.kafka_client.topic_settings import RETENTION, SITE_OFFLINE_MS_MAX
+from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset, ProducerId
+from tidegate_wire.kafka.messages import MessageError
 from tidegate_wire.records import BatchError, BatchHeader
 from tidegate_wire.uplink.event import PRODUCERS_STREAM
 from tidegate_wire.uplink.json_fields import from_json, get
@@ -36,12 +43,15 @@ PRODUCERS_MAX: Final = 1_000_000
 EDGE_PRODUCERS_MAX: Final = 2_000
 """One edge's share of the table. When the table is full, edges with more than this lose their oldest ids first."""
 
-RETENTION_MS: Final = 180 * 24 * 60 * 60 * 1000
-"""Half a year, as long as cores remember producers; an edge offline for longer has to take a new producer id."""
+EARLIER_RETENTION: Final = str(180 * 86_400_000)
+"""The `retention.ms` with which earlier versions created the topic. A bridge raises it."""
+
+RAISE_AGAIN_S: Final = 3_600.0
+"""The pause after the core has refused that. A node of an earlier version does, until it is upgraded."""
 
 TOPIC: Final = TopicSpec(
     partitions=1,
-    configs={"cleanup.policy": "compact,delete", "retention.ms": str(RETENTION_MS)},
+    configs={"cleanup.policy": "compact,delete", RETENTION: str(SITE_OFFLINE_MS_MAX)},
     configs_if_known=PROMPT_COMPACTION,
 )
 
@@ -53,6 +63,8 @@ RECORDS_WRITTEN_AT_ONCE: Final = 25
 
 EDGES_CHECKED_AT_ONCE: Final = 20
 """How many edges' old ids are checked in that time. After a whole fleet has restarted, the work is spread out."""
+
+_log = structlog.get_logger()
 
 
 class ProducerTable:
@@ -74,6 +86,10 @@ class ProducerTable:
     def owner(self, producer_id: int) -> str | None:
         """The edge that was given the id; None if the table does not know it."""
         return self._owners.get(producer_id)
+
+    def older_ids(self, edge: str, kept: int) -> list[int]:
+        """Return an edge's ids, except for the newest `kept`."""
+        return list(self._ids.get(edge, ()))[:-kept]
 
     def learn(self, producer_id: int, edge: str) -> None:
         """Record that the id belongs to the edge. The first owner stays, because an id is issued only once."""
@@ -113,8 +129,10 @@ class ProducerTable:
 class Producers:
     """Keeps the producer table in sync with `tidegate.producers`."""
 
-    def __init__(self, client: KafkaClient) -> None:
+    def __init__(self, client: KafkaClient, end_offsets: Callable[[str], tuple[int, ...]] = lambda _id: ()) -> None:
+        """`end_offsets(topic_id)` returns offsets that a topic's partitions have reached, or nothing."""
         self._client = client
+        self._end_offsets = end_offsets
         self._restarted: dict[str, None] = {}
         """The edges that got a new id, and whose old ids have not been checked since."""
         self._table = ProducerTable(forgotten=self._forgotten)
@@ -132,15 +150,40 @@ class Producers:
         """Write the producers' progress and retire old ids periodically, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._writer.run())
+            group.create_task(self._raise_retention())
             while True:
                 await asyncio.sleep(LOOK_S)
                 self.progress.write_due(time.monotonic(), is_away, RECORDS_WRITTEN_AT_ONCE)
                 self._retire_finished()
 
+    async def _raise_retention(self) -> None:
+        call = self._client.call_any
+        while True:
+            pause_s = LOOK_S
+            try:
+                if self._client.partition_count(PRODUCERS_STREAM) is not None:
+                    settings = (await read_topic_settings(call, [PRODUCERS_STREAM])).get(PRODUCERS_STREAM)
+                    if settings and settings.get(RETENTION) == EARLIER_RETENTION:
+                        await change_topic_setting(call, PRODUCERS_STREAM, RETENTION, str(SITE_OFFLINE_MS_MAX))
+                    if settings is not None:
+                        return
+            except CoreRefused as error:
+                pause_s = RAISE_AGAIN_S
+                _log.warning(
+                    "core_limit",
+                    limit=f"a site that is offline for 180 days may store its last batches twice: {error}",
+                    remedy=f"run `tidegate stream alter {PRODUCERS_STREAM} --force "
+                    f"--retention {SITE_OFFLINE_MS_MAX // 86_400_000}d`",
+                )
+            except (TidegateError, MessageError):  # the client logs an outage
+                pass
+            await asyncio.sleep(pause_s)
+
     def _retire_finished(self) -> None:
         for edge in list(islice(self._restarted, EDGES_CHECKED_AT_ONCE)):
             del self._restarted[edge]
-            for producer_id in self.progress.finished(edge, self._client.cluster_id):
+            finished = self.progress.finished(edge, self._client.cluster_id)
+            for producer_id in (*finished, *self._table.older_ids(edge, RECORDS_OF_EDGE_MAX)):
                 if self.owner(producer_id) == edge and self._writer.put(str(producer_id), None):
                     self._table.forget(producer_id)
 
@@ -181,6 +224,26 @@ class Producers:
                 found[stream] = behind
         return found
 
+    def is_last_recorded(self, batch: CheckedBatch) -> bool:
+        """Whether the progress that this bridge knows of ends with this batch. `position` verifies it."""
+        reach = self.progress.reach(batch, self._client.cluster_id)
+        return reach is not None and reach.marks.get(batch.partition, Mark(-1, None)).sequence == batch.last_sequence
+
+    async def position(self, batch: CheckedBatch) -> tuple[Mark | None, int]:
+        """Return the verified progress of a batch's producer in its partition, and an offset before its first batch.
+
+        Raises:
+            CoreUnreachable, CoreRefused: the core does not answer.
+        """
+        await self.read_to_end()
+        if (reach := self.progress.reach(batch, self._client.cluster_id)) is None:
+            return None, 0
+        stream, partition = batch.stream, batch.partition
+        topic_id = (await self._client.topic_ids([stream])).get(stream, "")
+        own = reach._replace(marks={index: mark for index, mark in reach.marks.items() if index == partition})
+        mark = (await self._checked(stream, topic_id, batch.header.producer_id, own)).marks.get(partition)
+        return mark, reach.floors[partition] if reach.topic_id == topic_id and partition < len(reach.floors) else 0
+
     async def _checked(self, stream: str, topic_id: str, producer_id: int, reach: Reach) -> Reach:
         """Verify a producer's progress.
 
@@ -219,7 +282,8 @@ class Producers:
             CoreRefused: the core refuses.
         """
         producer_id, producer_epoch = await self._client.init_producer_id()
-        value = ProducerRecord(edge, time.time_ns() // 1_000_000, self._client.cluster_id, streams or {}).encode()
+        streams = {name: one._replace(floors=self._end_offsets(one.topic_id)) for name, one in (streams or {}).items()}
+        value = ProducerRecord(edge, time.time_ns() // 1_000_000, self._client.cluster_id, streams).encode()
         await self._issues.ask([(str(producer_id), value)])
         self._table.learn(producer_id, edge)
         self.progress.learn(producer_id, value)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator
-from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
@@ -67,7 +66,7 @@ class _WrongEdgeError(MalformedRecords):
 
 
 def check_records(batch: CheckedBatch) -> Generator[None, None, CheckedBatch | AckError]:
-    """Return the batch that may be produced, or the reason to refuse it.
+    """Complete the batch and return it if it may be produced, or return the reason to refuse it.
 
     The batch keeps its bytes, with two exceptions. Released bridges accepted both, and a refusal would lose events:
 
@@ -84,9 +83,10 @@ def check_records(batch: CheckedBatch) -> Generator[None, None, CheckedBatch | A
     except BatchError as error:
         return refuse(WRONG_EDGE if isinstance(error, _WrongEdgeError) else MALFORMED, str(error))
     if (rewritten := records.rewritten()) is not None:
-        record_batch = replace_records(batch.header, rewritten)
-        batch = replace(batch, record_batch=record_batch, header=BatchHeader.parse(record_batch))
-    return replace(batch, last_sequence=records.last_sequence, may_have_births=b"BIRTH/" in data)
+        batch.record_batch = replace_records(batch.header, rewritten)
+        batch.header = BatchHeader.parse(batch.record_batch)
+    batch.last_sequence, batch.may_have_births = records.last_sequence, b"BIRTH/" in data
+    return batch
 
 
 class _Records:
@@ -107,15 +107,16 @@ class _Records:
         """Raise MalformedRecords at the first record that is not a valid event of this edge."""
         header, view = self._batch.header, memoryview(self._data)
         is_usual = TIME_DELTA_MS_MAX <= header.base_timestamp_ms <= TIMESTAMP_MS_MAX - TIME_DELTA_MS_MAX
-        may_match = is_usual and self._batch.stream != LOSS_STREAM and header.record_count > 1
+        may_match = is_usual and self._batch.stream != LOSS_STREAM
         while self._index < header.record_count:
             if self._index:
                 yield
-            # The last byte is left out, so that the last record is parsed below, which gives its sequence.
-            end = min(self._position + _STEP_BYTES, len(view) - 1)
+            end = self._position + _STEP_BYTES
             matched = match_records(view[self._position : end], self._edge, self._index) if may_match else None
             may_match = matched is not None
-            count, size_bytes = matched or (0, 0)
+            count, size_bytes, last_sequence = matched or (0, 0, 0)
+            if count:
+                self.last_sequence = last_sequence
             self._index += count
             self._position += size_bytes
             for _ in range(min(1 if count > _STEP_RECORDS else _STEP_RECORDS, header.record_count - self._index)):

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from functools import cache
 from typing import Final
 
-from tidegate_wire.records.varint import SMALL_VARINTS, encode_varint
+from tidegate_wire.records.varint import SMALL_VARINTS, decode_varint, encode_varint
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC
 
 TIME_DELTA_MS_MAX: Final = 2**34
@@ -35,8 +35,9 @@ _COLUMNS: Final = _EDGE + 1
 """The numbers of the groups. `re.split` returns the text between two matches, and then each group."""
 
 
-def match_records(records: memoryview, edge: bytes, first_index: int) -> tuple[int, int] | None:
-    """Return how many records at the start of `records` are valid events of `edge`, and their size in bytes.
+def match_records(records: memoryview, edge: bytes, first_index: int) -> tuple[int, int, int] | None:
+    """Return how many records at the start of `records` are valid events of `edge`, their size in bytes, and the
+    sequence of the last one.
 
     Return None if one of those that look like events has the wrong length, offset delta or edge.
     """
@@ -49,7 +50,19 @@ def match_records(records: memoryview, edge: bytes, first_index: int) -> tuple[i
         and parts[_OFFSET::_COLUMNS] == _offset_deltas(first_index, first_index + len(sizes))
         and parts[_EDGE::_COLUMNS].count(_text(edge)) == len(sizes)
     )
-    return (len(sizes), sum(sizes) + len(b"".join(lengths))) if is_valid else None
+    if not is_valid:
+        return None
+    end = sum(sizes) + len(b"".join(lengths))
+    return len(sizes), end, _sequence_at(records, end - sizes[-1] - len(lengths[-1])) if sizes else 0
+
+
+def _sequence_at(records: memoryview, start: int) -> int:
+    """Return the sequence of a matched record. A group for it would slow down the match of every record."""
+    match = record_pattern().match(records, start)
+    assert match is not None
+    name_at = sum(decode_varint(records, match.end(_EDGE) + 1 + len(HEADER_TOPIC)))
+    digits, at = decode_varint(records, name_at + 1 + len(HEADER_SEQUENCE))
+    return int(bytes(records[at : at + digits]))
 
 
 @cache

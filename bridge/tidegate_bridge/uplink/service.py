@@ -2,7 +2,7 @@
 
 hello     -> a producer id if one is wanted, the streams -> welcome
 batch     -> checks -> Produce -> ack, with the offset or an error
-presence  -> a record in a compacted topic
+status    -> a record in a compacted topic
 poll      -> outcomes into the core -> reply, with commands
 
 A transport asks for `room` before it hands a message to `receive`, and is told by `done` when the message was dealt
@@ -15,24 +15,27 @@ import asyncio
 import contextlib
 import time
 from collections import Counter
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
+from itertools import islice
 from typing import Final, Self
 
 import structlog
 
 from tidegate_bridge.commands.downlink import REQUEST_TIMEOUT_MS, Downlink
-from tidegate_bridge.errors import Chance
+from tidegate_bridge.errors import Chance, CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.dispatcher import Dispatcher
+from tidegate_bridge.kafka.duplicates import Duplicates
 from tidegate_bridge.kafka.internal_streams import CompactedWriter
 from tidegate_bridge.kafka.known_nodes import KnownNodes
 from tidegate_bridge.kafka.retention import Retention
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.status.batch_traces import REPORT_INTERVAL_S, SOFTWARE, BatchTraces, BridgeReport, quantile_ms
+from tidegate_bridge.status.batch_traces import REPORT_INTERVAL_S, SOFTWARE, BatchTraces, quantile_ms
 from tidegate_bridge.status.bridge_directory import BridgeDirectory
 from tidegate_bridge.status.edge_reports import EdgeReports, read_edges_report
+from tidegate_bridge.status.refusals import Refusals
 from tidegate_bridge.status.report_pacing import Report, ReportPacing
 from tidegate_bridge.uplink.authorization import Admission
 from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
@@ -45,13 +48,21 @@ from tidegate_bridge.uplink.record_pattern import record_pattern
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.observability.metric import Distribution
-from tidegate_runtime.tasks import closing_timeout
+from tidegate_runtime.tasks import closing_timeout, spawn
+from tidegate_runtime.tls.identity import certificate_expiries
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.uplink.bridge_report import (
+    REFUSALS_MAX,
+    UNREPORTED_SITES_MAX,
+    BridgeProcess,
+    BridgeReport,
+    Refusal,
+)
 from tidegate_wire.uplink.event import BRIDGES_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
-from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call
+from tidegate_wire.uplink.status_report import STATUS_REPORT_BYTES_MAX, Call
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 HELLO_BYTES_MAX: Final = 256 * 1024
@@ -111,11 +122,21 @@ class UplinkStats:
 class UplinkService:
     """Handles the messages of all edges. `async with` starts and stops it."""
 
+    waiting: Callable[[], Iterable[str]] = tuple
+    """Returns the sites that wait for approval."""
+    contested: Callable[[], Iterable[str]] = tuple
+    """Returns the names of sites that a new machine has asked for lately."""
+
     def __init__(self, settings: BridgeSettings, publish: Publish, *, chance: Chance) -> None:
         self.shut_out: Container[str] = ()
         """The sites that were removed. A broker may still accept their connections."""
         self.forget: Callable[[str], None] = lambda _edge: None
         """Clears a site's retained status report."""
+        self.joined: Callable[[], Iterable[str]] = tuple
+        """Returns the sites that have joined with a token, and are not revoked."""
+        self.closed_because: Callable[[], str] = str
+        """Returns why no edge can deliver events, or an empty string."""
+        self.refusals = Refusals()
         self._cleared: set[str] = set()
         """The sites whose report was already cleared.
 
@@ -143,32 +164,35 @@ class UplinkService:
         )
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
         streams = StreamFinder(self.client, policy, edge_streams_max=settings.edge_streams_max)
-        self._producers = Producers(self.client)
+        self._retention = Retention(self.client, partial(connect, request_timeout_ms=settings.request_timeout_ms))
+        self._producers = Producers(self.client, lambda topic_id: self._retention.end_offsets.get(topic_id, ()))
+        self._duplicates = Duplicates(self.client, self._producers)
         is_behind_broker = settings.broker is not None
         self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS, Feature.PARTITION_WINDOW, Feature.LATEST} | (
             {Feature.ROLL_CALL} if is_behind_broker else set()
         )
         if settings.listen and (settings.advertise or settings.site_authority):  # other bridges need no right to read
             self._features.add(Feature.BRIDGES)
-        self._advertised = settings.advertise or "", settings.advertised_join
-        self._directory = BridgeDirectory(
+        self._advertised = settings.advertise or "", settings.advertised_join, settings.advertised_shared
+        self.directory = BridgeDirectory(
             self.client, lambda edge, payload: publish(topic(edge, UplinkKind.WELCOME), payload)
         )
-        self._presences = EdgeReports(self.client, self._send_call, is_behind_broker=is_behind_broker, chance=chance)
-        self._report_pacing = ReportPacing(self._read_report)
-        self.roster = self._presences.roster
-        self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
-        self._journeys = BatchTraces(self.client, settings.name)
-        self._name = settings.name
         self._started_ms = time.time_ns() // 1_000_000
+        self._process = None if is_behind_broker else BridgeProcess(settings.name, self._started_ms)
+        self._edge_reports = EdgeReports(self.client, self._send_call, process=self._process, chance=chance)
+        self._report_pacing = ReportPacing(self._read_report)
+        self.roster = self._edge_reports.roster
+        self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
+        self._traces = BatchTraces(self.client, settings.name)
+        self._name = settings.name
         self._dispatcher = Dispatcher(
             self.client,
-            self._journeys,
+            self._traces,
+            self._duplicates,
             produce_timeout_ms=settings.request_timeout_ms,
             retry_ms=settings.retry_ms,
             chance=chance,
         )
-        self._retention = Retention(self.client, partial(connect, request_timeout_ms=settings.request_timeout_ms))
         self._births = Births(self.client, chance=chance)
         self._latest = LatestValues(self.client, streams)
         self._admission = Admission(
@@ -195,21 +219,21 @@ class UplinkService:
 
     async def __aenter__(self) -> Self:
         self._tasks = [
-            asyncio.create_task(self._report_pacing.run()),
-            asyncio.create_task(self._presences.run()),
-            asyncio.create_task(self._presences.writer.run()),
-            asyncio.create_task(self._reports.run()),
-            asyncio.create_task(self._report()),
-            asyncio.create_task(self._journeys.run()),
-            asyncio.create_task(self._births.run()),
-            asyncio.create_task(self._retention.run()),
-            asyncio.create_task(self.downlink.run()),
-            asyncio.create_task(self._nodes.follow(self.client.nodes)),
-            asyncio.create_task(self._read_producers()),
-            asyncio.create_task(self._producers.run(self.roster.is_away)),
+            spawn(self._report_pacing.run()),
+            spawn(self._edge_reports.run()),
+            spawn(self._edge_reports.writer.run()),
+            spawn(self._reports.run()),
+            spawn(self._report()),
+            spawn(self._traces.run()),
+            spawn(self._births.run()),
+            spawn(self._retention.run()),
+            spawn(self.downlink.run()),
+            spawn(self._nodes.follow(self.client.nodes)),
+            spawn(self._read_producers()),
+            spawn(self._producers.run(self.roster.is_away)),
         ]
         if Feature.BRIDGES in self._features:
-            self._tasks.append(asyncio.create_task(self._directory.run()))
+            self._tasks.append(spawn(self.directory.run()))
         return self
 
     async def drain(self) -> None:
@@ -246,6 +270,23 @@ class UplinkService:
     def core_connections(self) -> int:
         """Core nodes to which there is a connection."""
         return self.client.connections
+
+    def refused_edges(self) -> dict[str, str]:
+        """Return the reason for each edge whose connection or events are being refused."""
+        removed = set(self.roster.removed)
+        refused = self.refusals.current(time.monotonic())
+        return {edge: reason for edge, reason in refused.items() if edge not in self.shut_out and edge not in removed}
+
+    def has_reported(self, edge: str) -> bool:
+        """Return whether an edge has reported to any bridge. Raises `CoreUnreachable` if that is not known yet."""
+        if not self._edge_reports.has_read:
+            raise CoreUnreachable("the bridge has not read the sites' status reports from the core yet")
+        return self.roster.has_reported(edge)
+
+    def unreported_sites(self) -> list[str]:
+        """Return the first sites that have joined, and have never reported."""
+        sites = self.joined() if self._edge_reports.has_read else ()
+        return list(islice((site for site in sites if not self.roster.has_reported(site)), UNREPORTED_SITES_MAX))
 
     async def ask_core(self) -> None:
         """Return when the core has answered a request.
@@ -286,7 +327,7 @@ class UplinkService:
         `peer` is the sender's address, if it is known. `is_retained` means that a broker had retained the message.
         """
         if edge in self.shut_out:
-            if kind is not UplinkKind.PRESENCE:
+            if kind is not UplinkKind.STATUS_REPORT:
                 self._log_once(
                     "site_refused", edge, kind.value, "it was removed; `tidegate site add` lets it join again"
                 )
@@ -303,8 +344,8 @@ class UplinkService:
                 self._receive_hello(edge, payload, peer)
             elif kind is UplinkKind.POLL:
                 self.stats.passed_over += not self.downlink.put(edge, payload)
-            elif kind is UplinkKind.PRESENCE and payload:  # an empty one clears what a broker retains
-                self._receive_presence(edge, payload, is_retained=is_retained)
+            elif kind is UplinkKind.STATUS_REPORT and payload:  # an empty one clears what a broker retains
+                self._receive_status_report(edge, payload, is_retained=is_retained)
         except UplinkMessageError as error:
             self._unreadable(edge, kind, error)
         done()
@@ -321,9 +362,9 @@ class UplinkService:
         if not self._hellos.put(hello, len(payload)):
             self.stats.passed_over += 1
 
-    def _receive_presence(self, edge: str, payload: bytes, *, is_retained: bool) -> None:
-        if len(payload) > PRESENCE_BYTES_MAX:
-            raise UplinkMessageError(f"presence: {len(payload)} bytes; the limit is {PRESENCE_BYTES_MAX}")
+    def _receive_status_report(self, edge: str, payload: bytes, *, is_retained: bool) -> None:
+        if len(payload) > STATUS_REPORT_BYTES_MAX:
+            raise UplinkMessageError(f"presence: {len(payload)} bytes; the limit is {STATUS_REPORT_BYTES_MAX}")
         self._report_pacing.put(Report(edge, payload, is_retained))
 
     def _read_report(self, report: Report) -> None:
@@ -332,9 +373,11 @@ class UplinkService:
         try:
             presence = read_edges_report(report.edge, report.payload)
         except UplinkMessageError as error:
-            self._unreadable(report.edge, UplinkKind.PRESENCE, error)
+            self._unreadable(report.edge, UplinkKind.STATUS_REPORT, error)
         else:
-            self.stats.passed_over += not self._presences.put(presence, report.payload, is_retained=report.is_retained)
+            self.stats.passed_over += not self._edge_reports.put(
+                presence, report.payload, is_retained=report.is_retained
+            )
 
     def _unreadable(self, edge: str, kind: UplinkKind, error: UplinkMessageError) -> None:
         self.stats.unreadable += 1
@@ -379,11 +422,19 @@ class UplinkService:
             self.stats.stored += 1
             self.stats.stored_events += batch.header.record_count
             self.stats.stored_bytes += size_bytes
-        self._send_ack(batch.edge, batch.ack(offset=offset, error=error))
+        ack = batch.ack(offset=offset, error=error)
+        if error is None and self._duplicates.may_be_duplicate(batch):
+            ack = replace(ack, may_be_duplicate=True)
+        self._send_ack(batch.edge, ack)
         done()
 
     def _send_ack(self, edge: str, ack: Ack) -> None:
-        if ack.error is not None:
+        if ack.error is None:
+            self.refusals.accepted(edge, ack.stream)
+        else:
+            if not ack.stream.startswith(LATEST_PREFIX):
+                is_temporary = ack.error.retriable and ack.error.code != ErrorCode.topic_authorization_failed.name
+                self.refusals.refused(edge, ack.stream, ack.error.reason, time.monotonic(), is_temporary=is_temporary)
             self.stats.refused[ack.error.code] += 1
             if not ack.error.retriable:
                 self._log_once("batch_refused", edge, ack.error.code, ack.error.reason)
@@ -397,6 +448,7 @@ class UplinkService:
             self._log_once("edge_twin", hello.edge, "twin", f"another edge has this id: {hello.address} and {twin}")
         else:
             self._logged_refusals.discard((hello.edge, "twin"))
+        self.refusals.welcomed(hello.edge, welcome.refused_streams, time.monotonic())
         welcome = replace(
             welcome,
             session=hello.session,
@@ -406,7 +458,7 @@ class UplinkService:
             twin_address=twin,
         )
         self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
-        self._directory.greeted(hello.edge, takes_list=Feature.BRIDGES in welcome.features)
+        self.directory.greeted(hello.edge, takes_list=Feature.BRIDGES in welcome.features)
         self.downlink.greeted(hello.edge, knows_commands=Feature.COMMANDS in hello.features)
 
     def _send_call(self, edge: str, call: Call) -> None:
@@ -430,11 +482,14 @@ class UplinkService:
         with contextlib.suppress(TidegateError, TimeoutError):
             async with closing_timeout(GOODBYE_S):
                 await asyncio.gather(
-                    self._presences.writer.flush(), self._reports.flush(), self._producers.flush(), self._births.flush()
+                    self._edge_reports.writer.flush(),
+                    self._reports.flush(),
+                    self._producers.flush(),
+                    self._births.flush(),
                 )
 
     def _own_report(self, *, online: bool, before: Distribution, now: Distribution) -> BridgeReport:
-        stats = self.stats
+        stats, refused = self.stats, self.refused_edges()
         return BridgeReport(
             bridge=self._name,
             online=online,
@@ -442,6 +497,7 @@ class UplinkService:
             started_ms=self._started_ms,
             software=SOFTWARE,
             interval_ms=round(REPORT_INTERVAL_S * 1000),
+            through_broker=self._process is None,
             edges_online=self.roster.online,
             batches=stats.stored,
             events=stats.stored_events,
@@ -452,7 +508,15 @@ class UplinkService:
             produce_p99_ms=quantile_ms(before, now, 0.99),
             uplink_address=self._advertised[0],
             join_address=self._advertised[1],
+            shared_address=self._advertised[2],
             warnings=self._retention.warnings,
+            closed_because=self.closed_because(),
+            refused_edges=len(refused),
+            refusals=tuple(Refusal(edge, refused[edge]) for edge in islice(refused, REFUSALS_MAX)),
+            unreported_sites=tuple(self.unreported_sites()),
+            waiting_sites=tuple(islice(self.waiting(), UNREPORTED_SITES_MAX)),
+            contested_names=tuple(islice(self.contested(), UNREPORTED_SITES_MAX)),
+            certificates=certificate_expiries(),
         )
 
     async def _read_producers(self) -> None:

@@ -65,6 +65,8 @@ _OF_SERVERS: Final = frozenset((0x20, 0x90, 0xB0, 0xD0))
 """The first bytes of CONNACK, SUBACK, UNSUBACK and PINGRESP. They are rejected without waiting for the rest."""
 _REPEATS_PAUSE_S: Final = 1.0
 """A client that has been silent for this long has finished its retransmissions."""
+_GAVE_UP_S: Final = 2.0
+"""If a connection ends this soon after a pause for lack of room, the client has probably given up during the pause."""
 
 
 class ServerConnection:
@@ -72,10 +74,39 @@ class ServerConnection:
 
     # Without slots, CPython reads attributes more slowly once an object has more than 30.
     __slots__ = (
-        "_broker", "_buffered_bytes", "_buffers", "_certificate", "_clients", "_connect", "_context", "_deadline_s",
-        "_decoder", "_ingress", "_is_evicted", "_is_paused", "_journal", "_keep_alive_timeout_s", "_last_received_s",
-        "_limits", "_link", "_login_bytes", "_machine", "_publisher", "_refusal", "_session", "_socket_full_since_s",
-        "_stats", "_unsent_bytes", "_waits_for_intake", "_warnings", "client_id", "identity", "output", "peer", "rules",
+        "_broker",
+        "_buffered_bytes",
+        "_buffers",
+        "_certificate",
+        "_clients",
+        "_connect",
+        "_context",
+        "_deadline_s",
+        "_decoder",
+        "_ingress",
+        "_is_evicted",
+        "_is_paused",
+        "_journal",
+        "_keep_alive_timeout_s",
+        "_last_received_s",
+        "_limits",
+        "_link",
+        "_login_bytes",
+        "_machine",
+        "_publisher",
+        "_refusal",
+        "_session",
+        "_socket_full_since_s",
+        "_spares_will_until_s",
+        "_stats",
+        "_unsent_bytes",
+        "_waits_for_intake",
+        "_warnings",
+        "client_id",
+        "identity",
+        "output",
+        "peer",
+        "rules",
     )  # fmt: skip
 
     _connect: Connect
@@ -126,6 +157,7 @@ class ServerConnection:
         self._refusal = ""
         self._is_paused = False
         self._waits_for_intake = False
+        self._spares_will_until_s = 0.0
         self._keep_alive_timeout_s = 0.0
         self._last_received_s = now_s
         self._socket_full_since_s: float | None = None
@@ -211,9 +243,10 @@ class ServerConnection:
         elif self._waits_for_intake:
             # This may last for weeks. A dead client would go unnoticed all that time, and a live one gets no PINGRESP
             # anyway.
-            host = self._ingress.host
-            is_stalled = host.refuses_some or not host.has_room
-            if is_stalled and 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
+            if not self._lacks_room:
+                return
+            self._spares_will_until_s = now_s + _GAVE_UP_S
+            if 0 < self._keep_alive_timeout_s < now_s - self._last_received_s:
                 stats.keep_alive_timeouts += 1
                 self.disconnect(ReasonCode.SERVER_BUSY, "there is no room to store the client's messages", now_s)
         elif not self.output.is_held and self not in self._clients.yielded:
@@ -295,6 +328,12 @@ class ServerConnection:
     @property
     def _has_session(self) -> bool:
         return self.state in (State.CONNECTED, State.REFUSING)
+
+    @property
+    def _lacks_room(self) -> bool:
+        """Whether the client is not read because the host has no room for its events."""
+        host = self._ingress.host
+        return self._waits_for_intake and (host.refuses_some or not host.has_room)
 
     def _read_on(self, now_s: float) -> None:
         """Continue with the buffered packets, and resume reading unless the client must wait again."""
@@ -570,7 +609,8 @@ class ServerConnection:
         if not had_session:
             return
         del self._clients.connections[self.client_id]
-        self._broker.leave(self._session, publish_will=publish_will, now_s=now_s)
+        was_paused = self._lacks_room or now_s < self._spares_will_until_s  # then its silence proves nothing
+        self._broker.leave(self._session, publish_will=publish_will and not was_paused, now_s=now_s)
         log.debug("mqtt_disconnected", client_id=self.client_id, peer=self.peer, reason=text)
         if self._clients.on_disconnect is not None:
             self._clients.on_disconnect(self.client_id, text)

@@ -9,6 +9,7 @@ from tidegate_broker.access import Access
 from tidegate_broker.connections.intake import Intake
 from tidegate_broker.connections.retransmissions import Retransmissions
 from tidegate_broker.connections.topic_verdicts import SHARED_CACHE_BYTES, TopicVerdicts
+from tidegate_broker.connections.waiting import WaitingEvents
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.broker import Broker
 from tidegate_broker.storage.host import Host
@@ -34,6 +35,7 @@ class Ingress:
         self.host = host
         self.repeats = Retransmissions(context.journal)
         self.intake = Intake(context.limits, context.stats)
+        self.waiting = WaitingEvents(context.limits, host, self.intake)
         self.broker = Broker(context, rules, self._take_will)
         self.topics = TopicNames(
             bytes_max=context.limits.topic_bytes_max,
@@ -57,7 +59,7 @@ class Ingress:
 
     def shed_waiting(self, now_s: float) -> None:
         """Record the waiting wills and QoS 0 messages as lost at shutdown, because nobody will resend them."""
-        for message in self.intake.messages:
+        for message in (*self.waiting.close(), *(() if self.host.has_room else self.intake.messages)):
             if not message.packet_id:
                 self.shed(message, now_s)
 
@@ -101,7 +103,12 @@ class Ingress:
         self.broker.publish(message, now_s)
         if not self.host.is_event(message.topic):
             return
-        if self.intake.is_overfull and not self.host.has_room:
+        if self.waiting.holds_back(message.topic):
+            if self.waiting.has_memory("", qos=1):
+                self.waiting.add(message, None, "")
+            else:
+                self.shed(message, now_s)
+        elif self.intake.is_overfull and not self.host.has_room:
             self.shed(message, now_s)
         else:
             self.intake.add_will(message)

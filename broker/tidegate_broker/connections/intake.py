@@ -10,7 +10,8 @@ to twice its capacity. So a client that floods the broker waits for the disk, an
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterator, Sequence, Set
+from operator import attrgetter
 from typing import Final, Protocol
 from weakref import WeakValueDictionary
 
@@ -24,6 +25,7 @@ MESSAGE_OVERHEAD_BYTES: Final = 330
 ANSWER_OVERHEAD_BYTES: Final = 50
 """The memory of a waiting acknowledgement whose message is not stored."""
 _SMALL_DIVISOR: Final = 256
+_client_id: Final = attrgetter("client_id")
 
 
 class Share:
@@ -89,6 +91,11 @@ class Group:
     def __bool__(self) -> bool:
         return bool(self.messages or self.acks)
 
+    @property
+    def client_ids(self) -> Iterator[str]:
+        """The clients that have a message in this group."""
+        return map(_client_id, self.acks)
+
 
 class Intake:
     """The groups that wait to be stored. Publishers are paused when they reach `held_bytes_max` (backpressure)."""
@@ -98,6 +105,8 @@ class Intake:
         self._stats = stats
         self.share_bytes_max = limits.held_bytes_max // 2
         self.small_bytes_max = limits.held_bytes_max // _SMALL_DIVISOR
+        self.waiting_bytes = 0
+        """The memory of the events that wait for room in their streams. It comes out of the reserve."""
         self._shares: WeakValueDictionary[str, Share] = WeakValueDictionary()
         self._full: deque[Group] = deque()
         self._filling = Group()
@@ -115,17 +124,27 @@ class Intake:
     @property
     def is_overfull(self) -> bool:
         """Whether the reserve for publishers that hold very little is used up too."""
-        return self._stats.held_bytes >= 2 * self._limits.held_bytes_max
+        return self._stats.held_bytes + self.waiting_bytes >= 2 * self._limits.held_bytes_max
 
     @property
     def is_empty(self) -> bool:
         """Whether no group waits for `append`."""
-        return not self._filling and not self._full
+        return not (self._filling.acks or self._filling.messages or self._full)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no group waits or is being stored."""
+        return self.is_empty and not self._appending
 
     @property
     def has_full_group(self) -> bool:
         """Whether a group waits that can't grow any more."""
         return bool(self._full) or self.is_full
+
+    @property
+    def open_group(self) -> Group:
+        """The group that new messages join."""
+        return self._filling
 
     @property
     def messages(self) -> list[ReceivedMessage]:
@@ -221,7 +240,7 @@ class Intake:
         self._stats.append_failures += 1
         self._stats.messages_unappended += len(group.messages)
         self._release(group)
-        client_ids = {sender.client_id for sender in group.acks}
+        client_ids = set(group.client_ids)
         abandoned = list(group.acks.items())
         for later in self._appending:  # it may be about to acknowledge a duplicate of what was not stored
             abandoned += [(sender, Acks()) for sender in later.acks if sender.client_id in client_ids]

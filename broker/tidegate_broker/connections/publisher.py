@@ -3,6 +3,8 @@
 Subscribers get a message at once, so the site keeps working whatever happens to the backlog. Only the acknowledgement
 waits for the disk: for the group that stores the message or, if the message stays local, for the journal.
 
+An event whose stream has no room waits in `WaitingEvents`. The acknowledgements of other topics overtake its own.
+
 Every message takes the same path: `take_messages`, `_take`, `_answer`. The messages of one read form a run. They are
 delivered together at its end, so that a subscriber costs one step for each run and not for each message.
 """
@@ -80,11 +82,14 @@ class Publisher:
         self._journal, self._warnings = context.journal, context.warnings
         self._ingress, self._host = ingress, ingress.host
         self._intake, self._broker = ingress.intake, ingress.broker
+        self._waiting = ingress.waiting
         self._connection, self._output = connection, connection.output
         self._session = session
         self._decoder = decoder
         self._is_v5 = connection.output.version is ProtocolVersion.V5
         self._is_closed = False
+        self._lacks_memory = False
+        """Whether the client is paused because no more of its events can wait."""
         self._unacknowledged = 0
         """QoS 1 messages that were received and not acknowledged yet."""
         self._aliases: dict[int, str] = {}
@@ -115,7 +120,7 @@ class Publisher:
         try:
             while not decoder.is_drained:
                 is_tight = self._stats.held_bytes >= self._intake.share_bytes_max or self._host.refuses_some
-                if is_tight and self._pause_if_needed():
+                if (is_tight or self._waiting.queues) and self._pause_if_needed():
                     return True
                 message = decoder.next_message(self.client_id)
                 if message is None:
@@ -201,6 +206,8 @@ class Publisher:
         self._unjudged.clear()
         self._end_run(now_s)
         self._is_closed = True
+        if self._lacks_memory:  # otherwise its next connection could not be read, and its retransmissions not matched
+            self._waiting.drop_unacknowledged(self)
         self._intake.forget(self)
         if self._window is not None:
             self._ingress.repeats.close(self.client_id, self._window)
@@ -213,15 +220,15 @@ class Publisher:
 
     def acknowledge(self, acks: Acks) -> None:
         """Send PUBACK and PUBREC for messages that are now on disk."""
+        window = self._window
+        if window is not None and acks.position > window.stored:
+            window.stored = acks.position
         if not acks.packets:
             return
         for packet_id in acks.pubrecs:
             self._session.qos2_appended(packet_id)
         self._unacknowledged -= acks.pubacks
         self.groups -= 1
-        window = self._window
-        if window is not None and acks.position > window.stored:
-            window.stored = acks.position
         if not self._is_closed:
             if window is not None:
                 window.acknowledged = acks.position
@@ -239,7 +246,28 @@ class Publisher:
 
     def resume(self, now_s: float) -> None:
         """Read from the client again, because the intake may have room."""
+        self._lacks_memory = False
         self._connection.resume(now_s)
+
+    def store_waiting(self, message: ReceivedMessage, now_s: float) -> None:
+        """Store an event that has waited for room in its stream.
+
+        If the client has left, it gets no acknowledgement. With a stored session it must send the event again.
+        Without one it may do so, so the event is stored and its retransmission is recognised.
+        """
+        if not self._is_closed:
+            if message.qos and self._window is not None:
+                self._window.reorders()
+            acks = self._store(message, message.content_bytes, now_s)
+            if message.qos == 2:
+                self._begin_qos2(message, self._session.qos2_state(message.packet_id), acks)
+            if message.qos:
+                self._answer(_ack_of(message), acks, 0, message.qos & 1)
+        elif not (message.qos and self._session.is_kept):
+            acks = self._intake.add(self, message, message.content_bytes)
+            if message.qos and self._window is not None:
+                self._window = self._ingress.repeats.add_late(message)
+                acks.position = self._window.end
 
     # Backpressure
 
@@ -249,19 +277,22 @@ class Publisher:
         if first_byte >> 4 != PacketType.PUBLISH:
             return False
         qos = first_byte >> 1 & 3
-        refused_topic = self._refused_topic() if qos and self._host.refuses_some else ""
+        refused_topic = (
+            "" if not qos or self._waiting.has_memory(self._session.identity, qos) else self._refused_topic()
+        )
         if not (refused_topic or self._must_wait(qos)):
             return False
         self._stats.read_pauses += 1
+        self._lacks_memory = bool(refused_topic)
         self._intake.pause(self, refused_topic)
         self._connection.wait_for_intake()
         return True
 
     def _refused_topic(self) -> str:
-        """Return the topic of the next PUBLISH if the host has no room for that topic."""
+        """Return the topic of the next PUBLISH if its event would have to wait."""
         if (topic := self._decoder.peek_topic()) is None:
             return ""
-        return next(filter(self._host.refuses, [topic] if topic else self._aliases.values()), "")
+        return next(filter(self._waiting.holds_back, [topic] if topic else self._aliases.values()), "")
 
     def _must_wait(self, qos: int) -> bool:
         """While the host has no room, a client is read for as long as possible, because it may send commands too."""
@@ -279,11 +310,11 @@ class Publisher:
         topic = self._decoder.peek_topic()
         return not topic or self._host.is_event(topic)
 
-    def _must_shed(self, topic: str) -> bool:
+    def _must_shed(self) -> bool:
         """Whether there is no room for a QoS 0 event, and none is to be expected soon."""
         intake = self._intake
         is_full = intake.is_full or self.share.held_bytes >= intake.share_bytes_max
-        return (is_full and not self._host.has_room) or self._host.refuses(topic)
+        return is_full and not self._host.has_room
 
     # The path of a message
 
@@ -342,6 +373,9 @@ class Publisher:
         stats.messages_received += 1
         stats.payload_bytes_received += len(message.payload)
         state = self._session.qos2_state(message.packet_id) if qos == 2 else None
+        if (message.dup or state is not None) and self._waiting.takes_retransmission(message, self):
+            stats.duplicates_answered += 1
+            return
         if state is not None:  # the session knows for certain
             is_duplicate = state is not Qos2.DELIVERED
         elif not is_duplicate:
@@ -355,16 +389,30 @@ class Publisher:
             writes, acks = -1, self._intake.hold(self) if is_event else None
         elif not is_event:
             self._give_to_host(message)
-        elif qos or not self._must_shed(message.topic):
-            acks = self._intake.add(self, message, content_bytes)
-            if qos and self._window is not None:
-                self._window.add(message, now_s)
+        elif (self._waiting.queues or self._host.refuses_some) and self._waiting.holds_back(message.topic):
+            self._wait_for_room(message, now_s)
+            return
+        elif qos or not self._must_shed():
+            acks = self._store(message, content_bytes, now_s)
         else:
             self._ingress.shed(message, now_s)
         if qos == 2 and state is not Qos2.STORED:
             self._begin_qos2(message, state, acks)
         if qos:
-            self._answer((_ACK_HEADERS[qos] | message.packet_id).to_bytes(4), acks, writes, qos & 1)
+            self._answer(_ack_of(message), acks, writes, qos & 1)
+
+    def _store(self, message: ReceivedMessage, content_bytes: int, now_s: float) -> Acks:
+        if message.qos and self._window is not None:
+            self._window.add(message, now_s)
+        return self._intake.add(self, message, content_bytes)
+
+    def _wait_for_room(self, message: ReceivedMessage, now_s: float) -> None:
+        if not (message.qos or self._waiting.has_memory(self._session.identity, 0)):
+            self._ingress.shed(message, now_s)
+            return
+        if message.qos == 2:
+            self._session.set_qos2(message.packet_id, Qos2.DELIVERED, _crc(message))
+        self._waiting.add(message, self, self._session.identity)
 
     def _begin_qos2(self, message: ReceivedMessage, state: Qos2 | None, acks: Acks | None) -> None:
         session, packet_id = self._session, message.packet_id
@@ -480,7 +528,7 @@ class Publisher:
         if loss is not None:
             self._journal.lose(loss)
         if message.qos:
-            self._answer((_ACK_HEADERS[message.qos] | message.packet_id).to_bytes(4), None, writes)
+            self._answer(_ack_of(message), None, writes)
 
     def _refuse(self, message: ReceivedMessage, reason: ReasonCode) -> None:
         answer = (Puback if message.qos == 1 else Pubrec)(packet_id=message.packet_id, reason_code=reason)
@@ -501,6 +549,10 @@ class Publisher:
         elif alias not in self._aliases:
             raise ProtocolViolationError(f"topic alias {alias} was never set")
         return self._aliases[alias]
+
+
+def _ack_of(message: ReceivedMessage) -> bytes:
+    return (_ACK_HEADERS[message.qos] | message.packet_id).to_bytes(4)
 
 
 def _crc(message: ReceivedMessage) -> int:

@@ -55,7 +55,8 @@ Verdict = tuple[ReceivedMessage, bool]
 """A message, and whether it is a duplicate."""
 
 
-def _entry(message: ReceivedMessage) -> int:
+def fingerprint(message: ReceivedMessage) -> int:
+    """Return the number that a message has in common with its retransmissions."""
     return message.packet_id << 32 | crc32(message.payload, crc32(message.topic.encode()))
 
 
@@ -79,6 +80,8 @@ class Window:
         self._began: int = began
         """The last position at which the device may have restarted its packet ids."""
         self._held_from = 0
+        self._reordered = range(0)
+        """Positions whose order may differ from the device's, because events waited for room in their streams."""
         self._receipted = self.end
         """Entries before this position have been passed on to be stored."""
         self._length_max = length_max
@@ -125,10 +128,27 @@ class Window:
             self._trim(self._heard)
             self._heard_at_s, self._heard = now_s + HEARD_AFTER_S, self.acknowledged
         self._went_on = max(self._went_on, self.acknowledged)
-        self.entries.append(_entry(message))
+        self.entries.append(fingerprint(message))
         self.reached = self.end = self.end + 1
         if not self.end % _TRIM_EVERY:
             self.limit(self._length_max)
+
+    def add_late(self, message: ReceivedMessage) -> None:
+        """Remember a message that is stored after its connection has ended, and so gets no acknowledgement."""
+        if self.reached > self._own:
+            return  # the device is back with new messages, so it does not resend this one
+        step = message.packet_id - (self.entries[-1] >> 32) if self.entries else 0
+        if step <= 0 or self._reordered.stop != self.end:
+            self._began = self.end
+        self.reorders()
+        self.is_written = True
+        self.entries.append(fingerprint(message))
+        self._own = self.end = self.end + 1
+        self.limit(self._length_max)
+
+    def reorders(self) -> None:
+        """Note that the next entry has waited, so the device may have sent it before the entries that are here."""
+        self._reordered = range(self.start, self.end + 1)
 
     def receipt(self, position: int) -> tuple[Row, Row] | None:
         """Return the change that stores the new entries before `position`, for the transaction of their messages."""
@@ -164,7 +184,8 @@ class Window:
         if position < min(self._went_on, self._own - 1) and len(self.held) < WITNESSES:
             return []
         held, self.held = self.held, []
-        self._trim(self._held_from)
+        if self._held_from not in self._reordered:
+            self._trim(self._held_from)
         self._write()
         return self._repeated(held, position)
 
@@ -211,7 +232,9 @@ class Window:
 
     def _find(self, message: ReceivedMessage) -> int | None:
         position = self._last_with(message.packet_id)
-        return position if position is not None and self.entries[position - self.start] == _entry(message) else None
+        return (
+            position if position is not None and self.entries[position - self.start] == fingerprint(message) else None
+        )
 
     def _last_with(self, packet_id: int) -> int | None:
         """Return the position of the newest entry with this packet id."""
@@ -271,8 +294,7 @@ class Retransmissions:
 
     def open(self, device: str) -> Window:
         """Return the window of a device that has connected."""
-        empty = (self._end_max, 0, 0, False, 0, b"")
-        window = self._away.pop(device, None) or Window(device, self._journal, empty, self._length_max)
+        window = self._take_out(device)
         window.connected()
         self._connected[device] = window
         self._share_out()
@@ -284,6 +306,19 @@ class Retransmissions:
         window.disconnected()
         if window.is_written:
             self._put_away(device, window)
+
+    def add_late(self, message: ReceivedMessage) -> Window:
+        """Remember a message that is stored after its connection has ended. Return the window that has it."""
+        device = message.client_id
+        window = self._connected.get(device) or self._take_out(device)
+        window.add_late(message)
+        if device not in self._connected:
+            self._put_away(device, window)
+        return window
+
+    def _take_out(self, device: str) -> Window:
+        empty = (self._end_max, 0, 0, False, 0, b"")
+        return self._away.pop(device, None) or Window(device, self._journal, empty, self._length_max)
 
     def _put_away(self, device: str, window: Window) -> None:
         self._end_max = max(self._end_max, window.end)

@@ -100,6 +100,8 @@ class Server:
         if self._had_room and not has_room:
             self.intake.resume_paused(now_s, is_stalled=True)
         self._had_room = has_room
+        if self.intake.is_idle:
+            self.ingress.waiting.release(now_s)
         self.intake.resume_refused(self.host.refuses, now_s)
         if not self.host.can_keep:
             self.outputs.release(self.journal.page, now_s)
@@ -129,6 +131,8 @@ class Server:
     def appended(self, group: Group, now_s: float) -> None:
         """Acknowledge the messages of a group that is stored."""
         self.intake.appended(group)
+        if self.ingress.waiting.queues:
+            self.ingress.waiting.release(now_s)
         self.intake.resume_paused(now_s)
 
     def failed(self, group: Group, now_s: float) -> None:

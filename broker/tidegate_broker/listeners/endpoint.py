@@ -11,13 +11,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Final
 
 import structlog
 
 from tidegate_broker.access import Access, Login
 from tidegate_broker.budget import FREE_BUFFER_BYTES, READ_BYTES, handshakes_max
+from tidegate_broker.connections.commit_pause import CommitPause
 from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
@@ -33,8 +34,8 @@ from tidegate_broker.storage.host import Append, Host, MemoryHost, PublishRefuse
 from tidegate_broker.storage.journal import Kept, Page
 from tidegate_runtime.address import Address
 from tidegate_runtime.boot_clock import BootClock
-from tidegate_runtime.tasks import closing_timeout
-from tidegate_runtime.tls.acceptor import TlsAcceptor
+from tidegate_runtime.tasks import closing_timeout, spawn, spawn_for_client
+from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
 from tidegate_runtime.tls.identity import ServerTls, peer_certificate
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt.errors import MqttError
@@ -57,8 +58,10 @@ class MqttEndpoint:
     """An MQTT 3.1, 3.1.1 and 5 broker that acknowledges a message only after `append`, or a `Host`, has stored it.
 
     `commit_interval_ms` is the longest time that a group of messages fills before it is stored. It trades latency for
-    fewer commits. `access` decides who may connect, publish and receive; without it, everything is allowed. `rules`
-    holds further access rules by name, for listeners that have their own. The callbacks `on_connect(client_id)`,
+    fewer commits. `commit_pause_ms` does the same without slowing a busy client down (see `commit_pause`).
+
+    `access` decides who may connect, publish and receive; without it, everything is allowed. `rules` holds further
+    access rules by name, for listeners that have their own. The callbacks `on_connect(client_id)`,
     `on_disconnect(client_id, reason)` and `on_subscribe(client_id)` report what clients do.
     """
 
@@ -69,6 +72,7 @@ class MqttEndpoint:
         limits: EndpointLimits | None = None,
         appends_in_flight_max: int = 1,
         commit_interval_ms: int = 0,
+        commit_pause_ms: int = 0,
         on_connect: Callable[[str], None] | None = None,
         on_disconnect: Callable[[str, str], None] | None = None,
         on_subscribe: Callable[[str], None] | None = None,
@@ -82,6 +86,7 @@ class MqttEndpoint:
         self._host: Host = MemoryHost(append) if callable(append) else append
         self._appends_in_flight_max = appends_in_flight_max
         self._commit_interval_s = commit_interval_ms / 1000
+        self._commit_pause = CommitPause(commit_pause_ms / 1000)
         self._appending: deque[asyncio.Task[None]] = deque()
         self._keeping: deque[asyncio.Task[None]] = deque()
         self._start_handle: asyncio.Handle | None = None
@@ -118,30 +123,41 @@ class MqttEndpoint:
             judge_login=self._judge_login,
         )
 
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop, which is kept because asyncio makes a system call to find it."""
+        return asyncio.get_running_loop()
+
     def restore(self, kept: Kept) -> None:
         """Load the state that the host stored for an earlier run."""
         clock = BootClock()
         boot = Boot(clock.boot_id, clock.now_ms(), time.time_ns() // 1_000_000)
-        self._server.restore(kept, boot, asyncio.get_running_loop().time())
+        self._server.restore(kept, boot, self._loop.time())
 
     def retain(self, messages: Iterable[ReceivedMessage]) -> None:
         """Add these retained messages at start-up."""
-        now_s = asyncio.get_running_loop().time()
+        now_s = self._loop.time()
         for message in messages:
             self._server.broker.publish(replace(message, retain=True), now_s)
 
     async def start(
-        self, address: Address, tls: ServerTls | None = None, *, rules: str = "", websocket: bool = False
+        self,
+        address: Address,
+        tls: ServerTls | None = None,
+        *,
+        rules: str = "",
+        websocket: bool = False,
+        guest: Guest | None = None,
     ) -> Address:
         """Listen on an address, with TLS if `tls` is given. An endpoint may listen on several.
 
-        Returns the actual address, because port 0 asks for a free port.
+        A `guest` shares a TLS port. Returns the actual address, because port 0 asks for a free port.
 
         Raises:
             ConfigError: a file of the identity can't be used.
             OSError: the address can't be listened on.
         """
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         is_plain = tls is None and not websocket
         make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop, rules, is_plain=is_plain)
         if websocket:
@@ -156,6 +172,7 @@ class MqttEndpoint:
                 buffer_bytes=self._limits.tls_buffer_bytes,
                 on_refused=self._tls_refused,
                 explain=explain_refusal,
+                guest=guest,
             )
             self._acceptors.append(make)
         sockets_max = self._limits.connections_max + self._limits.spare_sockets_max
@@ -183,7 +200,7 @@ class MqttEndpoint:
             ProtocolViolationError: `topic` is not a topic name.
         """
         assert qos in (0, 1, 2), qos
-        now_s = asyncio.get_running_loop().time()
+        now_s = self._loop.time()
         self._server.publish(ReceivedMessage("", topic, payload, qos, retain), now_s)
         self._server.flush()
 
@@ -194,7 +211,7 @@ class MqttEndpoint:
         being retained.
         """
         not_retained = self.stats.retained_dropped
-        self._server.publish(replace(message, retain=True), asyncio.get_running_loop().time())
+        self._server.publish(replace(message, retain=True), self._loop.time())
         is_retained = self.stats.retained_dropped == not_retained
         self._server.flush()
         self._start()
@@ -210,14 +227,14 @@ class MqttEndpoint:
 
     def hand(self, client_id: str, message: ReceivedMessage, identifiers: tuple[int, ...], receipt: Receipt) -> None:
         """Send a message of the host program to one connected client. See `Session.hand`."""
-        now_s, interval_s = asyncio.get_running_loop().time(), message.message_expiry_interval_s
+        now_s, interval_s = self._loop.time(), message.message_expiry_interval_s
         expires_at_s = None if interval_s is None else now_s + interval_s
         self.sessions[client_id].hand(Delivery(message, message.qos, False, identifiers, expires_at_s), receipt, now_s)
         self._end_turn()
 
     def judge_again(self, revoked: Set[str], rules: str = "") -> None:
         """Apply changed access rules. The connections of the users in `revoked` are closed."""
-        self._server.judge_again(revoked, asyncio.get_running_loop().time(), rules)
+        self._server.judge_again(revoked, self._loop.time(), rules)
         self._end_turn()
 
     async def close(self) -> None:
@@ -225,7 +242,7 @@ class MqttEndpoint:
 
         MQTT 5 clients get "server shutting down". An `append` that does not finish in time is cancelled.
         """
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         self._closing = True
         for listener in self._listeners:
             listener.close()
@@ -237,8 +254,7 @@ class MqttEndpoint:
         await self._drain(deadline_s)
         for protocol in list(self._protocols):
             protocol.connection.shut_down(loop.time())
-        if not self._host.has_room:
-            self._server.ingress.shed_waiting(loop.time())
+        self._server.ingress.shed_waiting(loop.time())
         await _finish(self._appending, deadline_s)  # only now: a client whose append fails has its will published
         self._server.ingress.write_down_shed()
         self._server.journal.save_clock()
@@ -257,7 +273,7 @@ class MqttEndpoint:
 
     async def _drain(self, deadline_s: float) -> None:
         """Append the waiting groups until the deadline, and start no more after it."""
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         while (self._appending or not self._server.intake.is_empty) and loop.time() < deadline_s:
             self._start()
             await asyncio.wait(self._appending, timeout=deadline_s - loop.time())
@@ -270,14 +286,14 @@ class MqttEndpoint:
         server.flush()
         if server.yielded and not self._is_work_scheduled:
             self._is_work_scheduled = True
-            asyncio.get_running_loop().call_soon(self._work)
+            self._loop.call_soon(self._work)
         is_starting = self._start_handle is not None and not self._start_at_s
         if not is_starting and not (server.intake.is_empty and server.journal.is_empty):
             self._schedule(at_once=at_once)
 
     def _work(self) -> None:
         self._is_work_scheduled = False
-        self._server.work(asyncio.get_running_loop().time())
+        self._server.work(self._loop.time())
         self._end_turn()
 
     def _end_read(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -317,13 +333,15 @@ class MqttEndpoint:
 
         Unless `at_once` is set, all sockets that are readable now are read first.
         """
-        loop, intake, journal = asyncio.get_running_loop(), self._server.intake, self._server.journal
+        loop, intake, journal = self._loop, self._server.intake, self._server.journal
         now_s, at_s = loop.time(), math.inf
         if not intake.is_empty:
             self._group_since_s = self._group_since_s or now_s
             if len(self._appending) < self._appends_in_flight_max:
-                wait_s = 0.0 if intake.has_full_group else max(self._commit_interval_s, self._host.gather_s())
-                at_s = self._group_since_s + wait_s
+                at_s = self._group_since_s
+                if not intake.has_full_group:
+                    wait_s = max(self._commit_interval_s, self._host.gather_s())
+                    at_s = max(at_s + wait_s, self._commit_pause.ends_s(intake.open_group, at_s))
         if not journal.is_empty:
             self._page_since_s = self._page_since_s or now_s
             if not self._keeping:
@@ -345,15 +363,15 @@ class MqttEndpoint:
         The page goes first. A message whose receipt is on disk is not delivered again, so its copies in the queues of
         sessions must be on disk too.
         """
-        loop, server = asyncio.get_running_loop(), self._server
+        server = self._server
         if self._start_handle is not None:
             self._start_handle.cancel()
             self._start_handle = None
         self._page_since_s = None
         if not server.journal.is_empty:
-            self._keeping.append(loop.create_task(self._keep(server.journal.take())))
+            self._keeping.append(spawn(self._keep(server.journal.take())))
         while len(self._appending) < self._appends_in_flight_max and (group := server.intake.take()) is not None:
-            self._appending.append(loop.create_task(self._append(group, [*self._keeping, *self._appending])))
+            self._appending.append(spawn(self._append(group, [*self._keeping, *self._appending])))
         if server.intake.is_empty:
             self._group_since_s = None
 
@@ -365,7 +383,7 @@ class MqttEndpoint:
             log.error("mqtt_state_not_kept", reason=str(error))  # noqa: TRY400 - the error explains itself
             return
         self._keeping.popleft()
-        self._server.kept(page.number, asyncio.get_running_loop().time())
+        self._server.kept(page.number, self._loop.time())
         self._end_turn()
 
     async def _append(self, group: Group, earlier: Iterable[asyncio.Task[None]]) -> None:
@@ -382,8 +400,9 @@ class MqttEndpoint:
         if error is None and self._keeping and self._keeping[0].done():
             error = TidegateError("the messages' changes to sessions were not stored")
         self._appending.popleft()
-        now_s = asyncio.get_running_loop().time()
+        now_s = self._loop.time()
         if error is None:
+            self._commit_pause.committed(group, now_s)
             server.appended(group, now_s)
         elif isinstance(error, PublishRefused):
             log.warning("mqtt_publish_refused", client_ids=sorted(error.client_ids), reason=str(error))
@@ -404,7 +423,7 @@ class MqttEndpoint:
         ):
             self.stats.connections_refused += 1
             reason = f"server busy: connections_max is {self._limits.connections_max}"
-            now_s = asyncio.get_running_loop().time()
+            now_s = self._loop.time()
             self._server.warnings.add("mqtt_server_busy", "", now_s, peer=protocol.connection.peer, reason=reason)
             return False
         self._protocols.add(protocol)
@@ -425,12 +444,14 @@ class MqttEndpoint:
         return False
 
     def _judge_login(self, connection: ServerConnection, login: Login) -> None:
-        self._logins[connection] = asyncio.get_running_loop().create_task(self._log_in(connection, login))
+        self._logins[connection] = spawn_for_client(
+            self._log_in(connection, login), on_failure=partial(self._login_failed, connection)
+        )
 
     async def _log_in(self, connection: ServerConnection, login: Login) -> None:
         access = self._server.rules[connection.rules]
         assert access is not None
-        loop = asyncio.get_running_loop()
+        loop = self._loop
         try:
             client = await access.admit(login)
         except MqttError as error:
@@ -440,6 +461,10 @@ class MqttEndpoint:
         finally:
             self._logins.pop(connection, None)
         self._end_turn()
+
+    def _login_failed(self, connection: ServerConnection) -> None:
+        for protocol in [one for one in self._protocols if one.connection is connection]:
+            protocol.abort()
 
     def _tls_refused(self, peer: str, reason: str) -> None:
         self.stats.connections_refused += 1

@@ -8,7 +8,7 @@ deadline can come late, but never early.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 SAVE_INTERVAL_S: Final = 300.0
@@ -36,7 +36,7 @@ class StoredClock:
         self._saved_at_s = -math.inf
         self._last_deadline_s = -math.inf
 
-    def restore(self, rows: Sequence[Sequence[Any]], boot: Boot, now_s: float) -> None:
+    def restore(self, rows: Iterable[Sequence[Any]], boot: Boot, now_s: float) -> None:
         """Continue from the table `clock`."""
         self._boot_id, self._base_ms = boot.boot_id, boot.wall_ms - boot.uptime_ms
         for _, boot_id, base_ms, saved_ms in rows:

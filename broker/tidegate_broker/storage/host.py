@@ -50,6 +50,9 @@ class Host(Protocol):
     def refuses(self, topic: str, /) -> bool:
         """Whether there is no room for the events of this topic, while there may be for others."""
 
+    def stream_of(self, topic: str, /) -> str:
+        """Return the stream of an event's topic. The events of one stream are refused together, and stay in order."""
+
     @property
     def can_keep(self) -> bool:
         """False while even `keep` waits for disk space. Clients are then served from memory."""
@@ -102,6 +105,10 @@ class MemoryHost:
     def refuses(self, _topic: str, /) -> bool:
         """It has room for all topics or for none."""
         return False
+
+    def stream_of(self, topic: str, /) -> str:
+        """Each topic is a stream of its own."""
+        return topic
 
     def take_own(self, _message: ReceivedMessage, /) -> None:
         """It has no topics of its own."""

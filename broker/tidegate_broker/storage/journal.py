@@ -8,7 +8,7 @@ waits for its page. Other changes are committed together with the next events.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from tidegate_broker.storage.clock import StoredClock
@@ -18,8 +18,8 @@ Row = tuple[Any, ...]
 """The values are numbers, text, bytes or None."""
 Changes = dict[Row, Row | None]
 """The key is a table's name followed by a row's key. The value is the other columns, or None to delete the row."""
-Kept = Mapping[str, Sequence[Row]]
-"""The rows of each table, in the order of their keys."""
+Kept = Mapping[str, Iterable[Row]]
+"""The rows of each table, in the order of their keys. They are read only once."""
 
 _MESSAGE: Final = "topic, device, qos, payload, expires_ms, properties"
 TABLES: Final[dict[str, tuple[str, str]]] = {

@@ -13,10 +13,10 @@ from typing import Annotated, Final
 
 import typer
 
+from tidegate_admin.components import COMPONENTS, Component
 from tidegate_cli.commands import completion, components
-from tidegate_cli.commands.component_spec import Component
-from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, report_usage, write_data_whole
-from tidegate_cli.commands.help_layout import CommandsByHeading
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED, USAGE_ERROR, prepare_stdout, report_usage
+from tidegate_cli.commands.framework import HELP_FLAGS, CommandsByHeading, command_group
 
 HELP = """Tidegate is a store-and-forward gateway from MQTT to Kafka.
 
@@ -33,7 +33,7 @@ Examples:
   tidegate tui
 """
 
-_EPILOG = """Run `tidegate COMMAND --help` for a command's examples and options.
+_EPILOG = """Run `tidegate COMMAND -h` for a command's examples and options.
 
 Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.
 """
@@ -48,7 +48,7 @@ COMMANDS: Final = {
     "verify": ("verify.verify", "Check that every simulated event arrived exactly once."),
     "demo": ("dev.demo", "Simulate an outage and check that no event is lost."),
     "device": ("device.make_app", "Manage the accounts and topic ACLs of devices."),
-    "passwd": ("passwd.passwd", "Set a device's MQTT password."),
+    "passwd": ("passwd.passwd", "Set a password in an edge's own password file."),
     "context": ("context.make_app", "Save clusters with their credentials, and choose one."),
     "doctor": ("doctor.doctor", "Check the machine, settings and connections."),
     "version": ("version.version", "Show this version, or that of every component."),
@@ -56,12 +56,12 @@ COMMANDS: Final = {
     "completion": ("completion.completion", "Print a shell completion script."),
     "dev": ("dev.make_app", "Run every component on this machine, for development."),
     "cluster": ("cluster.make_cluster_app", "Check, restart, back up or restore the core cluster."),
-    "node": ("cluster.make_node_app", "Add a core node, or drain one."),
+    "node": ("cluster.make_node_app", "Move partitions onto a core node, or off it."),
     "quorum": ("quorum.make_app", "Show or change the voters of the metadata quorum."),
     "user": ("access.make_user_app", "Manage the users who can log in to the core."),
     "acl": ("access.make_acl_app", "Manage the core's access control lists (ACLs)."),
-    "monitoring": ("machine.monitoring", "Write Prometheus alert rules and a Grafana dashboard."),
-    "server": ("server.make_app", "Install a secured gateway, and add machines to it."),
+    "monitoring": ("machine.monitoring", "Write Prometheus alert rules and Grafana dashboards."),
+    "server": ("server.make_app", "Install, grow, back up or restore a secured gateway."),
     "reader": ("reader.make_app", "Give consumers a login and read access."),
     "site": ("site.make_app", "Add, list and revoke sites and their devices."),
     "pki": ("pki.make_app", "Create a certificate authority and TLS certificates."),
@@ -78,7 +78,7 @@ _SERVICE: Final = {
 }
 COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "core": _SERVICE,
-    "bridge": _SERVICE,
+    "bridge": {**_SERVICE, "forget": ("bridge_forget.forget", "Stop reporting a bridge that was removed.")},
     "edge": {
         "join": ("machine.join", "Enrol this machine as a site, using a join token."),
         **_SERVICE,
@@ -92,7 +92,7 @@ COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
 
 def main() -> None:
     """Run the command with the process's arguments, then exit the process."""
-    write_data_whole()
+    prepare_stdout()
     gc.disable()  # importing creates no garbage
     try:
         command = typer.main.get_command(make_app(completed=completion.words_to_complete(), called=sys.argv[1:]))
@@ -114,12 +114,12 @@ def make_app(*, completed: Container[str] = (), called: Sequence[str] = ()) -> t
 
     A component is imported only if it is called, or if it is among the words that a shell wants `completed`.
     """
-    app = components.command_group(HELP)
+    app = command_group(HELP)
     app.callback(cls=CommandsByHeading, epilog=_EPILOG)(_tidegate)
     first = called[0] if called else ""
-    wants_all = first not in {*COMMANDS, *(component.words[0] for component in components.COMPONENTS)}
-    sinks = components.command_group(components.SINK_HELP)
-    for component in components.COMPONENTS:
+    wants_all = first not in {*COMMANDS, *(component.words[0] for component in COMPONENTS)}
+    sinks = command_group(components.SINK_HELP)
+    for component in COMPONENTS:
         if wants_all or component.words[0] == first:
             _add_component(sinks if component.is_sink else app, component, completed, called)
     if wants_all or first == "sink":
@@ -137,9 +137,13 @@ def _add_component(app: typer.Typer, component: Component, completed: Container[
     is_called = list(called[: len(component.words)]) == component.words
     is_completed = component.name in completed or all(word in completed for word in component.words)
     following = called[len(component.words) :]
-    group = components.command_group()
-    if not is_called or "--help" in called or (following and following[0][:1].isalpha()):
+    group = command_group()
+    if not is_called or any(flag in called for flag in HELP_FLAGS) or (following and following[0][:1].isalpha()):
         _add(group, _SERVICE if component.is_sink else COMPONENT_COMMANDS.get(component.name, {}), component)
+        if component.name == "sink-postgres":
+            from tidegate_cli.commands import sink_postgres  # noqa: PLC0415 # as those of the table
+
+            sink_postgres.add_commands(group, component, at_once=is_completed)
     components.add_runner(
         app, component, group, at_once=is_completed or is_called, called=() if is_completed else called
     )
@@ -161,8 +165,8 @@ def _add(app: typer.Typer, commands: Mapping[str, tuple[str, str]], component: C
             app.command(name, help=words, short_help=summary)(function)
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(requested: bool) -> None:
+    if requested:
         from importlib import metadata  # noqa: PLC0415 # it takes as long to load as all the rest
 
         typer.echo(f"tidegate {metadata.version('tidegate')}")

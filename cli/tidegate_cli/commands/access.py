@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_cli.commands.components import command_group
-from tidegate_cli.commands.failures import extra_required, failures_reported, say
-from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.terminal import printable, table
+from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
 
 if TYPE_CHECKING:
@@ -90,25 +91,6 @@ Examples:
 Remove the ACLs that `tidegate acl add` creates with the same options, or with --all every ACL of a name.
 """
 
-_ROLES = {
-    "bridge": (
-        ("write,create,describe-configs", "TOPIC", "*"),
-        ("read", "TOPIC", "tidegate.*"),
-        ("describe-configs", "CLUSTER", ""),
-    ),
-    "monitor": (
-        ("read", "TOPIC", "*"),
-        ("write", "TOPIC", "tidegate.watches"),
-        ("describe", "GROUP", "*"),
-        ("describe,describe-configs", "CLUSTER", ""),
-    ),
-    "commander": (
-        ("read,write", "TOPIC", "tidegate.commands"),
-        ("read", "TOPIC", "tidegate.outcomes"),
-        ("read", "TOPIC", "tidegate.edges"),
-    ),
-}
-
 User = Annotated[str, typer.Argument(help="The user's name.", show_default=False)]
 Who = Annotated[str, typer.Argument(help="The name of a user or certificate; * means everyone.", show_default=False)]
 Allow = Annotated[list[str] | None, typer.Option(help="The operations to allow.", metavar="OPERATION[,...]")]
@@ -119,7 +101,8 @@ Streams = Annotated[
 Groups = Annotated[list[str] | None, typer.Option(help="The consumer group that the rule applies to.", metavar="NAME")]
 Cluster = Annotated[bool, typer.Option("--cluster", help="Apply the rule to the cluster.")]
 Role = Annotated[
-    str | None, typer.Option(help="The full set of ACLs that this kind of client needs.", metavar="|".join(_ROLES))
+    str | None,
+    typer.Option(help="The full set of ACLs that this kind of client needs.", metavar="bridge|monitor|commander"),
 ]
 Host = Annotated[
     str, typer.Option(help="Apply the rule only to clients at this IP address.", metavar="ADDRESS", show_default=False)
@@ -153,42 +136,38 @@ def _add_user(
     password_file: Annotated[Path | None, typer.Option(help="Read the new password from this file.")] = None,
     password_stdin: Annotated[bool, typer.Option("--password-stdin", help="Read the password from stdin.")] = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    with failures_reported(debug=debug), extra_required("user", "admin"):
-        from tidegate.kafka_admin.access import set_password
-        from tidegate_runtime.kafka_client.client_files import read_text
+    from tidegate.kafka_admin.access import set_password
+    from tidegate_runtime.kafka_client.client_files import read_text
 
-        if password_file is not None:
-            password = read_text(password_file).rstrip("\r\n")
-        elif password_stdin or not sys.stdin.isatty():
-            password = sys.stdin.readline().rstrip("\r\n")
-        else:
-            password = typer.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=True, err=True)
-        if not password or not password.isprintable():
-            raise ConfigError("the password must be a single, non-empty line of text", hint="give --password-file FILE")
-        ask_core(core, login, lambda admin: set_password(admin, name, password))
-        say(f"{printable(name)} can log in")
-
-
-@with_login
-def _list_users(*, core: Core, as_json: Json = False, login: LoginOptions, debug: Debug = False) -> None:
-    with failures_reported(debug=debug, prints_data=True), extra_required("user", "admin"):
-        from tidegate.kafka_admin.access import list_users
-
-        found = sorted(ask_core(core, login, list_users).items())
-        users = [{"name": name, "mechanisms": [scram.mechanism for scram in scrams]} for name, scrams in found]
-        rows = [(name, ", ".join(scram.mechanism for scram in scrams)) for name, scrams in found]
-        typer.echo(json.dumps({"users": users}) if as_json else _table([("name", "mechanisms"), *rows]))
+    if password_file is not None:
+        password = read_text(password_file).rstrip("\r\n")
+    elif password_stdin or not sys.stdin.isatty():
+        password = sys.stdin.readline().rstrip("\r\n")
+    else:
+        password = typer.prompt(f"Password of {name}", hide_input=True, confirmation_prompt=True, err=True)
+    if not password or not password.isprintable():
+        raise ConfigError("the password must be a single, non-empty line of text", hint="give --password-file FILE")
+    ask_core(core, login, lambda admin: set_password(admin, name, password))
+    say(f"{printable(name)} can log in")
 
 
 @with_login
-def _remove_user(name: User, *, core: Core, login: LoginOptions, debug: Debug = False) -> None:
-    with failures_reported(debug=debug), extra_required("user", "admin"):
-        from tidegate.kafka_admin.access import remove_user
+def _list_users(*, core: Core, as_json: Json = False, login: LoginOptions) -> None:
+    from tidegate.kafka_admin.access import list_users
 
-        ask_core(core, login, lambda admin: remove_user(admin, name))
-        say(f"{printable(name)} is removed")
+    found = sorted(ask_core(core, login, list_users).items())
+    users = [{"name": name, "mechanisms": [scram.mechanism for scram in scrams]} for name, scrams in found]
+    rows = [(name, ", ".join(scram.mechanism for scram in scrams)) for name, scrams in found]
+    typer.echo(json.dumps({"users": users}) if as_json else table(("name", "mechanisms"), rows))
+
+
+@with_login
+def _remove_user(name: User, *, core: Core, login: LoginOptions) -> None:
+    from tidegate.kafka_admin.access import remove_user
+
+    ask_core(core, login, lambda admin: remove_user(admin, name))
+    say(f"{printable(name)} is removed")
 
 
 @with_login
@@ -204,14 +183,13 @@ def _add_acls(
     role: Role = None,
     host: Host = "*",
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    with failures_reported(debug=debug, prints_data=True), extra_required("acl", "admin"):
-        from tidegate.kafka_admin.access import add_acls
+    from tidegate_admin.cluster import access
+    from tidegate_admin.readers.grants import add_acls_by_hand
 
-        acls = _acls(name, host, _rules(role, allow, deny, streams=stream, groups=group, cluster=cluster))
-        ask_core(core, login, lambda admin: add_acls(admin, acls))
-        _show(acls)
+    acls = access.Rules(role, allow or (), deny or (), stream or (), group or (), cluster, host).acls(name)
+    ask_core(core, login, lambda admin: add_acls_by_hand(admin, acls))
+    _show(acls)
 
 
 @with_login
@@ -221,18 +199,17 @@ def _list_acls(
     core: Core,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    with failures_reported(debug=debug, prints_data=True), extra_required("acl", "admin"):
-        from tidegate.kafka_admin.access import list_acls
-        from tidegate_wire.kafka.acls import AclFilter
+    from tidegate.kafka_admin.access import list_acls
+    from tidegate_admin.cluster import access
+    from tidegate_wire.kafka.acls import AclFilter
 
-        wanted = AclFilter(principal=name and _principal(name))
-        acls = sorted(ask_core(core, login, lambda admin: list_acls(admin, wanted)))
-        if as_json:
-            typer.echo(json.dumps({"acls": [dict(zip(acl._fields, acl.to_words(), strict=True)) for acl in acls]}))
-        else:
-            _show(acls)
+    of_name = AclFilter(principal=name and access.principal(name))
+    acls = sorted(ask_core(core, login, lambda admin: list_acls(admin, of_name)))
+    if as_json:
+        typer.echo(json.dumps({"acls": [dict(zip(acl._fields, acl.to_words(), strict=True)) for acl in acls]}))
+    else:
+        _show(acls)
 
 
 @with_login
@@ -249,81 +226,19 @@ def _remove_acls(
     role: Role = None,
     host: Host = "*",
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    with failures_reported(debug=debug, prints_data=True), extra_required("acl", "admin"):
-        from tidegate.kafka_admin.access import remove_acls
-        from tidegate_wire.kafka.acls import AclFilter
+    from tidegate_admin.cluster import access
+    from tidegate_admin.readers.grants import remove_acls_by_hand
 
-        if not everything:
-            rules = _rules(role, allow, deny, streams=stream, groups=group, cluster=cluster)
-            filters = [AclFilter(*acl) for acl in _acls(name, host, rules)]
-        elif allow or deny or stream or group or cluster or role or host != "*":
-            raise ConfigError(
-                "--all removes every ACL of the name, so it takes no other rule options",
-                hint="leave out --all, or the other options",
-            )
-        else:
-            filters = [AclFilter(principal=_principal(name))]
-        removed = ask_core(core, login, lambda admin: remove_acls(admin, filters))
-        if not removed:
-            raise RefusedError(f"{name} has no such ACL", hint=f"list the ACLs with: tidegate acl list --core {core}")
-        _show(removed)
-
-
-def _principal(name: str) -> str:
-    return f"User:{name.removeprefix('User:')}"
-
-
-def _rules(
-    role: Role, allow: Allow, deny: Deny, *, streams: Streams, groups: Groups, cluster: bool
-) -> list[tuple[str, ...]]:
-    """Turn the options into rules, as text: permission, operations, resource type and name pattern."""
-    if role is not None and role not in _ROLES:
-        raise ConfigError(f"--role: {role!r} is not {' or '.join(_ROLES)}")
-    said = [("ALLOW", words) for words in allow or ()] + [("DENY", words) for words in deny or ()]
-    about = [("TOPIC", name) for names in streams or () for name in names.split(",")]
-    about += [("GROUP", name) for name in groups or ()] + [("CLUSTER", "")] * cluster
-    if bool(said) != bool(about) or not (said or role):
-        hint = "for example --allow read --stream events, or --role bridge"
-        raise ConfigError("give --allow or --deny, with --stream, --group or --cluster", hint=hint)
-    of_role = [("ALLOW", *rule) for rule in _ROLES.get(role or "", ())]
-    return [*of_role, *(what + where for what in said for where in about)]
-
-
-def _acls(who: str, host: str, rules: Iterable[tuple[str, ...]]) -> list[Acl]:
-    from tidegate_wire.kafka.acls import CLUSTER, OPERATIONS, Acl, Operation, Permission, ResourceType, parse_pattern
-
-    acls = []
-    for permission, operations, kind, pattern in rules:
-        resource = ResourceType[kind]
-        if "*" in pattern[:-1]:
-            raise ConfigError(f"{pattern!r}: * is allowed only at the end of a name")
-        matching, name = parse_pattern(CLUSTER if resource is ResourceType.CLUSTER else pattern)
-        possible = {one.name.replace("_", ""): one for one in (*OPERATIONS[resource], Operation.ALL)}
-        for word in operations.split(","):
-            operation = possible.get("".join(filter(str.isalpha, word.upper())))
-            if operation is None:
-                words = ", ".join(_word(one.name) for one in possible.values())
-                raise ConfigError(f"{word!r} is not an operation on a {_word(kind)}", hint=f"use one of: {words}")
-            acls.append(Acl(resource, matching, name, _principal(who), host, operation, Permission[permission]))
-    return acls
-
-
-def _word(name: str) -> str:
-    return "stream" if name == "TOPIC" else name.lower().replace("_", "-")
+    rules = access.Rules(role, allow or (), deny or (), stream or (), group or (), cluster, host)
+    filters = rules.filters(name, everything=everything)
+    removed = ask_core(core, login, lambda admin: remove_acls_by_hand(admin, filters))
+    if not removed:
+        raise RefusedError(f"{name} has no such ACL", hint=f"list the ACLs with: tidegate acl list --core {core}")
+    _show(removed)
 
 
 def _show(acls: Iterable[Acl]) -> None:
-    def row(acl: Acl) -> tuple[str, ...]:
-        kind, pattern = _word(acl.resource.name), acl.name + "*" * (acl.pattern.name == "PREFIXED")
-        on, name = kind if kind == "cluster" else f"{kind} {pattern}", acl.principal.removeprefix("User:")
-        return name, _word(acl.permission.name), _word(acl.operation.name), on, acl.host
+    from tidegate_admin.cluster import access
 
-    typer.echo(_table([("name", "rule", "operation", "on", "from"), *sorted(set(map(row, acls)))]))
-
-
-def _table(rows: Iterable[Iterable[str]]) -> str:
-    cells = [[printable(cell) for cell in row] for row in rows]
-    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)
+    typer.echo(table(("name", "rule", "operation", "on", "from"), access.in_words(acls)))

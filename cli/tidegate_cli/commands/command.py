@@ -12,13 +12,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
-from tidegate_cli.commands.selection import LabelsDir, SelectLabels, labels_of_sites
+from tidegate_admin.cluster import commands
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.rollout.outcomes import why_refused
+from tidegate_admin.sites.selection import labels_of_sites, select_sites
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.selection import LabelsDir, SelectLabels
 from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, with_login
-from tidegate_cli.edge_requests import why_refused
-from tidegate_cli.inventory.labels import Selector, nearest
-from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
+from tidegate_cli.commands.tls_options import Core, with_login
+from tidegate_runtime.signals import run_until_stopped
+from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.commands import ALL, EXPIRES_S, PAYLOAD_BYTES_MAX, Command, Outcome, Status
 
 if TYPE_CHECKING:
@@ -66,10 +70,8 @@ cancelled, 3 if the cancellation is still pending, and 4 if it came too late.
 
 _SHOWN_BYTES = 60
 _SHOWN_ANSWER_BYTES = 200
-_WARNINGS_MAX = 10
 _LOOK_UP_AFTER_S = 1.0
 """A command that is fetched sooner has a known edge, and needs no status reports."""
-_LOOK_UP_TIMEOUT_S = 10.0
 
 Channel = Annotated[str, typer.Option(help="Use the stream tidegate.commands.NAME.", metavar="NAME")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
@@ -78,7 +80,7 @@ Timeout = Annotated[float, typer.Option(min=1, max=300, help="How long to try to
 
 def make_app() -> typer.Typer:
     """Build the `tidegate command` command group."""
-    app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)
+    app = command_group(HELP)
     app.command("send", help=SEND_HELP, short_help="Send a command and wait for its outcome.")(send)
     app.command("list", help=LIST_HELP, short_help="List the commands that were sent, with outcomes.")(list_commands)
     app.command("cancel", help=CANCEL_HELP, short_help="Cancel a command that has not been delivered.")(cancel)
@@ -114,7 +116,6 @@ def send(  # one parameter per option
     as_json: Json = False,
     timeout: Timeout = 10.0,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Send a command."""
 
@@ -131,24 +132,23 @@ def send(  # one parameter per option
                 if wait:
                     await _print_ends(gateway, sent, wait, as_json=as_json)
             finally:
-                if names == ALL or not _not_fetched(sent):
+                if names == ALL or not commands.not_fetched(sent):
                     warning.cancel()
                 await asyncio.wait([warning])
         return True
 
-    with failures_reported(debug=debug, prints_data=True):
-        if not device:
-            raise ConfigError("DEVICE is empty", hint="give a client id, * for all, or - for the edge itself")
-        data = payload.encode(errors="surrogateescape")
-        if payload == "-" and len(data := sys.stdin.buffer.read(PAYLOAD_BYTES_MAX + 1)) > PAYLOAD_BYTES_MAX:
-            raise ConfigError(f"PAYLOAD has more than {PAYLOAD_BYTES_MAX} bytes")
-        names = edges.split(",") if "," in edges else edges
-        if labels:
-            selected = Selector.parse(labels).select(labels_of_sites(directory, login))
-            if not (names := [site for site in selected if edges == ALL or site in edges.split(",")]):
-                raise ConfigError("none of EDGES has these labels", hint="give '*' for all sites that have them")
-        if not run_until_stopped(run(_gateway(core, channel, timeout, login), names, data)):
-            raise UnreachableError("interrupted; the command may have been sent", hint="see `tidegate command list`")
+    if not device:
+        raise ConfigError("DEVICE is empty", hint="give a client id, * for all, or - for the edge itself")
+    data = payload.encode(errors="surrogateescape")
+    if payload == "-" and len(data := sys.stdin.buffer.read(PAYLOAD_BYTES_MAX + 1)) > PAYLOAD_BYTES_MAX:
+        raise ConfigError(f"PAYLOAD has more than {PAYLOAD_BYTES_MAX} bytes")
+    names = edges.split(",") if "," in edges else edges
+    if labels:
+        selected = select_sites(labels_of_sites(directory, login), labels=labels)
+        if not (names := [site for site in selected if edges == ALL or site in edges.split(",")]):
+            raise ConfigError("none of EDGES has these labels", hint="give '*' for all sites that have them")
+    if not run_until_stopped(run(_gateway(core, channel, timeout, login), names, data)):
+        raise UnreachableError("interrupted; the command may have been sent", hint="see `tidegate command list`")
 
 
 @with_login
@@ -162,19 +162,17 @@ def list_commands(
     as_json: Json = False,
     timeout: Timeout = 10.0,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Print the audit trail."""
-    with failures_reported(debug=debug, prints_data=True):
-        history = run_until_stopped(_gateway(core, channel, timeout, login).history(edge, count=count))
-        for command, outcomes in history or ():
-            own = [outcome for outcome in outcomes if outcome.device == command.device]
-            if only_open and any(outcome.final for outcome in own):
-                continue
-            if as_json:
-                typer.echo(json.dumps(command.to_fields() | {"outcomes": [one.to_fields() for one in outcomes]}))
-            else:
-                typer.echo(_line(command, own))
+    history = run_until_stopped(_gateway(core, channel, timeout, login).history(edge, count=count))
+    for command, outcomes in history or ():
+        own = [outcome for outcome in outcomes if outcome.device == command.device]
+        if only_open and any(outcome.final for outcome in own):
+            continue
+        if as_json:
+            typer.echo(json.dumps(command.to_fields() | {"outcomes": [one.to_fields() for one in outcomes]}))
+        else:
+            typer.echo(_line(command, own))
 
 
 @with_login
@@ -190,7 +188,6 @@ def cancel(  # one parameter per option
     as_json: Json = False,
     timeout: Timeout = 10.0,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Cancel a command."""
 
@@ -199,56 +196,35 @@ def cancel(  # one parameter per option
             sent = await gateway.cancel(name, edge or None)
             with suppress(TimeoutError):
                 async for end in sent.outcomes(wait):
-                    words = (
-                        end.answer.decode(errors="replace") if end.ok else f"not cancelled: {why_refused(end, None)}"
-                    )
+                    words = end.answer.decode(errors="replace") if end.ok else f"not cancelled: {why_refused(end)}"
                     typer.echo(json.dumps(end.to_fields()) if as_json else printable(f"{end.edge} {words}"))
-        ends = [end for end in sent.last.values() if end.final]
-        if late := sum(not end.ok for end in ends):
-            raise RefusedError(f"command {name} was not cancelled at {late} of {len(sent.edges)} edges")
+        commands.check_cancelled(name, sent, has_waited=wait > 0)
         if not wait:
             say(f"the cancellation is queued as command {sent.id}")
-        elif pending := set(sent.edges) - {end.edge for end in ends}:
-            more = f" and {len(pending) - 1} more edges" * (len(pending) > 1)
-            raise UnreachableError(
-                f"the cancellation has no result yet at {min(pending)}{more}. An edge that has already fetched the"
-                " command may deliver it before it reconnects.",
-                hint="the cancellation stays queued; follow it with `tidegate command list --open`",
-            )
         return True
 
-    with failures_reported(debug=debug, prints_data=True):
-        if not run_until_stopped(run(_gateway(core, channel, timeout, login))):
-            raise UnreachableError("interrupted; the command may be cancelled", hint="see `tidegate command list`")
-
-
-def _not_fetched(sent: Sent) -> list[str]:
-    return [edge for edge in sent.edges if edge not in sent.last or sent.last[edge].status is Status.EXPIRED]
+    if not run_until_stopped(run(_gateway(core, channel, timeout, login))):
+        raise UnreachableError("interrupted; the command may be cancelled", hint="see `tidegate command list`")
 
 
 async def _warn_of_unknown_edges(gateway: Gateway, sent: Sent, *, after_s: float) -> None:
     """Warn of each edge that has never reported. The command stays queued, because its site may be about to join."""
     await asyncio.sleep(after_s)
-    try:
-        async with asyncio.timeout(_LOOK_UP_TIMEOUT_S):
-            known = set(await gateway.edges())
-    except (TidegateError, TimeoutError):  # sending does not need the right to read status reports
-        return
-    unknown = [edge for edge in _not_fetched(sent) if edge not in known]
-    for edge in unknown[:_WARNINGS_MAX]:
-        say(f"warning: no edge named {edge} has reported to this cluster{printable(nearest(edge, known))}")
-    if len(unknown) > _WARNINGS_MAX:
-        say(f"warning: the same is true of {len(unknown) - _WARNINGS_MAX} more edges")
+    unknown = await commands.unknown_edges(gateway, sent)
+    for edge, similar in list(unknown.items())[: commands.HINTS_MAX]:
+        say(f"warning: no edge named {edge} has reported to this cluster{printable(similar)}")
+    if len(unknown) > commands.HINTS_MAX:
+        say(f"warning: the same is true of {len(unknown) - commands.HINTS_MAX} more edges")
     if unknown:
-        edge_option = f" --edge {unknown[0]}" * (len(sent.edges) > 1)
+        edge_option = f" --edge {next(iter(unknown))}" * (len(sent.edges) > 1)
         say(
             f"hint: the command waits for such an edge; cancel it with `tidegate command cancel {sent.id}{edge_option}`"
         )
 
 
 def _gateway(core: str, channel: str, timeout_s: float, login: LoginOptions) -> Gateway:
-    with extra_required("command", "sdk"):
-        from tidegate.gateway import Gateway  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+    from tidegate.gateway import Gateway  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+
     return Gateway(core, channel=channel, timeout_s=timeout_s, login=login.resolve())
 
 
@@ -259,28 +235,11 @@ async def _print_ends(gateway: Gateway, sent: Sent, wait_s: float, *, as_json: b
             typer.echo(json.dumps(end.to_fields()) if as_json else f"{whom} {_in_words(end)}")
     except TimeoutError as error:
         hint = "the command stays queued until it expires; follow it with `tidegate command list --open`"
-        raise UnreachableError(f"{error}{await _why_not_fetched(gateway, sent)}", hint=hint) from error
+        if any(one.status is Status.ACCEPTED and one.device for one in sent.last.values()):
+            hint += ". DEVICE must be an MQTT client id: for a sensor behind a hub, give the hub's id and --topic"
+        raise UnreachableError(f"{error}{await commands.why_not_fetched(gateway, sent)}", hint=hint) from error
     if failed := sum(not end.ok for end in sent.last.values()):
         raise RefusedError(f"command {sent.id} has expired or was refused at {failed} of {len(sent.edges)} edges")
-
-
-async def _why_not_fetched(gateway: Gateway, sent: Sent) -> str:
-    """Explain why the edge that the timeout message names has not fetched the command; empty if it has."""
-    edge = min((edge for edge in sent.edges if edge not in sent.last or not sent.last[edge].final), default=None)
-    if edge is None or edge in sent.last:
-        return ""
-    try:
-        is_online = await gateway.is_online(edge)
-    except TidegateError:  # sending does not need the right to read status reports
-        return ""
-    if is_online is None:
-        return f" No edge named {edge} has reported to this cluster: check the spelling."
-    if not is_online:
-        return f" The last status report of {edge} says that it is offline."
-    return (
-        f" The last status report of {edge} says that it is connected. Check that its bridge carries this channel"
-        " (command_channels; the log event commands_not_carried), and that bridge and edge are newer than version 0.1."
-    )
 
 
 def _line(command: Command, outcomes: list[Outcome]) -> str:

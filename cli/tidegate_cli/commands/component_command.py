@@ -11,26 +11,32 @@ import errno
 import gc
 import importlib
 import inspect
-import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
-from pydantic import BaseModel, create_model
+from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from tidegate_cli.commands.component_spec import Component
-from tidegate_cli.commands.failures import extra_required, failures_reported, left_out, run_until_stopped
+from tidegate_admin.components import Component
+from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
+from tidegate_admin.extras import extra_required
+from tidegate_admin.settings.component_call import ComponentCall, config_file_from_environment
+from tidegate_admin.settings.loading import flag_for, variable_for
+from tidegate_admin.settings.models import settings_model
+from tidegate_admin.settings.shapes import SettingKind, former_names, shape_of
+from tidegate_cli.commands.framework import LOGIN_SECTION
 from tidegate_cli.commands.loading import compiled_on_use
-from tidegate_cli.commands.logs import LogSettings, configure_logs
-from tidegate_cli.commands.tls_options import ContextName, LoginOptions, find_cluster
-from tidegate_cli.configuration.loading import GatheredSettings, flag_for, gather_settings, variable_for
-from tidegate_cli.configuration.shapes import SettingKind, former_names, shape_of
+from tidegate_cli.commands.notices import show_notices
+from tidegate_cli.commands.tls_options import ContextName
 from tidegate_runtime.files import allow_open_files
-from tidegate_runtime.readiness import feed_watchdog
+from tidegate_runtime.imports import left_out
+from tidegate_runtime.observability.logs import LogSettings, configure_logs
+from tidegate_runtime.readiness import exit_reported, feed_watchdog
+from tidegate_runtime.signals import run_until_stopped
+from tidegate_runtime.tasks import spawn, supervised
 from tidegate_runtime.tls.identity import watch_certificates
 from tidegate_wire.errors import ConfigError
 
@@ -46,59 +52,6 @@ _UNUSABLE: Final = {
 """Hints for the operating system errors that point to a mistake in the setup, not to a bug or a failing disk."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ComponentCall:
-    """A component, with the settings and the settings file that were given on the command line."""
-
-    component: Component
-    model: type[BaseModel]
-    flags: Mapping[str, Any]
-    file: Path | None
-    context_name: str | None = None
-    """The value of a sink's --context."""
-
-    def gather(self) -> GatheredSettings[BaseModel]:
-        """Collect the settings and every mistake in them.
-
-        Raises:
-            ConfigError: the file can't be read.
-        """
-        return gather_settings(
-            self.model,
-            component=self.component.name,
-            flags=self.flags,
-            environment=os.environ,
-            file=self.file,
-            from_context=self._from_context if self.component.is_sink else None,
-        )
-
-    def load(self) -> BaseModel:
-        """Return the validated settings.
-
-        Raises:
-            ConfigError: a setting is missing or invalid.
-        """
-        gathered = self.gather()
-        if gathered.settings is None:
-            raise ConfigError("\n".join(gathered.mistakes))
-        return gathered.settings
-
-    def _from_context(self, values: Mapping[str, Any]) -> tuple[str, Mapping[str, str]]:
-        """Return the context's name, and the address and login that it adds to a sink's settings."""
-        from tidegate_cli.contexts import LOGIN_OPTIONS  # noqa: PLC0415 # the other components use no context
-
-        given = {name: str(values[name]) for name in LOGIN_OPTIONS if name in values}
-        core = values.get("core")
-        if "client_properties" in given or not isinstance(core, list | None):
-            return "", {}
-        addresses = None if core is None else ",".join(map(str, core))
-        _, login = find_cluster(addresses, LoginOptions(given, self.context_name))
-        if login.context is None:
-            return "", {}
-        saved = {"core": login.context.core, **login.given}
-        return login.context.name, {name: value for name, value in saved.items() if name not in values}
-
-
 def make(component: Component, called: Sequence[str] = ()) -> Callable[..., None]:
     """Build the command that runs the component, with the options that the arguments in `called` need.
 
@@ -108,8 +61,11 @@ def make(component: Component, called: Sequence[str] = ()) -> Callable[..., None
     return make_function(component, _run, help_text=_help(component), called=called)
 
 
+@exit_reported()
 def _run(call: ComponentCall) -> None:
-    settings = call.load()
+    gathered = call.gather()
+    show_notices(gathered.notices)
+    settings = gathered.valid()
     assert isinstance(settings, LogSettings)
     configure_logs(settings)
     gc.disable()  # importing creates no garbage
@@ -130,13 +86,14 @@ def _run(call: ComponentCall) -> None:
 
 def _run_checks(state: EdgeState) -> list[dict[str, Any]]:
     """Answer `tidegate site doctor`. An edge that is never asked does not load the checks."""
-    from tidegate_cli.doctor.inside_edge import run_checks  # noqa: PLC0415
+    from tidegate_admin.machine.doctor.inside_edge import run_checks  # noqa: PLC0415
 
     return run_checks(state)
 
 
+@supervised()
 async def _watched(run: Callable[[BaseModel], Awaitable[None]], settings: BaseModel) -> None:
-    watchers = [asyncio.create_task(feed_watchdog()), asyncio.create_task(watch_certificates())]
+    watchers = [spawn(feed_watchdog()), spawn(watch_certificates())]
     await asyncio.sleep(0)  # let the watchers start before the component does
     try:
         await run(settings)
@@ -145,25 +102,12 @@ async def _watched(run: Callable[[BaseModel], Awaitable[None]], settings: BaseMo
             watcher.cancel()
 
 
-def settings_model(component: Component) -> type[BaseModel]:
-    """Return the model of all of a component's settings, including the log settings.
-
-    Raises:
-        ConfigError: a package that the settings need is not installed.
-    """
-    with extra_required(" ".join(component.words), component.name):
-        module = importlib.import_module(f"{component.package}.settings")
-    model: type[BaseModel] = getattr(module, component.settings_name)
-    return create_model(component.settings_name, __base__=(LogSettings, model))
-
-
 def make_function(
     component: Component,
     act: Callable[..., None],
     *,
     help_text: str,
     own: Mapping[str, inspect.Parameter] | None = None,
-    prints_data: bool = False,
     called: Sequence[str] = (),
 ) -> Callable[..., None]:
     """Build a function whose signature Typer reads as one option for each of the component's settings.
@@ -173,7 +117,6 @@ def make_function(
         act: The command's action. It receives a `ComponentCall`, and the command's own options by name.
         help_text: Its docstring.
         own: Options of the command itself, by flag; they hide the setting that has the same flag.
-        prints_data: A closed stdout is no error.
         called: The words of the one call that it is made for, if they are known.
 
     Raises:
@@ -182,23 +125,26 @@ def make_function(
     model = settings_model(component)
     own = own or {}
 
-    def command(*, context: typer.Context, config: Path | None, debug: bool, **options: Any) -> None:
-        with failures_reported(debug=debug, prints_data=prints_data):
-            if named := context.invoked_subcommand:
-                if config or any(value is not None for value in options.values()):
-                    raise ConfigError(f"options go after the subcommand: {context.command_path} {named} OPTIONS")
-                return
-            mine = {parameter.name: options.pop(parameter.name) for parameter in own.values()}
-            file = config or config_file_from_environment(component)
-            context_name = options.pop("context_name", None)
-            flags = {name: ",".join(value) if isinstance(value, list) else value for name, value in options.items()}
-            call = ComponentCall(component=component, model=model, flags=flags, file=file, context_name=context_name)
-            act(call, **mine)
+    def command(*, context: typer.Context, config: Path | None, **options: Any) -> None:
+        if named := context.invoked_subcommand:
+            if config or any(value is not None for value in options.values()):
+                raise ConfigError(f"options go after the subcommand: {context.command_path} {named} OPTIONS")
+            return
+        mine = {parameter.name: options.pop(parameter.name) for parameter in own.values()}
+        file = config or config_file_from_environment(component)
+        context_name = options.pop("context_name", None)
+        flags = {name: ",".join(value) if isinstance(value, list) else value for name, value in options.items()}
+        call = ComponentCall(component=component, model=model, flags=flags, file=file, context_name=context_name)
+        act(call, **mine)
 
-    settings = [_option(name, field) for name, field in model.model_fields.items() if flag_for(name) not in own]
+    sections = dict.fromkeys(LOGIN_OPTIONS, LOGIN_SECTION) if component.is_sink else {}
+    settings = [
+        _option(name, field, section=sections.get(name))
+        for name, field in model.model_fields.items()
+        if flag_for(name) not in own
+    ]
     settings += [_option(former, model.model_fields[name], hidden=True) for former, name in former_names(model).items()]
     config_option = typer.Option(help="A TOML file with settings.", show_default=False)
-    debug_flag = typer.Option("--debug", help="Show the traceback of an error.")
     signature = inspect.Signature(
         [
             keyword("context", typer.Context, None),
@@ -206,7 +152,6 @@ def make_function(
             *_needed([option for option in settings if option is not None], called),
             *([keyword("context_name", ContextName, None)] if component.is_sink else []),
             *own.values(),
-            keyword("debug", Annotated[bool, debug_flag], False),
         ]
     )
     command.__doc__ = help_text
@@ -230,12 +175,6 @@ def keyword(name: str, annotation: Any, default: Any) -> inspect.Parameter:
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
 
 
-def config_file_from_environment(component: Component) -> Path | None:
-    """Return the file that `TIDEGATE_<COMPONENT>_CONFIG` names, if any."""
-    path = os.environ.get(variable_for(component.name, "config"))
-    return Path(path) if path else None
-
-
 def _help(component: Component) -> str:
     examples = "\n".join(f"  {example}" for example in component.examples)
     return (
@@ -246,7 +185,9 @@ def _help(component: Component) -> str:
     )
 
 
-def _option(name: str, field: FieldInfo, *, hidden: bool = False) -> inspect.Parameter | None:
+def _option(
+    name: str, field: FieldInfo, *, section: str | None = None, hidden: bool = False
+) -> inspect.Parameter | None:
     """Turn a setting into a Typer option; None if it can be set only in a file.
 
     Values stay text, for the model to validate.
@@ -259,7 +200,9 @@ def _option(name: str, field: FieldInfo, *, hidden: bool = False) -> inspect.Par
     if shape.kind is SettingKind.SWITCH:
         switch = typer.Option(f"{flag}/--no-{flag[2:]}", help=words, show_default=False, hidden=hidden)
         return keyword(name, Annotated[bool | None, switch], None)
-    option = typer.Option(flag, help=words, show_default=False, metavar=shape.metavar, hidden=hidden)
+    option = typer.Option(
+        flag, help=words, show_default=False, metavar=shape.metavar, hidden=hidden, rich_help_panel=section
+    )
     if shape.kind is SettingKind.LIST:
         return keyword(name, Annotated[list[str] | None, option], None)
     return keyword(name, Annotated[str | None, option], None)

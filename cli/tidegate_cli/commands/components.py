@@ -1,92 +1,20 @@
-"""Lists the components (core, bridge, edge, sim and the sinks) and registers the commands that run them.
-
-A component is imported only when it runs.
-"""
+"""Registers the commands that run the components. A component is imported only when it runs."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
-from enum import Enum
 from functools import partial
 from typing import Final
 
 import typer
+from typer.core import TyperCommand
 
-from tidegate_cli.commands.component_spec import Component
-from tidegate_cli.commands.failures import failures_reported
+from tidegate_admin.components import Component
+from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_wire.errors import ConfigError
-
-COMPONENTS: Final = (
-    Component(
-        name="core",
-        package="tidegate_core",
-        settings_name="CoreSettings",
-        summary="Run a core node: a Kafka-compatible broker for events.",
-        examples=(
-            "tidegate core --node-id 1 --listen 127.0.0.1:9092 --data-dir /var/lib/tidegate/core",
-            "tidegate core --config /etc/tidegate/core.toml --log-level debug",
-        ),
-    ),
-    Component(
-        name="bridge",
-        package="tidegate_bridge",
-        settings_name="BridgeSettings",
-        summary="Run a bridge: write the edges' events to the core or Kafka.",
-        examples=(
-            "tidegate bridge --listen 127.0.0.1:1884 --core 127.0.0.1:9092",
-            "tidegate bridge --broker mqtt://127.0.0.1:1883 --core 127.0.0.1:9092",
-        ),
-    ),
-    Component(
-        name="edge",
-        package="tidegate_edge",
-        settings_name="EdgeSettings",
-        summary="Run an edge: a site's store-and-forward MQTT broker.",
-        examples=(
-            "tidegate edge --id plant-7 --listen 127.0.0.1:1883 --uplink mqtt://127.0.0.1:1884 --data-dir ./edge",
-            "TIDEGATE_EDGE_ID=plant-7 tidegate edge --config /etc/tidegate/edge.toml",
-        ),
-    ),
-    Component(
-        name="sim",
-        package="tidegate_sim",
-        settings_name="SimSettings",
-        summary="Run simulated devices that record what they publish.",
-        examples=(
-            "tidegate sim --target mqtt://127.0.0.1:1883 --devices 100 --rate 10 --seconds 30 --ledger ledger.jsonl",
-        ),
-    ),
-    Component(
-        name="sink-postgres",
-        package="tidegate_sinks.postgres",
-        settings_name="PostgresSettings",
-        summary="Copy events into PostgreSQL or TimescaleDB, exactly once.",
-        examples=(
-            "tidegate sink postgres --core 127.0.0.1:9092 --dsn postgresql://tidegate@127.0.0.1/sensors",
-            "tidegate sink postgres --config /etc/tidegate/sink-postgres.toml --stream events --table readings",
-        ),
-    ),
-    Component(
-        name="sink-parquet",
-        package="tidegate_sinks.parquet",
-        settings_name="ParquetSettings",
-        summary="Archive events as Parquet files, in a folder or in S3.",
-        examples=(
-            "tidegate sink parquet --core 127.0.0.1:9092 --stream events --to ./archive",
-            "tidegate sink parquet --core 127.0.0.1:9092 --to s3://sensors/archive --until-end",
-        ),
-    ),
-    Component(
-        name="sink-mqtt",
-        package="tidegate_sinks.mqtt",
-        settings_name="MqttSettings",
-        summary="Republish events to your own MQTT broker as EDGE/TOPIC.",
-        examples=("tidegate sink mqtt --core 127.0.0.1:9092 --stream events --broker mqtt://127.0.0.1:1883",),
-    ),
-)
 
 SINK_HELP: Final = """\b
 Examples:
@@ -97,34 +25,6 @@ Examples:
 Run a sink: a service that copies streams from the core into a database, files or a broker. For `tidegate doctor`,
 `init` and `config explain`, the sinks are named sink-postgres, sink-parquet and sink-mqtt.
 """
-
-
-class ComponentName(Enum):
-    """A component's name on the command line."""
-
-    CORE = "core"
-    BRIDGE = "bridge"
-    EDGE = "edge"
-    SIM = "sim"
-    SINK_POSTGRES = "sink-postgres"
-    SINK_PARQUET = "sink-parquet"
-    SINK_MQTT = "sink-mqtt"
-
-
-def component_named(name: ComponentName) -> Component:
-    """Return the component with this name."""
-    return next(component for component in COMPONENTS if component.name == name.value)
-
-
-def command_group(words: str | None = None) -> typer.Typer:
-    """Create an empty command group with plain-text help. If `words` is given, a call without a subcommand shows it."""
-    return typer.Typer(
-        add_completion=False,
-        rich_markup_mode=None,
-        pretty_exceptions_enable=False,
-        no_args_is_help=words is not None,
-        help=words,
-    )
 
 
 def add_runner(
@@ -171,13 +71,13 @@ def add_component_command(
             return
 
     def command(context: typer.Context) -> None:
-        with failures_reported(debug="--debug" in context.args):
-            chosen = command_group()
-            chosen.command()(make(component))
+        chosen = command_group()
+        chosen.command()(make(component))
         chosen(args=context.args, prog_name=f"{prefix} {name}")
 
     app.command(
         name,
+        cls=TyperCommand,
         help=summary,
         short_help=summary,
         add_help_option=False,

@@ -5,33 +5,25 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable, Container
-from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_admin.components import COMPONENTS, Component, ComponentName, component_named
 from tidegate_cli.commands import desired_config
-from tidegate_cli.commands.component_spec import Component
-from tidegate_cli.commands.components import (
-    COMPONENTS,
-    ComponentName,
-    add_component_command,
-    command_group,
-    component_named,
-)
-from tidegate_cli.commands.failures import failures_reported, say
+from tidegate_cli.commands.components import add_component_command
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.notices import show_notices
+from tidegate_cli.commands.rollouts import WithWaitSwitch
 from tidegate_cli.commands.terminal import printable, styled
 from tidegate_runtime.address import hide_password
 from tidegate_wire.errors import ConfigError
 
-# `tidegate config explain` prints each setting of a component, its value, and where the value comes from.
-
-
 if TYPE_CHECKING:
-    from tidegate_cli.commands.component_command import ComponentCall
-    from tidegate_cli.configuration.facts import SettingFacts
-    from tidegate_cli.configuration.loading import GatheredSettings
+    from tidegate_admin.settings.component_call import ComponentCall
+    from tidegate_admin.settings.facts import SettingFacts
 
 HELP = """\b
 Examples:
@@ -69,9 +61,12 @@ def make_app(*, completed: Container[str] = ()) -> typer.Typer:
     app.command("diff", help=desired_config.DIFF_HELP, short_help="Compare sites with their desired configuration.")(
         desired_config.diff
     )
-    app.command("apply", help=desired_config.APPLY_HELP, short_help="Send sites their desired configuration.")(
-        desired_config.apply
-    )
+    app.command(
+        "apply",
+        cls=WithWaitSwitch,
+        help=desired_config.APPLY_HELP,
+        short_help="Send sites their desired configuration.",
+    )(desired_config.apply)
     return app
 
 
@@ -88,13 +83,14 @@ def _explainer(component: Component) -> Callable[..., None]:
     )
     as_json = typer.Option("--json", help="Print one JSON object.")
     own = {"--json": component_command.keyword("print_json", Annotated[bool, as_json], False)}
-    return component_command.make_function(component, _explain, help_text=words, own=own, prints_data=True)
+    return component_command.make_function(component, _explain, help_text=words, own=own)
 
 
 def _explain(call: ComponentCall, *, print_json: bool) -> None:
-    from tidegate_cli.configuration.facts import former_facts, setting_facts  # noqa: PLC0415 # as above
+    from tidegate_admin.settings.facts import former_facts, setting_facts  # noqa: PLC0415 # as above
 
-    gathered = with_wanted(call.gather()) if call.component.name == "edge" else call.gather()
+    gathered = call.effective()
+    show_notices(gathered.notices)
     facts = setting_facts(call.model, gathered, component=call.component.name)
     if print_json:
         answer = {
@@ -111,22 +107,6 @@ def _explain(call: ComponentCall, *, print_json: bool) -> None:
         raise ConfigError("\n".join(gathered.mistakes))
 
 
-def with_wanted(gathered: GatheredSettings[Any]) -> GatheredSettings[Any]:
-    """Return an edge's effective settings: its stored desired configuration overrides its local settings."""
-    from tidegate_cli.configuration.loading import Origin, Provenance  # noqa: PLC0415 # as above
-    from tidegate_edge.configuration.desired import TODAYS_NAMES, DesiredConfiguration  # noqa: PLC0415 # as above
-
-    if gathered.settings is None:
-        return gathered
-    found = DesiredConfiguration(gathered.settings)
-    if found.unusable:
-        say(f"warning: {found.unusable}")
-        return gathered
-    source = Provenance(Origin.WANTED, f"version {found.stored.kept.version}, in {found.path}")
-    provenance = {**gathered.provenance, **{TODAYS_NAMES[name]: source for name in found.stored.kept.settings}}
-    return replace(gathered, settings=found.settings, provenance=provenance)
-
-
 def _text(fact: SettingFacts) -> str:
     value = "(missing)" if fact.missing else "(unset)" if fact.value is None else hide_password(json.dumps(fact.value))
     color = {"default": None}.get(fact.origin, "cyan")
@@ -138,9 +118,6 @@ def _text(fact: SettingFacts) -> str:
         f"    may be {fact.allowed}; " + ("only in a --config file" if fact.only_in_file else fact.ways),
     ]
     return "\n".join(lines)
-
-
-# `tidegate init` writes a commented settings file to start from.
 
 
 INIT_HELP = """\b
@@ -166,35 +143,16 @@ def init(
         ),
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Overwrite an existing file.")] = False,
-    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Write a commented configuration file."""
-    with failures_reported(debug=debug, prints_data=True):
-        from tidegate_cli.commands.component_command import settings_model  # noqa: PLC0415 # pydantic: `--help` does not need it
-        from tidegate_cli.configuration.facts import config_template  # noqa: PLC0415 # as above
+    from tidegate_admin.settings.models import settings_model  # noqa: PLC0415 # pydantic: `--help` does not need it
+    from tidegate_admin.settings.template import config_template, write_template  # noqa: PLC0415 # as above
 
-        text = config_template(settings_model(component_named(component)), component=component.value)
-        if output == "-":
-            sys.stdout.write(text)
-            sys.stdout.flush()
-            return
-        path = Path(output or f"{component.value}.toml")
-        _write(path, text, force=force)
-        say(
-            f"{path} written; review it, then run:"
-            f" tidegate {' '.join(component_named(component).words)} --config {path}"
-        )
-
-
-def _write(path: Path, text: str, *, force: bool) -> None:
-    try:
-        if not path.parent.exists():
-            path.parent.mkdir(parents=True)
-        with path.open("w" if force else "x", encoding="utf-8") as file:
-            file.write(text)
-    except FileExistsError as error:
-        raise ConfigError(
-            f"--output: {path} already exists", hint="choose another file, or overwrite it with --force"
-        ) from error
-    except OSError as error:
-        raise ConfigError(f"--output: {path}: can't be written: {error.strerror}") from error
+    text = config_template(settings_model(component_named(component)), component=component.value)
+    if output == "-":
+        sys.stdout.write(text)
+        sys.stdout.flush()
+        return
+    path = Path(output or f"{component.value}.toml")
+    write_template(path, text, force=force)
+    say(f"{path} written; review it, then run: tidegate {' '.join(component_named(component).words)} --config {path}")

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
+from tidegate_admin.contexts.login import LoginOptions
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import LoginOptions
 from tidegate_wire.errors import ConfigError
 
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Don't ask for confirmation.")]

@@ -4,21 +4,22 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate_cli.commands.components import command_group
-from tidegate_cli.commands.failures import Debug, failures_reported, say
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
-from tidegate_cli.commands.tls_options import LoginOptions, with_login_options
+from tidegate_cli.commands.tls_options import with_login_options
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_cli.contexts import Context, ContextFile
+    from tidegate_admin.contexts.store import Context
 
 HELP = """\b
 Examples:
@@ -114,33 +115,30 @@ def make_app() -> typer.Typer:
     return app
 
 
-def _list(*, as_json: Json = False, debug: Debug = False) -> None:
-    from tidegate_cli import contexts
+def _list(*, as_json: Json = False) -> None:
+    from tidegate_admin.contexts import store as contexts
 
-    with failures_reported(debug=debug, prints_data=True):
-        saved = contexts.visible()
-        found = [_fields(context, saved.current) for _, context in sorted(saved.contexts.items())]
-        if as_json:
-            typer.echo(json.dumps({"contexts": found}))
-        elif found:
-            rows = [("*" * one["current"], one["name"], one["core"], one["file"] or "tidegate dev") for one in found]
-            typer.echo(table(("", "context", "core", "from"), rows))
-        else:
-            say("there are no contexts; save one with `tidegate context add`, or start `tidegate dev`")
-        if saved.current and saved.current not in saved.contexts:
-            say(
-                f"warning: the current context, {printable(saved.current)}, is missing; run `tidegate context use NAME`"
-            )
+    saved = contexts.visible()
+    found = [_fields(context, saved.current) for _, context in sorted(saved.contexts.items())]
+    if as_json:
+        typer.echo(json.dumps({"contexts": found}))
+    elif found:
+        rows = [("*" * one["current"], one["name"], one["core"], one["file"] or "tidegate dev") for one in found]
+        typer.echo(table(("", "context", "core", "from"), rows))
+    else:
+        say("there are no contexts; save one with `tidegate context add`, or start `tidegate dev`")
+    if saved.current and saved.current not in saved.contexts:
+        say(f"warning: the current context, {printable(saved.current)}, is missing; run `tidegate context use NAME`")
 
 
-def _show(name: OptionalName = None, *, as_json: Json = False, debug: Debug = False) -> None:
-    from tidegate_cli import contexts
+def _show(name: OptionalName = None, *, as_json: Json = False) -> None:
+    from tidegate_admin.contexts import changes
+    from tidegate_admin.contexts import store as contexts
 
-    with failures_reported(debug=debug, prints_data=True):
-        fields = _fields(_required(name), contexts.visible().current)
-        words = fields | {"current": "yes" if fields["current"] else "no"}
-        text = table((), [(key, value) for key, value in words.items() if value])
-        typer.echo(json.dumps(fields) if as_json else text)
+    fields = _fields(changes.required(name), contexts.visible().current)
+    words = fields | {"current": "yes" if fields["current"] else "no"}
+    text = table((), [(key, value) for key, value in words.items() if value])
+    typer.echo(json.dumps(fields) if as_json else text)
 
 
 @with_login_options
@@ -155,65 +153,33 @@ def _add(
     force: Force = False,
     system: System = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    from tidegate_cli import contexts
+    from tidegate_admin.contexts import changes
 
-    with failures_reported(debug=debug):
-        given = dict(login.given)
-        if ca_dir is not None:
-            if not os.access(authority := ca_dir / "authority.crt", os.F_OK):
-                raise ConfigError(f"--dir: {authority} does not exist", hint="give the folder of `tidegate pki init`")
-            if "tls_certificate" in given:
-                given.setdefault("tls_authorities", str(authority))
-        LoginOptions(given).resolve()
-        given |= {option: str(Path(given[option]).absolute()) for option in contexts.FILE_OPTIONS if option in given}
-        context = contexts.Context(name=name, core=core, login=given, ca_dir=ca_dir and ca_dir.absolute())
-        if not force and _file(system=system).read().contexts.get(name, context) != context:
-            raise ConfigError(f"the context {name} already exists", hint="give --force to replace it")
-        _save(context, use=use, system=system)
+    _report_saved(changes.add(name, core, login.given, ca_dir, use=use, force=force, system=system))
 
 
-def _use(name: Name, *, system: System = False, debug: Debug = False) -> None:
-    from tidegate_cli import contexts
+def _use(name: Name, *, system: System = False) -> None:
+    from tidegate_admin.contexts import changes
 
-    with failures_reported(debug=debug):
-        context, file = _required(name), _file(system=system)
-        if system and name not in file.read().contexts:
-            raise ConfigError(f"{name} is not one of the machine's contexts", hint="leave out --system")
-        file.use(context.name)
-        say(f"commands now use the context {context.name} ({printable(context.core)})")
-        if (other := contexts.visible().current) != context.name:
-            why = "TIDEGATE_CONTEXT" if os.environ.get(contexts.CONTEXT_VARIABLE) else "your own current context"
-            say(f"warning: {why} overrides it with {printable(str(other))}")
+    context = changes.required(name)
+    notices = changes.use(context, system=system)
+    say(f"commands now use the context {context.name} ({printable(context.core)})")
+    show_notices(notices)
 
 
-def _remove(name: Name, *, system: System = False, debug: Debug = False) -> None:
-    from tidegate_cli import context_export, contexts
+def _remove(name: Name, *, system: System = False) -> None:
+    from tidegate_admin.contexts import changes
+    from tidegate_admin.contexts import store as contexts
 
-    with failures_reported(debug=debug):
-        file = _file(system=system)
-        if name in file.read().contexts:
-            file.remove(name)
-            context_export.delete_imported(file, name)
-        elif file.read().current == name and (name == contexts.DEV or name not in contexts.visible().contexts):
-            file.use(None)
-        else:
-            source = _required(name).source
-            other_file = "leave out --system" if system else "run it with sudo and --system"
-            raise ConfigError(
-                f"the context {name} is not in {file.path}",
-                hint=other_file if source else "stop it with `tidegate dev stop`",
-            )
-        current = contexts.visible().current
-        say(f"the context {name} is removed; the current context is {printable(current or 'none')}")
+    changes.remove(name, system=system)
+    say(f"the context {name} is removed; the current context is {printable(contexts.visible().current or 'none')}")
 
 
-def _export(name: OptionalName = None, *, debug: Debug = False) -> None:
-    from tidegate_cli import context_export
+def _export(name: OptionalName = None) -> None:
+    from tidegate_admin.contexts import changes, export
 
-    with failures_reported(debug=debug, prints_data=True):
-        typer.echo(context_export.export(_required(name)))
+    typer.echo(export.export(changes.required(name)))
 
 
 def _import(
@@ -222,42 +188,22 @@ def _import(
     name: Annotated[str | None, typer.Option(help="Save it under this name.", show_default=False)] = None,
     use: Use = False,
     force: Force = False,
-    debug: Debug = False,
 ) -> None:
-    from tidegate_cli import context_export
+    from tidegate_admin.contexts import changes, export
     from tidegate_runtime.files import decode_text, read_text
 
-    with failures_reported(debug=debug):
-        if file is not None and file != Path("-"):
-            text = read_text(file, bytes_max=context_export.BYTES_MAX)
-        elif sys.stdin.isatty():
-            raise ConfigError("there is nothing to import", hint="name a file, or pipe `tidegate context export` in")
-        else:
-            text = decode_text(sys.stdin.buffer.read(context_export.BYTES_MAX), source="standard input")
-        context = context_export.store(text, _file(system=False), name=name, force=force)
-        _save(context, use=use, system=False)
+    if file is not None and file != Path("-"):
+        text = read_text(file, bytes_max=export.BYTES_MAX)
+    elif sys.stdin.isatty():
+        raise ConfigError("there is nothing to import", hint="name a file, or pipe `tidegate context export` in")
+    else:
+        text = decode_text(sys.stdin.buffer.read(export.BYTES_MAX), source="standard input")
+    _report_saved(changes.add_exported(text, name=name, use=use, force=force))
 
 
-def _file(*, system: bool) -> ContextFile:
-    from tidegate_cli.contexts import ContextFile
+def _report_saved(context: Context) -> None:
+    from tidegate_admin.contexts import store as contexts
 
-    return ContextFile.of_machine() if system else ContextFile.of_user()
-
-
-def _required(name: str | None) -> Context:
-    from tidegate_cli import contexts
-
-    if (context := contexts.find(name)) is None:
-        raise ConfigError("no context is current", hint="see `tidegate context list`, or run `tidegate context add`")
-    return context
-
-
-def _save(context: Context, *, use: bool, system: bool) -> None:
-    from tidegate_cli import contexts
-
-    file = _file(system=system)
-    is_first = not file.read().current and not _file(system=True).read().current
-    file.save(context, use=use or is_first)
     if contexts.visible().current == context.name:
         say(f"the context {context.name} is saved, and commands now use it")
     else:

@@ -1,28 +1,27 @@
 """Implements `tidegate config diff` and `apply`, which compare and roll out the desired configuration of sites."""
 
+# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a Kafka client
 from __future__ import annotations
 
 import json
 import sys
-from collections import Counter
-from collections.abc import AsyncIterator, Coroutine
-from contextlib import asynccontextmanager
-from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, run_until_stopped, say
-from tidegate_cli.commands.selection import LabelsDir, SelectLabels, labels_of_sites
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.rollout.outcomes import Status, WaveSent
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.rollouts import WAIT_HELP, Channel, cluster_of, finished, sum_up
+from tidegate_cli.commands.selection import LabelsDir, SelectLabels
 from tidegate_cli.commands.terminal import printable, styled
-from tidegate_cli.commands.tls_options import Core, LoginOptions, with_login
+from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.desired_config import HOLD_S, TRIAL_S
-from tidegate_wire.uplink.event import EDGES_STREAM
 
 if TYPE_CHECKING:
-    from tidegate_cli.configuration.rollout import Rollout, Standing
+    from tidegate_admin.configuration.rollout import ConfigurationResult, Selection
 
 DIFF_HELP = """\b
 Examples:
@@ -39,14 +38,14 @@ Examples:
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --site plant-7
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --group cellular
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --label region=north
-  tidegate config apply fleet.toml --core 127.0.0.1:9092 --all
+  tidegate config apply fleet.toml --core 127.0.0.1:9092 --all --at-once 10
 
 Send sites the desired configuration in the file. An edge runs new settings on trial, and rolls them back by itself
 unless its uplink stays connected. The exit code is 4 if a site refused or rolled back. Otherwise it is 3 if a site has
 not answered yet; that site's settings stay queued for 30 days.
 """
 
-_WAY_BACK_S: Final = 120.0
+_ROLLBACK_S: Final = 120.0
 """Extra time to wait after a trial, so that an edge that rolled back can reconnect and report it."""
 
 File = Annotated[Path, typer.Argument(help="The desired configuration (TOML).", show_default=False)]
@@ -55,7 +54,6 @@ Groups = Annotated[
     list[str] | None, typer.Option(help="Select this group from the file; may be repeated.", metavar="NAME")
 ]
 Everyone = Annotated[bool, typer.Option("--all", help="Select every site that has reported or is in the file.")]
-Channel = Annotated[str, typer.Option(help="The command channel on which the edges accept settings.", metavar="NAME")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object per site.")]
 
 
@@ -72,20 +70,20 @@ def diff(  # one parameter per option
     channel: Channel = "",
     as_json: AsJson = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Print the differences between the reported and the desired configuration."""
+    from tidegate_admin.configuration.rollout import planned
 
-    async def compare() -> Counter[str]:
-        chosen = _chosen(site, group, labels, directory, everyone=everyone or not (site or group))
-        async with _rollout(file, chosen, core, login, channel) as (rollout, _):
-            standings = await rollout.diff()
-        for standing in standings:
-            _print(standing, as_json=as_json)
-        return Counter(standing.state for standing in standings)
+    selection = _selection(site, group, labels, directory, everyone=everyone or not (site or group))
 
-    with failures_reported(debug=debug, prints_data=True):
-        _sum_up(compare())
+    async def compare() -> list[ConfigurationResult]:
+        async with planned(cluster_of(core, login, channel), file, selection) as plan:
+            return await plan.diff()
+
+    results = finished(compare())
+    for result in results:
+        _print(result, as_json=as_json)
+    sum_up(result.status for result in results)
 
 
 @with_login
@@ -104,97 +102,74 @@ def apply(  # one parameter per option
     trial_s: Annotated[
         float, typer.Option(help="Roll back if that has not happened within this many seconds.")
     ] = TRIAL_S,
-    wait: Annotated[bool, typer.Option(help="Wait for the answers of the sites that are online.")] = True,
+    wait: Annotated[
+        float | None,
+        typer.Option(min=0, max=86_400, metavar="SECONDS", help=f"{WAIT_HELP}  [default: --trial-s + {_ROLLBACK_S:g}]"),
+    ] = None,
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="The same as --wait 0.")] = False,
+    at_once: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="Change N sites at a time, and stop if one refuses or does not answer."),
+    ] = None,
     channel: Channel = "",
     as_json: AsJson = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Send the desired configuration to the sites that differ from it."""
-    states: Counter[str] = Counter()
+    from tidegate_admin.configuration.rollout import planned
+    from tidegate_admin.rollout.engine import Pace
 
-    def tell(standing: Standing) -> None:
-        states[standing.state] += 1
-        _print(standing, as_json=as_json)
+    selection = _selection(site, group, labels, directory, everyone=everyone or bool(labels and not (site or group)))
+    pace = Pace(0 if no_wait else trial_s + _ROLLBACK_S if wait is None else wait, at_once)
 
-    async def send() -> Counter[str]:
-        chosen = _chosen(site, group, labels, directory, everyone=everyone or bool(labels and not (site or group)))
-        async with _rollout(file, chosen, core, login, channel, hold_s=hold_s, trial_s=trial_s) as (rollout, version):
+    def show(event: WaveSent | ConfigurationResult) -> None:
+        if not isinstance(event, WaveSent):
+            _print(event, as_json=as_json)
+        elif at_once:
+            say(f"sent to {len(event.sites)} of the remaining {len(event.sites) + event.remaining} sites")
+
+    async def send() -> list[ConfigurationResult]:
+        async with planned(cluster_of(core, login, channel), file, selection, hold_s=hold_s, trial_s=trial_s) as plan:
             say(f"an edge runs changed settings on trial for {hold_s:g} to {trial_s:g} s, even if you stop waiting")
-            await rollout.apply(version, trial_s + _WAY_BACK_S if wait else 0, tell)
-        return states
+            return await plan.apply(pace, show)
 
-    with failures_reported(debug=debug):
-        _sum_up(send())
-        if states["refused"]:
-            raise RefusedError("not every site accepted its settings; those that refused keep their previous settings")
-        if wait and states["on its way"]:
-            raise UnreachableError(
-                "not every site has answered yet", hint=f"check later with: tidegate config diff {file} --core {core}"
-            )
-
-
-class _Chosen(NamedTuple):
-    """The options that select sites."""
-
-    sites: list[str]
-    groups: list[str]
-    labels: list[str]
-    labels_dir: Path | None
+    statuses = [result.status for result in finished(send())]
+    sum_up(statuses)
+    if Status.REFUSED in statuses:
+        raise RefusedError("not every site accepted its settings; those that refused keep their previous settings")
+    if pace.wait_s and Status.REVOKED in statuses:
+        raise UnreachableError("revoked sites can't get their settings", hint="`tidegate site list` shows them")
+    if pace.wait_s and (Status.QUEUED in statuses or Status.NO_ANSWER in statuses):
+        raise UnreachableError(
+            "not every site has answered yet", hint=f"check later with: tidegate config diff {file} --core {core}"
+        )
 
 
-def _chosen(
+def _selection(
     sites: list[str] | None,
     groups: list[str] | None,
     labels: list[str] | None,
     directory: Path | None,
     *,
     everyone: bool,
-) -> _Chosen:
+) -> Selection:
+    from tidegate_admin.configuration.rollout import Selection
+
     if everyone == bool(sites or groups):
         raise ConfigError("select the sites with either --all, or --site NAME and --group NAME, or --label KEY=VALUE")
-    return _Chosen(sites or [], groups or [], labels or [], directory)
+    return Selection(sites=sites or (), groups=groups or (), labels=labels or (), ca_dir=directory)
 
 
-@asynccontextmanager
-async def _rollout(
-    file: Path, chosen: _Chosen, core: str, login: LoginOptions, channel: str, **trial: float
-) -> AsyncIterator[tuple[Rollout, int]]:
-    """Yield the planned rollout, and the version number for the next configuration documents."""
-    with extra_required("config", "sdk,edge"):
-        from tidegate import Consumer, Gateway  # noqa: PLC0415 # `tidegate --help` needs none of these
-        from tidegate_cli.configuration import fleet, loading, rollout  # noqa: PLC0415 # as above
-        from tidegate_edge.configuration.desired import mistake_in  # noqa: PLC0415 # as above
-
-    wanted = fleet.FleetFile(loading.read_toml(file), mistake_in, lambda: labels_of_sites(chosen.labels_dir, login))
-    who = login.resolve()
-    async with Gateway(core, channel=channel, login=who) as gateway:
-        async with Consumer(EDGES_STREAM, core=core, login=who, until_end=True, wait_for_streams=True) as presences:
-            sites = await rollout.survey(gateway, presences)
-        names = wanted.choose(sites, chosen.sites, chosen.groups, chosen.labels)
-        documents = {name: wanted.document(name, **trial) for name in names}
-        planned = rollout.Rollout(gateway, sites, documents)
-        await planned.ask()
-        yield planned, rollout.next_version(sites.values())
-
-
-def _sum_up(job: Coroutine[Any, Any, Counter[str]]) -> None:
-    states = run_until_stopped(job)
-    if states is None:
-        raise KeyboardInterrupt
-    say(", ".join(f"{state}: {count}" for state, count in states.items()))
-
-
-def _print(standing: Standing, *, as_json: bool) -> None:
+def _print(result: ConfigurationResult, *, as_json: bool) -> None:
     if as_json:
-        typer.echo(json.dumps(asdict(standing)))
+        typer.echo(json.dumps(result.as_dict()))
         return
-    version = "" if standing.version is None else f" (version {standing.version})"
-    head = ": ".join(filter(None, (standing.site + version, standing.state, standing.reason)))
+    version = "" if result.version is None else f" (version {result.version})"
+    head = ": ".join(filter(None, (result.site + version, result.status, result.reason)))
     typer.echo(styled(printable(head), sys.stdout, bold=True))
-    for line in standing.changes:
+    for line in result.changes:
         typer.echo(styled(f"  {printable(line)}", sys.stdout, color="green" if line[0] == "+" else "red"))
-    if (devices := standing.devices) is not None:
+    if (devices := result.devices) is not None:
         groups = {"applied by": devices.applied, "no answer from": devices.silent}
         lines = [f"{what} {', '.join(names)}" for what, names in groups.items() if names]
         for line in (*lines, *(f"refused by {name}: {reason}" for name, reason in devices.refused.items())):

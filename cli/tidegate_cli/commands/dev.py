@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import sys
 from pathlib import Path
@@ -10,12 +11,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate_cli.commands.failures import EXIT_INTERRUPTED, extra_required, failures_reported, run_until_stopped, say
-from tidegate_cli.commands.tls_options import LoginOptions, find_cluster, with_login
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.units import span
+from tidegate_cli.commands.failures import EXIT_INTERRUPTED, say, stop_when_reader_leaves
+from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.terminal import table
+from tidegate_cli.commands.tls_options import find_cluster, with_login
+from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_cli.local.core_access import CoreAccess
+    from tidegate_devtools.local.core_access import CoreAccess
 
 HELP = """\b
 Examples:
@@ -102,12 +108,11 @@ ViaBrokerOption = Annotated[
     bool, typer.Option("--via-broker", help="Put an MQTT broker (amqtt) between the edges and the bridge.")
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
-DebugOption = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
 
 
 def make_app() -> typer.Typer:
     """Build the `tidegate dev` command group."""
-    app = typer.Typer(add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False)
+    app = command_group()
     app.callback(invoke_without_command=True, help=HELP)(dev)
     app.command("kill-leader", help=KILL_LEADER_HELP, short_help="Kill the leading node and show the failover.")(
         kill_leader
@@ -185,33 +190,31 @@ def dev(
     yes: Annotated[bool, typer.Option("--yes", help="Don't ask for confirmation.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the addresses as one JSON object.")] = False,
     login: LoginOptions,
-    debug: DebugOption = False,
 ) -> None:
     """Run a whole Tidegate on this machine."""
     if context.invoked_subcommand is not None:
         return
-    with failures_reported(debug=debug, prints_data=True):
-        with extra_required("dev", "all"):
-            # Imported here, because `tidegate --help` must load neither a Kafka client nor the terminal libraries.
-            from tidegate_cli.dev import environment  # noqa: PLC0415
-        from tidegate_cli.dev.options import DevOptions, RequestedPorts  # noqa: PLC0415
+    # Imported here, because `tidegate --help` must load neither a Kafka client nor the terminal libraries.
+    from tidegate_devtools.dev import environment  # noqa: PLC0415
+    from tidegate_devtools.dev.options import DevOptions, RequestedPorts  # noqa: PLC0415
 
-        options = DevOptions(
-            data_dir=_data_dir(context, data_dir),
-            devices=0 if no_devices else devices,
-            rate_hz=rate,
-            ports=RequestedPorts(
-                kafka=_kafka_ports(kafka_ports), mqtt=mqtt_port, uplink=uplink_port, second_mqtt=second_mqtt_port
-            ),
-            reset=reset,
-            json_output=as_json,
-            monitor=monitor,
-            via_broker=via_broker,
-        )
-        external = _external_core(context, core, login, excludes="kafka_ports")
-        if reset and not yes:
-            _confirm_reset(options.data_dir)
-        run_until_stopped(environment.run(options, external))
+    stop_when_reader_leaves()
+    options = DevOptions(
+        data_dir=_data_dir(context, data_dir),
+        devices=0 if no_devices else devices,
+        rate_hz=rate,
+        ports=RequestedPorts(
+            kafka=_kafka_ports(kafka_ports), mqtt=mqtt_port, uplink=uplink_port, second_mqtt=second_mqtt_port
+        ),
+        reset=reset,
+        json_output=as_json,
+        monitor=monitor,
+        via_broker=via_broker,
+    )
+    external = _external_core(context, core, login, excludes="kafka_ports")
+    if reset and not yes:
+        _confirm_reset(options.data_dir)
+    run_until_stopped(environment.run(options, external))
 
 
 def kill_leader(
@@ -219,21 +222,18 @@ def kill_leader(
     context: typer.Context,
     stream: Annotated[str, typer.Argument(help="The stream whose leader is killed.")] = "events",
     data_dir: DataDirOption = None,
-    debug: DebugOption = False,
 ) -> None:
     """Kill the leading node and show the failover."""
-    with failures_reported(debug=debug, prints_data=True):
-        with extra_required("dev", "all"):
-            from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
-        _end(run_until_stopped(faults.kill_leader(_data_dir(context, data_dir), stream)))
+    from tidegate_devtools.dev import faults  # noqa: PLC0415 # as above
+
+    _end(run_until_stopped(faults.kill_leader(_data_dir(context, data_dir), stream)))
 
 
-def kill_broker(*, context: typer.Context, data_dir: DataDirOption = None, debug: DebugOption = False) -> None:
+def kill_broker(*, context: typer.Context, data_dir: DataDirOption = None) -> None:
     """Kill the broker in between and show the recovery."""
-    with failures_reported(debug=debug, prints_data=True):
-        with extra_required("dev", "all"):
-            from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
-        _end(run_until_stopped(faults.kill_broker(_data_dir(context, data_dir))))
+    from tidegate_devtools.dev import faults  # noqa: PLC0415 # as above
+
+    _end(run_until_stopped(faults.kill_broker(_data_dir(context, data_dir))))
 
 
 def cut_uplink(
@@ -241,39 +241,52 @@ def cut_uplink(
     context: typer.Context,
     seconds: Annotated[float, typer.Argument(min=1, max=3600, help="The length of the outage in seconds.")] = 10.0,
     data_dir: DataDirOption = None,
-    debug: DebugOption = False,
 ) -> None:
     """Simulate an uplink outage and show the recovery."""
-    with failures_reported(debug=debug, prints_data=True):
-        with extra_required("dev", "all"):
-            from tidegate_cli.dev import faults  # noqa: PLC0415 # as above
-        _end(run_until_stopped(faults.cut_uplink(_data_dir(context, data_dir), seconds)))
+    from tidegate_devtools.dev import faults  # noqa: PLC0415 # as above
+
+    _end(run_until_stopped(faults.cut_uplink(_data_dir(context, data_dir), seconds)))
 
 
-def status(
-    *, context: typer.Context, data_dir: DataDirOption = None, as_json: JsonOption = False, debug: DebugOption = False
-) -> None:
+def status(*, context: typer.Context, data_dir: DataDirOption = None, as_json: JsonOption = False) -> None:
     """Show the addresses and the state of each process."""
-    with failures_reported(debug=debug, prints_data=True):
-        from tidegate_cli.dev import remote  # noqa: PLC0415 # as above
+    from tidegate_devtools.dev import remote  # noqa: PLC0415 # as above
 
-        fields = asyncio.run(remote.status(_data_dir(context, data_dir)))
-        typer.echo(remote.status_json(fields) if as_json else remote.status_text(fields))
+    fields = asyncio.run(remote.status(_data_dir(context, data_dir)))
+    typer.echo(json.dumps(fields) if as_json else _status_text(fields))
 
 
-def stop(*, context: typer.Context, data_dir: DataDirOption = None, debug: DebugOption = False) -> None:
+def _status_text(fields: dict[str, Any]) -> str:
+    cut = "   (down now)" if fields["uplink_cut"] else ""
+    lines = [
+        f"running for {span(fields['running_s'])}, process {fields['pid']}",
+        "",
+        f"MQTT    {fields['mqtt']}   {fields['edge']}",
+        *([f"MQTT    {fields['second_mqtt']}   {fields['second_edge']}"] if "second_mqtt" in fields else []),
+        f"uplink  {fields['uplink']}{cut}",
+        f"Kafka   {fields['kafka']}   stream {fields['stream']}",
+        f"data    {fields['data_dir']}",
+        "",
+    ]
+    header = ("process", "state", "for", "pid", "restarts")
+    rows = [
+        (one["name"], one["state"], span(one["for_s"]), one["pid"] or "-", one["restarts"]) for one in fields["parts"]
+    ]
+    return "\n".join([*lines, table(header, rows, right=header[2:])])
+
+
+def stop(*, context: typer.Context, data_dir: DataDirOption = None) -> None:
     """Stop all processes and keep the data."""
-    with failures_reported(debug=debug, prints_data=True):
-        from tidegate_cli.dev import remote  # noqa: PLC0415 # as above
+    from tidegate_devtools.dev import remote  # noqa: PLC0415 # as above
 
-        path = _data_dir(context, data_dir)
-        stopped = asyncio.run(remote.stop(path))
-        say(f"stopped; the data stays in {path}" if stopped else f"tidegate dev is not running on {path}")
+    path = _data_dir(context, data_dir)
+    stopped = asyncio.run(remote.stop(path))
+    say(f"stopped; the data stays in {path}" if stopped else f"tidegate dev is not running on {path}")
 
 
 def _data_dir(context: typer.Context, given: Path | None) -> Path:
     """Return the data directory. `--data-dir` may come before or after the subcommand."""
-    from tidegate_cli.dev.options import default_data_dir  # noqa: PLC0415 # as above
+    from tidegate_admin.contexts.running_dev import default_data_dir  # noqa: PLC0415 # as above
 
     before: Any = None if context.parent is None else context.parent.params.get("data_dir")
     return (given or before or default_data_dir()).absolute()
@@ -287,7 +300,7 @@ def _external_core(
     Neither the current context nor an environment variable chooses a cluster, so simulated events never reach one
     by accident.
     """
-    from tidegate_cli.local.core_access import CoreAccess  # noqa: PLC0415 # as above
+    from tidegate_devtools.local.core_access import CoreAccess  # noqa: PLC0415 # as above
 
     def is_typed(name: str) -> bool:
         source = context.get_parameter_source(name)
@@ -374,21 +387,20 @@ def demo(
     core: CoreOption = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
     login: LoginOptions,
-    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Run the whole path with an outage, and prove it."""
-    with failures_reported(debug=debug, prints_data=True):
-        with extra_required("demo", "all"):
-            # Imported here, because `tidegate --help` must load neither the components nor a Kafka client.
-            from tidegate_cli import demo as demonstration  # noqa: PLC0415
-        options = demonstration.DemoOptions(
-            seconds=seconds or 20 + 10 * via_broker + 20 * bool(apache_kafka),  # their restarts take time
-            devices=devices,
-            outage_s=outage,
-            json_output=as_json,
-            external_core=_external_core(context, core, login, excludes="apache_kafka"),
-            kafka_jars=apache_kafka,
-            via_broker=via_broker,
-        )
-        exit_code = run_until_stopped(demonstration.run(options))
-        raise typer.Exit(EXIT_INTERRUPTED if exit_code is None else exit_code)
+    # Imported here, because `tidegate --help` must load neither the components nor a Kafka client.
+    from tidegate_devtools import demo as demonstration  # noqa: PLC0415
+
+    stop_when_reader_leaves()
+    options = demonstration.DemoOptions(
+        seconds=seconds or 20 + 10 * via_broker + 20 * bool(apache_kafka),  # their restarts take time
+        devices=devices,
+        outage_s=outage,
+        json_output=as_json,
+        external_core=_external_core(context, core, login, excludes="apache_kafka"),
+        kafka_jars=apache_kafka,
+        via_broker=via_broker,
+    )
+    exit_code = run_until_stopped(demonstration.run(options))
+    raise typer.Exit(EXIT_INTERRUPTED if exit_code is None else exit_code)

@@ -2,29 +2,27 @@
 
 from __future__ import annotations
 
-import importlib
 import json
-import os
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidegate_cli.commands.components import ComponentName, component_named
-from tidegate_cli.commands.failures import extra_required, failures_reported, say
+from tidegate_admin.components import ComponentName, component_named
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import is_live, printable, styled
-from tidegate_cli.commands.tls_options import LoginOptions, find_cluster, with_login
+from tidegate_cli.commands.tls_options import find_cluster, with_login
 from tidegate_wire.errors import ConfigError, TidegateError
 
 if TYPE_CHECKING:
-    from tidegate_cli.doctor.findings import Finding
+    from tidegate_admin.machine.doctor.findings import Finding
 
 HELP = """\b
 Examples:
@@ -80,43 +78,38 @@ def doctor(
     broker: Annotated[str | None, typer.Option(help="The MQTT sink's broker.", show_default=False)] = None,
     login: LoginOptions,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
-    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Check the machine, settings and connections, and print how to fix each problem."""
-    with failures_reported(debug=debug, prints_data=True):
-        if component is not None:  # TIDEGATE_TLS_* and the like identify the operator; components ignore them
-            sources = {name: getattr(context.get_parameter_source(name), "name", "") for name in login.given}
-            flags = {name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"}
-            login = replace(login, given=flags)
-        is_about_this_machine = any(value is not None for value in (config, uplink, listen, data_dir, edge_id, node_id))
-        if component is None and (core or login.context_name or not is_about_this_machine):
-            core, login = _cluster(core, login)
-        elif login.context_name and component is not None and component_named(component).is_sink:
-            core, login = find_cluster(core, login)
-        elif login.context_name:
-            raise ConfigError("--context is for clusters and sinks, and this component has its own settings")
-        given = {
-            "id": edge_id,
-            "node_id": None if node_id is None else str(node_id),
-            "core": core,
-            "uplink": uplink,
-            "listen": listen,
-            "data_dir": None if data_dir is None else str(data_dir),
-            "dsn": dsn,
-            "table": table,
-            "to": to,
-            "broker": broker,
-            **login.settings,
-        }
-        options = {name: value for name, value in given.items() if value is not None}
-        raise typer.Exit(
-            examine(
-                component,
-                config if config or component is None else _file_of(component, options),
-                options,
-                as_json=as_json,
-            )
-        )
+    from tidegate_admin.machine.doctor.examination import settings_file_of  # noqa: PLC0415 # `--help` must not load the checks
+
+    if component is not None:  # TIDEGATE_TLS_* and the like identify the operator; components ignore them
+        sources = {name: getattr(context.get_parameter_source(name), "name", "") for name in login.given}
+        flags = {name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"}
+        login = replace(login, given=flags)
+    is_about_this_machine = any(value is not None for value in (config, uplink, listen, data_dir, edge_id, node_id))
+    if component is None and (core or login.context_name or not is_about_this_machine):
+        core, login = _cluster(core, login)
+    elif login.context_name and component is not None and component_named(component).is_sink:
+        core, login = find_cluster(core, login)
+    elif login.context_name:
+        raise ConfigError("--context is for clusters and sinks, and this component has its own settings")
+    given = {
+        "id": edge_id,
+        "node_id": None if node_id is None else str(node_id),
+        "core": core,
+        "uplink": uplink,
+        "listen": listen,
+        "data_dir": None if data_dir is None else str(data_dir),
+        "dsn": dsn,
+        "table": table,
+        "to": to,
+        "broker": broker,
+        **login.settings,
+    }
+    options = {name: value for name, value in given.items() if value is not None}
+    if config is None and component is not None:
+        config = settings_file_of(component, options)
+    raise typer.Exit(examine(component, config, options, as_json=as_json))
 
 
 def _cluster(core: str | None, login: LoginOptions) -> tuple[str | None, LoginOptions]:
@@ -132,15 +125,6 @@ def _cluster(core: str | None, login: LoginOptions) -> tuple[str | None, LoginOp
         return None, login
 
 
-def _file_of(component: ComponentName, options: dict[str, str]) -> Path | None:
-    """Return the component's settings file: the one in the environment, or without options the installed one."""
-    from tidegate_cli.commands.component_command import config_file_from_environment  # noqa: PLC0415 # `--help` needs no component
-
-    installed = Path(os.environ.get("TIDEGATE_ROOT", "/"), f"etc/tidegate/{component.value}.toml")
-    is_meant = not options and os.access(installed, os.F_OK)
-    return config_file_from_environment(component_named(component)) or (installed if is_meant else None)
-
-
 def examine(
     component: ComponentName | None,
     config: Path | None,
@@ -154,22 +138,14 @@ def examine(
     Raises:
         ConfigError: the options do not fit together.
     """
-    from tidegate_cli.doctor.checks import Check, checks, make_plan  # noqa: PLC0415 # `--help` must not load the checks
-    from tidegate_cli.doctor.findings import Verdict  # noqa: PLC0415 # as above
+    from tidegate_admin.machine.doctor.examination import examination  # noqa: PLC0415 # as above
 
-    about_settings, settings = _settings(component, config, options)
-    findings = list(about_settings)
-    for finding in about_settings:
+    planned = examination(component, config, options, asks_running=asks_running)
+    show_notices(planned.notices)
+    findings = list(planned.about_settings)
+    for finding in findings:
         show_finding(finding, as_json=as_json)
-    destination: list[Check] = []
-    if component is not None and component_named(component).is_sink:
-        settings.pop("broker", None)  # the sink's own check logs in there, with the broker's certificate settings
-        if all(finding.verdict is Verdict.OK for finding in about_settings):
-            destination = [
-                Check(doing="connecting to the destination", run=partial(_destination, component, config, options))
-            ]
-    plan = make_plan(None if component is None else component.value, settings, config)
-    for check in chain(checks(plan, asks_running=asks_running), destination):
+    for check in planned.checks:
         with _doing(check.doing):
             found = check.run()
         for finding in found:
@@ -180,7 +156,7 @@ def examine(
 
 def sum_up(findings: Sequence[Finding], *, as_json: bool) -> int:
     """Print the totals, and with `as_json` all findings. Return the exit code."""
-    from tidegate_cli.doctor.findings import Verdict  # noqa: PLC0415 # as above
+    from tidegate_admin.machine.doctor.findings import Verdict  # noqa: PLC0415 # as above
 
     counts = Counter(finding.verdict for finding in findings)
     exit_code = next((finding.exit_code for finding in findings if finding.verdict is Verdict.FAILED), 0)
@@ -189,62 +165,6 @@ def sum_up(findings: Sequence[Finding], *, as_json: bool) -> int:
         typer.echo(json.dumps(answer, ensure_ascii=False))
     say(f"{len(findings)} checks: " + ", ".join(f"{counts[kind]} {kind.value}" for kind in Verdict if counts[kind]))
     return exit_code
-
-
-def _destination(name: ComponentName, file: Path | None, options: dict[str, str]) -> list[Finding]:
-    """Check the destination of a sink whose settings are valid."""
-    from tidegate_cli.commands.component_command import ComponentCall, settings_model  # noqa: PLC0415 # `--help` needs no component
-    from tidegate_cli.doctor.sink import judge_destination  # noqa: PLC0415 # as above
-
-    component = component_named(name)
-    model = settings_model(component)
-    flags = {setting: value for setting, value in options.items() if setting in model.model_fields}
-    with extra_required(" ".join(component.words), component.name):
-        service = importlib.import_module(f"{component.package}.service")
-    return judge_destination(
-        service.make_target(ComponentCall(component=component, model=model, flags=flags, file=file).load())
-    )
-
-
-def _settings(
-    component: ComponentName | None, file: Path | None, options: dict[str, str]
-) -> tuple[Sequence[Finding], dict[str, Any]]:
-    """Return the findings about the settings, and the settings as plain values."""
-    if component is None:
-        if file is not None:
-            raise ConfigError(
-                "--config needs the name of the component that the file is for",
-                hint=f"tidegate doctor edge --config {file}",
-            )
-        if 0 < sum(name.startswith("tls_") for name in options) < 3:
-            raise ConfigError("--tls-certificate, --tls-key and --tls-authorities go together: give all or none")
-        return [], dict(options)
-    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
-    from tidegate_cli.commands.config import with_wanted  # noqa: PLC0415 # as above
-    from tidegate_cli.configuration.facts import setting_facts  # noqa: PLC0415 # as above
-    from tidegate_cli.doctor.findings import EXIT_SETTINGS, failed, ok, skipped  # noqa: PLC0415 # as above
-
-    chosen = component_named(component)
-    try:
-        model = component_command.settings_model(chosen)
-        mine = {name: value for name, value in options.items() if name in model.model_fields}
-        gathered = component_command.ComponentCall(component=chosen, model=model, flags=mine, file=file).gather()
-    except ConfigError as error:
-        return [failed("settings", str(error), error.hint, EXIT_SETTINGS)], dict(options)
-    if chosen.name == "edge":
-        gathered = with_wanted(gathered)
-    values = {fact.name: fact.value for fact in setting_facts(model, gathered, component=chosen.name)} | {
-        name: value for name, value in options.items() if name not in mine
-    }
-    how = f"tidegate config explain {chosen.name}" + (f" --config {file}" if file else "")
-    if not gathered.mistakes:
-        where = f"{file}" if file else "options, environment and defaults"
-        return [ok("settings", f"{where}: {len(model.model_fields)} settings, all valid")], values
-    missing_alone = all(" is missing: " in mistake for mistake in gathered.mistakes)
-    if file is None and missing_alone:
-        names = ", ".join(mistake.split()[1] for mistake in gathered.mistakes)
-        return [skipped("settings", f"no --config file, and no {names}", f"tidegate init {chosen.name}")], values
-    return [failed("settings", mistake, how, EXIT_SETTINGS) for mistake in gathered.mistakes], values
 
 
 def show_finding(finding: Finding, *, as_json: bool) -> None:

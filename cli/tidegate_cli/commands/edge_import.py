@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_cli.commands.failures import say
 from tidegate_wire.errors import ConfigError
 
 HELP = """\b
@@ -40,18 +40,16 @@ def convert(
     ignore: Annotated[
         list[str] | None, typer.Option(metavar="DIRECTIVE", help="A directive to ignore; may be repeated.")
     ] = None,
-    debug: Debug = False,
 ) -> None:
     """Convert mosquitto's configuration into an edge's settings."""
-    with failures_reported(debug=debug, prints_data=True), extra_required("edge import", "edge"):
-        from tidegate_edge.mosquitto_import.converter import convert
+    from tidegate_edge.mosquitto_import.converter import convert
 
-        converted = convert(file, version=mosquitto_version.value if mosquitto_version else None, ignored=ignore or ())
-        typer.echo(converted.toml, nl=False)
-        for finding in converted.findings:
-            say(str(finding))
-        if converted.errors:
-            raise ConfigError(
-                "an edge with these settings can't replace this mosquitto yet",
-                hint="keep mosquitto running, fix the errors above, and import again",
-            )
+    converted = convert(file, version=mosquitto_version.value if mosquitto_version else None, ignored=ignore or ())
+    typer.echo(converted.toml, nl=False)
+    for finding in converted.findings:
+        say(str(finding))
+    if converted.errors:
+        raise ConfigError(
+            "an edge with these settings can't replace this mosquitto yet",
+            hint="keep mosquitto running, fix the errors above, and import again",
+        )

@@ -1,24 +1,25 @@
-"""Runs a command until a signal stops it, and turns its errors into an `error:` line, a `hint:` line and an exit code.
+"""Turns a command's errors into an `error:` line, a `hint:` line and an exit code.
 
 The exit codes are 0 success, 1 bug, 2 usage, 3 unreachable, 4 refused, 5 integrity failure and 130 interrupted.
 """
 
 from __future__ import annotations
 
-import asyncio
 import io
 import os
-import signal
 import sys
 import traceback
-from collections.abc import Coroutine, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
-from typing import Annotated, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import typer
 
-from tidegate_wire.errors import ConfigError, TidegateError
+from tidegate_runtime.observability.journal import is_journal, with_priority
+from tidegate_wire.errors import TidegateError
+
+if TYPE_CHECKING:
+    from typing_extensions import Buffer
 
 EXIT_INTERRUPTED: Final = 130
 """The exit code that shells report for a program stopped by Ctrl-C."""
@@ -27,42 +28,62 @@ EXIT_INTERRUPTED: Final = 130
 USAGE_ERROR: Final[type[Any]] = next(kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "UsageError")
 """The exception that Typer raises for invalid arguments. Typer has no public name for it."""
 
-Debug = Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")]
-
 
 def say(line: str) -> None:
     """Print a message on stderr. Stdout is reserved for data."""
-    typer.echo(line, err=True)
+    typer.echo(with_priority(line, line.partition(":")[0]) if is_journal() else line, err=True)
 
 
-def write_data_whole() -> None:
-    """Make sure that a signal can't truncate a write to stdout.
+class ReaderLeftError(BrokenPipeError):
+    """The program that read stdout, such as `head`, has seen enough."""
+
+
+class _Stdout(io.FileIO):
+    """Drops its output once the reader has left, so that a command still finishes its work, with a true exit code."""
+
+    is_only_output: ClassVar[bool] = False
+
+    def write(self, data: Buffer, /) -> int:
+        try:
+            return super().write(data)
+        except BrokenPipeError:
+            _silence(self.fileno())
+            if self.is_only_output:
+                raise ReaderLeftError from None
+            return super().write(data)
+
+
+def stop_when_reader_leaves() -> None:
+    """End the command with exit code 0 when stdout is closed. It is for commands that would otherwise run forever."""
+    _Stdout.is_only_output = True
+
+
+def prepare_stdout() -> None:
+    """Make sure that neither a closed pipe nor a signal spoils a write to stdout.
 
     If PYTHONUNBUFFERED is set, as in many containers, Python drops the rest of a write that a signal interrupts, so
     Ctrl-Z on a full pipe would lose lines. A line-buffered stream writes just as promptly, and writes everything.
     """
     stdout = sys.__stdout__
-    if stdout is not None and stdout is sys.stdout and isinstance(stdout.buffer, io.RawIOBase):
-        whole = io.BufferedWriter(io.FileIO(stdout.fileno(), "w", closefd=False))
-        sys.stdout = io.TextIOWrapper(whole, stdout.encoding, stdout.errors, line_buffering=True)
+    if stdout is not None and stdout is sys.stdout:
+        is_prompt = bool(stdout.line_buffering) or isinstance(stdout.buffer, io.RawIOBase)
+        whole = io.BufferedWriter(_Stdout(stdout.fileno(), "w", closefd=False))
+        sys.stdout = io.TextIOWrapper(whole, stdout.encoding, stdout.errors, line_buffering=is_prompt)
 
 
 @contextmanager
-def failures_reported(*, debug: bool, prints_data: bool = False) -> Iterator[None]:
-    """Print expected errors as messages and exit with their code. Bugs keep their traceback.
-
-    With `prints_data`, a closed stdout is not an error: the reader, such as `head`, has seen enough.
-    """
+def failures_reported(*, is_debug: Callable[[], bool]) -> Iterator[None]:
+    """Print expected errors as messages and exit with their code. Bugs keep their traceback."""
     try:
         yield
     except KeyboardInterrupt:
-        _silence_stdout()
+        _silence(sys.stdout.fileno())
         raise typer.Exit(EXIT_INTERRUPTED) from None
+    except ReaderLeftError:
+        raise typer.Exit(0) from None
     except OSError as error:  # usually a disk problem, which the message explains better than a traceback
-        _silence_stdout()
-        if prints_data and isinstance(error, BrokenPipeError):
-            raise typer.Exit(0) from None
-        if debug:
+        _silence(sys.stdout.fileno())
+        if is_debug():
             traceback.print_exception(error, file=sys.stderr)
         say(f"error: {error}")
         raise typer.Exit(1) from None
@@ -70,7 +91,7 @@ def failures_reported(*, debug: bool, prints_data: bool = False) -> Iterator[Non
         failure = _first_failure(error)
         if failure is None:
             raise
-        if debug:
+        if is_debug():
             traceback.print_exception(error, file=sys.stderr)
         for line in str(failure).splitlines():
             say(f"error: {line}")
@@ -104,83 +125,6 @@ def _first_failure(error: BaseException) -> TidegateError | None:
     return error if isinstance(error, TidegateError) else None
 
 
-def _silence_stdout() -> None:
+def _silence(stdout: int) -> None:
     """Point stdout at /dev/null, so that flushing buffered output does not raise again when Python exits."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-
-
-# Missing optional dependencies.
-
-
-@contextmanager
-def extra_required(command: str, extra: str) -> Iterator[None]:
-    """Wrap an import, and name the extra to install if a third-party package is missing.
-
-    A missing Tidegate package is a bug, and keeps its traceback.
-
-    Raises:
-        ConfigError: a package of the extra is not installed.
-    """
-    try:
-        yield
-    except ModuleNotFoundError as error:
-        package = (error.name or "").partition(".")[0]
-        if package.startswith("tidegate"):
-            raise
-        raise ConfigError(
-            f"tidegate {command} needs the package {package}, which is not installed: pip install 'tidegate[{extra}]'"
-        ) from error
-
-
-# Some libraries import optional packages whenever they are installed, which doubles a component's start-up time.
-
-
-@contextmanager
-def left_out(*packages: str) -> Iterator[None]:
-    """Make `packages` look uninstalled to imports inside the block, unless they are already loaded."""
-    absent = [package for package in packages if package not in sys.modules]
-    for package in absent:
-        sys.modules[package] = None  # type: ignore[assignment] # None makes the import fail
-    try:
-        yield
-    finally:
-        for package in absent:
-            del sys.modules[package]
-
-
-T = TypeVar("T")
-
-
-def run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
-    """Run `job` until it finishes. SIGTERM and Ctrl-C cancel it, so that it shuts down cleanly.
-
-    A second Ctrl-C kills the process immediately. A second SIGTERM is ignored, because init systems and scripts may
-    send several.
-
-    Returns:
-        What `job` returned; None if a signal stopped it.
-    """
-    return asyncio.run(_run_until_stopped(job))
-
-
-async def _run_until_stopped(job: Coroutine[Any, Any, T]) -> T | None:
-    loop = asyncio.get_running_loop()
-    task = loop.create_task(job)
-    stopping = False
-
-    # Plain signal handlers, not the loop's: they also run while the loop is blocked in a write to a stalled pipe.
-    def stop(_number: int, _frame: FrameType | None) -> None:
-        nonlocal stopping
-        if not stopping:
-            stopping = True
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
-            loop.call_soon_threadsafe(task.cancel)
-
-    for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, stop)
-    try:
-        return await task
-    except asyncio.CancelledError:
-        if not stopping:
-            raise
-        return None
+    os.dup2(os.open(os.devnull, os.O_WRONLY), stdout)

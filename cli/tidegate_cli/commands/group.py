@@ -5,23 +5,22 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate_cli import stream_changes
+from tidegate_admin.cluster import stream_changes
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.extras import extra_required
+from tidegate_admin.units import number_of
 from tidegate_cli.commands.cluster import ANSWER_S
-from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm
-from tidegate_cli.commands.failures import extra_required, failures_reported, say
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import number, printable, table
-from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
-from tidegate_tui.units import number_of
-from tidegate_wire.errors import ConfigError
+from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
@@ -76,9 +75,6 @@ Examples:
 Delete groups with their committed offsets. Stop their consumers first. No event is deleted.
 """
 
-_NAME_BYTES_MAX: Final = 32_767
-_OWN_OFFSETS: Final = ("tidegate-sink-postgres", "tidegate-sink-parquet")
-
 Name = Annotated[str, typer.Argument(help="The group's name.", show_default=False)]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
 
@@ -93,39 +89,29 @@ def make_app() -> typer.Typer:
     return app
 
 
-@contextmanager
-def _running(*names: str, debug: bool) -> Iterator[None]:
-    with failures_reported(debug=debug, prints_data=True), extra_required("group", "admin"):
-        for name in names:
-            encoded = name.encode(errors="replace")
-            if not 0 < len(encoded) <= _NAME_BYTES_MAX or encoded.decode() != name:
-                raise ConfigError(f"a group's name must be 1 to {_NAME_BYTES_MAX:,} bytes of UTF-8")
-        yield
+@with_login
+def _list(*, core: Core, as_json: Json = False, login: LoginOptions) -> None:
+    from tidegate.kafka_admin import groups
+
+    found = ask_core(core, login, groups.describe_all_groups, ANSWER_S)
+    if as_json:
+        typer.echo(json.dumps({"groups": [*map(_summary, found)]}))
+    elif found:
+        typer.echo(_table(found))
+    else:
+        say("there are no groups that you may see; a group is created when its first consumer starts")
 
 
 @with_login
-def _list(*, core: Core, as_json: Json = False, login: LoginOptions, debug: Debug = False) -> None:
-    with _running(debug=debug):
-        from tidegate.kafka_admin import groups
+def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOptions) -> None:
+    from tidegate.kafka_admin.groups import find_group
+    from tidegate_admin.cluster.groups import check_names
 
-        found = ask_core(core, login, groups.describe_all_groups, ANSWER_S)
-        if as_json:
-            typer.echo(json.dumps({"groups": [*map(_summary, found)]}))
-        elif found:
-            typer.echo(_table(found))
-        else:
-            say("there are no groups that you may see; a group is created when its first consumer starts")
-
-
-@with_login
-def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOptions, debug: Debug = False) -> None:
-    with _running(name, debug=debug):
-        from tidegate.kafka_admin import groups
-
-        group = ask_core(core, login, partial(groups.find_group, name=name), ANSWER_S)
-        typer.echo(json.dumps(_details(group)) if as_json else _description(group))
-        if expired := sum(one.expired for one in group.positions):
-            say(f"warning: {number_of(expired, 'events')} expired before the group read them")
+    check_names(name)
+    group = ask_core(core, login, partial(find_group, name=name), ANSWER_S)
+    typer.echo(json.dumps(_details(group)) if as_json else _description(group))
+    if expired := sum(one.expired for one in group.positions):
+        say(f"warning: {number_of(expired, 'events')} expired before the group read them")
 
 
 @with_login
@@ -145,42 +131,37 @@ def _reset(
     yes: Yes = False,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    async def prepare(admin: KafkaAdmin) -> list[group_reset.Move]:
-        group = await (groups.describe_group if streams else groups.find_group)(admin, name)
-        if not plan:
-            groups.require_no_members(group, "its offsets can't be reset")
+    async def prepare(admin: KafkaAdmin) -> list[groups.Move]:
+        group = await groups.find_resettable(admin, name, may_be_new=bool(streams), only_plan=plan)
         if not group.exists:
             say(f"note: the group {printable(name)} does not exist yet, so this creates it")
-        places = await group_reset.places_of(admin, group, streams or (), partitions or ())
-        return await group_reset.plan(admin, group, places, target, core=core, login=login.resolve())
+        chosen = await groups.partitions_of(admin, group, streams or (), partitions or ())
+        return await groups.plan(admin, group, chosen, target, core=core, login=login.resolve())
 
-    with _running(name, debug=debug):
-        from tidegate.kafka_admin import Place, groups
-        from tidegate_cli import group_reset
+    from tidegate_admin.cluster import groups
 
-        for stream in streams or ():
-            stream_changes.check_name(stream)
-        target = group_reset.parse_target(to, datetime.now(UTC))
-        with extra_required("group reset --to TIME", "sdk"):
-            moves = ask_core(core, login, prepare)
-        header = ("stream", "partition", "from", "to", "lag after")
-        rows = [(*one[:2], _offset(one.old_offset), one.new_offset, number(one.lag)) for one in moves]
-        if not as_json:
-            typer.echo(table(header, rows, right=header[1:]))
-        if name.startswith(_OWN_OFFSETS):
-            say("warning: this kind of sink keeps its offsets with its data, so a reset does not move it")
-        if not plan:
-            again, skipped = sum(one.read_again for one in moves), sum(one.skipped for one in moves)
-            facts = [f"The group will read {number_of(again, 'events')} again, and skip {number(skipped)}."]
-            confirm(facts, f"Reset group {name} on {cluster_name(core, login)}?", yes=yes)
-            offsets = {Place(one.stream, one.partition): one.new_offset for one in moves}
-            ask_core(core, login, partial(groups.commit_offsets, name=name, offsets=offsets))
-        say("nothing was changed" if plan else f"group {printable(name)} is reset")
-        if as_json:
-            listed = [{key: getattr(one, key) for key in (*one._fields[:4], "lag")} for one in moves]
-            typer.echo(json.dumps({"name": name, "changed": not plan, "partitions": listed}))
+    groups.check_names(name)
+    for stream in streams or ():
+        stream_changes.check_name(stream)
+    target = groups.parse_target(to, datetime.now(UTC))
+    with extra_required("group reset --to TIME", "sdk"):
+        moves = ask_core(core, login, prepare)
+    header = ("stream", "partition", "from", "to", "lag after")
+    rows = [(*one[:2], _offset(one.old_offset), one.new_offset, number(one.lag)) for one in moves]
+    if not as_json:
+        typer.echo(table(header, rows, right=header[1:]))
+    if groups.keeps_own_offsets(name):
+        say("warning: this kind of sink keeps its offsets with its data, so a reset does not move it")
+    if not plan:
+        again, skipped = sum(one.read_again for one in moves), sum(one.skipped for one in moves)
+        facts = [f"The group will read {number_of(again, 'events')} again, and skip {number(skipped)}."]
+        confirm(facts, f"Reset group {name} on {cluster_name(core, login)}?", yes=yes)
+        ask_core(core, login, partial(groups.reset, name=name, moves=moves))
+    say("nothing was changed" if plan else f"group {printable(name)} is reset")
+    if as_json:
+        listed = [{key: getattr(one, key) for key in (*one._fields[:4], "lag")} for one in moves]
+        typer.echo(json.dumps({"name": name, "changed": not plan, "partitions": listed}))
 
 
 @with_login
@@ -191,23 +172,19 @@ def _delete(
     yes: Yes = False,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    with _running(*names, debug=debug):
-        from tidegate.kafka_admin import groups
+    from tidegate.kafka_admin.groups import delete_group
+    from tidegate_admin.cluster import groups
 
-        found = [ask_core(core, login, partial(groups.find_group, name=name)) for name in dict.fromkeys(names)]
-        for group in found:
-            groups.require_no_members(group, "it can't be deleted")
-        facts = [
-            f"Group {one.name} will lose its position in {', '.join(one.streams) or 'no stream'}." for one in found
-        ]
-        confirm(facts, f"Delete {', '.join(one.name for one in found)} on {cluster_name(core, login)}?", yes=yes)
-        for group in found:
-            ask_core(core, login, partial(groups.delete_group, name=group.name))
-            say(f"group {printable(group.name)} is deleted")
-        if as_json:
-            typer.echo(json.dumps({"deleted": [one.name for one in found]}))
+    groups.check_names(*names)
+    found = ask_core(core, login, partial(groups.find_deletable, names=names))
+    facts = [f"Group {one.name} will lose its position in {', '.join(one.streams) or 'no stream'}." for one in found]
+    confirm(facts, f"Delete {', '.join(one.name for one in found)} on {cluster_name(core, login)}?", yes=yes)
+    for group in found:
+        ask_core(core, login, partial(delete_group, name=group.name))
+        say(f"group {printable(group.name)} is deleted")
+    if as_json:
+        typer.echo(json.dumps({"deleted": [one.name for one in found]}))
 
 
 def _summary(group: GroupReport) -> dict[str, Any]:

@@ -8,18 +8,22 @@ from __future__ import annotations
 
 import os
 import shlex
+import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.components import COMPONENTS, ComponentName
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
-from tidegate_runtime.address import Address, MqttUrl
+from tidegate_admin.components import COMPONENTS, ComponentName
+from tidegate_cli.commands.failures import USAGE_ERROR, say
+from tidegate_cli.commands.notices import show_notices
+from tidegate_runtime.address import AddressError
+from tidegate_runtime.files import decode_text, read_text
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_cli.installation import Installation
+    from tidegate_admin.machine.installation import Installation
 
 INSTALL_HELP = """\b
 Examples:
@@ -28,6 +32,9 @@ Examples:
 
 Install and start a systemd service that runs at every boot, with the settings in /etc/tidegate/{component}.toml.
 After you upgrade the package, run this command again to update the unit and restart the service. Data is not changed.
+The command succeeds only once the service works. `--set NAME=` removes a setting.
+
+A sink without a login reads from the current context's cluster, for which the command gives it a reader's login.
 """
 
 UNINSTALL_HELP = """\b
@@ -41,10 +48,15 @@ JOIN_HELP = """\b
 Examples:
   sudo tidegate edge join TOKEN
   sudo tidegate edge join TOKEN --set listen=0.0.0.0:1883
+  sudo tidegate edge join --token-file plant-1.token --proxy http://plant-1@proxy.example:3128
+  sudo tidegate edge join --token-file tidegate-token --root /mnt/card
 
-Enrol this machine as the site that `tidegate site add` created the token for. The command generates a key, has a bridge
-sign its certificate, writes the settings, runs `doctor`, installs and starts the service, and sends a first event. If
-it fails, you can run it again with the same token.
+Enrol this machine as a site, with a token from `tidegate site add` or `tidegate site token`. The command generates a
+key, has a bridge sign its certificate, writes the settings, runs `doctor`, installs and starts the service, and sends a
+first event. If it fails, you can run it again with the same token.
+
+With --root, prepare a mounted SD card or image instead. There, and in a chroot, a reusable token is only stored, and
+each copy of the image joins at its first boot. A one-time token is used at once, and that card must not be copied.
 """
 
 BACKUP_HELP = """\b
@@ -66,79 +78,133 @@ MONITORING_HELP = """\b
 Examples:
   tidegate monitoring ./monitoring
 
-Write the alert rules and a scrape configuration for Prometheus, and the dashboard for Grafana.
+Write the alert rules and a scrape configuration for Prometheus, and two dashboards for Grafana: tidegate.json shows
+the metrics, and readings.json the values and gaps in the PostgreSQL sink's tables.
 """
 
 SYSTEM: Final = Path("/")
-_METRICS_LISTEN: Final = "127.0.0.1:9466"
-"""The default `metrics_listen` of an edge that joins. `doctor` reads the edge's status there."""
 
 Root = Annotated[Path, typer.Option(help="The directory that contains etc/ and var/.", envvar="TIDEGATE_ROOT")]
-Values = Annotated[list[str] | None, typer.Option("--set", metavar="NAME=VALUE", help="A setting; may be repeated.")]
+Values = Annotated[
+    list[str] | None,
+    typer.Option("--set", metavar="NAME=VALUE", help="A setting; may be repeated. Without a value, it is removed."),
+]
+TokenFile = Annotated[
+    Path | None, typer.Option(metavar="FILE", help="Read the token from a file, where other users can't see it.")
+]
 File = Annotated[Path, typer.Argument(help="The backup file.", show_default=False)]
 DataDir = Annotated[
     Path | None,
     typer.Option(help="The edge's data directory; by default, the one in --config.", envvar="TIDEGATE_EDGE_DATA_DIR"),
 ]
 Config = Annotated[Path, typer.Option(help="The edge's settings file.", envvar="TIDEGATE_EDGE_CONFIG")]
+_TOKEN_BYTES_MAX: Final = 64 * 1024
 _CONFIG: Final = Path("/etc/tidegate/edge.toml")
 
 
-def install(context: typer.Context, *, values: Values = None, root: Root = SYSTEM, debug: Debug = False) -> None:
+def install(context: typer.Context, *, values: Values = None, root: Root = SYSTEM) -> None:
     """Install a component as a service."""
-    with failures_reported(debug=debug):
-        installation = _installation(context, root)
+    installation = _installation(context, root)
+    if installation.words[0] == "sink":
+        from tidegate_admin.machine.sink import install_sink
+
+        show_notices(install_sink(installation, parse_settings(values)))
+    else:
         installation.install(installation.settings_with(parse_settings(values), {}))
-        _start(installation)
+    if installation.component in ("core", "bridge"):
+        from tidegate_admin.machine.server.context import provide_context
+
+        provide_context(installation)
+    if _start(installation) and installation.component == "edge":
+        from tidegate_admin.machine.edge import check_uplink
+
+        show_notices(check_uplink(installation))
 
 
-def uninstall(context: typer.Context, *, root: Root = SYSTEM, debug: Debug = False) -> None:
+def uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:
     """Remove a component's service."""
-    with failures_reported(debug=debug):
-        installation = _installation(context, root)
-        installation.uninstall()
-        say(f"{installation.unit.stem} is removed; {installation.config} and {installation.state} are kept")
+    installation = _installation(context, root)
+    installation.uninstall()
+    say(f"{installation.unit.stem} is removed; {installation.config} and {installation.state} are kept")
 
 
 def join(
     context: typer.Context,
-    token: Annotated[str, typer.Argument(help="The token from `tidegate site add`.", show_default=False)],
+    token: Annotated[str | None, typer.Argument(help="The token, or - for stdin.", show_default=False)] = None,
     *,
+    token_file: TokenFile = None,
+    proxy: Annotated[
+        str | None,
+        typer.Option(metavar="URL", help="An HTTP proxy, as http://[USER@]HOST:PORT. The password is asked for."),
+    ] = None,
+    proxy_file: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="A file with the proxy as http://USER:PASSWORD@HOST:PORT.")
+    ] = None,
     values: Values = None,
+    first_boot: Annotated[
+        bool,
+        typer.Option(
+            "--first-boot", help="Use the file tidegate-token in /boot/firmware, /boot or /etc/tidegate; keep trying."
+        ),
+    ] = False,
     root: Root = SYSTEM,
-    debug: Debug = False,
 ) -> None:
     """Enrol this machine as a site."""
-    with failures_reported(debug=debug), extra_required("edge join", "edge"):
-        from tidegate_cli.commands.doctor import examine
-        from tidegate_cli.doctor.running import send_first_event
-        from tidegate_cli.preflight import check_ports, check_resolves
-        from tidegate_cli.sites import enrol, site_settings
+    from tidegate_admin.machine.doctor.running import send_first_event
+    from tidegate_admin.machine.edge import join_site
+    from tidegate_cli.commands.doctor import examine
 
-        installation = _installation(context, root)
-        files = installation.state / "tls"
-        own = site_settings(token, files)
-        text = installation.settings_with(parse_settings(values) | own, {"metrics_listen": _METRICS_LISTEN})
-        for address in (Address.parse(own["join"]), MqttUrl.parse(own["uplink"]).address):
-            check_resolves(address.host)
-        check_ports(installation, text)
-        enrol(token, files)
-        installation.install(text)
-        say(f"{own['id']} has joined; its settings are in {installation.config}")
-        if exit_code := examine(ComponentName.EDGE, installation.config, {}, asks_running=False):
-            say("hint: fix what failed, then run the same command again")
-            raise typer.Exit(exit_code)
-        if _start(installation):
-            say(send_first_event(dict(installation.settings())))
+    installation = _installation(context, root)
+    if first_boot:
+        if token or token_file or values or proxy or proxy_file:
+            raise USAGE_ERROR("--first-boot takes the token and the settings from the file tidegate-token")
+        _join_at_boot(replace(installation, is_image=False))
+        return
+    token, given = read_token(token, token_file), parse_settings(values) | _proxy_setting(proxy, proxy_file)
+    if not installation.has_systemd and _prepare_image(installation, token, given):
+        return
+    site = join_site(installation, token, given)
+    say(f"{site} has joined; its settings are in {installation.config}")
+    if exit_code := examine(ComponentName.EDGE, installation.config, {}, asks_running=False):
+        say("hint: fix what failed, then run the same command again")
+        raise typer.Exit(exit_code)
+    if _start(installation):
+        say(send_first_event(dict(installation.settings())))
 
 
-def backup(file: File, *, data_dir: DataDir = None, config: Config = _CONFIG, debug: Debug = False) -> None:
+def _join_at_boot(installation: Installation) -> None:
+    from tidegate_admin.machine.first_boot import join_at_boot
+
+    site = join_at_boot(installation, lambda notice: show_notices([notice]))
+    say(f"{site} has joined; its settings are in {installation.config}" if site else "there is no token file")
+
+
+def _prepare_image(installation: Installation, token: str, given: dict[str, str]) -> bool:
+    """Prepare the disk of another machine. Return False if the root is only a prefix for this machine's files."""
+    from tidegate_admin.machine.edge import join_site
+    from tidegate_admin.machine.first_boot import is_reusable, prepare_image
+
+    image = replace(installation, is_image=True)
+    if is_reusable(token):
+        say(f"each copy of this image joins at its first boot, with the token in {prepare_image(image, token, given)}")
+        if image.root == SYSTEM:
+            say("if this machine never runs systemd, join now with: tidegate edge join --first-boot")
+    elif installation.is_image:
+        say(f"{join_site(image, token, given)} has joined; its edge starts when {image.root} boots")
+    else:
+        return False
+    if not image.from_here(image.program).exists():
+        say(f"warning: {image.root} has no Tidegate yet; install the package tidegate-edge into it")
+    return True
+
+
+def backup(file: File, *, data_dir: DataDir = None, config: Config = _CONFIG) -> None:
     """Back up the event log."""
-    with failures_reported(debug=debug), extra_required("edge backup", "edge"):
-        from tidegate_edge.event_log.backup import back_up
+    from tidegate_admin.machine.edge import data_dir_of
+    from tidegate_edge.event_log.backup import back_up
 
-        made = back_up(data_dir or _data_dir(config), file)
-        say(f"{file}: {made.events:,} events of {made.edge}, {made.size_bytes:,} bytes")
+    made = back_up(data_dir or data_dir_of(config), file)
+    say(f"{file}: {made.events:,} events of {made.edge}, {made.size_bytes:,} bytes")
 
 
 def restore(
@@ -150,28 +216,25 @@ def restore(
     ] = False,
     data_dir: DataDir = None,
     config: Config = _CONFIG,
-    debug: Debug = False,
 ) -> None:
     """Restore the event log from a backup."""
-    with failures_reported(debug=debug), extra_required("edge restore", "edge"):
-        from tidegate_edge.event_log.backup import restore
+    from tidegate_admin.machine.edge import data_dir_of
+    from tidegate_edge.event_log.backup import restore
 
-        directory = data_dir or _data_dir(config)
-        made = restore(file, directory, replace=replace, resend=resend)
-        say(f"{directory}: {made.events:,} events of {made.edge} restored; start the edge")
+    directory = data_dir or data_dir_of(config)
+    made = restore(file, directory, replace=replace, resend=resend)
+    say(f"{directory}: {made.events:,} events of {made.edge} restored; start the edge")
 
 
 def monitoring(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The directory to write to.", show_default=False)],
     *,
     force: Annotated[bool, typer.Option("--force", help="Overwrite existing files.")] = False,
-    debug: Debug = False,
 ) -> None:
-    """Write alert rules and the dashboard."""
-    with failures_reported(debug=debug, prints_data=True):
-        from tidegate_cli.installation import copy_monitoring
+    """Write alert rules and the dashboards."""
+    from tidegate_admin.machine.installation import copy_monitoring
 
-        typer.echo("\n".join(map(str, copy_monitoring(directory, force=force))))
+    typer.echo("\n".join(map(str, copy_monitoring(directory, force=force))))
 
 
 def prepare_root(context: typer.Context, root: Path) -> Path:
@@ -183,21 +246,73 @@ def prepare_root(context: typer.Context, root: Path) -> Path:
 
 
 def _installation(context: typer.Context, root: Path) -> Installation:
-    from tidegate_cli.commands.component_command import settings_model
-    from tidegate_cli.installation import Installation
+    from tidegate_admin.machine.installation import Installation, is_mounted_system
+    from tidegate_admin.settings.models import settings_model
 
     assert context.parent is not None
     component = next(component for component in COMPONENTS if component.words[-1] == context.parent.info_name)
-    return Installation(component.name, settings_model(component), prepare_root(context, root))
+    root = prepare_root(context, root)
+    if (root / "cmdline.txt").exists():
+        raise ConfigError(
+            f"{root} is a boot partition",
+            hint=f"give the card's root partition, or just save the token as {root / 'tidegate-token'}",
+        )
+    is_image = component.name == "edge" and is_mounted_system(root)
+    return Installation(component.name, settings_model(component), root, is_image)
 
 
 def _start(installation: Installation) -> bool:
     if installation.has_systemd:
         installation.start()
-        say(f"{installation.unit.stem} is running, and starts at every boot")
+        show_notices(warnings := installation.confirm_work())
+        if not warnings:
+            say(f"{installation.unit.stem} is running, and starts at every boot")
+    elif installation.is_image:
+        say(f"{installation.unit.stem} starts when {installation.root} boots")
     else:
         say(f"systemd is not running here; start it with: {shlex.join(installation.command)}")
     return installation.has_systemd
+
+
+def read_token(argument: str | None, file: Path | None) -> str:
+    """Return the token from the argument, a file or stdin. The last two may hold the whole command that was printed.
+
+    Raises:
+        ConfigError: there is not exactly one token.
+    """
+    if (argument is None) == (file is None):
+        raise USAGE_ERROR("give either the token, or --token-file FILE")
+    if argument not in (None, "-"):
+        return str(argument)
+    if file is None or str(file) == "-":
+        source, text = "stdin", decode_text(sys.stdin.buffer.read(_TOKEN_BYTES_MAX), source="stdin")
+    else:
+        source, text = str(file), read_text(file, bytes_max=_TOKEN_BYTES_MAX)
+    lines = [words for line in text.splitlines() if (words := line.split())]
+    if len(lines) != 1:
+        raise ConfigError(f"{source} has {len(lines)} lines", hint="it needs one line, which ends with the token")
+    return lines[0][-1]
+
+
+def _proxy_setting(url: str | None, file: Path | None) -> dict[str, str]:
+    """Return the setting for --proxy or --proxy-file. Neither needs the password on the command line."""
+    from tidegate_runtime.proxy import ProxyUrl
+
+    if url is None and file is None:
+        return {}
+    if url is not None and file is not None:
+        raise USAGE_ERROR("give either --proxy or --proxy-file")
+    try:
+        proxy = ProxyUrl.parse(str(url) if file is None else read_text(file, bytes_max=_TOKEN_BYTES_MAX))
+    except AddressError as error:
+        raise ConfigError(f"{file or '--proxy'}: {error}") from error
+    if proxy.username is not None and proxy.password is None:
+        if not sys.stdin.isatty():
+            raise ConfigError("the proxy's password is missing", hint="put the whole URL into a file for --proxy-file")
+        proxy = replace(proxy, password=typer.prompt(f"Password at {proxy}", hide_input=True, err=True))
+    elif proxy.password and file is None:
+        say("warning: other users can see a password on the command line; leave it out, or use --proxy-file")
+    return {"proxy": proxy.secret_text}
 
 
 def parse_settings(values: list[str] | None) -> dict[str, str]:
@@ -210,14 +325,3 @@ def parse_settings(values: list[str] | None) -> dict[str, str]:
             raise ConfigError(f"--set: {text!r} is not NAME=VALUE")
         parsed[name] = value.strip()
     return parsed
-
-
-def _data_dir(config: Path) -> Path:
-    from tidegate_cli.configuration.loading import read_toml
-
-    named = read_toml(config).values.get("data_dir") if config.exists() else None
-    if not isinstance(named, str):
-        raise ConfigError(
-            f"{config} does not exist, or does not set data_dir", hint="give the edge's --config or --data-dir"
-        )
-    return Path(named)

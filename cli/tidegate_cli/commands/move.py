@@ -9,15 +9,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_admin.contexts.login import LoginOptions
 from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm
-from tidegate_cli.commands.failures import USAGE_ERROR, extra_required, failures_reported, run_until_stopped, say
+from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.terminal import number, printable, table
-from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, find_cluster, with_login
+from tidegate_cli.commands.tls_options import Core, find_cluster, with_login
 from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_cli.move.cluster import Cluster
+    from tidegate_admin.cluster.move.cluster import Cluster
 
 MOVE_HELP = """\b
 Examples:
@@ -55,7 +57,6 @@ def move(
         bool, typer.Option("--merge", help="Accept sites and commands that only the new cluster has.")
     ] = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Move the gateway to another cluster."""
     if to_core is None and to_client_properties is None and to_context is None:
@@ -82,19 +83,18 @@ def move(
             typer.echo("next, point the bridges at that cluster: see docs/how-to/move-cluster.md")
         return True
 
-    with failures_reported(debug=debug), extra_required("cluster move", "admin,pki"):
-        from tidegate_cli.move.comparison import Comparison
-        from tidegate_cli.move.procedure import Move
+    from tidegate_admin.cluster.move.comparison import Comparison
+    from tidegate_admin.cluster.move.procedure import Move
 
-        old = _cluster("the old cluster", "--core", core, login)
-        new = _cluster("the new cluster", "--to-core", *_destination(to_core, to_client_properties, to_context))
-        if not run_until_stopped(run(old, new)):
-            say("interrupted; run the command again to finish the move")
-            raise KeyboardInterrupt
+    old = _cluster("the old cluster", "--core", core, login)
+    new = _cluster("the new cluster", "--to-core", *_destination(to_core, to_client_properties, to_context))
+    if not run_until_stopped(run(old, new)):
+        say("interrupted; run the command again to finish the move")
+        raise KeyboardInterrupt
 
 
 @with_login
-def reopen(*, core: Core, yes: Yes = False, login: LoginOptions, debug: Debug = False) -> None:
+def reopen(*, core: Core, yes: Yes = False, login: LoginOptions) -> None:
     """Open a cluster that a move has closed."""
     name = cluster_name(core, login)
 
@@ -104,11 +104,10 @@ def reopen(*, core: Core, yes: Yes = False, login: LoginOptions, debug: Debug = 
         typer.echo(f"bridges may use {name} again" if was_closed else f"{name} is not closed; nothing was changed")
         return True
 
-    with failures_reported(debug=debug), extra_required("cluster reopen", "admin,pki"):
-        from tidegate_cli.move import procedure
+    from tidegate_admin.cluster.move import procedure
 
-        if not run_until_stopped(run(_cluster("the cluster", "--core", core, login))):
-            raise KeyboardInterrupt
+    if not run_until_stopped(run(_cluster("the cluster", "--core", core, login))):
+        raise KeyboardInterrupt
 
 
 def _destination(core: str | None, properties: Path | None, context: str | None) -> tuple[str, LoginOptions]:
@@ -125,7 +124,7 @@ def _destination(core: str | None, properties: Path | None, context: str | None)
 
 
 def _cluster(name: str, option: str, core: str, login: LoginOptions) -> Cluster:
-    from tidegate_cli.move.cluster import Cluster
+    from tidegate_admin.cluster.move.cluster import Cluster
 
     try:
         Address.parse_list(core)

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from tidegate_cli.commands.failures import failures_reported, say
-from tidegate_runtime.files import read_text, replace_file
-from tidegate_wire.errors import ConfigError
+from tidegate_cli.commands.failures import say
 
 HELP = """\b
 Examples:
@@ -21,6 +18,9 @@ Examples:
 Add a device account, or change its password, in the file that an edge uses as its password_file. The edge reloads the
 file within seconds. The file has mosquitto's format, so mosquitto_passwd works too. To delete an account, delete its
 line.
+
+Use this on an edge that keeps its own password file. If the site's accounts come from `tidegate device add`, use
+`tidegate device passwd` on the server instead, because a line in this file overrides the central account.
 """
 
 
@@ -33,23 +33,15 @@ def passwd(
     password_stdin: Annotated[
         bool, typer.Option("--password-stdin", help="Read the password from stdin instead of prompting.")
     ] = False,
-    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Set the password of a device's account."""
-    with failures_reported(debug=debug):
-        from tidegate_broker import password_file  # noqa: PLC0415 # `--help` needs no MQTT
+    from tidegate_admin.accounts.password_file import set_password  # noqa: PLC0415 # `--help` needs no MQTT
+    from tidegate_broker.password_file import check_username  # noqa: PLC0415 # as above
 
-        password_file.check_username(username, "USER")
-        if password_stdin:
-            password = sys.stdin.readline().rstrip("\r\n")
-        else:
-            password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
-        if not password:
-            raise ConfigError(
-                "an empty password lets everybody in", hint="the password is empty, which would let anyone in"
-            )
-        text = read_text(file) if file.exists() else ""
-        kept = password_file.PasswordHash.of(password.encode(), os.urandom(password_file.SALT_BYTES))
-        changed = password_file.with_password(text, username, kept)
-        replace_file(file, changed.encode(), mode=0o600)
-        say(f"{username} has a new password in {file}")
+    check_username(username, "USER")
+    if password_stdin:
+        password = sys.stdin.readline().rstrip("\r\n")
+    else:
+        password = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
+    set_password(file, username, password)
+    say(f"{username} has a new password in {file}")

@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_admin.ca.folder import CaFolder
+from tidegate_cli.commands import pki_rotate
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import printable
 from tidegate_cli.commands.tls_options import with_ca_dir
 
 if TYPE_CHECKING:
-    from tidegate_cli.pki import CertificateFacts
+    from tidegate_admin.ca.authority import CertificateFacts
 
 HELP = """\b
 Examples:
@@ -22,6 +25,7 @@ Examples:
   tidegate pki issue core-1 --dir ./pki --role node --host core-1.example --host 10.0.0.1
   tidegate pki issue plant-7 --dir ./pki --role edge
   tidegate pki show ./pki/plant-7.crt
+  sudo tidegate pki rotate
 
 Create a certificate authority (CA), and issue TLS certificates for components, devices and consumers.
 """
@@ -60,24 +64,22 @@ DAYS: Final = 365
 
 def make_app() -> typer.Typer:
     """Build the `tidegate pki` command group."""
-    app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)
+    app = command_group(HELP)
     app.command("init", help=INIT_HELP, short_help="Create a certificate authority (CA).")(init)
     app.command("issue", help=ISSUE_HELP, short_help="Issue a certificate.")(issue)
+    app.command("rotate", help=pki_rotate.HELP, short_help="Replace the CA of a running gateway.")(pki_rotate.rotate)
     app.command("show", help=SHOW_HELP, short_help="Print a certificate's details.")(show)
     return app
 
 
 def init(
     directory: Annotated[Path, typer.Argument(metavar="DIR", help="The folder for the CA.", show_default=False)],
-    *,
-    debug: Debug = False,
 ) -> None:
     """Create a certificate authority."""
-    with failures_reported(debug=debug), extra_required("pki", "pki"):
-        from tidegate_cli.pki import make_authority  # noqa: PLC0415 # `tidegate --help` must not load cryptography
+    from tidegate_admin.ca.authority import make_authority  # noqa: PLC0415 # `tidegate --help` must not load cryptography
 
-        certificate = make_authority(directory)
-        say(f"copy {certificate} to every machine; keep authority.key, in the same folder, here and secret")
+    certificate = make_authority(directory)
+    say(f"copy {certificate} to every machine; keep {CaFolder(directory).ca.key} here and secret")
 
 
 @with_ca_dir
@@ -94,40 +96,31 @@ def issue(
     renew: Annotated[
         bool, typer.Option("--renew", help="Replace the existing certificate, keeping its hosts and role.")
     ] = False,
-    debug: Debug = False,
 ) -> None:
     """Issue a certificate."""
-    with failures_reported(debug=debug), extra_required("pki", "pki"):
-        from tidegate_cli.pki import AUTHORITY, has_node, issue  # noqa: PLC0415 # as in `init`
+    from tidegate_admin.ca.authority import has_node, issue  # noqa: PLC0415 # as in `init`
+    from tidegate_runtime.toml_text import settings_lines  # noqa: PLC0415 # as in `init`
 
-        issued = issue(directory, name, hosts=host or (), days=days, renew=renew, role=role)
-        settings = {
-            "tls_certificate": issued.certificate,
-            "tls_key": issued.key,
-            "tls_authorities": directory / f"{AUTHORITY}.crt",
-        }
-        for setting, file in settings.items():
-            typer.echo(f"{setting} = {json.dumps(str(file.absolute()), ensure_ascii=False)}")
-        if role is None and not has_node(directory):
-            say(
-                f"warning: this CA has issued no certificate with --role node, so unless superusers is set, {name} has"
-                " full access to the core"
-            )
-            say("hint: for an edge, run this again with --renew --role edge; see docs/how-to/access-control.md")
+    issued = issue(directory, name, hosts=host or (), days=days, renew=renew, role=role)
+    typer.echo(settings_lines(issued.tls_settings(CaFolder(directory).ca.certificate)), nl=False)
+    if role is None and not has_node(directory):
+        say(
+            f"warning: this CA has issued no certificate with --role node, so unless superusers is set, {name} has"
+            " full access to the core"
+        )
+        say("hint: for an edge, run this again with --renew --role edge; see docs/how-to/access-control.md")
 
 
 def show(
     file: Annotated[Path, typer.Argument(help="A PEM file.", show_default=False)],
     *,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object for each certificate.")] = False,
-    debug: Debug = False,
 ) -> None:
     """Print a certificate's details."""
-    with failures_reported(debug=debug, prints_data=True), extra_required("pki", "pki"):
-        from tidegate_cli.pki import read_certificates  # noqa: PLC0415 # as in `init`
+    from tidegate_admin.ca.authority import read_certificates  # noqa: PLC0415 # as in `init`
 
-        for facts in read_certificates(file):
-            typer.echo(json.dumps(_as_dict(facts)) if as_json else _report(facts))
+    for facts in read_certificates(file):
+        typer.echo(json.dumps(_as_dict(facts)) if as_json else _report(facts))
 
 
 def _as_dict(facts: CertificateFacts) -> dict[str, object]:

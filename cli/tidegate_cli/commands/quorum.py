@@ -1,21 +1,20 @@
 """Implements `tidegate quorum`, which shows and changes the voters of the core's metadata quorum."""
 
+# ruff: noqa: PLC0415  # `tidegate --help` must not load a client
 from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_cli.commands.built_in_only import require_built_in_core
-from tidegate_cli.commands.failures import extra_required, failures_reported
-from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import DEFAULT_TIMEOUT_S, Core, Debug, LoginOptions, ask_core, with_login
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.terminal import table
+from tidegate_cli.commands.tls_options import DEFAULT_TIMEOUT_S, Core, ask_core, with_login
 
 if TYPE_CHECKING:
-    from tidegate.kafka_admin import KafkaAdmin
     from tidegate.kafka_admin.voters import MetadataQuorum, MetadataReplica
 
 HELP = """\b
@@ -58,7 +57,7 @@ Json = Annotated[bool, typer.Option("--json", help="Print the quorum as one JSON
 
 def make_app() -> typer.Typer:
     """Build the `tidegate quorum` command group."""
-    app = typer.Typer(no_args_is_help=True, add_completion=False, rich_markup_mode=None, help=HELP)
+    app = command_group(HELP)
     app.command("describe", help=DESCRIBE_HELP, short_help="Show the voters and the other nodes.")(describe)
     app.command("add", help=ADD_HELP, short_help="Make a node a voter.")(add)
     app.command("remove", help=REMOVE_HELP, short_help="Remove a node from the voters.")(remove)
@@ -72,11 +71,11 @@ def describe(
     as_json: Json = False,
     timeout: Timeout = DEFAULT_TIMEOUT_S,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Show the metadata quorum."""
-    with failures_reported(debug=debug, prints_data=True):
-        _run(core, timeout, login, None, as_json=as_json)
+    from tidegate_admin.cluster import nodes
+
+    _show(ask_core(core, login, nodes.describe_quorum, timeout), as_json=as_json)
 
 
 @with_login
@@ -87,13 +86,11 @@ def add(
     as_json: Json = False,
     timeout: Timeout = DEFAULT_TIMEOUT_S,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Make a node a voter."""
-    with failures_reported(debug=debug, prints_data=True), extra_required("quorum", "admin"):
-        from tidegate.kafka_admin.voters import add_voter  # noqa: PLC0415 # `tidegate --help` must not load a client
+    from tidegate_admin.cluster import nodes
 
-        _run(core, timeout, login, lambda admin: add_voter(admin, node), as_json=as_json)
+    _show(ask_core(core, login, lambda admin: nodes.set_voter(admin, node, votes=True), timeout), as_json=as_json)
 
 
 @with_login
@@ -104,43 +101,19 @@ def remove(
     as_json: Json = False,
     timeout: Timeout = DEFAULT_TIMEOUT_S,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Remove a node from the voters."""
-    with failures_reported(debug=debug, prints_data=True), extra_required("quorum", "admin"):
-        from tidegate.kafka_admin.voters import remove_voter  # noqa: PLC0415 # as in `add`
+    from tidegate_admin.cluster import nodes
 
-        _run(core, timeout, login, lambda admin: remove_voter(admin, node), as_json=as_json)
-
-
-def _run(
-    core: str,
-    timeout_s: float,
-    login: LoginOptions,
-    change: Callable[[KafkaAdmin], Awaitable[None]] | None,
-    *,
-    as_json: bool,
-) -> None:
-    with extra_required("quorum", "admin"):
-        from tidegate.kafka_admin.voters import describe_voters, probe_replicas  # noqa: PLC0415 # as in `add`
-
-    async def ask(admin: KafkaAdmin) -> MetadataQuorum:
-        if change is not None:
-            await require_built_in_core(admin, "quorum add|remove", kafka_tool="kafka-metadata-quorum.sh")
-            await change(admin)
-        return await probe_replicas(admin, await describe_voters(admin))
-
-    quorum = ask_core(core, login, ask, timeout_s)
-    typer.echo(json.dumps(dataclasses.asdict(quorum)) if as_json else _report(quorum))
+    _show(ask_core(core, login, lambda admin: nodes.set_voter(admin, node, votes=False), timeout), as_json=as_json)
 
 
-def _report(quorum: MetadataQuorum) -> str:
-    lines = [_line(replica, leads=replica.node == quorum.leader) for replica in quorum.replicas]
-    return "\n".join([f"{'node':>4}  {'votes':<6} {'behind':>7}  address", *lines])
+def _show(quorum: MetadataQuorum, *, as_json: bool) -> None:
+    def row(replica: MetadataReplica) -> tuple[object, ...]:
+        votes = "leads" if replica.node == quorum.leader else "yes" if replica.votes else "no"
+        behind = "?" if replica.behind is None else f"{replica.behind:,}"
+        silence = "does not answer" if replica.answers is False else ""
+        return replica.node, votes, behind, replica.address or "not known", silence
 
-
-def _line(replica: MetadataReplica, *, leads: bool) -> str:
-    votes = "leads" if leads else "yes" if replica.votes else "no"
-    behind = "?" if replica.behind is None else f"{replica.behind:,}"
-    silence = "  does not answer" if replica.answers is False else ""
-    return f"{replica.node:>4}  {votes:<6} {behind:>7}  {printable(replica.address or 'not known')}{silence}"
+    text = table(("node", "votes", "behind", "address", ""), map(row, quorum.replicas), right={"node", "behind"})
+    typer.echo(json.dumps(dataclasses.asdict(quorum)) if as_json else text)

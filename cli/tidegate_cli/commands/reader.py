@@ -12,14 +12,16 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from tidegate_cli.commands.components import command_group
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
-from tidegate_cli.commands.tls_options import Core, LoginOptions, ask_core, with_login
+from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
-    from tidegate_cli.readers.office import ReaderOffice
+    from tidegate_admin.readers.registry import ReaderRegistry
 
 T = TypeVar("T")
 
@@ -40,6 +42,7 @@ Examples:
 
 Create a login that may read the streams, and write it to NAME.properties. The SDK, the sinks, `kcat -F` and Java
 clients all accept that file. The reader may use the consumer group NAME, and every group that starts with NAME-.
+A wildcard leaves out the groups of other readers, and the internal streams, which begin with `tidegate.` or `__`.
 
 If the reader exists, it gets the additional streams and groups, and keeps its credentials.
 """
@@ -58,6 +61,14 @@ Examples:
 Delete a reader's password and ACLs, and revoke its certificate if it has one. Its groups' offsets are kept.
 """
 
+REPAIR_HELP = """\b
+Examples:
+  tidegate reader repair
+
+Narrow the wildcards of readers that an earlier version added, so that they leave out the internal streams and the
+groups of other readers. It only adds ACLs that deny, and is safe to run at any time.
+"""
+
 Name = Annotated[str, typer.Argument(help="The reader's name.", show_default=False)]
 Directory = Annotated[
     Path | None,
@@ -71,6 +82,7 @@ def make_app() -> typer.Typer:
     app.command("add", help=ADD_HELP, short_help="Give a consumer a login and read access.")(_add)
     app.command("list", help=LIST_HELP, short_help="List the readers.")(_list)
     app.command("remove", help=REMOVE_HELP, short_help="Remove a reader.")(_remove)
+    app.command("repair", help=REPAIR_HELP, short_help="Narrow wildcards that cover too much.")(_repair)
     return app
 
 
@@ -90,7 +102,7 @@ def _add(
     ] = None,
     completeness: Annotated[
         bool,
-        typer.Option("--completeness", help="Also allow the edges' status reports, which show when data is complete."),
+        typer.Option("--completeness", help="Also allow status reports and loss records, which show what is missing."),
     ] = False,
     output: Annotated[
         Path | None, typer.Option(metavar="FILE", help="The file to write; by default, NAME.properties.")
@@ -99,27 +111,25 @@ def _add(
     core: Core,
     directory: Directory = None,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    with failures_reported(debug=debug), extra_required("reader", "admin,pki"):
-        from tidegate_cli.readers.rights import reader_acls
+    from tidegate_admin.readers.rights import reader_acls
 
-        streams = [one.strip() for names in streams for one in names.split(",")]
-        acls = reader_acls(name, streams, groups or (), completeness=completeness)
-        file = output or Path(f"{name}.properties")
+    streams = [one.strip() for names in streams for one in names.split(",")]
+    acls = reader_acls(name, streams, groups or (), completeness=completeness)
+    file = output or Path(f"{name}.properties")
 
-        async def add(office: ReaderOffice) -> tuple[list[Path], list[str]]:
-            return await office.add(name, acls, file, renew=renew), await office.missing_streams(streams)
+    async def add(registry: ReaderRegistry) -> tuple[list[Path], list[str]]:
+        return await registry.add(name, acls, file, renew=renew), await registry.missing_streams(streams)
 
-        paths, missing = _ask(core, login, directory, add)
-        for stream in missing:
-            say(f"note: the stream {stream} does not exist yet")
-        if not paths:
-            say(f"{name} may read {', '.join(streams)}, and keeps its credentials; --renew writes new ones")
-            return
-        say(f"{name} may read {', '.join(streams)}; its login is in {' and '.join(map(str, paths))}")
-        example = next((stream for stream in streams if not stream.endswith("*")), "STREAM")
-        say(f"try it: {shlex.join(['tidegate', 'tail', example, '--client-properties', str(file)])}")
+    paths, missing = _ask(core, login, directory, add)
+    for stream in missing:
+        say(f"note: the stream {stream} does not exist yet")
+    if not paths:
+        say(f"{name} may read {', '.join(streams)}, and keeps its credentials; --renew writes new ones")
+        return
+    say(f"{name} may read {', '.join(streams)}; its login is in {' and '.join(map(str, paths))}")
+    example = next((stream for stream in streams if not stream.endswith("*")), "STREAM")
+    say(f"try it: {shlex.join(['tidegate', 'tail', example, '--client-properties', str(file)])}")
 
 
 @with_login
@@ -128,35 +138,39 @@ def _list(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     core: Core,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    with failures_reported(debug=debug, prints_data=True), extra_required("reader", "admin,pki"):
-        readers = _ask(core, login, None, lambda office: office.readers())
-        if as_json:
-            typer.echo(json.dumps({"readers": [asdict(reader) for reader in readers]}))
-        else:
-            rows = [(reader.name, ", ".join(reader.streams), ", ".join(reader.groups)) for reader in readers]
-            typer.echo(table(("name", "streams", "groups"), rows))
+    readers = _ask(core, login, None, lambda registry: registry.readers())
+    if as_json:
+        typer.echo(json.dumps({"readers": [asdict(reader) for reader in readers]}))
+    else:
+        rows = [(reader.name, ", ".join(reader.streams), ", ".join(reader.groups)) for reader in readers]
+        typer.echo(table(("name", "streams", "groups"), rows))
 
 
 @with_login
-def _remove(name: Name, *, core: Core, directory: Directory = None, login: LoginOptions, debug: Debug = False) -> None:
-    with failures_reported(debug=debug), extra_required("reader", "admin,pki"):
-        _ask(core, login, directory, lambda office: office.remove(name))
-        say(f"{printable(name)} is removed")
+def _remove(name: Name, *, core: Core, directory: Directory = None, login: LoginOptions) -> None:
+    _ask(core, login, directory, lambda registry: registry.remove(name))
+    say(f"{printable(name)} is removed")
 
 
-def _ask(core: str, login: LoginOptions, directory: Path | None, ask: Callable[[ReaderOffice], Awaitable[T]]) -> T:
-    from tidegate_cli.readers.office import ReaderOffice
+@with_login
+def _repair(*, core: Core, directory: Directory = None, login: LoginOptions) -> None:
+    repaired = _ask(core, login, directory, lambda registry: registry.repair())
+    for problem in repaired:
+        say(f"repaired: {printable(problem)}")
+    if not repaired:
+        say("no reader's wildcard covers too much")
 
-    ca_dirs = [directory or Path("pki")]
-    if directory is None and login.context is not None and login.context.ca_dir is not None:
-        ca_dirs.append(login.context.ca_dir)
 
-    def with_office(admin: KafkaAdmin) -> Awaitable[T]:
-        office = ReaderOffice(
-            admin, login.resolve(), core=core, ca_dirs=ca_dirs, warn=lambda text: say(f"warning: {text}")
-        )
-        return ask(office)
+def _ask(core: str, login: LoginOptions, directory: Path | None, ask: Callable[[ReaderRegistry], Awaitable[T]]) -> T:
+    from tidegate_admin.contexts.lookup import possible_ca_dirs
+    from tidegate_admin.readers.registry import ReaderRegistry
 
-    return ask_core(core, login, with_office)
+    async def with_registry(admin: KafkaAdmin) -> T:
+        registry = ReaderRegistry(admin, login.resolve(), core=core, ca_dirs=possible_ca_dirs(directory, login))
+        try:
+            return await ask(registry)
+        finally:
+            show_notices(registry.notices)
+
+    return ask_core(core, login, with_registry)

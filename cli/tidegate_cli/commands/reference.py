@@ -16,12 +16,11 @@ from typing import Any
 import typer
 import typer.main
 
+from tidegate_admin.components import COMPONENTS, Component
+from tidegate_admin.settings.facts import SettingFacts, setting_facts
+from tidegate_admin.settings.models import settings_model
+from tidegate_admin.settings.shapes import nested_model
 from tidegate_cli.commands import make_app
-from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.component_spec import Component
-from tidegate_cli.commands.components import COMPONENTS
-from tidegate_cli.configuration.facts import SettingFacts, setting_facts
-from tidegate_cli.configuration.shapes import nested_model
 from tidegate_runtime.observability.metric import Metric
 
 _CONFIGURATION = """\
@@ -56,7 +55,7 @@ _COMMANDS = """\
 
 <!-- Made by `make docs` from the commands' help; do not edit. -->
 
-This page lists every `tidegate` command. Run `tidegate COMMAND --help` for its examples and options. The options of a
+This page lists every `tidegate` command. Run `tidegate COMMAND -h` for its examples and options. The options of a
 component, such as `tidegate edge`, are [its settings](configuration.md).
 
 Data goes to stdout. Messages and progress go to stderr. Progress is a bar on a terminal, and a plain line every few

@@ -7,9 +7,8 @@ from typing import Annotated
 
 import typer
 
-from tidegate_cli.commands.tls_options import LoginOptions, find_ca_dir
-from tidegate_cli.inventory.folder import Inventory
-from tidegate_cli.inventory.labels import Labels
+from tidegate_admin.sites.selection import SiteSelection
+from tidegate_wire.errors import ConfigError
 
 SelectLabels = Annotated[
     list[str] | None,
@@ -20,12 +19,14 @@ LabelsDir = Annotated[
     typer.Option("--dir", metavar="DIR", help="The CA's folder, which has the labels; by default the context's."),
 ]
 """For a command that needs the CA's folder only if it selects by labels."""
+Sites = Annotated[list[str] | None, typer.Argument(metavar="[SITE]...", help="The sites' names.", show_default=False)]
+AllSites = Annotated[bool, typer.Option("--all", help="Select every site that has connected.")]
 
 
-def labels_of_sites(directory: Path | None, login: LoginOptions) -> dict[str, Labels]:
-    """Return the labels of each site in the CA's folder.
-
-    Raises:
-        ConfigError: there is no such folder, or it can't be read.
-    """
-    return Inventory(directory or find_ca_dir(login.context_name)).sites()
+def selection_of(
+    names: list[str] | None, labels: list[str] | None, directory: Path | None, *, everyone: bool
+) -> SiteSelection:
+    """Combine the options. Raises `ConfigError` unless they select sites in one way."""
+    if everyone == bool(names or labels):
+        raise ConfigError("select the sites either by name or with --label KEY=VALUE, or give --all")
+    return SiteSelection(names or (), labels or (), directory)

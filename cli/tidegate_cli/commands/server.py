@@ -9,36 +9,46 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_cli.commands import server_backup as backup
 from tidegate_cli.commands import server_growth as growth
-from tidegate_cli.commands.components import command_group
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.machine import SYSTEM, Root, parse_settings, prepare_root
+from tidegate_cli.commands.notices import show_notices
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_cli.server.install import Server
-    from tidegate_cli.server.layout import ServerLayout
+    from tidegate_admin.machine.server.install import Server
 
 HELP = """\b
 Examples:
   sudo tidegate server install --host gw.example.com
   sudo tidegate server add node --host core-2.example.com
+  sudo tidegate server backup /mnt/backup --daily
 
-Set up and grow the servers of a secured gateway.
+Set up, grow, back up and restore the servers of a secured gateway.
 """
 
 INSTALL_HELP = """\b
 Examples:
   sudo tidegate server install --host gw.example.com
   sudo tidegate server install --host gw.example.com --client-properties client.properties
-  sudo tidegate server install --host gw.example.com --set bridge.listen=0.0.0.0:18883
+  sudo tidegate server install --host gw.example.com --port 443
 
 Create a certificate authority (CA), and install and start a core node and a bridge with TLS. Only the sites and readers
 that you add can connect. If anything fails, the command undoes its changes.
 
 You can run it again at any time, for example after an upgrade. It keeps the CA, the settings and the data, and restarts
 the services. After `tidegate cluster move`, run it with --client-properties or --use-core to switch the bridge to the
-new cluster.
+new cluster. Over a restored CA's folder, it sets up the same gateway again, and renews what has expired.
+"""
+
+UNINSTALL_HELP = """\b
+Examples:
+  sudo tidegate server uninstall
+
+Stop and remove this machine's bridge, core node, sinks and daily backup. The settings, the CA and the data are kept.
+If the gateway has other servers, drain this machine's node first.
 """
 
 
@@ -48,6 +58,9 @@ def make_app() -> typer.Typer:
     app.command("install", help=INSTALL_HELP, short_help="Install a secured gateway on this machine.")(_install)
     app.command("add", help=growth.ADD_HELP, short_help="Print the command with which a server joins.")(growth.add)
     app.command("join", help=growth.JOIN_HELP, short_help="Make this machine a core node or a bridge.")(growth.join)
+    app.command("backup", help=backup.BACKUP_HELP, short_help="Back up this server, once or daily.")(backup.back_up)
+    app.command("restore", help=backup.RESTORE_HELP, short_help="Rebuild a server from its backup.")(backup.restore)
+    app.command("uninstall", help=UNINSTALL_HELP, short_help="Remove the services and keep the data.")(_uninstall)
     return app
 
 
@@ -61,6 +74,15 @@ def _install(
             metavar="NAME",
             help="The DNS name or IP address at which sites and readers reach this machine. Repeat it to put more "
             "names into the certificates.",
+        ),
+    ] = None,
+    port: Annotated[
+        int | None,
+        typer.Option(
+            min=0,
+            max=65_535,
+            help="Also serve joining, renewal and the uplink on this one port, usually 443. New sites use only this "
+            "port, and existing sites keep theirs. 0 removes it.",
         ),
     ] = None,
     client_properties: Annotated[
@@ -78,26 +100,34 @@ def _install(
         typer.Option("--set", metavar="core|bridge.NAME=VALUE", help="A setting of a component; may be repeated."),
     ] = None,
     root: Root = SYSTEM,
-    debug: Debug = False,
 ) -> None:
-    with failures_reported(debug=debug), extra_required("server install", "server"):
-        from tidegate_cli.server.install import install_server
-        from tidegate_cli.server.layout import ServerLayout
+    from tidegate_admin.machine.server.install import install_server
+    from tidegate_admin.machine.server.layout import ServerLayout
 
-        if use_core and client_properties is not None:
-            raise ConfigError("--use-core and --client-properties name different clusters; give one of them")
-        layout = ServerLayout(prepare_root(context, root))
-        given = _by_component(values or [])
-        server = install_server(
-            layout,
-            hosts=hosts or (),
-            client_properties=client_properties,
-            given=given,
-            report=say,
-            with_core=with_core,
-            use_core=use_core,
-        )
-        say(_next_steps(layout, server))
+    layout = ServerLayout(prepare_root(context, root))
+    given = _by_component(values or [])
+    server = install_server(
+        layout,
+        hosts=hosts or (),
+        client_properties=client_properties,
+        given=given,
+        on_progress=growth.show_progress,
+        with_core=with_core,
+        use_core=use_core,
+        port=port,
+    )
+    show_notices(server.notices)
+    say(_next_steps(server))
+
+
+def _uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:
+    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.machine.server.removal import uninstall_server
+
+    layout = ServerLayout(prepare_root(context, root))
+    for unit in uninstall_server(layout):
+        say(f"{unit} is removed")
+    say(f"the settings and keys in {layout.etc}, and the data in {layout.root / 'var/lib/tidegate'}, are kept")
 
 
 def _by_component(values: list[str]) -> dict[str, dict[str, str]]:
@@ -113,7 +143,7 @@ def _by_component(values: list[str]) -> dict[str, dict[str, str]]:
     return given
 
 
-def _next_steps(layout: ServerLayout, server: Server) -> str:
+def _next_steps(server: Server) -> str:
     if server.services[0].has_systemd:
         lines = [f"the gateway at {server.host} is ready; only the sites and readers that you add can connect"]
     else:
@@ -121,12 +151,16 @@ def _next_steps(layout: ServerLayout, server: Server) -> str:
         lines += [f"  {shlex.join(one.command)}" for one in server.services]
     ports = {name: " and ".join(map(str, numbers)) for name, numbers in server.public_ports.items()}
     for_others = "" if server.uses_kafka else f", and {ports['core']} for readers and operators"
-    lines += ["", "Next:", f"  Open TCP ports {ports['bridge']} for sites{for_others}."]
+    for_sites = f"ports {ports['bridge']} for sites"
+    if server.shared_port:
+        for_sites = f"port {server.shared_port} for sites"
+        for_sites += "" if server.is_new else f" (earlier sites keep {ports['bridge']})"
+    lines += ["", "Next:", f"  Open TCP {for_sites}{for_others}."]
     if server.uses_kafka:
         lines.append("  Check Kafka:    sudo tidegate doctor")
     lines += [
         "  Add a site:     sudo tidegate site add plant-1",
         "  Add a reader:   sudo tidegate reader add dashboards --stream events",
-        f"  Back up {layout.pki}. Without it, you can't add or revoke a site.",
+        "  Back it up:     sudo tidegate server backup /mnt/backup --daily",
     ]
     return "\n".join(lines)

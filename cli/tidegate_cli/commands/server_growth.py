@@ -11,8 +11,9 @@ from typing import Annotated
 
 import typer
 
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
-from tidegate_cli.commands.machine import SYSTEM, Root, Values, parse_settings, prepare_root
+from tidegate_admin.machine.server.progress import CaCreated, NodeGrowing, Progress, ServiceStarted
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.machine import SYSTEM, Root, TokenFile, Values, parse_settings, prepare_root, read_token
 from tidegate_cli.commands.tls_options import with_ca_dir
 
 ADD_HELP = """\b
@@ -25,11 +26,14 @@ who has it can use it. Run this where the CA's folder is.
 
 The new machine makes its own key. A background process on this machine signs its certificate, and then exits. So this
 machine must stay online until the other one has joined.
+
+For a node that you set up by hand and that already runs, use `tidegate node add`, which only moves partitions to it.
 """
 
 JOIN_HELP = """\b
 Examples:
   sudo tidegate server join TOKEN
+  sudo tidegate server join --token-file core-2.token
   sudo tidegate server join TOKEN --set metrics_listen=0.0.0.0:9103
 
 Install and start the core node or bridge that `tidegate server add` created the token for. With the third node, the
@@ -65,57 +69,65 @@ def add(
         bool, typer.Option("--wait", help="Sign in this process, and exit when the machine has its certificate.")
     ] = False,
     directory: Path,
-    debug: Debug = False,
 ) -> None:
     """Print the command with which a core node or a bridge joins."""
-    with failures_reported(debug=debug), extra_required("server add", "server"):
-        from tidegate_cli.server.invitation import invite
-        from tidegate_cli.server.signer import ServerSigner, start_in_background
+    from tidegate_admin.machine.server.invitation import invite
+    from tidegate_admin.machine.server.signer import ServerSigner, start_in_background
 
-        token = invite(directory, "node" if role is Role.NODE else "bridge", hosts, hours=hours)
-        name, until = token.statement.name, time.strftime("%F %H:%M %Z", time.localtime(token.statement.expires_s))
-        signer = ServerSigner(directory, token) if wait else None
-        who = "this command" if wait else f"process {start_in_background(directory, token)}"
-        typer.echo(f"sudo tidegate server join {token.text}")
-        say(
-            f"run that on {token.statement.hosts[0]} before {until}; {who} waits here to sign the certificate of {name}"
-        )
-        if signer is not None:
-            signer.run()
-            say(f"{name} has its certificate")
+    token = invite(directory, "node" if role is Role.NODE else "bridge", hosts, hours=hours)
+    name, until = token.statement.name, time.strftime("%F %H:%M %Z", time.localtime(token.statement.expires_s))
+    signer = ServerSigner(directory, token) if wait else None
+    who = "this command" if wait else f"process {start_in_background(directory, token)}"
+    typer.echo(f"sudo tidegate server join {token.text}")
+    say(f"run that on {token.statement.hosts[0]} before {until}; {who} waits here to sign the certificate of {name}")
+    if signer is not None:
+        signer.run()
+        say(f"{name} has its certificate")
 
 
 def join(
     context: typer.Context,
-    token: Annotated[str, typer.Argument(help="The token from `tidegate server add`.", show_default=False)],
+    token: Annotated[
+        str | None, typer.Argument(help="The token from `tidegate server add`, or - for stdin.", show_default=False)
+    ] = None,
     *,
+    token_file: TokenFile = None,
     client_properties: Annotated[
         Path | None, typer.Option(metavar="PATH", help="A bridge's login, if the gateway uses a Kafka cluster.")
     ] = None,
     values: Values = None,
     root: Root = SYSTEM,
-    debug: Debug = False,
 ) -> None:
     """Install this machine as a core node or a bridge."""
-    with failures_reported(debug=debug), extra_required("server join", "server"):
-        from tidegate_cli.server.join import Joining
-        from tidegate_cli.server.layout import ServerLayout
-        from tidegate_cli.server.token import ServerToken
+    from tidegate_admin.machine.server.join import Joining, describe_growth
+    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.machine.server.token import ServerToken
 
-        parsed = ServerToken.parse(token)
-        joining = Joining(ServerLayout(prepare_root(context, root)), parsed, say)
-        service, is_node = joining.service, parsed.statement.kind == "node"
-        given = parse_settings([value.removeprefix(f"{service.component}.") for value in values or ()])
-        joining.install(given, client_properties)
-        say(f"{parsed.statement.name} has joined; its settings are in {service.config}")
-        if service.has_systemd:
-            say(f"{service.unit.stem} is running, and starts at every boot")
-        elif not is_node or not joining.is_node_running():
-            say(f"systemd is not running here; start it with: {shlex.join(service.command)}")
-            if is_node:
-                say("then run this command again, so that the node gets its vote and its replicas")
-            return
+    parsed = ServerToken.parse(read_token(token, token_file))
+    joining = Joining(ServerLayout(prepare_root(context, root)), parsed)
+    service, is_node = joining.service, parsed.statement.kind == "node"
+    given = parse_settings([value.removeprefix(f"{service.component}.") for value in values or ()])
+    joining.install(given, client_properties)
+    say(f"{parsed.statement.name} has joined; its settings are in {service.config}")
+    if service.has_systemd:
+        show_progress(ServiceStarted(service.unit.stem))
+    elif not is_node or not joining.is_node_running():
+        say(f"systemd is not running here; start it with: {shlex.join(service.command)}")
         if is_node:
-            joining.put_node_to_work()
-        else:
-            say("edges learn of this bridge within seconds, and fail over to it")
+            say("then run this command again, so that the node gets its vote and its replicas")
+        return
+    if is_node:
+        say(describe_growth(joining.put_node_to_work(show_progress)))
+    else:
+        say("edges learn of this bridge within seconds, and fail over to it")
+
+
+def show_progress(event: Progress) -> None:
+    """Print a step of an installation."""
+    match event:
+        case CaCreated(directory):
+            say(f"created a certificate authority (CA) in {directory}")
+        case ServiceStarted(unit):
+            say(f"{unit} is running, and starts at every boot")
+        case NodeGrowing(step):
+            say(step)

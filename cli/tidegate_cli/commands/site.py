@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import sys
 from collections.abc import Iterator, Mapping
@@ -13,18 +12,22 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_cli.commands import site_diagnostics, site_labels
-from tidegate_cli.commands.components import command_group
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, say
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.extras import extra_required
+from tidegate_admin.sites.labels import format_labels, parse_labels
+from tidegate_cli.commands import site_diagnostics, site_labels, site_tokens, site_upgrade
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.notices import show_notices
+from tidegate_cli.commands.rollouts import finished
 from tidegate_cli.commands.selection import SelectLabels
-from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import LoginOptions, ask_core, find_cluster, with_ca_dir, with_login
-from tidegate_cli.inventory.folder import Inventory
-from tidegate_cli.inventory.labels import Selector, format_labels, parse_labels
-from tidegate_wire.errors import ConfigError, RefusedError
+from tidegate_cli.commands.terminal import table
+from tidegate_cli.commands.tls_options import ask_core, find_cluster, with_ca_dir, with_login
+from tidegate_runtime.csv_tables import csv_text
+from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
-    from tidegate_cli.sites import SiteOffice
+    from tidegate_admin.sites.registry import SiteRegistry
 
 HELP = """\b
 Examples:
@@ -82,10 +85,13 @@ it has not sent yet stay on its disk.
 LIST_HELP = """\b
 Examples:
   tidegate site list --label region=north
+  tidegate site list --uplink
   tidegate site list --json --with-labels
 
-List each name with its state (added, joined, revoked or removed) and its labels. The command also saves new joins in
-the CA's folder, and warns if the cluster lacks a join or a revocation that the folder has.
+List each name with its state (added, waiting for approval, joined, revoked or removed) and its labels. The command also
+saves new joins in the CA's folder, and warns if the cluster lacks a join or a revocation that the folder has.
+
+With --uplink, each site is also online, silent, offline or unknown, as in `tidegate status`.
 """
 
 SYNC_HELP = """\b
@@ -121,6 +127,15 @@ def make_app() -> typer.Typer:
     app = command_group(HELP)
     app.command("init", help=INIT_HELP, short_help="Prepare the CA so that sites can join.")(_init)
     app.command("add", help=ADD_HELP, short_help="Print the command with which a site joins.")(_add)
+    app.command("token", help=site_tokens.TOKEN_HELP, short_help="Make, list or revoke tokens for many machines.")(
+        site_tokens.token
+    )
+    app.command("approve", help=site_tokens.APPROVE_HELP, short_help="Admit machines that wait for approval.")(
+        site_tokens.approve
+    )
+    app.command("replace", help=site_tokens.REPLACE_HELP, short_help="Prepare a site for a new SD card.")(
+        site_tokens.replace
+    )
     app.command("devices", help=DEVICES_HELP, short_help="Issue certificates for a list of devices.")(_devices)
     app.command("list", help=LIST_HELP, short_help="List the sites and their states.")(_list)
     app.command("label", help=site_labels.HELP, short_help="Show or change the labels of sites.")(site_labels.label)
@@ -130,6 +145,12 @@ def make_app() -> typer.Typer:
     app.command("logs", help=site_diagnostics.LOGS_HELP, short_help="Print a site's latest log lines.")(
         site_diagnostics.logs
     )
+    app.command("upgrade", help=site_upgrade.UPGRADE_HELP, short_help="Upgrade sites over their uplinks.")(
+        site_upgrade.upgrade
+    )
+    app.command("restart", help=site_upgrade.RESTART_HELP, short_help="Restart the edges of sites.")(
+        site_upgrade.restart
+    )
     app.command("revoke", help=REVOKE_HELP, short_help="Revoke a site, a device or a client.")(_revoke)
     app.command("remove", help=REMOVE_HELP, short_help="Remove a site permanently.")(_remove)
     app.command("sync", help=SYNC_HELP, short_help="Restore a cluster's joins and revocations.")(_sync)
@@ -137,11 +158,14 @@ def make_app() -> typer.Typer:
 
 
 @contextmanager
-def _office(directory: Path, bridges: list[str] | None = None, *, debug: bool) -> Iterator[SiteOffice]:
-    with failures_reported(debug=debug, prints_data=True), extra_required("site", "pki"):
-        from tidegate_cli.sites import SiteOffice  # noqa: PLC0415 # `tidegate --help` must not load cryptography
+def _registry(directory: Path, bridges: list[str] | None = None) -> Iterator[SiteRegistry]:
+    from tidegate_admin.sites.registry import SiteRegistry  # noqa: PLC0415 # `tidegate --help` must not load cryptography
 
-        yield SiteOffice(directory, bridges=bridges or (), warn=lambda text: say(f"warning: {text}"))
+    registry = SiteRegistry(directory, bridges=bridges or ())
+    try:
+        yield registry
+    finally:
+        show_notices(registry.notices)
 
 
 @with_ca_dir
@@ -150,10 +174,9 @@ def _init(
     join: Annotated[str, typer.Option(metavar="HOST:PORT", help="The bridges' join_listen, as sites reach it.")],
     uplink: Annotated[str, typer.Option(metavar="mqtts://HOST:PORT", help="The uplink URL that the sites will use.")],
     directory: Path,
-    debug: Debug = False,
 ) -> None:
-    with _office(directory, debug=debug) as office:
-        say(f"copy {office.open(join=join, uplink=uplink)} to every bridge, as its site_authority, and nowhere else")
+    with _registry(directory) as registry:
+        say(f"copy {registry.open(join=join, uplink=uplink)} to every bridge, as its site_authority, and nowhere else")
 
 
 @with_ca_dir
@@ -173,29 +196,28 @@ def _add(  # one parameter per option
     ] = None,
     hours: Annotated[float, typer.Option(min=0, max=24 * 365, help="How many hours the token is valid for.")] = 24,
     directory: Path,
-    debug: Debug = False,
 ) -> None:
-    with _office(directory, debug=debug) as office:
-        given = parse_labels(labels or ())
+    given = parse_labels(labels or ())
+    with _registry(directory) as registry:
         if file is not None and name is None:
-            _print_tokens(office.add_listed(file, hosts=host or (), hours=hours, labels=given, renew=renew))
+            _print_tokens(registry.add_listed(file, hosts=host or (), hours=hours, labels=given, renew=renew))
         elif file is not None or name is None:
             raise ConfigError(
                 "give either the site's name or --from FILE", hint="for example `tidegate site add plant-7`"
             )
         elif "/" not in name:
-            typer.echo(f"{_JOIN} {office.token(name, hosts=host or (), hours=hours, labels=given)}")
+            typer.echo(f"{_JOIN} {registry.token(name, hosts=host or (), hours=hours, labels=given)}")
         elif host:
             raise ConfigError("--host is only for sites, because nothing connects to a device")
         elif given:
             raise ConfigError("--label is only for sites")
         else:
-            typer.echo(office.device_line(name, hours=hours))
+            typer.echo(registry.device_line(name, hours=hours))
 
 
 def _print_tokens(tokens: Mapping[str, str | None]) -> None:
     rows = [(name, f"{_JOIN} {token}") for name, token in tokens.items() if token is not None]
-    csv.writer(sys.stdout, lineterminator="\n").writerows([("site", "command"), *rows])
+    sys.stdout.write(csv_text([("site", "command"), *rows]))
     sys.stdout.flush()
     existing = f"; the other {len(tokens) - len(rows)} exist, and get one with --renew" * (len(rows) < len(tokens))
     say(f"{len(rows)} of {len(tokens)} sites got a token{existing}")
@@ -208,14 +230,14 @@ def _devices(
     days: Annotated[int, typer.Option(min=1, max=36_500, help="How many days the certificates are valid for.")] = 3_650,
     renew: Annotated[bool, typer.Option("--renew", help="Also replace existing certificates.")] = False,
     directory: Path,
-    debug: Debug = False,
 ) -> None:
-    with _office(directory, debug=debug) as office:
-        issued = office.issue_devices(file, days=days, renew=renew)
-        typer.echo("\n".join(map(str, issued)))
-        say(f"{sum(issued.values())} of {len(issued)} are new; each .key is in the same folder as its certificate")
+    with _registry(directory) as registry:
+        issued = registry.issue_devices(file, days=days, renew=renew)
+    typer.echo("\n".join(map(str, issued)))
+    say(f"{sum(issued.values())} of {len(issued)} are new; each .key is in the same folder as its certificate")
 
 
+@with_login
 @with_ca_dir
 def _list(
     *,
@@ -224,27 +246,37 @@ def _list(
         bool, typer.Option("--with-labels", help="With --json: give each name its state and its labels.")
     ] = False,
     labels: SelectLabels = None,
+    with_uplink: Annotated[bool, typer.Option("--uplink", help="Also show whether each site is online.")] = False,
+    core: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="The core, for --uplink.")] = None,
     directory: Path,
     bridges: Bridges = None,
-    debug: Debug = False,
+    login: LoginOptions,
 ) -> None:
-    with _office(directory, bridges, debug=debug) as office:
-        sites = Inventory(directory).sites()
-        chosen = set(Selector.parse(labels).select(sites)) if labels else None
-        states = {name: state for name, state in office.states().items() if chosen is None or name in chosen}
-        if as_json:
-            whole = {name: {"state": state, "labels": sites.get(name, {})} for name, state in states.items()}
-            typer.echo(json.dumps(whole if with_labels else states))
-            return
-        width = max(map(len, states), default=0)
-        for name, state in states.items():
-            typer.echo(f"{state:<8} {name:<{width}}  {printable(format_labels(sites.get(name, {})))}".rstrip())
+    with _registry(directory, bridges) as registry:
+        entries = registry.entries(labels or ())
+    uplinks: Mapping[str, str] = {}
+    if with_uplink:
+        with extra_required("site list --uplink", "sdk"):
+            from tidegate_admin.sites.diagnostics import uplink_states  # noqa: PLC0415 # nor a Kafka client
+        uplinks = finished(uplink_states(*find_cluster(core, login), directory))
+    if as_json:
+        fields = {
+            name: one._asdict() | ({"uplink": uplinks.get(name)} if with_uplink else {})
+            for name, one in entries.items()
+        }
+        typer.echo(json.dumps(fields if with_labels or with_uplink else {n: one.state for n, one in entries.items()}))
+    elif entries:  # scripts may rely on the name's column
+        rows = [
+            (f"{one.state:<8} {name}", *[uplinks.get(name, "-")] * with_uplink, format_labels(one.labels))
+            for name, one in entries.items()
+        ]
+        typer.echo(table((), rows))
 
 
 @with_ca_dir
-def _sync(*, directory: Path, bridges: Bridges = None, debug: Debug = False) -> None:
-    with _office(directory, bridges, debug=debug) as office:
-        say(f"the cluster's site list: {office.sync().describe_repair()}")
+def _sync(*, directory: Path, bridges: Bridges = None) -> None:
+    with _registry(directory, bridges) as registry:
+        say(f"the cluster's site list: {registry.sync().describe_repair()}")
 
 
 @with_ca_dir
@@ -254,11 +286,10 @@ def _revoke(
     force: Force = False,
     directory: Path,
     bridges: Bridges = None,
-    debug: Debug = False,
 ) -> None:
-    with _office(directory, bridges, debug=debug) as office:
-        office.revoke(name, remove=False, force=force)
-        say(f"{name} is revoked")
+    with _registry(directory, bridges) as registry:
+        registry.revoke(name, remove=False, force=force)
+    say(f"{name} is revoked")
 
 
 @with_login
@@ -275,42 +306,23 @@ def _remove(
     directory: Path,
     bridges: Bridges = None,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    with _office(directory, bridges, debug=debug) as office:
-        if not streams:
-            office.revoke(name, remove=True, force=force)
-            say(f"{name} is revoked and removed; its events are kept")
-            return
-        core, login = _cluster_of(directory, core, login)
-        with extra_required("site remove --delete-events", "admin"):
-            from tidegate_cli.site_events import (  # noqa: PLC0415 # nor a Kafka client
-                delete_events,
-                places_of,
-                with_side_streams,
-            )
-        streams = ask_core(core, login, partial(with_side_streams, streams=streams))
-        for stream in streams:  # find a wrong stream name before anything is changed
-            ask_core(core, login, partial(places_of, stream=stream))
-        office.revoke(name, remove=True, force=force)
-        say(f"{name} is revoked and removed")
-        obstacle = ""
-        for stream in streams:
-            deleted = ask_core(core, login, partial(delete_events, site=name, stream=stream))
-            say(f"{stream}: {deleted.gone:,} of its events deleted, {deleted.left:,} left")
-            obstacle = obstacle or deleted.obstacle
-        if obstacle:
-            raise RefusedError(
-                f"some events of {name} come after other sites' events in their partitions, and {obstacle}",
-                hint="run this again when all nodes run this version; otherwise retention will delete those events",
-            )
-
-
-def _cluster_of(directory: Path, given: str | None, login: LoginOptions) -> tuple[str, LoginOptions]:
-    """Find the cluster to delete events in. The current context counts only if this is its CA's folder."""
-    core, login = find_cluster(given, login)
-    ca_dir = login.context and login.context.ca_dir
-    is_meant = given or login.context_name or (ca_dir and ca_dir.resolve() == directory.resolve())
-    if core is None or not is_meant:
-        raise ConfigError("--delete-events needs --core, and the certificate or login of an administrator")
-    return core, login
+    if not streams:
+        with _registry(directory, bridges) as registry:
+            registry.revoke(name, remove=True, force=force)
+        say(f"{name} is revoked and removed; its events are kept")
+        return
+    with extra_required("site remove --delete-events", "admin"):
+        from tidegate_admin.sites import events, removal  # noqa: PLC0415 # nor a Kafka client
+    with _registry(directory, bridges) as registry:
+        address, login = find_cluster(core, login)
+        core = removal.cluster_to_erase_in(address, login, directory, is_given=bool(core))
+        streams = ask_core(core, login, partial(removal.streams_to_erase, streams=streams))
+        registry.revoke(name, remove=True, force=force)
+    say(f"{name} is revoked and removed")
+    obstacles = []
+    for stream in streams:
+        deleted = ask_core(core, login, partial(events.delete_events, site=name, stream=stream))
+        say(f"{stream}: {deleted.gone:,} of its events deleted, {deleted.left:,} left")
+        obstacles.append(deleted.obstacle)
+    removal.check_erased(name, obstacles)

@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 import json
-from contextlib import suppress
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from tidegate_cli.commands.failures import Debug, extra_required, failures_reported, run_until_stopped, say
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.rollouts import WAIT_HELP, Channel, cluster_of, finished
+from tidegate_cli.commands.selection import AllSites, LabelsDir, SelectLabels, Sites, selection_of
 from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import Core, LoginOptions, with_login
-from tidegate_cli.edge_requests import takes_no_commands, too_old, why_offline, why_refused
-from tidegate_cli.inventory.labels import nearest
-from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_cli.commands.tls_options import Core, with_login
+from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.diagnostics import (
     ANSWER_BYTES_MAX,
     DOCTOR_HANDLER,
@@ -24,18 +24,22 @@ from tidegate_wire.uplink.diagnostics import (
     Diagnostics,
     LogsRequest,
 )
-from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 if TYPE_CHECKING:
-    from tidegate import Gateway
+    from tidegate_admin.rollout.engine import Cluster
+    from tidegate_admin.rollout.outcomes import SiteOutcome
 
 DOCTOR_HELP = """\b
 Examples:
   tidegate site doctor plant-7
+  tidegate site doctor --label region=north
+  tidegate site doctor --all
 
 Run the checks of `tidegate doctor` inside a site's edge, and print the findings. The request and the answer travel over
 the uplink, so the site needs no open port. You need the right to configure the site. The exit code is 3 if the site is
 offline, and otherwise that of the first check that failed.
+
+For several sites, it prints only warnings and failures. The exit code is that of the first site that fails.
 """
 
 LOGS_HELP = f"""\b
@@ -62,31 +66,59 @@ class Level(StrEnum):
 
 
 Site = Annotated[str, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)]
-Wait = Annotated[float, typer.Option(min=1, max=86_400, help="Seconds to wait for the answer.")]
-Channel = Annotated[str, typer.Option(help="The command channel on which the edge accepts settings.", metavar="NAME")]
+Wait = Annotated[float, typer.Option(min=1, max=86_400, metavar="SECONDS", help=WAIT_HELP)]
 
 
 @with_login
 def doctor(
-    site: Site,
+    sites: Sites = None,
     *,
-    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
+    labels: SelectLabels = None,
+    everyone: AllSites = False,
+    directory: LabelsDir = None,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per site.")] = False,
     wait: Wait = WAIT_S,
     channel: Channel = "",
     core: Core,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    """Check a site from the gateway."""
+    """Check sites from the gateway."""
+    from tidegate_admin.machine.doctor.findings import Finding  # noqa: PLC0415 # as above
+    from tidegate_admin.sites.diagnostics import examine_sites  # noqa: PLC0415 # as above
     from tidegate_cli.commands.doctor import show_finding, sum_up  # noqa: PLC0415 # `site add` needs no checks
-    from tidegate_cli.doctor.findings import Finding  # noqa: PLC0415 # as above
 
-    with failures_reported(debug=debug, prints_data=True):
-        answer = _ask(_gateway(core, channel, login), site, DOCTOR_HANDLER, b"", wait)
-        findings = [Finding.from_dict(entry) for entry in answer.entries]
-        for finding in findings:
-            show_finding(finding, as_json=as_json)
-        raise typer.Exit(sum_up(findings, as_json=as_json))
+    cluster, selection = cluster_of(core, login, channel), selection_of(sites, labels, directory, everyone=everyone)
+    if labels or len(selection.names) != 1:
+        exit_codes = [_show_site(one, as_json=as_json) for one in finished(examine_sites(cluster, selection, wait))]
+        say(f"{exit_codes.count(0)} of {len(exit_codes)} sites passed their checks")
+        raise typer.Exit(next(filter(None, exit_codes), 0))
+    answer = _ask(cluster, selection.names[0], DOCTOR_HANDLER, b"", wait)
+    findings = [Finding.from_dict(entry) for entry in answer.entries]
+    for finding in findings:
+        show_finding(finding, as_json=as_json)
+    raise typer.Exit(sum_up(findings, as_json=as_json))
+
+
+def _show_site(outcome: SiteOutcome, *, as_json: bool) -> int:
+    """Print what needs attention at one of several sites, and return its exit code."""
+    from tidegate_admin.machine.doctor.findings import Finding, Verdict, failed  # noqa: PLC0415 # as in `doctor`
+    from tidegate_admin.sites.diagnostics import answer_in  # noqa: PLC0415 # as above
+    from tidegate_cli.commands.doctor import show_finding  # noqa: PLC0415 # as above
+
+    try:
+        findings = [Finding.from_dict(entry) for entry in answer_in(outcome).entries]
+    except TidegateError as error:
+        findings = [failed("answer", str(error), error.hint or "", error.exit_code)]
+    exit_code = next((one.exit_code for one in findings if one.verdict is Verdict.FAILED), 0)
+    if as_json:
+        fields = {"site": outcome.site, "exit_code": exit_code, "findings": [one.as_dict() for one in findings]}
+        typer.echo(json.dumps(fields, ensure_ascii=False))
+        return exit_code
+    problems = [one for one in findings if one.verdict in (Verdict.WARNING, Verdict.FAILED)]
+    typer.echo(f"{outcome.site}: {'failed' if exit_code else 'passed with warnings' if problems else 'passed'}")
+    for finding in problems:
+        show_finding(finding, as_json=False)
+    return exit_code
 
 
 @with_login
@@ -100,13 +132,11 @@ def logs(
     channel: Channel = "",
     core: Core,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Print a site's latest log lines."""
-    with failures_reported(debug=debug, prints_data=True):
-        request = LogsRequest(lines=lines, level=level.value).encode()
-        for entry in _ask(_gateway(core, channel, login), site, LOGS_HANDLER, request, wait).entries:
-            typer.echo(json.dumps(entry) if as_json else printable(_log_line(dict(entry))))
+    request = LogsRequest(lines=lines, level=level.value).encode()
+    for entry in _ask(cluster_of(core, login, channel), site, LOGS_HANDLER, request, wait).entries:
+        typer.echo(json.dumps(entry) if as_json else printable(_log_line(dict(entry))))
 
 
 def _log_line(fields: dict[str, Any]) -> str:
@@ -115,44 +145,10 @@ def _log_line(fields: dict[str, Any]) -> str:
     return " ".join((f"{time} {level!s:<7} {event}", *details))
 
 
-def _gateway(core: str, channel: str, login: LoginOptions) -> Gateway:
-    with extra_required("site", "sdk"):
-        from tidegate import Gateway  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-    return Gateway(core, channel=channel, login=login.resolve())
+def _ask(cluster: Cluster, site: str, handler: str, payload: bytes, wait_s: float) -> Diagnostics:
+    from tidegate_admin.sites.diagnostics import ask_site  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
 
-
-def _ask(gateway: Gateway, site: str, topic: str, payload: bytes, wait_s: float) -> Diagnostics:
-    if (answer := run_until_stopped(_answer_of(gateway, site, topic, payload, wait_s))) is None:
-        raise KeyboardInterrupt
+    answer = finished(ask_site(cluster, site, handler, payload, wait_s))
     if answer.omitted:
         say(f"warning: the first {answer.omitted} entries are left out, because an answer is limited in size")
     return answer
-
-
-async def _answer_of(gateway: Gateway, site: str, topic: str, payload: bytes, wait_s: float) -> Diagnostics:
-    async with gateway:
-        reports = await gateway.status_reports()
-        if (report := reports.get(site)) is None:
-            raise UnreachableError(
-                f"no edge named {site} has reported to this cluster{nearest(site, reports)}",
-                hint="`tidegate site list` shows the sites that were added",
-            )
-        at_site = "at the site, run `sudo tidegate doctor edge` and `journalctl -u tidegate-edge`"
-        if not report.online:
-            raise UnreachableError(f"{site} can't be asked: {why_offline(report)}", hint=at_site)
-        if takes_no_commands(report):
-            raise RefusedError(f"{site}: {too_old(report)}", hint=at_site)
-        outcome = None
-        sent = await gateway.send(site, None, payload, topic=topic, expires_s=wait_s)
-        with suppress(TimeoutError):
-            outcome = await anext(sent.outcomes(wait_s))
-    if outcome is None or outcome.status == "expired":
-        is_accepted = site in sent.last and sent.last[site].status == "accepted"
-        cause = "it may be trying new settings" if is_accepted else "its link may have failed since its last report"
-        raise UnreachableError(f"{site} has not answered within {wait_s:g} s; {cause}", hint="try a longer --wait")
-    if not outcome.ok or not outcome.answer:
-        raise RefusedError(f"{site}: {printable(why_refused(outcome, report))}", hint=at_site)
-    try:
-        return Diagnostics.decode(outcome.answer)
-    except UplinkMessageError as error:
-        raise RefusedError(f"the answer of {site} can't be read: {printable(str(error))}") from error

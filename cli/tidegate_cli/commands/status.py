@@ -4,14 +4,15 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from functools import partial
 from typing import Annotated, Final
 
 import typer
 
+from tidegate_admin.contexts.login import LoginOptions
 from tidegate_cli.commands.confirmation import cluster_name
-from tidegate_cli.commands.failures import extra_required, failures_reported
-from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
+from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import UnreachableError
 
 HELP = """\b
@@ -21,8 +22,8 @@ Examples:
   tidegate status --json | jq .attention
 
 Print the state of the gateway on one screen: which sites are online, their backlogs, the lag of consumer groups, and
-what needs attention. A site's figures are those of its last status report. The backlog of an offline site is an
-estimate. `tidegate tui` shows the same live.
+what needs attention, with the command that helps. A site's figures are those of its last status report. The backlog of
+an offline site is an estimate. `tidegate tui` shows the same live. On the server, it also shows the last backup.
 
 The exit code is 0 if the cluster answered. With --check, it is 3 if anything needs attention.
 """
@@ -39,17 +40,19 @@ def status(
     check: Annotated[bool, typer.Option("--check", help="Exit with code 3 if anything needs attention.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     """Print the state of the gateway."""
-    with failures_reported(debug=debug, prints_data=True), extra_required("status", "sdk"):
-        from tidegate_cli import status_report
-        from tidegate_tui.feed.once import take_snapshot
+    from tidegate_admin.machine.backup.report import backup_report
+    from tidegate_admin.state.once import take_snapshot
+    from tidegate_cli import status_report
 
-        snapshot = ask_core(core, login, partial(take_snapshot, core=core, login=login.resolve()), _ANSWER_S)
-        if as_json:
-            typer.echo(json.dumps(status_report.to_fields(snapshot)))
-        else:
-            typer.echo(status_report.to_text(snapshot, cluster_name(core, login), everything=everything))
-    if check and status_report.attention(snapshot):
+    ca_dir = login.context.ca_dir if login.context else None
+    snapshot = ask_core(core, login, partial(take_snapshot, core=core, login=login.resolve(), ca_dir=ca_dir), _ANSWER_S)
+    if backup := backup_report(login.context):
+        snapshot = replace(snapshot, alerts=(*snapshot.alerts, *backup.alerts(snapshot.now_ms)))
+    if as_json:
+        typer.echo(json.dumps(status_report.to_fields(snapshot, backup)))
+    else:
+        typer.echo(status_report.to_text(snapshot, cluster_name(core, login), backup, everything=everything))
+    if check and snapshot.alerts:
         raise typer.Exit(UnreachableError.exit_code)

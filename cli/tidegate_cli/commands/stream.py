@@ -5,30 +5,25 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import re
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from tidegate_cli import stream_changes
+from tidegate_admin.cluster import stream_changes
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.units import number_of, size
 from tidegate_cli.commands.cluster import ANSWER_S
-from tidegate_cli.commands.components import command_group
 from tidegate_cli.commands.confirmation import Yes, cluster_name, confirm
-from tidegate_cli.commands.failures import extra_required, failures_reported, say
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import number, printable, table
-from tidegate_cli.commands.tls_options import Core, Debug, LoginOptions, ask_core, with_login
-from tidegate_tui.units import number_of, size
+from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import ConfigError, RefusedError
 
 if TYPE_CHECKING:
     from tidegate.kafka_admin import KafkaAdmin
     from tidegate.kafka_admin.streams import StreamReport
-
-PARTITIONS: Final = 4
-"""The default number of partitions, which is also that of a bridge's `stream_partitions`."""
 
 HELP = """\b
 Examples:
@@ -132,18 +127,14 @@ def make_app() -> typer.Typer:
     return app
 
 
-@contextmanager
-def _running(*names: str, debug: bool) -> Iterator[None]:
-    with failures_reported(debug=debug, prints_data=True), extra_required("stream", "admin"):
-        for name in names:
-            stream_changes.check_name(name)
-        yield
+def _check_names(*names: str) -> None:
+    for name in names:
+        stream_changes.check_name(name)
 
 
-async def _report(admin: KafkaAdmin, name: str) -> StreamReport:
-    from tidegate.kafka_admin import streams
-
-    return (await streams.describe_streams(admin, [await streams.find_stream(admin, name)]))[0]
+def _warn_of(differences: list[str]) -> None:
+    for difference in differences:
+        say(f"warning: {printable(difference)}")
 
 
 @with_login
@@ -153,58 +144,42 @@ def _list(
     everything: Annotated[bool, typer.Option("--all", help="Include Tidegate's own streams.")] = False,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    async def read(admin: KafkaAdmin) -> list[StreamReport]:
-        topics = sorted((await admin.describe_cluster()).topics.items())
-        shown = [topic for name, topic in topics if everything or not stream_changes.is_internal(name)]
-        return await streams.describe_streams(admin, shown)
+    from tidegate_admin.cluster import streams
 
-    with _running(debug=debug):
-        from tidegate.kafka_admin import streams
-
-        found = ask_core(core, login, read, ANSWER_S)
-        if as_json:
-            typer.echo(json.dumps({"streams": [_summary(one) for one in found]}))
-        elif found:
-            typer.echo(_table(found))
-        else:
-            say("there are no streams that you may see; a stream is created with its first event")
+    found = ask_core(core, login, partial(streams.list_streams, with_internal=everything), ANSWER_S)
+    if as_json:
+        typer.echo(json.dumps({"streams": [_summary(one) for one in found]}))
+    elif found:
+        typer.echo(_table(found))
+    else:
+        say("there are no streams that you may see; a stream is created with its first event")
 
 
 @with_login
-def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOptions, debug: Debug = False) -> None:
+def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOptions) -> None:
     async def read(admin: KafkaAdmin) -> tuple[StreamReport, dict[str, int | None]]:
-        report = await _report(admin, name)
+        report = await streams.describe(admin, name)
         try:
-            return report, await _lags(admin, name)
+            return report, await streams.read_lags(admin, name)
         except RefusedError as error:
             say(f"warning: no groups are shown: {printable(str(error))}")
             return report, {}
 
-    with _running(name, debug=debug):
-        report, lags = ask_core(core, login, read, ANSWER_S)
-        if as_json:
-            typer.echo(json.dumps(_details(report) | {"groups": [{"name": key, "lag": lags[key]} for key in lags]}))
-            return
-        parts = [_table([report]), _partition_table(report)]
-        if own := [(key, setting.value) for key, setting in report.settings.items() if not setting.is_default]:
-            parts.append(table(("setting", "value"), own))
-        if lags:
-            parts.append(table(("group", "lag"), [(key, number(lag)) for key, lag in lags.items()], right={"lag"}))
-        typer.echo("\n\n".join(parts))
-        _warn(report)
+    _check_names(name)
+    from tidegate_admin.cluster import streams
 
-
-async def _lags(admin: KafkaAdmin, stream: str) -> dict[str, int | None]:
-    """Return the lag in this stream of each group that reads it."""
-    from tidegate.kafka_admin.groups import describe_all_groups
-
-    return {
-        group.name: dataclasses.replace(group, positions=positions).lag
-        for group in await describe_all_groups(admin)
-        if (positions := tuple(one for one in group.positions if one.stream == stream))
-    }
+    report, lags = ask_core(core, login, read, ANSWER_S)
+    if as_json:
+        typer.echo(json.dumps(_details(report) | {"groups": [{"name": key, "lag": lags[key]} for key in lags]}))
+        return
+    parts = [_table([report]), _partition_table(report)]
+    if own := [(key, setting.value) for key, setting in report.settings.items() if not setting.is_default]:
+        parts.append(table(("setting", "value"), own))
+    if lags:
+        parts.append(table(("group", "lag"), [(key, number(lag)) for key, lag in lags.items()], right={"lag"}))
+    typer.echo("\n\n".join(parts))
+    _warn(report)
 
 
 @with_login
@@ -213,7 +188,8 @@ def _create(
     *,
     core: Core,
     partitions: Annotated[
-        int | None, typer.Option(min=1, max=100_000, help=f"The number of partitions.  [default: {PARTITIONS}]")
+        int | None,
+        typer.Option(min=1, max=100_000, help=f"The number of partitions.  [default: {stream_changes.PARTITIONS}]"),
     ] = None,
     replicas: Annotated[
         int | None, typer.Option(min=1, max=1_000, help="The number of replicas; by default, the cluster chooses.")
@@ -224,25 +200,23 @@ def _create(
     if_not_exists: Annotated[bool, typer.Option("--if-not-exists", help="Leave an existing stream as it is.")] = False,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     async def create(admin: KafkaAdmin) -> StreamReport:
-        if name not in (await admin.describe_cluster()).topics:
-            count = partitions or (1 if stream_changes.is_internal(name) else PARTITIONS)
-            await streams.create_stream(admin, name, partitions=count, replicas=replicas, settings=settings)
+        differences = await streams.create(admin, name, partitions=partitions, replicas=replicas, settings=settings)
+        if differences is not None:
+            _warn_of(differences)
             say(f"stream {name} is created")
         elif if_not_exists:
             say(f"stream {name} already exists, and was not changed")
         else:
             raise RefusedError(f"stream {name} already exists", hint=f"change it with `tidegate stream alter {name}`")
-        return await _report(admin, name)
+        return await streams.describe(admin, name)
 
-    with _running(name, debug=debug):
-        from tidegate.kafka_admin import streams
+    _check_names(name)
+    from tidegate_admin.cluster import streams
 
-        wanted = stream_changes.settings_from(retention, retention_size, assignments or ())
-        settings = {key: value for key, value in wanted.items() if value is not None}
-        _show(ask_core(core, login, create), as_json=as_json)
+    settings = stream_changes.settings_from(retention, retention_size, assignments or ())
+    _show(ask_core(core, login, create), as_json=as_json)
 
 
 @with_login
@@ -263,38 +237,24 @@ def _alter(
     force: Force = False,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    async def alter(admin: KafkaAdmin, *, only_check: bool) -> StreamReport:
-        if adds_partitions and partitions:
-            await streams.add_partitions(admin, name, partitions, only_check=only_check)
-        if changes:
-            await streams.alter_settings(admin, name, changes, only_check=only_check)
-        return await _report(admin, name)
+    async def alter(admin: KafkaAdmin) -> StreamReport:
+        _warn_of(await alteration.apply(admin))
+        return await streams.describe(admin, name)
 
-    with _running(name, debug=debug):
-        from tidegate.kafka_admin import streams
+    _check_names(name)
+    from tidegate_admin.cluster import streams
 
-        changes = stream_changes.settings_from(retention, retention_size, assignments or (), unset or ())
-        if not changes and partitions is None:
-            raise ConfigError("nothing is to be changed", hint="give --retention, --partitions, --set or --unset")
-        _check_not_internal(name, force=force)
-        before = ask_core(core, login, partial(_report, name=name))
-        if partitions is not None and partitions < len(before.partitions):
-            raise RefusedError(
-                f"stream {name} has {len(before.partitions)} partitions, and partitions can't be removed",
-                hint="create a new stream with fewer partitions, and send the events there",
-            )
-        adds_partitions = partitions is not None and partitions > len(before.partitions)
-        ask_core(core, login, partial(alter, only_check=True))  # so that a refusal leaves no half of the change
-        risks = stream_changes.risks(_values(before), changes)
-        if adds_partitions:
-            risks.append("Partitions can't be removed again, and a device's new events may be read before older ones.")
-        if risks:
-            confirm(risks, f"Change stream {name} on {cluster_name(core, login)}?", yes=yes)
-        after = ask_core(core, login, partial(alter, only_check=False))
-        say(f"stream {name} is changed")
-        _show(after, as_json=as_json)
+    changes = stream_changes.settings_from(retention, retention_size, assignments or (), unset or ())
+    if not changes and partitions is None:
+        raise ConfigError("nothing is to be changed", hint="give --retention, --partitions, --set or --unset")
+    stream_changes.check_not_internal(name, force=force)
+    alteration = ask_core(core, login, lambda admin: streams.plan_alteration(admin, name, partitions, changes))
+    if alteration.risks:
+        confirm(alteration.risks, f"Change stream {name} on {cluster_name(core, login)}?", yes=yes)
+    after = ask_core(core, login, alter)
+    say(f"stream {name} is changed")
+    _show(after, as_json=as_json)
 
 
 @with_login
@@ -307,33 +267,32 @@ def _fix(
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show the changes without making them.")] = False,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     def progress(line: str) -> None:
         if line not in shown:
             shown.add(line)
             say(f"adding replicas: {line}")
 
-    with _running(*names or (), debug=debug):
-        from tidegate_cli.stream_fix import FixReport, fix_streams
+    _check_names(*(names or ()))
+    from tidegate_admin.cluster.stream_fix import FixReport, fix_streams
 
-        shown: set[str] = set()
-        report = ask_core(
-            core, login, partial(fix_streams, names=names or (), core=core, dry_run=dry_run, progress=progress)
-        )
-        if as_json:
-            typer.echo(json.dumps((report or FixReport([], [], [])).to_fields() | {"dry_run": dry_run}))
-        elif report is None:
-            say("nothing was changed: streams of the built-in core always have safe settings")
-        else:
-            if report.changes:
-                typer.echo(table(("stream", "setting", "new value"), map(dataclasses.astuple, report.changes)))
-            done = f"{number_of(len(report.changes), 'settings')} {'to change' if dry_run else 'changed'}"
-            say(f"{number_of(len(report.checked), 'streams')} checked, {done}")
-            for one in report.left:
-                where = f"{', '.join(one.streams)}: " if one.streams else ""
-                say(printable(f"warning: not fixed: {where}{one.problem}"))
-                say(printable(f"  remedy: {one.remedy}"))
+    shown: set[str] = set()
+    report = ask_core(
+        core, login, partial(fix_streams, names=names or (), core=core, dry_run=dry_run, progress=progress)
+    )
+    if as_json:
+        typer.echo(json.dumps((report or FixReport([], [], [])).to_fields() | {"dry_run": dry_run}))
+    elif report is None:
+        say("nothing was changed: streams of the built-in core always have safe settings")
+    else:
+        if report.changes:
+            typer.echo(table(("stream", "setting", "new value"), map(dataclasses.astuple, report.changes)))
+        done = f"{number_of(len(report.changes), 'settings')} {'to change' if dry_run else 'changed'}"
+        say(f"{number_of(len(report.checked), 'streams')} checked, {done}")
+        for one in report.left:
+            where = f"{', '.join(one.streams)}: " if one.streams else ""
+            say(printable(f"warning: not fixed: {where}{one.problem}"))
+            say(printable(f"  remedy: {one.remedy}"))
 
 
 @with_login
@@ -348,39 +307,24 @@ def _move(
     yes: Yes = False,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
     async def move(admin: KafkaAdmin) -> StreamReport:
         shown = ""
-        if cancel:
-            say(f"{number_of(await nodes.cancel_moves(admin, name), 'moves')} cancelled")
-        else:
-            async for line in nodes.move(admin, {Place(name, index): ids for index, ids in wanted.items()}):
-                if line != shown:
-                    say(shown := line)
-        return await _report(admin, name)
+        async for line in streams.move(admin, name, targets):
+            if line != shown:
+                say(shown := line)
+        return await streams.describe(admin, name)
 
-    with _running(name, debug=debug):
-        from tidegate.kafka_admin import Place, nodes
+    _check_names(name)
+    from tidegate_admin.cluster import streams
 
-        if cancel == bool(moves):
-            raise ConfigError("give either moves, such as 0=4,2,3, or --cancel")
-        wanted = dict(map(_parse_move, moves or ()))
-        before = ask_core(core, login, partial(_report, name=name)).partitions
-        if unknown := [index for index in wanted if index >= len(before)]:
-            raise ConfigError(f"stream {name} has no partition {unknown[0]}", hint=f"it has 0 to {len(before) - 1}")
-        if fewer := [index for index, ids in wanted.items() if len(ids) < len(before[index].replicas)]:
-            risk = f"{number_of(len(fewer), 'partitions')} will have fewer replicas than now."
-            confirm([risk], f"Move partitions of {name} on {cluster_name(core, login)}?", yes=yes)
-        after = ask_core(core, login, move)
-        typer.echo(json.dumps(_details(after)) if as_json else _partition_table(after))
-
-
-def _parse_move(text: str) -> tuple[int, tuple[int, ...]]:
-    if not re.fullmatch(r"[0-9]{1,9}=[0-9]{1,9}(,[0-9]{1,9})*", text):
-        raise ConfigError(f"{text!r} is not PARTITION=NODE,NODE...", hint="0=4,2,3 moves partition 0 to three nodes")
-    partition, *nodes = map(int, re.split("[=,]", text))
-    return partition, tuple(nodes)
+    if cancel == bool(moves):
+        raise ConfigError("give either moves, such as 0=4,2,3, or --cancel")
+    targets = dict(map(stream_changes.parse_move, moves or ()))
+    if risks := ask_core(core, login, partial(streams.risks_of_move, name=name, targets=targets)):
+        confirm(risks, f"Move partitions of {name} on {cluster_name(core, login)}?", yes=yes)
+    after = ask_core(core, login, move)
+    typer.echo(json.dumps(_details(after)) if as_json else _partition_table(after))
 
 
 @with_login
@@ -392,37 +336,22 @@ def _delete(
     force: Force = False,
     as_json: Json = False,
     login: LoginOptions,
-    debug: Debug = False,
 ) -> None:
-    async def read(admin: KafkaAdmin) -> list[StreamReport]:
-        topics = [await streams.find_stream(admin, name) for name in await with_side_streams(admin, names)]
-        return await streams.describe_streams(admin, topics)
+    _check_names(*names)
+    from tidegate.kafka_admin.streams import delete_stream
+    from tidegate_admin.cluster import streams
 
-    with _running(*names, debug=debug):
-        from tidegate.kafka_admin import streams
-        from tidegate_cli.site_events import with_side_streams
-
-        for name in names:
-            _check_not_internal(name, force=force)
-        found = ask_core(core, login, read)
-        held = [
-            "an unknown number of events" if one.events is None else number_of(one.events, "events") for one in found
-        ]
-        facts = [f"Stream {one.name} holds {events}." for one, events in zip(found, held, strict=True)]
-        confirm(facts, f"Delete {', '.join(one.name for one in found)} on {cluster_name(core, login)}?", yes=yes)
-        for one in found:
-            ask_core(core, login, partial(streams.delete_stream, name=one.name))
-            say(f"stream {one.name} is deleted")
-        if as_json:
-            typer.echo(json.dumps({"deleted": [one.name for one in found]}))
-
-
-def _check_not_internal(name: str, *, force: bool) -> None:
-    if stream_changes.is_internal(name) and not force:
-        raise ConfigError(
-            f"the gateway keeps its own state in {name}, and may lose events or revocations without it",
-            hint="read docs/reference/streams.md, and give --force if you are sure",
-        )
+    for name in names:
+        stream_changes.check_not_internal(name, force=force)
+    found = ask_core(core, login, partial(streams.plan_deletion, names=names))
+    held = ["an unknown number of events" if one.events is None else number_of(one.events, "events") for one in found]
+    facts = [f"Stream {one.name} holds {events}." for one, events in zip(found, held, strict=True)]
+    confirm(facts, f"Delete {', '.join(one.name for one in found)} on {cluster_name(core, login)}?", yes=yes)
+    for one in found:
+        ask_core(core, login, partial(delete_stream, name=one.name))
+        say(f"stream {one.name} is deleted")
+    if as_json:
+        typer.echo(json.dumps({"deleted": [one.name for one in found]}))
 
 
 def _values(report: StreamReport) -> dict[str, str]:
@@ -460,6 +389,8 @@ def _warn(report: StreamReport) -> None:
     for problem in report.problems:
         if problem.fix:
             say(printable(f"warning: {problem.text}; run `tidegate stream fix {report.name}`"))
+        elif problem.setting == stream_changes.RETENTION_MS:
+            say(printable(f"warning: {problem.text}; run `tidegate stream alter {report.name} --retention DURATION`"))
 
 
 def _size(size_bytes: int | None) -> str:

@@ -15,9 +15,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import typer
 
-from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.units import parse_time
+from tidegate_cli.commands.failures import ReaderLeftError, stop_when_reader_leaves
 from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import LoginOptions, with_login
+from tidegate_cli.commands.tls_options import with_login
+from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, TidegateError
 
 if TYPE_CHECKING:
@@ -49,7 +52,7 @@ def tail(
         str,
         typer.Option(
             "--from",
-            help="Where to start. A time is ISO 8601, in UTC unless it has a zone.",
+            help="Where to start. A time is ISO 8601, in UTC unless it has a zone; 2h means two hours ago.",
             metavar="earliest|latest|TIME",
         ),
     ] = "latest",
@@ -60,27 +63,24 @@ def tail(
     ] = False,
     timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
     login: LoginOptions,
-    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Print the events of a stream as they come."""
-    with failures_reported(debug=debug, prints_data=True):
-        start = _parse_start(begin)
-        with extra_required("tail", "sdk"):
-            import tidegate.consumer  # noqa: F401, PLC0415 # a missing client is said here, in one line
-        resolved = login.resolve()
-        run_until_stopped(
-            _tail(stream, core, start, count, timeout, login=resolved, as_json=as_json, skip_unreadable=skip_unreadable)
-        )
+    stop_when_reader_leaves()
+    start = _parse_start(begin)
+    import tidegate.consumer  # noqa: F401, PLC0415 # a missing client is said here, in one line
+
+    resolved = login.resolve()
+    run_until_stopped(
+        _tail(stream, core, start, count, timeout, login=resolved, as_json=as_json, skip_unreadable=skip_unreadable)
+    )
 
 
 def _parse_start(text: str) -> Start:
     if text in ("earliest", "latest"):
         return cast(Literal["earliest", "latest"], text)
-    try:
-        time = datetime.fromisoformat(text)
-    except ValueError as error:
-        raise ConfigError(f"--from: {text!r} is not earliest, latest or a time such as 2026-05-01T06:00") from error
-    return time if time.tzinfo else time.replace(tzinfo=UTC)
+    if (time := parse_time(text, datetime.now(UTC))) is None:
+        raise ConfigError(f"--from: {text!r} is not earliest, latest or a time such as 2026-05-01T06:00")
+    return time
 
 
 async def _tail(
@@ -94,7 +94,7 @@ async def _tail(
     as_json: bool,
     skip_unreadable: bool,
 ) -> None:
-    from tidegate import Consumer  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+    from tidegate import Consumer, ConsumerLimits  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
     from tidegate.event import has_protobuf  # noqa: PLC0415 # as above
 
     to_line = _json_line if as_json else _text_line
@@ -105,6 +105,7 @@ async def _tail(
             core=core,
             start=start,
             timeout_s=timeout_s,
+            limits=ConsumerLimits(fetch_bytes_max=64 * 1024),  # Apache Kafka does not limit what this decompresses to
             login=login,
             skip_unreadable=skip_unreadable,
             sparkplug=has_protobuf(),
@@ -179,7 +180,7 @@ def _ended_with_stdout() -> Iterator[None]:
     """Cancel this task when the reader of stdout has gone, even while there is nothing to write.
 
     Raises:
-        BrokenPipeError: in place of the cancellation.
+        ReaderLeftError: in place of the cancellation.
     """
     descriptor = sys.stdout.fileno()
     if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
@@ -201,7 +202,7 @@ def _ended_with_stdout() -> Iterator[None]:
         yield
     except asyncio.CancelledError:
         if gone:
-            raise BrokenPipeError from None
+            raise ReaderLeftError from None
         raise
     finally:
         loop.remove_reader(descriptor)

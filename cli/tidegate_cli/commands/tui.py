@@ -13,9 +13,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
-from tidegate_cli.commands.tls_options import LoginOptions, ask_core, with_login
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.extras import extra_required
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.tls_options import ask_core, with_login
 from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -70,40 +73,38 @@ def tui(
     ] = None,
     seconds: Annotated[float, typer.Option(min=0.5, help="How long to run before --screenshot.")] = 15.0,
     login: LoginOptions,
-    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Open the monitor."""
-    with failures_reported(debug=debug):
-        _check_core(core)
-        if web is not None and screenshot is not None:
-            raise ConfigError("--web and --screenshot can't be used together", hint="leave one of them out")
-        with extra_required("tui", "tui"):
-            import tidegate_tui.app  # noqa: F401, PLC0415 # what is missing is said here, in one line
-        wanted = _Wanted(
-            core=core,
-            write=write,
-            ascii_only=ascii_only or not _knows_unicode(),
-            theme=theme,
-            screen=screen,
-            audit_from=audit_from,
-            login=login,
-        )
-        app = _make_app(wanted)  # report wrong options before anything is served
-        if web is None and screenshot is None:
-            _check_screen()
-        _check_access(core, login)
-        if web is not None:
-            run_until_stopped(_serve(_web_address(web), wanted.command()))
-            return
-        if screenshot is not None:
-            _check_picture(screenshot)
-            run_until_stopped(_picture(app, screenshot, seconds))
-            return
-        run_until_stopped(_run(app))
+    _check_core(core)
+    if web is not None and screenshot is not None:
+        raise ConfigError("--web and --screenshot can't be used together", hint="leave one of them out")
+    import tidegate_tui.app  # noqa: F401, PLC0415 # what is missing is said here, in one line
+
+    requested = _Options(
+        core=core,
+        write=write,
+        ascii_only=ascii_only or not _knows_unicode(),
+        theme=theme,
+        screen=screen,
+        audit_from=audit_from,
+        login=login,
+    )
+    app = _make_app(requested)  # report wrong options before anything is served
+    if web is None and screenshot is None:
+        _check_screen()
+    _check_access(core, login)
+    if web is not None:
+        run_until_stopped(_serve(_web_address(web), requested.command()))
+        return
+    if screenshot is not None:
+        _check_picture(screenshot)
+        run_until_stopped(_picture(app, screenshot, seconds))
+        return
+    run_until_stopped(_run(app))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class _Wanted:
+class _Options:
     """Holds the options that describe the monitor."""
 
     core: str
@@ -136,23 +137,32 @@ def _check_core(core: str) -> None:
         raise ConfigError(f"--core: {error}") from error
 
 
-def _make_app(wanted: _Wanted) -> MonitorApp:
+def _make_app(requested: _Options) -> MonitorApp:
+    from tidegate_admin.state.feed import TailFrom  # noqa: PLC0415 # as above
+    from tidegate_admin.state.kafka_feed import KafkaFeed  # noqa: PLC0415 # as above
     from tidegate_tui.app import MonitorApp  # noqa: PLC0415 # `tidegate --help` must not load Textual
-    from tidegate_tui.feed import KafkaFeed  # noqa: PLC0415 # as above
-    from tidegate_tui.model import TailFrom  # noqa: PLC0415 # as above
     from tidegate_tui.navigation import SCREENS  # noqa: PLC0415 # as above
 
     _silence_logs()
-    names = [place.name for place in SCREENS]
-    if wanted.screen not in names:
-        raise ConfigError(f"--screen: there is no screen {wanted.screen!r}", hint=f"the screens are {', '.join(names)}")
-    feed = KafkaFeed(core=wanted.core, audit_from=TailFrom(wanted.audit_from.value), login=wanted.login.resolve())
-    app = MonitorApp(feed, core=wanted.core, write=wanted.write, ascii_only=wanted.ascii_only, first=wanted.screen)
-    if wanted.theme not in app.available_themes:
+    names = [screen.name for screen in SCREENS]
+    if requested.screen not in names:
+        raise ConfigError(
+            f"--screen: there is no screen {requested.screen!r}", hint=f"the screens are {', '.join(names)}"
+        )
+    feed = KafkaFeed(
+        core=requested.core,
+        audit_from=TailFrom(requested.audit_from.value),
+        login=requested.login.resolve(),
+        ca_dir=requested.login.context.ca_dir if requested.login.context else None,
+    )
+    app = MonitorApp(
+        feed, core=requested.core, write=requested.write, ascii_only=requested.ascii_only, first=requested.screen
+    )
+    if requested.theme not in app.available_themes:
         own = "tide, ebb, colour-blind, high-contrast"
         others = ", ".join(sorted(set(app.available_themes) - set(own.split(", "))))
-        raise ConfigError(f"--theme: there is no theme {wanted.theme!r}", hint=f"there are {own}, and {others}")
-    app.theme = wanted.theme
+        raise ConfigError(f"--theme: there is no theme {requested.theme!r}", hint=f"there are {own}, and {others}")
+    app.theme = requested.theme
     return app
 
 

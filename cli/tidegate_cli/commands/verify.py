@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate.damage import Damage, read_damage
-from tidegate.errors import UnknownStreamError
-from tidegate.verification import Verdict, Verification
-from tidegate_cli.commands.failures import extra_required, failures_reported, run_until_stopped, say
-from tidegate_cli.commands.terminal import Show, printable, progress_shown
-from tidegate_cli.commands.tls_options import LoginOptions, with_login
-from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
-from tidegate_wire.ledger import LedgerError, read_ledger
-from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
-from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get
-from tidegate_wire.uplink.status_report import StatusReport
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.terminal import printable, progress_shown
+from tidegate_cli.commands.tls_options import with_login
+from tidegate_runtime.signals import run_until_stopped
+from tidegate_wire.errors import ConfigError, IntegrityError
 
 if TYPE_CHECKING:
-    from tidegate import Event
-    from tidegate_runtime.kafka_client.login import Login
+    from tidegate_devtools.verify.verification import Verdict
 
 HELP = """\b
 Examples:
@@ -44,8 +37,6 @@ name occurs at several sites, give --edge for each --ledger.
 
 DEFAULT_STREAM: Final = "events"
 
-_PROGRESS_CHECK_ENTRIES: Final = 65_536
-
 
 @with_login
 def verify(
@@ -66,32 +57,37 @@ def verify(
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
     timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
     login: LoginOptions,
-    debug: Annotated[bool, typer.Option("--debug", help="Show the traceback of an error.")] = False,
 ) -> None:
     """Compare what was acknowledged to devices with what the core has."""
-    with failures_reported(debug=debug, prints_data=True):
-        with extra_required("verify", "sdk"):
-            import tidegate.consumer  # noqa: F401, PLC0415 # a missing client is said here, in one line
-        resolved = login.resolve()
-        verification = Verification()
-        with progress_shown("entries") as show:
-            for path, its_edge in zip(ledger, _edge_of_each(ledger, edge or [""]), strict=True):
-                _read_ledger(path, its_edge, verification, show)
-        streams = tuple(dict.fromkeys(stream or [DEFAULT_STREAM]))
-        with progress_shown("events") as show:
-            finished = run_until_stopped(_read_streams(streams, core, timeout, verification, show, login=resolved))
-        if not finished:
-            raise KeyboardInterrupt
-        verdict = verification.verdict()
-        typer.echo(verdict.to_json() if as_json else _report(verdict))
-        if verdict.filtered and verdict.lost > verdict.in_loss_records:
-            say("note: an edge's count of filtered events can be an hour old; open `tidegate tui` to refresh it")
-        if verdict.guessed_devices:
-            say(f"note: the edge of {verdict.guessed_devices:,} devices is a guess, as sites share names; use --edge")
-        if not (verdict.is_accounted_for if allow_recorded_losses else verdict.holds):
-            raise IntegrityError(
-                f"{verdict.lost} lost, {verdict.duplicated} duplicated, {verdict.out_of_order} out of order"
-            )
+    from tidegate_devtools.verify import reading  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+    from tidegate_devtools.verify.verification import Verification  # noqa: PLC0415 # as above
+
+    resolved = login.resolve()
+    verification = Verification()
+    with progress_shown("entries") as show:
+        for path, its_edge in zip(ledger, _edge_of_each(ledger, edge or [""]), strict=True):
+            reading.add_ledger(path, its_edge, verification, show)
+    streams = tuple(dict.fromkeys(stream or [DEFAULT_STREAM]))
+    with progress_shown("events") as show:
+        finished = run_until_stopped(
+            reading.add_streams(streams, core, timeout, verification, show, login=resolved, note=_note)
+        )
+    if not finished:
+        raise KeyboardInterrupt
+    verdict = verification.verdict()
+    typer.echo(verdict.to_json() if as_json else _report(verdict))
+    if verdict.filtered and verdict.lost > verdict.in_loss_records:
+        say("note: an edge's count of filtered events can be an hour old; open `tidegate tui` to refresh it")
+    if verdict.guessed_devices:
+        say(f"note: the edge of {verdict.guessed_devices:,} devices is a guess, as sites share names; use --edge")
+    if not (verdict.is_accounted_for if allow_recorded_losses else verdict.holds):
+        raise IntegrityError(
+            f"{verdict.lost} lost, {verdict.duplicated} duplicated, {verdict.out_of_order} out of order"
+        )
+
+
+def _note(text: str) -> None:
+    say(f"note: {printable(text)}")
 
 
 def _edge_of_each(ledgers: list[Path], edges: list[str]) -> list[str]:
@@ -101,85 +97,6 @@ def _edge_of_each(ledgers: list[Path], edges: list[str]) -> list[str]:
             hint="give one --edge for each --ledger, or one for all",
         )
     return edges * (len(ledgers) // len(edges))
-
-
-def _read_ledger(path: Path, edge: str, verification: Verification, show: Show) -> None:
-    name = str(path.resolve())
-    try:
-        for number, entry in enumerate(read_ledger(path), start=1):
-            verification.add_ledger_entry(entry, name, edge)
-            if number % _PROGRESS_CHECK_ENTRIES == 0:
-                show(f"reading {path}", number, None)
-    except OSError as error:
-        raise ConfigError(f"--ledger: {path}: can't be read: {error.strerror}") from error
-    except LedgerError as error:
-        raise ConfigError(f"--ledger: {error}") from error
-
-
-async def _read_streams(
-    streams: tuple[str, ...],
-    core: str,
-    timeout_s: float,
-    verification: Verification,
-    show: Show,
-    *,
-    login: Login,
-) -> bool:
-    from tidegate import Consumer  # noqa: PLC0415 # `tidegate --help` must not load a Kafka client
-
-    count, total = 0, None
-    async with Consumer(*streams, core=core, until_end=True, timeout_s=timeout_s, login=login) as consumer:
-        for damage in await _damage_of(streams, core, login):
-            if damage.problem:
-                say(f"note: reading is blocked by damaged data: {printable(str(damage))}")
-        async for events in consumer.batches():
-            for event in events:
-                verification.add_read(event.payload, event.stream, event.partition, event.offset, event.edge)
-            if total is None:
-                total = len(events) + sum((await consumer.lag()).values())
-            count += len(events)
-            show(f"reading {', '.join(streams)}", count, total)
-        if consumer.expired_events:
-            say(f"note: retention deleted {consumer.expired_events:,} events while they were being read")
-    verification.damage = await _damage_of(streams, core, login)  # reading may have revealed more damage
-    if verification.verdict().lost:
-        for stream in (EDGES_STREAM, LOSS_STREAM):
-            try:
-                async with Consumer(stream, core=core, until_end=True, timeout_s=timeout_s, login=login) as consumer:
-                    async for event in consumer:
-                        with suppress(UplinkMessageError):
-                            _account(event, streams, verification)
-            except UnknownStreamError:
-                pass
-            except TidegateError as error:
-                say(f"note: {stream} can't be read, so it can't explain missing events: {printable(str(error))}")
-    return True
-
-
-def _account(event: Event, streams: tuple[str, ...], verification: Verification) -> None:
-    """Take the counts of a status report or a loss record."""
-    if event.stream == LOSS_STREAM:
-        fields = from_json(event.payload, "loss record")
-        if get(fields, "stream", str) in streams:
-            verification.add_loss(event.edge, max(0, get(fields, "count", int)), get(fields, "device", str, ""))
-    elif (report := StatusReport.decode(event.payload, with_devices=False)).streams:  # a last will has none
-        verification.set_filtered(
-            report.edge, sum(max(0, one.filtered) for one in report.streams if one.name in streams)
-        )
-
-
-async def _damage_of(streams: tuple[str, ...], core: str, login: Login) -> tuple[Damage, ...]:
-    try:
-        from tidegate.kafka_admin import KafkaAdmin  # noqa: PLC0415 # as the consumer
-    except ModuleNotFoundError:  # the extra `sdk` is enough for the comparison
-        return ()
-
-    async with KafkaAdmin(core, login=login) as admin:
-        try:
-            nodes = (await admin.describe_cluster()).nodes
-        except TidegateError:  # the comparison is valid without the damage report
-            return ()
-        return tuple(damage for damage in await read_damage(admin, nodes) if damage.stream in streams)
 
 
 def _report(verdict: Verdict) -> str:

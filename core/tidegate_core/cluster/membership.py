@@ -40,6 +40,7 @@ from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNet
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -88,7 +89,7 @@ class Membership:
         self._is_caught_up = asyncio.Event()
         self._deleted: set[UUID] = set()
         """Topics that were deleted since the last reconciliation."""
-        self._task = asyncio.create_task(self._follow_metadata(), name="membership")
+        self._task = spawn(self._follow_metadata(), name="membership")
 
     async def close(self) -> None:
         """Stop following the metadata."""

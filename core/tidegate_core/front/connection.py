@@ -23,6 +23,7 @@ from tidegate_core.front.access.logins import LoginExchange
 from tidegate_core.front.handlers.produce import ProduceInFlight, begin_produce
 from tidegate_core.protocol.produce import is_produce
 from tidegate_core.protocol.versions import Api
+from tidegate_runtime.tasks import spawn_for_client
 from tidegate_runtime.tls.identity import peer_name, peer_role
 from tidegate_wire.kafka.messages import MessageError, decode_request_header
 
@@ -143,7 +144,7 @@ class Connection(asyncio.BufferedProtocol):
         self._context.watchdog.hold(self, transport.get_extra_info("socket"))
         self._context.meet(self)
         self._transport.set_write_buffer_limits(high=WRITE_BYTES_HIGH)
-        self._worker = self._loop.create_task(self._work(), name=f"kafka {self._host}")
+        self._worker = spawn_for_client(self._work(), on_failure=self._transport.abort, name=f"kafka {self._host}")
 
     def connection_lost(self, _error: Exception | None) -> None:
         """Drop all waiting requests. Records that Produce has appended stay in the log."""

@@ -10,7 +10,6 @@ import asyncio
 import importlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from datetime import timedelta
 from pathlib import Path
 from typing import Any, Final
 
@@ -22,7 +21,9 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, SITES_STREAM
 from tidegate_runtime.enrolment.renewal import asking, keep_renewed
 from tidegate_runtime.kafka_client.connection import ClientOptions, KafkaConnection
+from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.certificates import REVOKED
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import TidegateError, UnreachableError
@@ -44,9 +45,9 @@ def credentials_kept(settings: CoreSettings, node: Callable[[], Node | None]) ->
     with ExitStack() as stack:
         if identity := settings.tls_identity:
             REVOKED.load(settings.data_dir)
-            stack.callback(asyncio.create_task(_follow(node, identity, settings.data_dir)).cancel)
+            stack.callback(spawn(_follow(node, identity, settings.data_dir)).cancel)
             if settings.join is not None:  # at once: the others may refuse this node until it is renewed
-                stack.callback(asyncio.create_task(keep_renewed(identity, asking(settings.join, identity))).cancel)
+                stack.callback(spawn(keep_renewed(identity, asking(settings.join, identity), is_server=True)).cancel)
         yield
 
 
@@ -66,7 +67,7 @@ async def _follow(node: Callable[[], Node | None], identity: TlsIdentity, data_d
         try:
             if register is None:  # loading `cryptography` on the event loop would hold up heartbeats
                 module = await asyncio.to_thread(importlib.import_module, "tidegate_runtime.enrolment.register")
-                register = module.Register(identity.authorities, REVOKED)
+                register = module.Register(identity.authorities, REVOKED, steps=identity.steps)
             with closing(await KafkaConnection.open(leader, options)) as connection:
                 while _leader(node()) == leader:
                     await _read_to_end(connection, register)
@@ -91,17 +92,12 @@ def _leader(node: Node | None) -> Address | None:
 
 
 async def _read_to_end(connection: KafkaConnection, register: Any) -> None:
-    fetch = importlib.import_module("kio.schema.fetch.v11.request")  # the core's own Fetch does without kio
     while True:
-        asked = fetch.FetchPartition(
-            partition=0, fetch_offset=register.fetch_offset, partition_max_bytes=_FETCH_BYTES_MAX
-        )
-        topics = (fetch.FetchTopic(topic=SITES_STREAM, partitions=(asked,)),)
-        request = fetch.FetchRequest(max_wait=timedelta(0), min_bytes=1, topics=topics, forgotten_topics_data=())
-        answer = (await connection.call(request)).responses[0].partitions[0]
+        request = fetch_request(SITES_STREAM, 0, register.fetch_offset, _FETCH_BYTES_MAX)
+        answer = read_fetched(await connection.call(request))
         if answer.error_code is ErrorCode.offset_out_of_range:
             register.restart(max(answer.log_start_offset, 0))
         if answer.error_code is not ErrorCode.none:
             raise UnreachableError(f"{SITES_STREAM} can't be read at {connection.address}: {answer.error_code.name}")
-        if register.read(answer.records or b"", answer.high_watermark):
+        if register.read(answer.records, answer.high_watermark):
             return

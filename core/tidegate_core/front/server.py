@@ -16,6 +16,7 @@ from tidegate_core.front.handlers.peer import PeerServer
 from tidegate_core.front.node import Node
 from tidegate_core.settings import CoreSettings, Listener
 from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.acceptor import TlsAcceptor
 from tidegate_runtime.tls.identity import TlsCertificate, read_certificate
 from tidegate_wire.errors import ConfigError
@@ -118,7 +119,7 @@ class KafkaServer:
             except OSError as error:
                 address = Address(*server.sockets[0].getsockname()[:2])
                 raise ConfigError(f"can't listen on {address}: {error.strerror}", hint="choose another port") from error
-        self._sweeper = asyncio.create_task(self._sweep(), name="kafka-sweep")
+        self._sweeper = spawn(self._sweep(), name="kafka-sweep")
 
     async def close(self) -> None:
         """Stop listening, close all connections, and wait for what they were doing."""

@@ -20,6 +20,7 @@ import structlog
 
 from tidegate_core.front import watchdog_process
 from tidegate_core.front.watchdog_process import BEAT, BEAT_S, MESSAGE
+from tidegate_runtime.tasks import spawn
 
 ALONE_POLL_S: Final = 0.25
 """How often to check whether the cluster has other nodes."""
@@ -50,7 +51,7 @@ class Watchdog:
 
     def start(self, has_peers: Callable[[], bool]) -> None:
         """Start watching once there are other nodes. The clients of a single node have nowhere to fail over to."""
-        self._task = asyncio.create_task(self._run(has_peers), name="watchdog")
+        self._task = spawn(self._run(has_peers), name="watchdog")
 
     async def close(self) -> None:
         """Stop the watchdog process. No copy of the node's sockets remains when this returns."""

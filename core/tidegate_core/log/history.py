@@ -11,6 +11,7 @@ from tidegate_core.log.log import Log
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.log.segment import INDEX_INTERVAL_BYTES, LogPosition, Segment
 from tidegate_core.log.snapshots import PartitionSnapshot, app_state_at, load_app_state, load_snapshot
+from tidegate_runtime.kafka_client.topic_settings import RETENTION_NEARLY_USED
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import BatchError, BatchHeader, read_records
 
@@ -165,6 +166,18 @@ def retention_start(log: Log, high_watermark: Offset, now_ms: int) -> Offset | N
     if active.size_bytes and active.end_offset <= high_watermark and _is_expired(active, config.retention_ms, now_ms):
         start = active.end_offset
     return start
+
+
+def expiring_offset(log: Log, now_ms: int) -> Offset:
+    """Return the offset below which records have nearly used up their retention time or size."""
+    config, offset, newer_bytes = log.config, log.log_start_offset, log.size_bytes
+    for segment in log.segments if config.deletes else ():
+        newer_bytes -= segment.size_bytes
+        is_old = 0 <= RETENTION_NEARLY_USED * config.retention_ms < now_ms - segment.last_append_ms
+        if not (is_old or 0 <= RETENTION_NEARLY_USED * config.retention_bytes < newer_bytes):
+            break
+        offset = max(offset, segment.end_offset)
+    return offset
 
 
 def _is_expired(segment: Segment, retention_ms: int, now_ms: int) -> bool:

@@ -31,6 +31,7 @@ from tidegate_core.errors import (
     OutOfOrderSequence,
     UnknownProducer,
 )
+from tidegate_runtime.kafka_client.topic_settings import SITE_OFFLINE_MS_MAX
 from tidegate_wire.identifiers import BatchSequence, Offset, ProducerEpoch, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX, BatchHeader
 
@@ -44,10 +45,10 @@ The least recently active one is evicted first. They take about 100 MB in memory
 a new id at each start, but bridges retire old ones, so that a fleet of 10,000 edges has about 60,000 in all.
 """
 
-EXPIRATION_MS_DEFAULT: Final = 180 * 24 * 60 * 60 * 1000
+EXPIRATION_MS_DEFAULT: Final = SITE_OFFLINE_MS_MAX
 """How long an idle producer is remembered.
 
-Kafka's `producer.id.expiration.ms` is one day, but an edge may be offline for months, and then resends its batches.
+Kafka's `producer.id.expiration.ms` is one day, but an edge may be offline for years, and then resends its batches.
 """
 
 GAP_PATIENCE_MS: Final = 2_000

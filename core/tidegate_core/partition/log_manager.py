@@ -41,6 +41,7 @@ from tidegate_core.partition.retired_producers import RetiredProducers
 from tidegate_core.partition.storage import Storage
 from tidegate_core.partition.upkeep import compact_partition, erase_in_partition, keep_in_bounds, repair_partition
 from tidegate_runtime.observability.metric import Distribution
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.uplink.event import PRODUCERS_STREAM
 
@@ -138,7 +139,7 @@ class LogManager:
             raise
         for partition in manager._partitions.values():
             partition.request_checkpoint()
-        manager._upkeep = asyncio.create_task(manager._run_upkeep(), name="log upkeep")
+        manager._upkeep = spawn(manager._run_upkeep(), name="log upkeep")
         return manager
 
     @property
@@ -337,7 +338,7 @@ class LogManager:
                 else:
                     self._unopened[topic, index] = result
 
-        telling = self._loop.create_task(_tell_how_far(opened, len(found)))
+        telling = spawn(_tell_how_far(opened, len(found)))
         try:
             with ThreadPoolExecutor(OPEN_THREADS, thread_name_prefix="open") as pool:
                 await asyncio.gather(*(open_some(pool) for _ in range(OPEN_THREADS)))

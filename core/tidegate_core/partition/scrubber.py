@@ -23,6 +23,7 @@ from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.control import LeaderEpochs
 from tidegate_core.log.segment import Segment, crc_fits, damaged_at
 from tidegate_core.partition.partition import Partition
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader
 
@@ -98,7 +99,7 @@ class Scrubber:
     def start(self) -> None:
         """Begin, unless the rate is 0."""
         if self._bytes_per_second > 0:
-            self._task = asyncio.create_task(self._run(), name="scrub")
+            self._task = spawn(self._run(), name="scrub")
 
     async def close(self) -> None:
         """Stop after the current chunk."""

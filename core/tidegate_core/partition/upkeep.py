@@ -18,6 +18,7 @@ from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.segment import Segment, segment_path
 from tidegate_core.log.swap import CleanedSegment, load_state, save_state
 from tidegate_core.partition.partition import Partition
+from tidegate_runtime.tasks import spawn_awaited
 
 CHECKPOINT_POLL_S: Final = 0.05
 CHECKPOINT_WAIT_S: Final = 30.0
@@ -128,14 +129,12 @@ async def erase_in_partition(partition: Partition, files: OpenFiles, now_ms: int
 
 async def _run(compactor: Rewriter) -> list[CleanedSegment]:
     """Run a rewriter in a thread. Cancellation waits until the thread has stopped."""
-    round_task = asyncio.create_task(asyncio.to_thread(compactor.run))
+    round_task = spawn_awaited(asyncio.to_thread(compactor.run))
     try:
         return await asyncio.shield(round_task)
     except asyncio.CancelledError:
         compactor.stop()
         await asyncio.wait([round_task])
-        if not round_task.cancelled():
-            round_task.exception()  # CompactionStopped or any other error; the round is abandoned
         raise
 
 

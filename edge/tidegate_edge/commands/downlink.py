@@ -28,6 +28,7 @@ from tidegate_edge.event_log.state import meta_text, stored_meta
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.settings import CommandRule, EdgeSettings
 from tidegate_runtime.boot_clock import BootClock
+from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ReasonCode
@@ -111,8 +112,8 @@ class _Site:
         session = self.sessions.get(command.device)
         if session is None or session.output is None:
             return "the device is not connected"
-        wanted = command.topic or f"{COMMAND_TOPICS}{command.device}/+"
-        return "" if self.grant(command) else f"the device has not subscribed to {wanted}"
+        requested = command.topic or f"{COMMAND_TOPICS}{command.device}/+"
+        return "" if self.grant(command) else f"the device has not subscribed to {requested}"
 
     def listeners(self, command: Command) -> list[Command]:
         commands = []
@@ -236,7 +237,7 @@ class Downlink:
         await self._written()
         if self._write is None and self.mailbox.has_changes:
             change = _WriteRows(self.mailbox.take_changes(), self._clock.take_unsaved())
-            self._write = asyncio.create_task(self._log.change(change))
+            self._write = spawn_awaited(self._log.change(change))
         await self._written()
 
     async def finish_deliveries(self) -> None:
@@ -361,7 +362,7 @@ class Downlink:
     def _hand(self, endpoint: MqttEndpoint, command: Command) -> None:
         if not command.device:
             handling = self._retain(endpoint, command) if command.retain else self._handle(command)
-            self._handling = asyncio.create_task(handling)
+            self._handling = spawn(handling)
             return
         self._set_clock()
         left_s = min(math.ceil((command.expires_ms - self.mailbox.now_ms) / 1000), EXPIRES_S_MAX)

@@ -7,33 +7,36 @@ exception is the change that first closes an open site. The agent is then replac
 from __future__ import annotations
 
 import asyncio
+import json
+import os
+import re
 import threading
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final
 
 import structlog
 
-from tidegate_edge.devices.access import FILE_BYTES_MAX
 from tidegate_edge.devices.central_access import CentralAccess, CentralUser
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.device_accounts import (
     ACCOUNTS_HANDLER,
-    ACCOUNTS_MAX,
+    SITE_BYTES_MAX,
     Account,
     AccountReport,
     AccountUpdate,
     accounts_from_fields,
-    accounts_to_fields,
-    digest_of,
+    check_site_limits,
+    digest_of_json,
 )
-from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get
 
 if TYPE_CHECKING:
     from tidegate_edge.agent import Agent
@@ -43,6 +46,17 @@ FILE_NAMES: Final = ("device-accounts.json", "device-accounts.copy.json")
 FORMAT: Final = 1
 SYNC_HINT: Final = "run `tidegate device sync SITE` on the gateway"
 _NAMES_SHOWN_MAX: Final = 5
+_DAMAGED: Final = "it is damaged, or was edited"
+_SNAPSHOT: Final = re.compile(
+    rb'{"format":1,"crc32":(?P<crc32>\d{1,10}),'
+    rb'"state":{"accounts":(?P<accounts>.*),"requires_login":(?P<login>true|false)}}\s*'
+)
+_SEPARATOR: Final = b"\x1e"
+"""It precedes each update in a file, and JSON never contains it."""
+_UPDATES_MAX: Final = 256
+"""The most updates after a snapshot, which bounds the time of a start."""
+_SMALL_BYTES_MAX: Final = 16_384
+"""A file of up to this size is always replaced."""
 
 log = structlog.get_logger()
 
@@ -51,33 +65,40 @@ log = structlog.get_logger()
 class StoredAccounts:
     """A site's central accounts as they are on disk, and as the broker checks them."""
 
-    accounts: Mapping[str, Account] = field(default_factory=dict)
     access: CentralAccess = field(default_factory=CentralAccess)
     damage: str = ""
     """Why no copy can be read. The site then requires a login, and has no central account."""
+
+    @property
+    def accounts(self) -> dict[str, Account]:
+        """The accounts by user name."""
+        return accounts_from_fields(from_json(self.to_json(), "accounts"))
+
+    def to_json(self) -> bytes:
+        """Return the accounts as a JSON object, sorted by user name."""
+        users = self.access.users
+        return b"{%s}" % b",".join([users[name].entry for name in sorted(users)])
 
     def updated(self, update: AccountUpdate) -> StoredAccounts:
         """Return the state after an update.
 
         Raises:
-            ConfigError: an account is invalid, or there are too many.
+            ConfigError: an account is invalid, or the accounts are too many or too large.
         """
-        accounts = update.applied_to(self.accounts)
-        if len(accounts) > ACCOUNTS_MAX:
-            raise ConfigError(f"a site may have at most {ACCOUNTS_MAX:,} accounts")
-        users = {name: user for name, user in self.access.users.items() if name in accounts}
+        users = update.without_removed(self.access.users)
         users |= {name: CentralUser.of(name, account) for name, account in update.accounts.items()}
+        check_site_limits("the site", [user.entry for user in users.values()])
         requires_login = self.access.requires_login or any(one.password_hash for one in update.accounts.values())
-        return StoredAccounts(accounts, CentralAccess(users, requires_login))
+        return StoredAccounts(CentralAccess(users, requires_login))
 
     @classmethod
-    def read(cls, data_dir: Path) -> Self:
+    def read(cls, data_dir: Path) -> StoredAccounts:
         """Read the first usable copy. Without any file, the site has no central accounts."""
         damage = ""
         for path in (data_dir / name for name in FILE_NAMES):
             try:
                 with path.open("rb") as file:
-                    return cls._decode(file.read(FILE_BYTES_MAX))
+                    return cls._decode(*file.read(3 * SITE_BYTES_MAX).split(_SEPARATOR))
             except (FileNotFoundError, NotADirectoryError):
                 continue
             except (OSError, UplinkMessageError, ConfigError) as error:
@@ -85,34 +106,103 @@ class StoredAccounts:
         return cls(access=CentralAccess(requires_login=bool(damage)), damage=damage)
 
     @classmethod
-    def _decode(cls, content: bytes) -> Self:
-        whole = from_json(content, "it is damaged")
-        if get(whole, "format", int) != FORMAT:
-            raise UplinkMessageError("another version of Tidegate wrote it")
-        state = get(whole, "state", dict)
-        accounts = accounts_from_fields(get(state, "accounts", dict))
-        if get(whole, "crc32", int) != _checksum(accounts, requires_login=get(state, "requires_login", bool)):
-            raise UplinkMessageError("it is damaged, or was edited")
-        users = {name: CentralUser.of(name, account) for name, account in accounts.items()}
-        return cls(accounts, CentralAccess(users, state["requires_login"]))
+    def _decode(cls, snapshot: bytes, *updates: bytes) -> StoredAccounts:
+        if (found := _SNAPSHOT.fullmatch(snapshot)) is None:
+            is_newer = get(from_json(snapshot, "it is damaged"), "format", int) != FORMAT
+            raise UplinkMessageError("another version of Tidegate wrote it" if is_newer else _DAMAGED)
+        accounts, requires_login = found["accounts"], found["login"] == b"true"
+        if int(found["crc32"]) != _checksum(accounts, requires_login=requires_login):
+            raise UplinkMessageError(_DAMAGED)
+        users = {
+            name: CentralUser.of(name, Account.from_fields(fields)) for name, fields in _members(accounts.decode())
+        }
+        stored = cls(CentralAccess(users, requires_login))
+        for record in updates:
+            if record != _with_checksum(record[8:]):
+                raise UplinkMessageError(_DAMAGED)
+            stored = stored.updated(AccountUpdate.decode(record[8:]))
+        return stored
 
-    def write(self, data_dir: Path) -> None:
-        """Replace both copies.
+    def write(self, data_dir: Path) -> int:
+        """Replace both copies with a snapshot, and return its size.
 
         Raises:
-            ConfigError: the accounts are too large.
             OSError: the disk is full or has failed.
         """
-        state = {"accounts": accounts_to_fields(self.accounts), "requires_login": self.access.requires_login}
-        crc32 = _checksum(self.accounts, requires_login=self.access.requires_login)
-        if len(content := to_json({"format": FORMAT, "crc32": crc32, "state": state})) > FILE_BYTES_MAX:
-            raise ConfigError(f"a site's accounts may have at most {FILE_BYTES_MAX:,} bytes")
+        accounts, requires_login = self.to_json(), self.access.requires_login
+        crc32, login = _checksum(accounts, requires_login=requires_login), b"true" if requires_login else b"false"
+        content = b'{"format":%d,"crc32":%d,"state":{"accounts":%s,"requires_login":%s}}' % (
+            FORMAT,
+            crc32,
+            accounts,
+            login,
+        )
         for name in reversed(FILE_NAMES):  # the copy that is read first is the commit
             replace_file(data_dir / name, content, mode=0o600)
+        return len(content)
 
 
-def _checksum(accounts: Mapping[str, Account], *, requires_login: bool) -> int:
-    return zlib.crc32(f"{digest_of(accounts)} {requires_login}".encode())
+def _members(text: str) -> Iterator[tuple[str, Any]]:
+    """Parse a JSON object without white space, one member at a time. All at once would take seven times its size."""
+    decode, at = json.JSONDecoder().raw_decode, 0
+    while at < len(text) - 2:
+        name, colon = decode(text, at + 1)
+        value, at = decode(text, colon + 1)
+        yield name, value
+
+
+def _checksum(accounts_json: bytes, *, requires_login: bool) -> int:
+    return zlib.crc32(f"{digest_of_json(accounts_json)} {requires_login}".encode())
+
+
+def _with_checksum(payload: bytes) -> bytes:
+    return b"%08x%s" % (zlib.crc32(payload), payload)
+
+
+class AccountFiles:
+    """Writes both copies of the accounts. Each holds a snapshot, followed by the updates since then.
+
+    A new snapshot is written only once the updates are as large as the last one, so an import writes a linear number
+    of bytes. A crash can tear an update in only one of the copies, and the other one is then read.
+    """
+
+    def __init__(self, data_dir: Path) -> None:
+        self._data_dir = data_dir
+        self._room_bytes = 0
+        """How much may be appended. It is 0 while the copies may differ, as they may after a crash or an error."""
+        self._updates = 0
+
+    def store(self, stored: StoredAccounts, update: AccountUpdate) -> None:
+        """Make `stored` durable. It is the result of `update`.
+
+        Raises:
+            OSError: the disk is full or has failed.
+        """
+        record, room_bytes = _SEPARATOR + _with_checksum(update.encode()), self._room_bytes
+        self._room_bytes = 0
+        if len(record) <= room_bytes and self._updates < _UPDATES_MAX:
+            self._updates += 1
+            with suppress(OSError):  # a snapshot replaces what was half written, or reports the error
+                for name in reversed(FILE_NAMES):
+                    with open(os.open(self._data_dir / name, os.O_WRONLY | os.O_APPEND), "ab") as file:  # noqa: PTH123
+                        file.write(record)
+                        file.flush()
+                        os.fsync(file.fileno())
+                self._room_bytes = room_bytes - len(record)
+                return
+        size_bytes, self._updates = stored.write(self._data_dir), 0
+        self._room_bytes = size_bytes if size_bytes > _SMALL_BYTES_MAX else 0
+
+    def compact(self, stored: StoredAccounts) -> None:
+        """Leave only a snapshot in the files, because earlier versions can't read updates.
+
+        Raises:
+            OSError: the disk is full or has failed.
+        """
+        paths = [path for name in FILE_NAMES if (path := self._data_dir / name).exists()]
+        if not stored.damage and any(_SEPARATOR in path.read_bytes() for path in paths):
+            self._room_bytes = 0
+            stored.write(self._data_dir)
 
 
 class CentralAccounts:
@@ -122,6 +212,9 @@ class CentralAccounts:
         self._data_dir = data_dir
         self._is_enabled = is_enabled
         self.stored = StoredAccounts.read(data_dir) if is_enabled else StoredAccounts()
+        self._digest = digest_of_json(self.stored.to_json())
+        self._files = AccountFiles(data_dir)
+        self._has_served = False
         self._one_write = threading.Lock()
         """A write goes on in its thread when the agent that began it is closed."""
         self._agent_outdated = asyncio.Event()
@@ -135,10 +228,26 @@ class CentralAccounts:
         self._agent_outdated.clear()
         agent.central_access = self.stored.access
         agent.handlers[ACCOUNTS_HANDLER] = partial(self._handle, agent)
+        agent.accounts_state = self._state
+
+    def _state(self) -> tuple[str, str]:
+        if not self._is_enabled:
+            return "", ""
+        return "damaged" if self.stored.damage else "present" if self.stored.access.is_in_use else "none", self._digest
 
     async def accompany(self) -> None:
         """Return when the agent has to be replaced."""
+        self._has_served = True
         await self._agent_outdated.wait()
+
+    def close(self) -> None:
+        """Compact the files, unless no agent has started. The data directory may then be another process's."""
+        if self._has_served and self._is_enabled:
+            with self._one_write:
+                try:
+                    self._files.compact(self.stored)
+                except OSError as error:
+                    log.warning("accounts.not_compacted", reason=str(error))
 
     async def _handle(self, agent: Agent, command: Command) -> bytes:
         if not self._is_enabled:
@@ -163,17 +272,17 @@ class CentralAccounts:
         agent.central_access = new
         if running.access is not None:
             running.endpoint.judge_again(running.access.use_central(new))
-        accounts = self.stored.accounts
-        digest = await asyncio.to_thread(digest_of, accounts)
-        return AccountReport(digest=digest, count=len(accounts), notes=self._notes(agent, update)).encode()
+        return AccountReport(digest=self._digest, count=len(new.users), notes=self._notes(agent, update)).encode()
 
     def _store(self, update: AccountUpdate) -> None:
         with self._one_write:
             stored = self.stored.updated(update)
-            if stored.accounts != self.stored.accounts or self.stored.damage:
-                stored.write(self._data_dir)
-                self.stored = stored
-                log.info("accounts.applied", accounts=len(stored.accounts), requires_login=stored.access.requires_login)
+            if stored != self.stored:
+                self._files.store(stored, update)
+                self.stored, self._digest = stored, digest_of_json(stored.to_json())
+                log.info(
+                    "accounts.applied", accounts=len(stored.access.users), requires_login=stored.access.requires_login
+                )
 
     def _notes(self, agent: Agent, update: AccountUpdate) -> tuple[str, ...]:
         assert agent.running is not None

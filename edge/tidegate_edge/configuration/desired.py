@@ -42,7 +42,7 @@ from tidegate_wire.uplink.desired_config import (
     DEVICES_HANDLER,
     SETTINGS_TOPICS,
     VERSION_MAX,
-    DeviceStandings,
+    DeviceResults,
     Document,
     as_text,
     check_device_name,
@@ -132,20 +132,20 @@ def _danger_in(name: str, value: Any) -> str:
     return ""
 
 
-def overlaid(own: EdgeSettings, wanted: Mapping[str, Any]) -> EdgeSettings:
+def overlaid(own: EdgeSettings, desired: Mapping[str, Any]) -> EdgeSettings:
     """Return the edge's local settings, overridden by the desired ones.
 
     Raises:
         RefusedError: they are wrong, or do not fit together.
     """
-    if not wanted:
+    if not desired:
         return own
-    mistakes = (f"{name[:80]}: {why}" for name, value in wanted.items() if (why := mistake_in(name, value)))
+    mistakes = (f"{name[:80]}: {why}" for name, value in desired.items() if (why := mistake_in(name, value)))
     if reason := "; ".join(islice(mistakes, MISTAKES_SHOWN_MAX)):
         raise RefusedError(reason)
     given = {name: getattr(own, name) for name in own.model_fields_set}
     try:
-        return own.model_validate(given | {TODAYS_NAMES[name]: value for name, value in wanted.items()})
+        return own.model_validate(given | {TODAYS_NAMES[name]: value for name, value in desired.items()})
     except ValidationError as error:
         raise RefusedError(_in_words(error.errors())) from error
 
@@ -389,7 +389,7 @@ class DesiredConfiguration:
     async def _tell_of_devices(self, agent: Agent, _command: Command) -> bytes:
         assert agent.running is not None
         versions = {device: self.stored.device_versions[device] for device in self.stored.kept.devices}
-        return DeviceStandings.of(versions, agent.running.store.applied).encode()
+        return DeviceResults.of(versions, agent.running.store.applied).encode()
 
     async def _take(self, command: Command, running: Running) -> None:
         stored = self.stored

@@ -12,8 +12,9 @@ import hmac
 import os
 import secrets
 import stat
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from functools import partial
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final, Generic, NoReturn, TypeVar
 
@@ -155,7 +156,9 @@ class DeviceAccess:
         self._removed_users: dict[str | None, CentralUser] = {}
         """Their rules still apply to their wills, which are published after the account is gone."""
         self._accounts: Accounts = {}
-        self._merge_accounts()
+        self._stand_ins: tuple[PasswordHash, ...] = ()
+        """The values of `_accounts`, once a login has needed them."""
+        self._merge_all_accounts()
 
     @property
     def admits_anonymous(self) -> bool:
@@ -172,29 +175,37 @@ class DeviceAccess:
 
     def use_central(self, central: CentralAccess) -> Set[str]:
         """Replace the central accounts, and return the users who have to log in again."""
-        self._central = central
-        return self._merge_accounts()
+        before, self._central = self._central.users, central
+        changed = [name for name, user in central.users.items() if before.get(name) is not user]
+        return self._merge_accounts([*changed, *filterfalse(central.users.__contains__, before)])
 
-    def _merge_accounts(self) -> Set[str]:
-        accounts_before, users_before = self._accounts, self._central_users
-        users = {name: user for name, user in self._central.users.items() if not self.is_local(name)}
-        self._central_users = dict[str | None, CentralUser](users.items())
-        self._removed_users = {
-            name: user
-            for name, user in (self._removed_users | users_before).items()
-            if name not in self._central.users and user.password is not None
-        }
-        self._accounts = {name: user.password for name, user in users.items() if user.password is not None}
-        self._accounts |= {} if self._passwords is None else self._passwords.content
-        revoked = {name for name, account in accounts_before.items() if self._accounts.get(name) != account}
-        for name in revoked:
-            self._proofs.pop(name, None)
-        # A connection that began without this account may have a client id that the account does not allow.
-        return revoked | {
-            name
-            for name, user in users.items()
-            if not user.is_shared and (name not in users_before or users_before[name].is_shared)
-        }
+    def _merge_all_accounts(self) -> Set[str]:
+        local = () if self._passwords is None else self._passwords.content
+        return self._merge_accounts({*self._accounts, *self._central.users, *local})
+
+    def _merge_accounts(self, names: Iterable[str]) -> Set[str]:
+        """Update these users from the password file and the central accounts. Return those who have to log in again."""
+        local, revoked = {} if self._passwords is None else self._passwords.content, set()
+        self._stand_ins = ()
+        for name in names:
+            user_before, password_before = self._central_users.pop(name, None), self._accounts.pop(name, None)
+            password = local.get(name)
+            if name in self._central.users:
+                self._removed_users.pop(name, None)
+                if password is None:
+                    user = self._central_users[name] = self._central.users[name]
+                    password = user.password
+                    # A connection that began without this account may have a client id that the account does not allow.
+                    if not user.is_shared and (user_before is None or user_before.is_shared):
+                        revoked.add(name)
+            elif user_before is not None and user_before.password is not None:
+                self._removed_users[name] = user_before
+            if password is not None:
+                self._accounts[name] = password
+            if password_before not in (None, password):
+                self._proofs.pop(name, None)
+                revoked.add(name)
+        return revoked
 
     async def admit(self, login: Login) -> Client:
         """See `Access`."""
@@ -236,7 +247,7 @@ class DeviceAccess:
             await asyncio.sleep(LOOK_INTERVAL_S)
             files = [file for file in (self._passwords, self._rules) if file is not None]
             if any([await asyncio.to_thread(file.renew) for file in files]):
-                changed(self._merge_accounts())
+                changed(self._merge_all_accounts())
 
     async def _username(self, login: Login) -> str | None:
         if login.certificate_name is not None and self._use_identity_as_username:
@@ -261,7 +272,8 @@ class DeviceAccess:
         if username is None or password is None or not accounts:
             return False
         # An unknown user takes as long as a known one, and is always timed against the same account.
-        stand_in = tuple(accounts.values())[hash(username) % len(accounts)]
+        self._stand_ins = self._stand_ins or tuple(accounts.values())
+        stand_in = self._stand_ins[hash(username) % len(accounts)]
         account = accounts.get(username, stand_in)
         proof = hashlib.blake2b(password, key=self._secret).digest()
         if hmac.compare_digest(self._proofs.get(username, b""), proof):

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import asyncio
 import io
+import math
 import pickle
 import sqlite3
 import time
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import lru_cache
 from itertools import chain
@@ -25,17 +26,20 @@ import structlog
 from tidegate_broker.connections.retransmissions import merge_rows
 from tidegate_broker.stats import Warnings
 from tidegate_broker.storage import journal
-from tidegate_broker.storage.journal import Changes, Kept, Loss, Page, Row
+from tidegate_broker.storage.journal import Changes, Loss, Page, Row
 from tidegate_edge.commands.downlink import Downlink
 from tidegate_edge.devices import withheld
+from tidegate_edge.devices.policy_check import PATIENCE_S, PolicyReport, Use
 from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.devices.screening import Screening
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import Change, EventLog, LoseMessage
-from tidegate_edge.event_log.event import Incoming
-from tidegate_edge.event_log.state import LossReason
+from tidegate_edge.event_log.event import Event, Incoming
+from tidegate_edge.event_log.state import LogStats, LossReason
 from tidegate_edge.event_log.transaction import Transaction, committed_notes
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
+from tidegate_runtime.boot_clock import BootClock
+from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.messages import Arrival, find_bursts
@@ -62,6 +66,7 @@ _LOSS_KINDS: Final[dict[str, LossReason]] = {
     journal.NO_ROOM: "backlog_full",
     journal.FORBIDDEN: "refused",
     withheld.OVER_RATE: "rate_limit",
+    withheld.OVERTAKEN: "backlog_full",
 }
 _SELECT_WINDOW: Final = "SELECT * FROM repeats WHERE device = ?"
 
@@ -75,6 +80,8 @@ APPLIED_MAX: Final = 10_000
 _TOPICS_REMEMBERED: Final = 8_192
 _LOOK_INTERVAL_S: Final = 0.05
 """While a start waits for its fold, it checks this often whether the disk has room for the fold."""
+RELEASE_INTERVAL_S: Final = 1.0
+"""Held events that become due within this time share a commit."""
 _LOSS_PAUSE_S_MIN: Final = 5.0
 _LOSS_PAUSE_S_MAX: Final = 600.0
 _CLOSE_TIMEOUT_S: Final = 5.0
@@ -118,9 +125,17 @@ class BrokerStore:
         self._router = Router(
             [Route(stream=stream.name, filters=stream.topics) for stream in settings.streams], settings.default_stream
         )
-        self.screening = Screening({stream.name: stream.intake_policy for stream in settings.streams})
+        self._router.on_own_time = self._check_time
+        self.screening = Screening({})
+        """`load` replaces it."""
         self._withheld_lock = asyncio.Lock()
         """The counts of withheld events must reach the disk in order, but a change can overtake a waiting group."""
+        self._release_timer: asyncio.TimerHandle | None = None
+        self._is_closing = False
+        self._releasing: asyncio.Task[None] | None = None
+        self._stats = log.stats
+        self._boot = BootClock()
+        self._started_s = self._now_s()
         self._forward = [topic_filter.split("/") for topic_filter in settings.forward]
         self._local = [topic_filter.split("/") for topic_filter in settings.local]
         self._goes_up = lru_cache(_TOPICS_REMEMBERED)(self._judge_topic)
@@ -132,13 +147,13 @@ class BrokerStore:
         configured more.
         """
 
-    async def load(self) -> Kept:
+    async def load(self) -> dict[str, list[Row]]:
         """Load the broker's stored state, even if the disk has no room to fold the notes.
 
         Raises:
             EventLogFailed: it can't be read.
         """
-        folding = asyncio.create_task(self._log.change(_Fold(self._log)))
+        folding = spawn_awaited(self._log.change(_Fold(self._log)))
         try:
             while not (folding.done() or self._log.out_of_space):
                 await asyncio.wait([folding], timeout=_LOOK_INTERVAL_S)
@@ -147,7 +162,12 @@ class BrokerStore:
             folding.cancel()
         kept = await self._log.query(read_tables if is_folded else _fold_in_memory)
         self.applied.update((device, Applied(*said)) for device, *said in kept["applied_settings"])
-        self.screening.withheld = withheld.Withheld(kept[withheld.TABLE])
+        policies = {stream.name: stream.intake_policy for stream in self._settings.streams}
+        self.screening = Screening(policies, self._backlog, kept[withheld.TABLE])
+        self._log.oldest_late_ms = self.screening.oldest_late_ms
+        if any(policy.exception for policy in policies.values()):
+            self._log.on_commit(self._note_losses)
+        self._schedule_release()
         return kept
 
     @property
@@ -163,6 +183,10 @@ class BrokerStore:
     def refuses(self, topic: str, /) -> bool:
         """See `Host`."""
         return self.refuses_some and self.is_event(topic) and self._router.stream_of(topic) in self._log.refusing
+
+    def stream_of(self, topic: str, /) -> str:
+        """See `Host`."""
+        return self._router.stream_of(topic) or ""
 
     @property
     def can_keep(self) -> bool:
@@ -199,7 +223,7 @@ class BrokerStore:
         arrivals = find_bursts(messages)
         self.on_arrivals(arrivals)
         events = self._router.events(arrivals, now_ms)
-        if self.screening.policies:
+        if self.screening.is_needed:
             await self._append_screened(events, receipts, now_ms)
         else:
             heard = self._devices.heard_in(events)
@@ -208,14 +232,37 @@ class BrokerStore:
         if self._is_fold_due():
             await self._log.change(_Fold(self._log))
 
+    async def release_held(self) -> None:
+        """Store the held events that are due, as far as their streams have room. A timer calls it.
+
+        Raises:
+            EventLogFailed: the log can't be written.
+        """
+        if self.has_room and self.screening.next_due_s(self._log.refusing) < self._now_s():
+            await self._append_screened([], [], 0)
+
+    def policy_report(self) -> PolicyReport:
+        """Describe the stream settings that do not fit the events, and log those that are new."""
+        unused = [
+            (one.name, Use("topics", name, is_optional=True))
+            for one in (self._settings.streams if self._is_in_use() else ())
+            for name in one.topics
+            if self._log.stats.streams[one.name].next_sequence == 1
+            or not ((one.name, name) in self._router.matched or self._is_match_saved(one.name, name))
+        ]
+        return self.screening.check.report(self._now_s(), unused)
+
     async def keep_recording_losses(self) -> NoReturn:
-        """Write loss records for events over a rate limit. While a flood lasts, the pauses grow, to keep them few.
+        """Write loss records for events that screening dropped. While a flood lasts, the pauses grow, to keep them few.
 
         Raises:
             EventLogFailed: the log can't be written.
         """
         pause_s = _LOSS_PAUSE_S_MIN
         while True:
+            self.policy_report()
+            if self._is_in_use() and not all(self._is_match_saved(*one) for one in self._router.matched):
+                await self._write_withheld()
             if self.screening.withheld.has_losses:
                 await self._write_withheld()
                 pause_s = min(2 * pause_s, _LOSS_PAUSE_S_MAX)
@@ -224,9 +271,23 @@ class BrokerStore:
             await asyncio.sleep(pause_s)
 
     async def close(self) -> None:
-        """Write the last counts of withheld events, unless the disk is full or has failed."""
+        """Store the held events and the last counts, unless the disk is full or has failed.
+
+        Held events whose stream has no room are stored after the next start.
+        """
+        self._is_closing = True
+        if self._release_timer is not None:
+            self._release_timer.cancel()
+        if self._releasing is not None and not self.has_room:
+            self._releasing.cancel()
         with suppress(TidegateError, TimeoutError):
-            await asyncio.wait_for(self._write_withheld(), _CLOSE_TIMEOUT_S)
+            async with asyncio.timeout(_CLOSE_TIMEOUT_S):
+                async with self._withheld_lock:
+                    self.screening.prepare_stop(self._may_drop)
+                if self.has_room and self.screening.is_needed:
+                    await self._append_screened([], [], 0)
+        with suppress(TidegateError, TimeoutError):
+            await asyncio.wait_for(self._write_withheld(is_last=True), _CLOSE_TIMEOUT_S)
 
     async def keep(self, page: Page) -> None:
         """See `Host`."""
@@ -243,30 +304,75 @@ class BrokerStore:
         screening = self.screening
         async with self._withheld_lock:
             try:
-                screened = screening.apply(events, time.monotonic(), is_clock_right=not self._log.clock())
+                screened = screening.apply(events, self._now_s(), clock=self._log.clock(), refusing=self._log.refusing)
                 heard = self._devices.heard_in(screened.heard)
                 changes = [*receipts, *self._devices.changes(heard, now_ms)]
                 # Withheld QoS 0 messages cause no write of their own. Their counts go with the next commit.
                 if screened.passed or changes or any(any(one.packet_ids) for one in events):
-                    await self._log.append(screened.passed, self._note([*changes, *screening.withheld.changes()]))
-                    screening.withheld.commit()
+                    await self._log.append(screened.passed, self._note([*changes, *screening.changes()]))
+                    screening.commit()
             except BaseException:
                 screening.roll_back()
                 raise
         self._devices.note(heard, screened.clients)
+        self._schedule_release()
 
-    async def _write_withheld(self) -> None:
+    def _schedule_release(self) -> None:
+        if self._release_timer is None and not self._is_closing and self.screening.next_due_s() < math.inf:
+            self._release_timer = asyncio.get_running_loop().call_later(RELEASE_INTERVAL_S, self._start_release)
+
+    def _start_release(self) -> None:
+        self._releasing = spawn(self._release())
+
+    async def _release(self) -> None:
+        with suppress(TidegateError):  # the log is closed, or has reported its failure
+            await self.release_held()
+            self._release_timer = None
+            self._schedule_release()
+
+    async def _write_withheld(self, *, is_last: bool = False) -> None:
         async with self._withheld_lock:
             counts = self.screening.withheld
-            losses, changes = counts.take_losses(), counts.changes()
+            for stream, name in self._router.matched:
+                counts.note_matched(stream, str(Use("topics", name)))
+            losses, changes = counts.take_losses(), self.screening.changes(is_last=is_last)
             if not (losses or changes):
                 return
             for stream, loss in losses:
                 facts = {"stream": stream, "device": loss.client_id, "events": loss.messages}
-                log.warning("device_over_rate_limit", **facts, hint=_OVER_RATE_HINT)
+                if loss.reason == withheld.OVER_RATE:
+                    log.warning("device_over_rate_limit", **facts, hint=_OVER_RATE_HINT)
             counts.commit()  # the change is applied even if this task is cancelled, and a failure ends the log
             records = [self._loss_record(loss, stream) for stream, loss in losses]
             await self._log.change(_KeepPage([self._note(changes)], records))
+
+    def _is_in_use(self) -> bool:
+        return self._now_s() - self._started_s >= PATIENCE_S and len(self._devices) > 0
+
+    def _is_match_saved(self, stream: str, topic_filter: str) -> bool:
+        return self.screening.withheld.has_matched(stream, str(Use("topics", topic_filter)))
+
+    def _now_s(self) -> float:
+        return self._boot.now_ms() / 1000
+
+    def _backlog(self, stream: str) -> range:
+        state = self._log.stats.streams.get(stream)
+        return range(0) if state is None else range(state.first_kept, state.next_sequence)
+
+    def _may_drop(self, stream: str) -> bool:
+        limits = self._settings.log_limits
+        return limits.drops(stream) or limits.policy(stream).age_ms_max is not None
+
+    def _note_losses(self, stats: LogStats) -> None:
+        before, self._stats = self._stats, stats
+        if stats.lost_through is not before.lost_through:
+            for stream, last in stats.lost_through.items() - before.lost_through.items():
+                self.screening.note_loss(stream, range(before.streams[stream].first_kept, last + 1))
+            self._schedule_release()
+
+    def _check_time(self, event: Event) -> None:
+        if event.stream not in self.screening.policies and not self._log.clock():
+            self.screening.check.note_time(event, self._now_s())
 
     def _take_applied(self, device: str, payload: bytes) -> None:
         try:
@@ -374,7 +480,7 @@ class _Fold(Change[bool]):
         return True
 
 
-def _fold_in_memory(connection: sqlite3.Connection) -> Kept:
+def _fold_in_memory(connection: sqlite3.Connection) -> dict[str, list[Row]]:
     """What `read_tables` would give after a fold."""
     with closing(sqlite3.connect(":memory:")) as copy, connection:
         connection.execute("BEGIN")
@@ -432,16 +538,23 @@ def _write(connection: sqlite3.Connection, changes: Changes) -> None:
             )
 
 
-def read_tables(connection: sqlite3.Connection) -> Kept:
-    """Read all rows as of the last fold. A payload that several sessions have queued is held in memory once."""
-    payloads: dict[bytes, bytes] = {}
+def read_tables(connection: sqlite3.Connection) -> dict[str, list[Row]]:
+    """Read all rows as of the last fold. A payload, topic or name that several rows have is held in memory once."""
+    shared: dict[bytes | str, bytes | str] = {}
     return {
         table: [
-            tuple([payloads.setdefault(value, value) if isinstance(value, bytes) else value for value in row])
+            tuple([shared.setdefault(value, value) if isinstance(value, bytes | str) else value for value in row])
             for row in connection.execute(f"SELECT {key}, {columns} FROM {table} ORDER BY {key}")
         ]
         for table, (key, columns) in TABLES.items()
     }
+
+
+def consumed(rows: list[Row]) -> Iterator[Row]:
+    """Yield the rows and remove them from the list, so that what is built from them can reuse their memory."""
+    rows.reverse()
+    while rows:
+        yield rows.pop()
 
 
 def _upgrade_repeats(connection: sqlite3.Connection) -> None:

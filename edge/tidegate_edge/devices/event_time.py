@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from typing import Final
 
 TIME_PROPERTY: Final = "time"
@@ -22,25 +22,27 @@ AHEAD_MS_MAX: Final = 86_400_000
 _NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,20})?")
 
 
-def time_of_properties(properties: Sequence[tuple[str, str]]) -> int | None:
+def time_of_properties(properties: Sequence[tuple[str, str]], now_ms: int, zone: tzinfo = UTC) -> int | None:
     """The time in the user property `time`, which holds milliseconds or ISO 8601. None if there is no usable one."""
     for name, text in properties:
         if name == TIME_PROPERTY:
-            time_ms = int(text) if text.isascii() and text.isdigit() and len(text) <= 13 else _iso_time_ms(text)
+            time_ms = (
+                int(text) if text.isascii() and text.isdigit() and len(text) <= 13 else _iso_time_ms(text, now_ms, zone)
+            )
             return time_ms if time_ms is not None and EVENT_TIME_MS_MIN <= time_ms < EVENT_TIME_MS_MAX else None
     return None
 
 
-def time_of_field(value: object, now_ms: int | None) -> int | None:
-    """The time in a JSON value, or None if it has no plausible one. `now_ms` is None while the edge's clock is wrong.
+def time_of_field(value: object, now_ms: int, zone: tzinfo = UTC, *, is_clock_right: bool = True) -> int | None:
+    """The time in a JSON value, or None if it has no plausible one. `now_ms` is when the event arrived.
 
     The size of a number shows its unit: seconds, milliseconds, microseconds or nanoseconds.
     """
-    end_ms = EVENT_TIME_MS_MAX if now_ms is None else min(EVENT_TIME_MS_MAX, now_ms + AHEAD_MS_MAX)
+    end_ms = min(EVENT_TIME_MS_MAX, now_ms + AHEAD_MS_MAX) if is_clock_right else EVENT_TIME_MS_MAX
     if isinstance(value, str) and _NUMBER.fullmatch(value):
         value = float(value)
     if isinstance(value, str):
-        time_ms = _iso_time_ms(value)
+        time_ms = _iso_time_ms(value, now_ms, zone)
         return time_ms if time_ms is not None and FIELD_TIME_MS_MIN <= time_ms < end_ms else None
     if isinstance(value, int | float):
         for units_per_s in (1, 10**3, 10**6, 10**9):
@@ -49,10 +51,32 @@ def time_of_field(value: object, now_ms: int | None) -> int | None:
     return None
 
 
-def _iso_time_ms(text: str) -> int | None:
-    """A time without an offset is taken as UTC."""
+def zone_named(name: str) -> tzinfo:
+    """Return a zone of the IANA database.
+
+    Raises:
+        ValueError: the name is unknown.
+    """
+    from zoneinfo import ZoneInfo  # noqa: PLC0415 - most edges never need it
+
+    try:
+        return ZoneInfo(name)
+    except (KeyError, ValueError, OSError):
+        raise ValueError(
+            f"{name!r} is not a known time zone: use a name such as Europe/Berlin, and check that tzdata is installed"
+        ) from None
+
+
+def _iso_time_ms(text: str, now_ms: int, zone: tzinfo) -> int | None:
+    """A time without an offset is in `zone`. In the hour that repeats or is skipped, it has two meanings.
+
+    The arrival decides between them. An event can be delayed but not early, so the later one must not be in the future.
+    """
     try:
         moment = datetime.fromisoformat(text)
-        return round((moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp() * 1000)
+        if moment.tzinfo:
+            return round(moment.timestamp() * 1000)
+        earlier, later = sorted(round(moment.replace(tzinfo=zone, fold=fold).timestamp() * 1000) for fold in (0, 1))
     except (ValueError, OverflowError):
         return None
+    return later if later <= now_ms + (later - earlier) // 4 else earlier

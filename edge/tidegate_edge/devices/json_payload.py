@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from typing import Final
+from collections.abc import Iterable
+from typing import Any, Final
 
 MISSING: Final = object()
 """Stands for a payload that is not JSON, and for a field that a payload does not have."""
@@ -24,15 +25,38 @@ def field_at(value: object, path: str) -> object:
     """The field at a dotted path, or `MISSING`. A number selects an item of an array. A key may contain dots itself."""
     if path == WHOLE_PAYLOAD:
         return value
+    place = _find(value, path)
+    return MISSING if place is None else place[0][place[1]]
+
+
+def without(value: object, paths: Iterable[str]) -> object:
+    """Remove fields from a value, in place, and return the rest. An item of an array becomes null."""
+    for path in paths:
+        if path == WHOLE_PAYLOAD:
+            return None
+        if (place := _find(value, path)) is not None:
+            parent, key = place
+            if isinstance(parent, dict):
+                del parent[key]
+            else:
+                parent[key] = None
+    return value
+
+
+def _find(value: Any, path: str) -> tuple[Any, str | int] | None:
+    """The object or array that has the field, and the field's key or index."""
     steps = path.split(".")
-    while steps:
+    while True:
+        key: str | int
         if isinstance(value, dict):
             length = next((n for n in range(len(steps), 0, -1) if ".".join(steps[:n]) in value), 0)
             if not length:
-                return MISSING
-            value, steps = value[".".join(steps[:length])], steps[length:]
+                return None
+            key = ".".join(steps[:length])
         elif isinstance(value, list) and steps[0].isdecimal() and int(steps[0]) < len(value):
-            value, steps = value[int(steps[0])], steps[1:]
+            key, length = int(steps[0]), 1
         else:
-            return MISSING
-    return value
+            return None
+        if not (steps := steps[length:]):
+            return value, key
+        value = value[key]

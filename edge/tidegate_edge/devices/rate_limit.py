@@ -26,15 +26,17 @@ class RateLimiter:
     def __init__(self) -> None:
         self._buckets: OrderedDict[int, tuple[float, float, float]] = OrderedDict()
 
-    def admits(self, rule: RateRule, stream: str, device: str, size_bytes: int, now_s: float) -> bool:
-        """Charge one event to the device, unless its allowance is used up.
+    def admits(
+        self, rule: RateRule, stream: str, device: str, size_bytes: int, now_s: float, *, must: bool = False
+    ) -> bool:
+        """Charge one event to the device, unless its allowance is used up and `must` is not set.
 
         The last event may overdraw the allowance, so that an event that is larger than the whole burst can pass too.
         """
         key = hash((stream, device))  # a client id can be long
         events_s, bytes_s, then_s = self._buckets.pop(key, (0.0, 0.0, now_s))
         events_s, bytes_s = max(0.0, events_s - (now_s - then_s)), max(0.0, bytes_s - (now_s - then_s))
-        is_admitted = max(events_s, bytes_s) < rule.burst_s * (1 - 1e-9)
+        is_admitted = must or max(events_s, bytes_s) < rule.burst_s * (1 - 1e-9)
         if is_admitted:
             events_s += 1 / rule.events_per_s if rule.events_per_s else 0.0
             bytes_s += size_bytes / rule.bytes_per_s if rule.bytes_per_s else 0.0

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -41,9 +41,13 @@ class Router:
         for route in routes:
             for topic_filter in route.filters:
                 check_topic_filter(topic_filter)
-        self._routes = [(route.stream, [name.split("/") for name in route.filters]) for route in routes]
+        self._routes = [(route.stream, {name: name.split("/") for name in route.filters}) for route in routes]
+        self.matched: set[tuple[str, str]] = set()
+        """Each stream and filter that a topic was routed by."""
         self._default_stream = default_stream
         self._known: dict[str, str | None] = {}
+        self.on_own_time: Callable[[Event], None] = lambda _event: None
+        """Called with each event whose time came from a user property."""
 
     def stream_of(self, topic: str) -> str | None:
         """The stream of a topic; None for `$`-topics and the gateway's own, which are not events."""
@@ -66,20 +70,23 @@ class Router:
             if isinstance(one, Burst):
                 events += self._by_stream(one, now_ms)
             elif (stream := self.stream_of(one.topic)) is not None:
-                time_ms, headers = now_ms, None
+                time_ms, headers = None, None
                 if (
                     one.user_properties
                     or one.content_type is not None
                     or one.message_expiry_interval_s is not None
                     or one.is_will
                 ):
-                    time_ms, headers = time_of_properties(one.user_properties) or now_ms, device_headers(one)
+                    time_ms, headers = time_of_properties(one.user_properties, now_ms), device_headers(one)
                 elif one.retain:
                     headers = _ONLY_RETAINED
                 device, topic = one.client_id, one.topic
-                events.append(
-                    Event(stream, device, topic, time_ms, now_ms, one.payload, one.packet_id, headers, one.dup)
+                event = Event(
+                    stream, device, topic, time_ms or now_ms, now_ms, one.payload, one.packet_id, headers, one.dup
                 )
+                events.append(event)
+                if time_ms:
+                    self.on_own_time(event)
         return events
 
     def _by_stream(self, burst: Burst, now_ms: int) -> Iterator[Incoming]:
@@ -95,6 +102,7 @@ class Router:
         if levels[0].startswith("$") or levels[0] == "tidegate":
             return None
         for stream, filters in self._routes:
-            if any(filter_matches(pattern, levels) for pattern in filters):
+            if matched := [(stream, name) for name, pattern in filters.items() if filter_matches(pattern, levels)]:
+                self.matched.update(matched)
                 return stream
         return self._default_stream

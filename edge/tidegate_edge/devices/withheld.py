@@ -1,11 +1,14 @@
-"""Counts the messages that were acknowledged but not stored: filtered, or over a rate limit. It does no I/O.
+"""Keeps account of the messages that were acknowledged but not stored: filtered, held, or dropped. It does no I/O.
 
-The counts are written in the transaction that the acknowledgements wait for, so they survive a power cut.
+The counts are written in the transaction that the acknowledgements wait for, so they survive a power cut. A held event
+counts as filtered until it is stored, so the counts stay exact if a power cut loses it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import json
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from tidegate_broker.storage.journal import Loss, Row
@@ -15,69 +18,217 @@ TABLE: Final = "withheld"
 COLUMNS: Final = ("stream, cause, device", "events, size_bytes, topic")
 
 OVER_RATE: Final = "rate limit: the device sent more than device_events_per_s_max or device_bytes_per_s_max allows"
-"""The reason in a loss record."""
+OVERTAKEN: Final = "filtered: the stored event that had the same value was dropped"
+"""The reasons in loss records."""
 
 DEVICES_MAX: Final = 100
-"""Devices over their limit that are counted by name. Further ones share one count for each stream."""
+"""Devices whose dropped events are counted by name. Further ones share one count for each stream."""
+
+HELD_BYTES_PER_S: Final = 50
+HELD_BURST_BYTES: Final = 8 * 1024
+HELD_EVENT_BYTES_MAX: Final = 4 * 1024
+"""The write budget for held events. It is 4 MB a day, so that fast sensors do not wear the disk."""
+
 _NAME_LENGTH_MAX: Final = 256
+_LATE_MARKS_MAX: Final = 4
+
+# The causes, and what the other columns then hold. Older versions keep the rows whose cause they don't know.
 _FILTERED: Final = "filtered"
-_RATE: Final = "rate"
+_LOSSES: Final = {"rate": OVER_RATE, "overtaken": OVERTAKEN}
+_HELD: Final = "held"
+"""A digest of device and topic; the order of arrival, 0, and the event."""
+_HELD_AT: Final = "held_at"
+"""Nothing; the stream's next sequence when its held events were last known to be the newest of their devices."""
+_LATE: Final = "late"
+"""Nothing; 0, 0, and pairs of a sequence and a time: up to that sequence, the stream may have events that old."""
+_MATCHED: Final = "matched"
+"""A field or pattern of the stream's settings that has matched an event; nothing."""
+_NOTHING: Final = (0, 0, "")
 
 
 class Withheld:
-    """The rows of the table `withheld`.
-
-    A stream's count of filtered events only rises. A device's count of events over its limit is removed in the
-    transaction that writes its loss record.
-    """
+    """The rows of the table `withheld`. A count of dropped events is removed together with writing its loss record."""
 
     def __init__(self, rows: Iterable[Row] = ()) -> None:
-        self._rows: dict[Row, Row] = {row[:3]: row[3:] for row in rows}
-        self._committed = self._rows.copy()
-        self._over_rate = sum(key[1] == _RATE for key in self._rows)
+        self.over_rate: Counter[str] = Counter()
+        """By stream, since the edge started."""
+        self._rows: dict[Row, Row] = {}
+        self._committed: dict[Row, Row | None] = {}
+        """What the disk has for the rows that have changed since the last commit."""
+        self._losses: dict[Row, None] = {}
+        self._saved: dict[str, set[bytes]] = {}
+        """For each stream, the keys of the held events that have a row."""
+        self._unsaved: OrderedDict[tuple[str, bytes], tuple[int, Event]] = OrderedDict()
+        self._unsaved_at_commit: dict[tuple[str, bytes], tuple[int, Event] | None] = {}
+        """The former values of those that have changed since the last commit."""
+        self._budget_used_until_s = float("-inf")
+        for row in rows:
+            self._put(row[:3], row[3:])
 
     def filtered(self, stream: str) -> int:
-        """The events of a stream that were filtered since the event log was created."""
-        count: int = self._rows.get((stream, _FILTERED, ""), (0,))[0]
+        """The events of a stream that were filtered since the event log was created, and those that are held."""
+        count: int = self._rows.get((stream, _FILTERED, ""), _NOTHING)[0]
         return count
-
-    @property
-    def has_losses(self) -> bool:
-        """Whether events over a rate limit wait for their loss record."""
-        return self._over_rate > 0
 
     def count_filtered(self, event: Event) -> None:
         """Count an event that report by exception left out."""
         self._count((event.stream, _FILTERED, ""), event, "")
 
+    # Dropped events
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether dropped events wait for their loss record."""
+        return bool(self._losses)
+
     def count_over_rate(self, event: Event) -> None:
         """Count an event that its device's rate limit dropped."""
-        key, topic = (event.stream, _RATE, event.device[:_NAME_LENGTH_MAX]), event.topic[:_NAME_LENGTH_MAX]
-        if key not in self._rows and self._over_rate >= DEVICES_MAX:
-            key, topic = (event.stream, _RATE, ""), ""
-        self._over_rate += key not in self._rows
-        self._count(key, event, topic)
+        self.over_rate[event.stream] += 1
+        self._count_loss("rate", event)
+
+    def count_overtaken(self, event: Event) -> None:
+        """Count a filtered event as lost. Its baseline was dropped, and a later event of its device is stored."""
+        self._count((event.stream, _FILTERED, ""), event, "", -1)
+        self._count_loss("overtaken", event)
 
     def take_losses(self) -> list[tuple[str, Loss]]:
-        """Remove the counts of events over a rate limit, and return each with its stream."""
-        taken = [(key, self._rows.pop(key)) for key in list(self._rows) if key[1] == _RATE]
-        self._over_rate = 0
-        return [(key[0], Loss(key[2], topic, OVER_RATE, events, size)) for key, (events, size, topic) in taken]
+        """Remove the counts of dropped events, and return each with its stream."""
+        taken = [(key, self._rows[key]) for key in self._losses]
+        for key, _ in taken:
+            self._set(key, None)
+        return [(key[0], Loss(key[2], topic, _LOSSES[key[1]], events, size)) for key, (events, size, topic) in taken]
+
+    # Held events
+
+    def hold(self, key: bytes, number: int, event: Event) -> None:
+        """Have `save_held` write an event. `number` gives the order within its stream."""
+        self._take_unsaved(event.stream, key)
+        self._unsaved[event.stream, key] = (number, event)
+
+    def end_hold(self, stream: str, key: bytes) -> None:
+        """A held event was stored or replaced."""
+        self._take_unsaved(stream, key)
+        self._set((stream, _HELD, key), None)
+
+    def save_held(self, now_s: float | None, next_sequence: Callable[[str], int]) -> None:
+        """Add the held events that the budget allows to the changes, or all of them if `now_s` is None.
+
+        Those that have waited longest come first. They are from quiet devices, which will not repeat their value soon.
+        """
+        burst_s = HELD_BURST_BYTES / HELD_BYTES_PER_S
+        while self._unsaved and (now_s is None or self._budget_used_until_s < now_s + burst_s):
+            (stream, key), (number, event) = next(iter(self._unsaved.items()))
+            self._take_unsaved(stream, key)
+            if now_s is None:
+                self._set((stream, _HELD, key), (number, 0, _encode(event)))
+            elif len(data := _encode(event)) <= HELD_EVENT_BYTES_MAX:
+                self._budget_used_until_s = max(self._budget_used_until_s, now_s) + len(data) / HELD_BYTES_PER_S
+                self._set((stream, _HELD, key), (number, 0, data))
+        for stream, keys in self._saved.items():
+            self._set((stream, _HELD_AT, ""), (next_sequence(stream), 0, "") if keys else None)
+
+    def saved_events(self, next_sequence: Callable[[str], int]) -> dict[str, list[tuple[bytes, Event]]]:
+        """Return each stream's held events from the disk with their keys, the oldest first.
+
+        If an older version of the edge has added to the stream since, they are outdated, and stay filtered.
+        """
+        events = {}
+        for stream, keys in self._saved.items():
+            rows = sorted((self._rows[stream, _HELD, key], key) for key in keys)
+            if self._rows.get((stream, _HELD_AT, ""), _NOTHING)[0] != next_sequence(stream):
+                for _, key in rows:
+                    self.end_hold(stream, key)
+            elif rows:
+                events[stream] = [(key, _decode(stream, row[2])) for row, key in rows]
+        return events
+
+    def count_released(self, event: Event, sequence: int, is_waiting: Callable[[str, int], bool]) -> None:
+        """An event that was counted as filtered is stored after all, and so follows events that arrived later."""
+        self._count((event.stream, _FILTERED, ""), event, "", -1)
+        marks = [mark for mark in self._late_marks(event.stream) if is_waiting(event.stream, mark[0])]
+        time_ms = event.receive_time_ms
+        if len(marks) >= _LATE_MARKS_MAX:
+            time_ms = min(time_ms, marks.pop()[1])
+        self._set((event.stream, _LATE, ""), (0, 0, json.dumps([*marks, (sequence, time_ms)], separators=(",", ":"))))
+
+    def late_times_ms(self, stream: str, first_waiting: int) -> list[int]:
+        """Return times, the earliest of which precedes the receive time of every undelivered event that was held."""
+        return [time_ms for sequence, time_ms in self._late_marks(stream) if sequence >= first_waiting]
+
+    # Settings
+
+    def has_matched(self, stream: str, setting: str) -> bool:
+        """Whether `note_matched` was called since the event log was created."""
+        return (stream, _MATCHED, setting) in self._rows
+
+    def note_matched(self, stream: str, setting: str) -> None:
+        """Remember that a setting has matched an event, so that a rare field is not reported after each start."""
+        self._set((stream, _MATCHED, setting), _NOTHING)
+
+    # Transactions
 
     def changes(self) -> list[tuple[Row, Row | None]]:
         """What has changed since the last commit."""
-        rows, committed = self._rows, self._committed
-        return [((TABLE, *key), rows.get(key)) for key in committed | rows if rows.get(key) != committed.get(key)]
+        rows = self._rows
+        return [((TABLE, *key), rows.get(key)) for key, row in self._committed.items() if rows.get(key) != row]
 
     def commit(self) -> None:
         """The changes are on disk."""
-        self._committed = self._rows.copy()
+        self._committed.clear()
+        self._unsaved_at_commit.clear()
 
     def roll_back(self) -> None:
         """The changes were not written."""
-        self._rows = self._committed.copy()
-        self._over_rate = sum(key[1] == _RATE for key in self._rows)
+        for key, row in self._committed.items():
+            self._put(key, row)
+        before = {**self._unsaved, **self._unsaved_at_commit}
+        self._unsaved = OrderedDict((key, held) for key, held in before.items() if held)
+        self.commit()
 
-    def _count(self, key: Row, event: Event, topic: str) -> None:
-        events, size_bytes, _ = self._rows.get(key, (0, 0, ""))
-        self._rows[key] = (events + 1, size_bytes + len(event.payload), topic)
+    def _take_unsaved(self, stream: str, key: bytes) -> None:
+        self._unsaved_at_commit.setdefault((stream, key), self._unsaved.pop((stream, key), None))
+
+    def _late_marks(self, stream: str) -> list[list[int]]:
+        marks: list[list[int]] = json.loads(self._rows.get((stream, _LATE, ""), _NOTHING)[2] or "[]")
+        return marks
+
+    def _count_loss(self, cause: str, event: Event) -> None:
+        key, topic = (event.stream, cause, event.device[:_NAME_LENGTH_MAX]), event.topic[:_NAME_LENGTH_MAX]
+        if key not in self._rows and len(self._losses) >= DEVICES_MAX:
+            key, topic = (event.stream, cause, ""), ""
+        self._count(key, event, topic)
+
+    def _count(self, key: Row, event: Event, topic: str, count: int = 1) -> None:
+        events, size_bytes, _ = self._rows.get(key, _NOTHING)
+        self._set(key, (events + count, size_bytes + count * len(event.payload), topic))
+
+    def _set(self, key: Row, row: Row | None) -> None:
+        if (before := self._rows.get(key)) != row:
+            self._committed.setdefault(key, before)
+            self._put(key, row)
+
+    def _put(self, key: Row, row: Row | None) -> None:
+        stream, cause, name = key
+        if row is None:
+            self._rows.pop(key, None)
+            self._losses.pop(key, None)
+            if cause == _HELD:
+                self._saved[stream].discard(name)
+        else:
+            self._rows[key] = row
+            if cause in _LOSSES:
+                self._losses[key] = None
+            elif cause == _HELD:
+                self._saved.setdefault(stream, set()).add(name)
+
+
+def _encode(event: Event) -> bytes:
+    facts = (event.device, event.topic, event.event_time_ms, event.receive_time_ms, event.packet_id, event.headers)
+    return json.dumps(facts, separators=(",", ":")).encode() + b"\n" + event.payload
+
+
+def _decode(stream: str, data: bytes) -> Event:
+    facts, _, payload = data.partition(b"\n")
+    device, topic, event_time_ms, receive_time_ms, packet_id, pairs = json.loads(facts)
+    headers = tuple([(name, text) for name, text in pairs or ()]) or None
+    return Event(stream, device, topic, event_time_ms, receive_time_ms, payload, packet_id, headers)

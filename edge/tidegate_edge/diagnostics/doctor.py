@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from tidegate_edge.agent import Agent
 from tidegate_edge.configuration.accounts import CentralAccounts, StoredAccounts
+from tidegate_edge.devices.policy_check import PolicyReport
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.observability.metric import Readiness, Reading
@@ -34,6 +35,7 @@ class EdgeState:
     settings: EdgeSettings
     settings_version: int
     settings_trouble: str
+    policy: PolicyReport
     accounts: StoredAccounts
     readiness: Readiness
     readings: Sequence[Reading]
@@ -66,6 +68,7 @@ class RemoteDoctor:
                     settings=settings,
                     settings_version=agent.settings_version,
                     settings_trouble=agent.settings_trouble,
+                    policy=PolicyReport() if agent.running is None else agent.running.store.policy_report(),
                     accounts=accounts.stored,
                     readiness=await metrics.readiness(),
                     readings=await metrics.read(),

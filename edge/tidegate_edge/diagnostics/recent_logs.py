@@ -90,8 +90,8 @@ class RecentLogs(logging.Handler):
         """Return the requested lines, the oldest first."""
         with self._lock:
             lines = [line for _, line in sorted((*self._lines[0], *self._lines[1]))]
-        wanted = [line for line in lines if line["level"] in LEVELS[LEVELS.index(request.level) :]]
-        return Diagnostics.fitting(wanted[-request.lines :])
+        requested = [line for line in lines if line["level"] in LEVELS[LEVELS.index(request.level) :]]
+        return Diagnostics.fitting(requested[-request.lines :])
 
     async def answer(self, command: Command) -> bytes:
         """Answer a request.

@@ -20,7 +20,7 @@ from tidegate_runtime.files import replace_file
 from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.errors import ConfigError
 
-WANTED_NAME: Final = "wanted-settings.json"
+DESIRED_NAME: Final = "wanted-settings.json"
 """The file of the desired configuration, which is beside the log. In a backup, it is the `meta` row with this name."""
 
 
@@ -57,7 +57,7 @@ def back_up(data_dir: Path, target: Path) -> Backup:
             source.backup(copy)
             copy.execute("PRAGMA journal_mode = DELETE")  # one file, which can be read on a read-only medium
             with suppress(FileNotFoundError), copy:
-                copy.execute("REPLACE INTO meta VALUES (?, ?)", (WANTED_NAME, (data_dir / WANTED_NAME).read_bytes()))
+                copy.execute("REPLACE INTO meta VALUES (?, ?)", (DESIRED_NAME, (data_dir / DESIRED_NAME).read_bytes()))
         backup = _examine(partial, path)
         sync(partial)
         partial.replace(target)
@@ -94,14 +94,14 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool
             with closing(read_only(source)) as original, closing(sqlite3.connect(partial)) as copy:
                 original.backup(copy)
                 with copy:
-                    wanted = copy.execute("SELECT value FROM meta WHERE key = ?", (WANTED_NAME,)).fetchone()
-                    copy.execute("DELETE FROM meta WHERE key = ?", (WANTED_NAME,))
+                    requested = copy.execute("SELECT value FROM meta WHERE key = ?", (DESIRED_NAME,)).fetchone()
+                    copy.execute("DELETE FROM meta WHERE key = ?", (DESIRED_NAME,))
                     if resend:
                         disown_epochs(copy)
             files = [partial, lock.path]
-            if wanted is not None and not (data_dir / WANTED_NAME).exists():
-                replace_file(data_dir / WANTED_NAME, wanted[0], mode=0o600)
-                files.append(data_dir / WANTED_NAME)
+            if requested is not None and not (data_dir / DESIRED_NAME).exists():
+                replace_file(data_dir / DESIRED_NAME, requested[0], mode=0o600)
+                files.append(data_dir / DESIRED_NAME)
             if os.geteuid() == 0:  # the edge runs as whoever owns its directory
                 owner = data_dir.stat()
                 for made in files:

@@ -71,17 +71,48 @@ def span_of(spans: Sequence[ClockSpan], stream: str, sequence: int, clock_ms: in
     return None
 
 
-def corrected(spans: Sequence[ClockSpan], stream: str, rows: Rows, body_bytes_max: int = runs.UNLIMITED) -> Rows:
-    """Return the events with their spans' corrections. An event that would grow too large to be sent is left alone."""
+class Doubt(NamedTuple):
+    """The edge's clock and the bridge's disagree, and neither is trusted."""
+
+    boot_id: str
+    bridge_ahead_ms: int
+    """The bridge's clock minus the steady clock."""
+
+    def offset_ms(self, span: ClockSpan) -> int | None:
+        """How far the span's clock was ahead of the bridge's, if its times are in doubt even with their correction."""
+        if span.boot_id != self.boot_id or span.correction_ms == 0:
+            return None
+        offset_ms = span.wall_ahead_ms - self.bridge_ahead_ms
+        return offset_ms if abs(offset_ms + (span.correction_ms or 0)) > CLOCK_OFFSET_MS_MAX else None
+
+
+def corrected(
+    spans: Sequence[ClockSpan],
+    stream: str,
+    rows: Rows,
+    body_bytes_max: int = runs.UNLIMITED,
+    doubt: Doubt | None = None,
+) -> Rows:
+    """Return the events with their spans' corrections, or marked as doubtful.
+
+    An event that would grow too large to be sent is left alone.
+    """
     times_ms, bodies = list(rows.event_times_ms), list(rows.bodies)
     for at, sequence in enumerate(rows.sequences):
         times = Times(bodies[at])
-        index = span_of(spans, stream, sequence, times.clock_ms)
-        correction_ms = None if index is None else spans[index].correction_ms
-        if correction_ms and correction_ms != times.correction_ms:
+        if (index := span_of(spans, stream, sequence, times.clock_ms)) is None:
+            continue
+        correction_ms = spans[index].correction_ms
+        if doubt and (offset_ms := doubt.offset_ms(spans[index])):
+            if times.has_mark and not times.correction_ms:
+                continue
+            time_ms, body = times.doubted(times_ms[at], offset_ms)
+        elif correction_ms and correction_ms != times.correction_ms:
             time_ms, body = times.corrected(times_ms[at], correction_ms)
-            if len(body) <= body_bytes_max:
-                times_ms[at], bodies[at] = time_ms, body
+        else:
+            continue
+        if len(body) <= body_bytes_max:
+            times_ms[at], bodies[at] = time_ms, body
     return rows if bodies == rows.bodies else Rows(rows.sequences, times_ms, rows.packet_ids, bodies)
 
 
@@ -116,6 +147,7 @@ class CorrectTimes(Change[tuple[int, bool]]):
     batch_bytes_max: int
     has_space: Callable[[], bool]
     """On a full disk the events are sent as they are, because only delivering them frees space."""
+    doubt: Doubt | None = None
 
     def apply(self, transaction: Transaction) -> tuple[int, bool]:
         """Return the last sequence that was checked, and whether later events may need a correction too."""
@@ -125,7 +157,7 @@ class CorrectTimes(Change[tuple[int, bool]]):
         if not rows:
             return first - 1, True
         last = rows.sequences[-1]
-        new_rows = corrected(spans, self.stream, rows, self.batch_bytes_max - _BATCH_OVERHEAD_BYTES)
+        new_rows = corrected(spans, self.stream, rows, self.batch_bytes_max - _BATCH_OVERHEAD_BYTES, self.doubt)
         if new_rows is not rows and self.has_space():
             stream = transaction.stream(self.stream)
             transaction.remove(stream, rows.sequences[0], last, but=new_rows)

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tidegate_edge.errors import BatchSetConflict, EventLogFailed
 from tidegate_edge.event_log.backlog_clock import BacklogClock
@@ -20,6 +20,7 @@ from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.event import EventEncoder, Incoming
 from tidegate_edge.event_log.procedures import Procedures
 from tidegate_edge.event_log.retention import Retention
+from tidegate_edge.event_log.room import Blocked, Room
 from tidegate_edge.event_log.schema import used_bytes
 from tidegate_edge.event_log.space import Reserve, free_bytes, is_out_of_space
 from tidegate_edge.event_log.state import LogLimits, LogState
@@ -55,8 +56,6 @@ _PLENTY_S: Final = 0.25
 """While the disk has plenty of free space, it is not checked again for this long."""
 
 _TRUNCATE_WAL: Final = "PRAGMA wal_checkpoint(TRUNCATE)"
-
-Blocked = Literal["", "backlog_full", "disk_full"]
 
 
 class DiskFull(Exception):  # noqa: N818  # a state
@@ -98,6 +97,7 @@ class Committer:
     ) -> None:
         self.state = state
         self.limits = limits
+        self.room = Room(limits, state.streams)
         self.backlog_clock = BacklogClock(connection, state)
         self.estimated_bytes = 0
         """The estimated bytes written since the log was opened, for kernels that do not count them."""
@@ -148,6 +148,9 @@ class Committer:
         """
         try:
             has_space = bool(groups) and self._has_space()
+            if groups and not self.room.is_uniform:
+                draft = None if self.room.note_disk(self.state, has_space=has_space) else draft
+                has_space = True
             if draft is None or (groups and not has_space):
                 draft = None
                 self._connection.execute("BEGIN IMMEDIATE")
@@ -165,7 +168,7 @@ class Committer:
         self.estimated_bytes += _COMMIT_BYTES + 2 * transaction.spilled_bytes
         if changes or self.estimated_bytes - self._looked_at_bytes >= _LOOK_BYTES:
             self._look_at_wal()
-        self._is_shrunk &= not has_space
+        self._is_shrunk &= not has_space or self.room.disk_bytes_max is not None
         return committed
 
     def needs_maintenance(self, *, is_idle: bool) -> bool:
@@ -210,6 +213,20 @@ class Committer:
         if self.state.free_bytes >= _DRAINED_BYTES and self._reserve.release():
             self.shrink()
 
+    def check_disk(self) -> None:
+        """Check whether a disk that was short of space has enough again.
+
+        Streams that drop reuse the file's free pages. Without such events, the file gives them back.
+
+        Raises:
+            EventLogFailed: the log can't be used any more.
+        """
+        is_reused = any(one.unbatched and self.limits.drops(one.name) for one in self.state.streams.values())
+        if not is_reused and (self.state.free_bytes >= _DRAINED_BYTES or not self._is_shrunk):
+            self.shrink()
+        with self._if_possible():
+            self.room.note_disk(self.state, has_space=self._has_space())
+
     def make_space(self) -> bool:
         """After `DiskFull`, release the reserve and use its space to empty the write-ahead log.
 
@@ -221,7 +238,7 @@ class Committer:
         Raises:
             EventLogFailed: the log can't be used any more.
         """
-        was_held = self._reserve.release()
+        was_held, self._has_space_until_s = self._reserve.release(), 0.0
         with self._if_possible():
             self._connection.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
         return was_held
@@ -242,7 +259,7 @@ class Committer:
             self.backlog_clock.note(transaction, appends=bool(groups), is_last=is_last)
         appended, retention = 0, Retention(transaction, self.backlog_clock)
         for events, note, _ in groups:
-            if events and not (has_space and retention.make_room(events)):
+            if events and not (has_space and retention.make_room(events, self.room)):
                 blocked = "backlog_full" if has_space else "disk_full"
                 break
             transaction.append(events)
@@ -274,7 +291,7 @@ class Committer:
             return
         state.file_bytes, state.free_bytes = state.file_bytes + grown_bytes, max(0, state.free_bytes - grown_bytes)
         self._unmeasured_bytes += grown_bytes
-        is_near_limit = state.used_bytes + 4 * _UNMEASURED_BYTES_MAX >= self.limits.backlog_bytes_max
+        is_near_limit = state.used_bytes + 4 * _UNMEASURED_BYTES_MAX >= self.room.bytes_max
         if draft.has_swept or is_near_limit or self._unmeasured_bytes >= _UNMEASURED_BYTES_MAX:
             with self._if_possible():
                 state.file_bytes, state.free_bytes = used_bytes(self._connection, state.page_bytes)

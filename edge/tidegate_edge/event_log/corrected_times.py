@@ -22,7 +22,7 @@ _CORRECTED: Final = _field(HEADER_CORRECTED)
 class Times:
     """The headers of one record body that say when the edge received the event."""
 
-    __slots__ = ("_body", "_count_at", "_end", "_has_mark", "_received_at", "clock_ms", "correction_ms")
+    __slots__ = ("_body", "_count_at", "_end", "_received_at", "clock_ms", "correction_ms", "has_mark")
 
     def __init__(self, body: bytes) -> None:
         self._body = body
@@ -37,8 +37,8 @@ class Times:
         """What the edge's wall clock showed, before any correction."""
         self.correction_ms = 0
         is_corrected = body.startswith(_CORRECTED, self._end)
-        self._has_mark = is_corrected or body.startswith(_CLOCK, self._end)
-        if self._has_mark:
+        self.has_mark = is_corrected or body.startswith(_CLOCK, self._end)
+        if self.has_mark:
             size, start = decode_varint(body, sum(decode_varint(body, self._end)))
             self._end = start + size
             digits = body[start : self._end]
@@ -48,15 +48,21 @@ class Times:
 
     def corrected(self, event_time_ms: int, correction_ms: int) -> tuple[int, bytes]:
         """Return the event time and the body with this correction. A time that the device gave stays as it is."""
+        return self._rewritten(event_time_ms, correction_ms, _CORRECTED + _field(str(correction_ms)))
+
+    def doubted(self, event_time_ms: int, ahead_ms: int) -> tuple[int, bytes]:
+        """Return the event time and the body without any correction, and with the header `edge-clock`."""
+        return self._rewritten(event_time_ms, 0, _CLOCK + _field(str(ahead_ms)))
+
+    def _rewritten(self, event_time_ms: int, correction_ms: int, mark: bytes) -> tuple[int, bytes]:
         body, received_ms = self._body, self.clock_ms + correction_ms
         count, headers_at = decode_varint(body, self._count_at)
         parts = (
             body[: self._count_at],
-            encode_varint(count + (not self._has_mark)),
+            encode_varint(count + (not self.has_mark)),
             body[headers_at : self._received_at],
             _field(str(received_ms)),
-            _CORRECTED,
-            _field(str(correction_ms)),
+            mark,
             body[self._end :],
         )
         is_edges_time = event_time_ms == self.clock_ms + self.correction_ms

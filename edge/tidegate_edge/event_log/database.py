@@ -15,6 +15,7 @@ from urllib.parse import quote
 import aiosqlite
 
 from tidegate_edge.errors import EventLogClosed
+from tidegate_runtime.tasks import spawn_awaited
 
 BUSY_TIMEOUT_S: Final = 1.0
 """How long a transaction waits for another process's lock, before the writer says so in the log and tries again."""
@@ -94,7 +95,7 @@ class Database:
 
     async def close(self) -> None:
         """End the connection and its thread, which would otherwise keep the process from ending."""
-        self._closing = self._closing or asyncio.create_task(self._close())
+        self._closing = self._closing or spawn_awaited(self._close())
         await asyncio.shield(self._closing)
 
     async def _close(self) -> None:

@@ -13,7 +13,14 @@ from typing import Final, NamedTuple
 
 from tidegate_wire.columns import cut_evenly, distinct, look_up
 from tidegate_wire.records.varint import SMALL_VARINTS, decode_varint, encode_varint
-from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC, partition_for
+from tidegate_wire.uplink.event import (
+    HEADER_CLOCK,
+    HEADER_EDGE,
+    HEADER_RECEIVED,
+    HEADER_SEQUENCE,
+    HEADER_TOPIC,
+    partition_for,
+)
 
 RUN_BYTES: Final = 32 * 1024
 """The most bytes of bodies in a run, unless a single one is larger.
@@ -26,6 +33,7 @@ INDEX_BYTES: Final = 14
 """The bytes that a run of records takes in addition to its bodies: a fixed part, and a part for each record."""
 _FIELDS_BEFORE_SEQUENCE: Final = 5
 """After the count of headers: the names and values of `edge` and `topic`, and the name `sequence`."""
+_RECEIVED_NAME: Final = encode_varint(len(HEADER_RECEIVED)) + HEADER_RECEIVED.encode()
 _THREE_DIGITS: Final = [b"%03d" % number for number in range(1000)]
 
 TEMPLATES_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -60,6 +68,12 @@ class Event(NamedTuple):
     def packet_ids(self) -> tuple[int]:
         """The packet id as a sequence, for the same interface as `EventBurst`."""
         return (self.packet_id,)
+
+    def with_clock(self, clock: str) -> Event:
+        """Return the event with the header `edge-clock`, unless the value is empty or the event has that header."""
+        if not clock or (self.headers and self.headers[0][0] == HEADER_CLOCK):
+            return self
+        return self._replace(headers=((HEADER_CLOCK, clock), *(self.headers or ())))
 
 
 class EventBurst(NamedTuple):
@@ -323,7 +337,8 @@ def _texts(*texts: str) -> bytes:
 
 @lru_cache(1)
 def _received(time_ms: int) -> bytes:
-    return _texts(HEADER_RECEIVED, str(time_ms))
+    digits = b"%d" % time_ms
+    return _RECEIVED_NAME + SMALL_VARINTS[len(digits)] + digits
 
 
 def _decimals(sequences: range) -> Iterator[tuple[bytes, list[bytes]]]:

@@ -17,23 +17,24 @@ from tidegate_edge.event_log import runs
 from tidegate_edge.event_log.backlog_clock import JUMP_MS_MIN
 from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.event_log.changes import Change
-from tidegate_edge.event_log.clock_repair import CorrectTimes, NoteTrueTime, TrueTime, span_of
-from tidegate_edge.event_log.committer import Blocked, Committer, Group, failure
+from tidegate_edge.event_log.clock_repair import CorrectTimes, Doubt, NoteTrueTime, TrueTime, span_of
+from tidegate_edge.event_log.committer import Committer, Group, failure
 from tidegate_edge.event_log.corrected_times import Times
 from tidegate_edge.event_log.database import Database
 from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, prepare_directory, suspect
 from tidegate_edge.event_log.retention import DropExpired
+from tidegate_edge.event_log.room import HINTS, Blocked
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
 from tidegate_edge.event_log.wear import Wear
 from tidegate_edge.event_log.writer import Writer
 from tidegate_runtime.private_files import create_private_file
-from tidegate_wire.uplink.event import HEADER_CLOCK, LOSS_STREAM
+from tidegate_wire.uplink.event import CLOCK_UNSET, LOSS_STREAM
 
 EXPIRY_PAUSE_S_MAX: Final = 600.0
 _LOSS_HINT: Final = "the stream tidegate.losses has the details; see docs/how-to/edge-disk.md"
 _STREAM_FULL_HINT: Final = (
-    "its publishers are paused until the uplink makes room; see the stream's backlog_bytes_max and when_full"
+    "its events are not acknowledged until the uplink makes room; see the stream's backlog_bytes_max and when_full"
 )
 
 T = TypeVar("T")
@@ -59,12 +60,19 @@ class EventLog:
         """Returns the value of the header `edge-clock` for appended events, or an empty value for no header."""
         self.true_time: Callable[[], TrueTime | None] | None = None
         """Returns what is known of the true time. Without it, no times are corrected."""
+        self.oldest_late_ms: Callable[[str], int | None] = lambda _stream: None
+        """Returns the earliest receive time of a stream's undelivered events that are appended late, if it has any."""
         self._corrected: dict[str, tuple[int, bool]] = {}
         """By stream, the last result of `CorrectTimes`."""
+        self._doubted_before: dict[str, int] = {}
+        """While there is `doubt`, each stream's next sequence when it arose. Later events are marked as they arrive."""
         self._backlog_clock = committer.backlog_clock
         self._appending_ms: list[int] = []  # receive times of the groups that are not committed yet
         self.refusing: frozenset[str] = frozenset()
-        """The streams that are at their own limit and do not drop. The caller has to hold their events back."""
+        """The streams that have no room and do not drop. The caller has to hold their events back."""
+        self._room = committer.room
+        self._refused: dict[str, Blocked] = {}
+        """Those of them that are refused because the whole log or the disk is full."""
         self._limits = limits = committer.limits
         self._refuses_at = {
             name: policy.backlog_bytes_max
@@ -130,7 +138,7 @@ class EventLog:
         """
         if clock := self.clock():
             singly = [event for one in events for event in (one.one_by_one() if isinstance(one, EventBurst) else [one])]
-            events = [event._replace(headers=((HEADER_CLOCK, clock), *(event.headers or ()))) for event in singly]
+            events = [event.with_clock(clock) for event in singly]
         received_ms = [one.event_time_ms if isinstance(one, EventBurst) else one.receive_time_ms for one in events[:1]]
         self._appending_ms += received_ms
         try:
@@ -149,7 +157,11 @@ class EventLog:
         now_ms = time.time_ns() // 1_000_000
         stored_ms = min([now_ms, *self._appending_ms])
         oldest = await self._oldest_arrivals()
-        return stored_ms, {name: self._earliest_time_ms(name, *one, now_ms) for name, one in oldest.items()}
+        times_ms = {name: self._earliest_time_ms(name, *one, now_ms) for name, one in oldest.items()}
+        for name in self.stats.streams:
+            if (late_ms := self.oldest_late_ms(name)) is not None:
+                times_ms[name] = min(late_ms, times_ms.get(name, late_ms))
+        return stored_ms, times_ms
 
     def _earliest_time_ms(self, stream: str, sequence: int, clock_ms: int, now_ms: int) -> int:
         """The steady clock, or a correction, gives an earlier time if the wall clock was ahead when the event came."""
@@ -180,6 +192,13 @@ class EventLog:
                 self._corrected.clear()
                 log.info("event_log.clock_repaired", corrections_ms=corrections_ms)
 
+    def doubt(self) -> Doubt | None:
+        """Return the bridge's clock while it disagrees with the edge's, and the true time is unknown."""
+        header, clock = self.clock(), self._backlog_clock
+        if header in {"", CLOCK_UNSET} or (self.true_time is not None and self.true_time() is not None):
+            return None
+        return Doubt(clock.boot_id, clock.wall_ahead_ms() - int(header))
+
     async def correct_times(self, stream: str, size_bytes: int, batch_bytes_max: int) -> int | None:
         """Correct the times of about `size_bytes` of events. Call it before building each batch of the stream.
 
@@ -190,13 +209,18 @@ class EventLog:
             EventLogClosed: it is closed.
         """
         await self.note_true_time()
-        if self.true_time is None or not any(span.correction_ms for span in self.stats.clock_spans):
+        if bool(doubt := self.doubt()) != bool(self._doubted_before):
+            self._doubted_before = {name: one.next_sequence for name, one in self.stats.streams.items() if doubt}
+            self._corrected.clear()
+        if not doubt and (self.true_time is None or not any(span.correction_ms for span in self.stats.clock_spans)):
             return None
         last, has_more = self._corrected.get(stream, (0, True))
-        if not has_more or self.out_of_space:
+        has_more = has_more and any(span.correction_ms for span in self.stats.clock_spans)
+        is_doubted = self.stats.streams[stream].first_unbatched < self._doubted_before.get(stream, 0)
+        if not (has_more or is_doubted) or self.out_of_space:
             return None
         if not await self.read(stream, self.stats.streams[stream].first_unbatched, last, len, rows_max=1, bytes_max=1):
-            change = CorrectTimes(stream, size_bytes, batch_bytes_max, has_space=lambda: not self.out_of_space)
+            change = CorrectTimes(stream, size_bytes, batch_bytes_max, lambda: not self.out_of_space, doubt)
             last, _ = self._corrected[stream] = await self.change(change)
         return last
 
@@ -329,6 +353,11 @@ class EventLog:
         return self._writer.blocked
 
     @property
+    def full(self) -> Blocked:
+        """Why appends wait or the lower priorities are refused, or an empty string."""
+        return self._writer.blocked or max(self._refused.values(), default="")
+
+    @property
     def out_of_space(self) -> bool:
         """Whether changes must wait too, because the disk is full and the reserve is used up."""
         return self._writer.out_of_space
@@ -370,7 +399,13 @@ class EventLog:
         for name in refusing - self._warned:
             log.error("event_log.stream_full", stream=name, hint=_STREAM_FULL_HINT)
         self._warned = {name for name in self._warned | refusing if streams[name].events}
-        self.refusing = refusing
+        before, self._refused = self._refused, self._room.refused(self.stats)
+        if self._refused.keys() - before.keys():
+            cause = max(self._refused.values())
+            log.error("event_log.appends_wait", cause=cause, streams=sorted(self._refused), hint=HINTS[cause])
+        elif before and not self._refused:
+            log.info("event_log.appends_resume")
+        self.refusing = refusing.union(self._refused)
 
     def _warn_of_losses(self, stats: LogStats) -> None:
         """Log the first loss for each reason, and again whenever its count has doubled."""
@@ -382,7 +417,7 @@ class EventLog:
         if stats.losses != self.stats.losses:
             self._warn_of_losses(stats)
         self.stats = stats
-        if self._refuses_at:
+        if self._refuses_at or not self._room.is_uniform:
             self._note_refusing()
         for listener in self._listeners:
             listener(stats)

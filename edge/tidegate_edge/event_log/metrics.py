@@ -80,8 +80,8 @@ METRICS: Final = (
 )
 
 _BLOCKED: Final = {
-    "backlog_full": "the event log accepts no events: it is at backlog_bytes_max or backlog_events_max",
-    "disk_full": "the event log accepts no events: the disk has less than disk_free_bytes_min left",
+    "backlog_full": "the event log refuses events: it is at backlog_bytes_max or backlog_events_max",
+    "disk_full": "the event log refuses events: the disk has less than disk_free_bytes_min left",
 }
 
 
@@ -101,7 +101,7 @@ def missing(log: EventLog) -> tuple[str, ...]:
     """Why the log takes no events, for `/readyz`."""
     if log.failure is not None:
         return (f"the event log failed: {log.failure}",)
-    return (_BLOCKED[log.blocked],) if log.blocked else ()
+    return (_BLOCKED[log.full],) if log.full else ()
 
 
 async def _oldest_age_s(log: EventLog) -> float | None:
@@ -134,5 +134,5 @@ def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:
         DISK_WRITE_RATE.of(wear.bytes_per_day),
         DISK_WRITE_BUDGET.of(wear.budget_bytes_per_day),
         COMMIT_INTERVAL.of(wear.commit_interval_ms / 1000),
-        TAKES_EVENTS.of(log.failure is None and not log.blocked),
+        TAKES_EVENTS.of(log.failure is None and not log.full),
     ]

@@ -123,7 +123,7 @@ def open_log(
     _with_reserve(lambda: _prepare(connection, edge, streams), path, limits)
     committer = Committer(connection, path, edge, begin_epochs(connection, edge, _load(connection)), limits)
     for stream in committer.state.streams.values():
-        if limits.policy(stream.name).backlog_bytes_max is None:
+        if not committer.room.needs_size(stream.name):
             stream.stored_bytes = None
         elif stream.stored_bytes is None:
             stream.stored_bytes = runs.stored_bytes(connection, stream, 0)

@@ -1,8 +1,8 @@
 """Applies the limits of the event log and of its streams: decides whether events fit, and which old ones to drop.
 
 A full log drops from the streams with the lowest priority, and among those the oldest events. It never drops for the
-sake of a stream with a lower priority. Only events that are in no batch can be dropped: the core may have the others.
-Every dropped range gets a loss record in the same transaction.
+sake of a stream with a lower priority (see `room`). Only events that are in no batch can be dropped, because the core
+may have the others. Every dropped range gets a loss record in the same transaction.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.corrected_times import Times
 from tidegate_edge.event_log.event import INDEX_BYTES, NO_ROWS, RUN_BYTES, Damage, Incoming, Rows
+from tidegate_edge.event_log.room import Room
 from tidegate_edge.event_log.sparkplug import Births, birth_topic
 from tidegate_edge.event_log.state import LossReason, StreamState
 from tidegate_edge.event_log.transaction import Transaction
@@ -70,11 +71,15 @@ class _Limit(NamedTuple):
     unsent: Callable[[], int]
     """How much of the usage is events that are in no batch, not counting loss records."""
     reason: str = _FULL
+    share: int = 0
+    """What the priority that is dropped from has for itself."""
+    own: Callable[[], int] = lambda: runs.UNLIMITED
+    """The usage of that priority."""
 
     def excess(self) -> int:
         """How much has to be dropped; negative if nothing has."""
         over = self.used() - self.size
-        return over if over < 0 else min(over, self.unsent() - self.size // _RESERVED_PART)
+        return over if over < 0 else min(over, self.unsent() - self.size // _RESERVED_PART, self.own() - self.share)
 
 
 class _Position(NamedTuple):
@@ -144,11 +149,11 @@ class Retention:
         self._clock = clock
         self._now_ms = clock.now_ms()
 
-    def make_room(self, events: Sequence[Incoming]) -> bool:
+    def make_room(self, events: Sequence[Incoming], room: Room) -> bool:
         """Drop what the policies allow for a group. Returns whether the group may be appended.
 
-        A stream that refuses at its own limit does not hold the group back, because other streams share the group.
-        The broker pauses the publishers of that stream instead (`EventLog.refusing`).
+        Unless `room.is_uniform`, a stream that refuses does not hold the group back, because other streams share the
+        group. The broker holds back that stream's events instead (`EventLog.refusing`).
         """
         transaction = self._transaction
         limits = transaction.limits
@@ -157,18 +162,18 @@ class Retention:
             if size_bytes is not None and limits.drops(name) and self._stream_bytes(name) >= size_bytes:
                 self._drop_overdue([name])
                 self._shrink(self._stream_limit(name, size_bytes), [name], is_last_resort=True)
-        if not self._is_full():
+        if not self._is_full(room):
             return True
         transaction.free(at_once=True)
         self._drop_overdue(limits.policies)
         arriving = {event.stream for event in events}
         priority_max = max((limits.policy(name).priority for name in arriving), default=PRIORITY_MAX)
         classes = self._droppable(priority_max)
-        for limit in self._log_limits():
+        for limit in self._log_limits(room):
             for names in classes:
-                if not self._shrink(limit, names, is_last_resort=names is classes[-1]):
+                if not self._shrink(self._limit_of(limit, room, names[0]), names, is_last_resort=names is classes[-1]):
                     break
-        return all(map(limits.drops, arriving)) or not self._is_full()
+        return not (room.is_uniform and self._is_full(room))
 
     def drop_expired(self, name: str) -> bool:
         """Drop one step of the events that are older than their stream allows. Returns whether that was all of them."""
@@ -201,17 +206,17 @@ class Retention:
         return [[name for _, name in pairs] for priority, pairs in classes if priority <= priority_max]
 
     def _shrink(self, limit: _Limit, names: Sequence[str], *, is_last_resort: bool) -> bool:
-        """Drop the oldest events of these streams until the limit holds. Returns whether they did not suffice."""
+        """Drop the oldest events of these streams until the limit holds. Returns False if that takes more steps."""
         for _ in range(STEPS_MAX):
             if (excess := limit.excess()) < 0:
-                return False
+                return True
             drops = [_Drop(self._transaction, name) for name in names]
-            wanted, freed, freed_bytes = excess + limit.margin, 0, 0
+            requested, freed, freed_bytes = min(excess + limit.margin, limit.own() - limit.share // 2), 0, 0
             for drop, rows, at in heapq.merge(*(one.positions() for one in drops), key=self._age_ms, reverse=True):
                 bodies = drop.add(rows, at)
                 freed_bytes += _size_bytes(bodies)
                 freed = freed_bytes if limit.is_bytes else freed + len(bodies)
-                if freed >= wanted or freed_bytes >= STEP_BYTES:
+                if freed >= requested or freed_bytes >= STEP_BYTES:
                     break
             else:
                 # A trickle at a full log would otherwise get one loss record for each of its events.
@@ -228,16 +233,16 @@ class Retention:
 
     # Limits
 
-    def _is_full(self) -> bool:
+    def _is_full(self, room: Room) -> bool:
         state, limits = self._transaction.state, self._transaction.limits
         if limits.backlog_events_max is not None and state.events >= limits.backlog_events_max:
             return True
         # Without events the log is never full, or refused batches could block it for good.
-        return self._transaction.used_bytes() >= limits.backlog_bytes_max and state.events > 0
+        return self._transaction.used_bytes() >= room.bytes_max and state.events > 0
 
-    def _log_limits(self) -> Iterator[_Limit]:
+    def _log_limits(self, room: Room) -> Iterator[_Limit]:
         state, limits = self._transaction.state, self._transaction.limits
-        size_bytes = limits.backlog_bytes_max
+        size_bytes = room.bytes_max
         yield _Limit(
             size_bytes, True, self._margin_bytes(size_bytes), self._transaction.used_bytes, self._all_unsent_bytes
         )
@@ -247,6 +252,18 @@ class Retention:
             yield _Limit(
                 events, False, margin, lambda: state.events, lambda: sum(one.unbatched for one in self._unsent())
             )
+
+    def _limit_of(self, limit: _Limit, room: Room, stream: str) -> _Limit:
+        """Return a limit of the log as it applies to a stream's priority."""
+        if not (rank := room.rank(stream)):
+            return limit
+        share = room.share_bytes if limit.is_bytes else room.share_events
+
+        def own() -> int:
+            peers = room.peers(self._transaction.state, stream)
+            return sum(one.size_bytes if limit.is_bytes else one.events for one in peers)
+
+        return limit._replace(size=limit.size + rank * share, share=share, own=own)
 
     def _stream_limit(self, name: str, size_bytes: int) -> _Limit:
         used, unsent = partial(self._stream_bytes, name), partial(self._stream_unsent_bytes, name)

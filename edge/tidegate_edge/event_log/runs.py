@@ -59,8 +59,8 @@ def read(
             more = format1.read(connection, edge, stream.queue, first, end, rows_max=rows_max, bytes_max=bytes_max)
         else:
             end = stored_last
-            wanted = {"first": first, "last": end, "events": rows_max - len(rows), "size": bytes_max}
-            (data,) = connection.execute(_READ.format(stream.queue), wanted).fetchone()
+            requested = {"first": first, "last": end, "events": rows_max - len(rows), "size": bytes_max}
+            (data,) = connection.execute(_READ.format(stream.queue), requested).fetchone()
             more = unpack_runs(stream.name, data or b"", bytes_max + RUN_BYTES).between(first, end)
         rows += more
         bytes_max -= more.size_bytes

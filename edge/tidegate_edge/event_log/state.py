@@ -102,7 +102,7 @@ class StreamState:
     """The tables have rows that end above `swept`, up to here."""
     format1_last: int = 0
     stored_bytes: int | None = None
-    """The size of the stream's rows in the tables. It is only counted for a stream with a limit in bytes."""
+    """The size of the stream's rows in the tables. It is only counted where a limit depends on it."""
 
     @classmethod
     def of(cls, queue: int, name: str, text: str, crc: int) -> StreamState:
@@ -214,6 +214,8 @@ class LogStats:
     """The part of `lost_events` that was never in the log."""
     losses: Mapping[LossReason, int] = field(default_factory=lambda: dict.fromkeys(get_args(LossReason), 0))
     """The events that were lost since the log was opened, by cause."""
+    lost_through: Mapping[str, int] = field(default_factory=dict)
+    """The highest sequence that each stream has lost since the log was opened."""
     producer: HeldProducer | None = None
     """The producer id that was taken last."""
     epochs: Mapping[str, tuple[Epoch, ...]] = field(default_factory=dict)

@@ -128,6 +128,8 @@ class Transaction:
         self.append([Event(LOSS_STREAM, edge, LOSS_TOPIC, self.now_ms, self.now_ms, payload, 0, None)])
         state.losses = {**state.losses, why: state.losses.get(why, 0) + count}
         state.lost_events += count
+        if last > state.lost_through.get(stream, 0):
+            state.lost_through = {**state.lost_through, stream: last}
         if not first:
             state.unstored_events += count
         counts = (state.lost_events, state.unstored_events)

@@ -78,6 +78,8 @@ class WearBudget:
     @property
     def count_interval_s(self) -> float:
         """How long `wrote` may wait: no longer than the credit is sure to last."""
+        if not self._bytes_per_day:
+            return COUNT_INTERVAL_S_MAX
         return min(COUNT_INTERVAL_S_MAX, max(COUNT_INTERVAL_S_MIN, self._credit_bytes / BURST_BYTES_PER_S_MAX))
 
     def wrote(self, now_s: float, size_bytes: int) -> None:
@@ -91,15 +93,16 @@ class WearBudget:
 
     def stored(self, senders: Iterable[tuple[str, int]]) -> None:
         """Record a stored group. Each part gives its device, and how many of its events await an acknowledgement."""
-        waiting: dict[str, int] = {}
+        self._is_device_behind = False
         if self._credit_bytes < 0:
+            waiting: dict[str, int] = {}
             for device, count in senders:
                 waiting[device] = waiting.get(device, 0) + count
-        self._is_device_behind = max(waiting.values(), default=0) >= DEVICE_WINDOW_MIN
+            self._is_device_behind = max(waiting.values(), default=0) >= DEVICE_WINDOW_MIN
 
     def gather_s(self, now_s: float) -> float:
         """How long to batch a group that begins now."""
-        debt = 0.0 if self._is_device_behind else -self._credit(now_s)
+        debt = 0.0 if self._credit_bytes >= 0 or self._is_device_behind else -self._credit(now_s)
         self._interval_s = min(self._interval_s_max, debt / self._bytes_per_s) if debt > 0 else 0.0
         return self._interval_s
 

@@ -19,8 +19,9 @@ import structlog
 from tidegate_edge.errors import EventLogClosed, EventLogFailed
 from tidegate_edge.event_log.backlog_clock import SAVE_INTERVAL_MS
 from tidegate_edge.event_log.changes import Change, Flush
-from tidegate_edge.event_log.committer import Blocked, Committed, Committer, DiskFull, Group, Locked
+from tidegate_edge.event_log.committer import Committed, Committer, DiskFull, Group, Locked
 from tidegate_edge.event_log.database import Database, resolve
+from tidegate_edge.event_log.room import HINTS, Blocked
 from tidegate_edge.event_log.space import written_bytes
 from tidegate_edge.event_log.state import CommitStats, LogStats
 from tidegate_edge.event_log.wear import WearBudget
@@ -34,6 +35,9 @@ They take about 100 ms, which bounds the uplink's wait.
 RETRY_FIRST_S: Final = 0.1
 RETRY_MAX_S: Final = 5.0
 """How long appends wait, at first and at most, before the log checks again for free space."""
+
+DISK_CHECK_S: Final = 1.0
+"""While streams are refused for lack of disk space, the log checks this often whether there is enough again."""
 
 MAINTENANCE_PAUSE_S: Final = 0.05
 """How long the writer must be idle before it vacuums, and the pause between two vacuum steps."""
@@ -115,6 +119,7 @@ class Writer:
         self._blocked: Blocked = ""
         self._is_locked = False
         self._wal_is_pinned = False
+        self._disk_checked_s = 0.0
         self._retry_s = RETRY_FIRST_S
         self.turn = Turn(self._wake_soon)
         self._ended = asyncio.Event()
@@ -269,6 +274,12 @@ class Writer:
         is_retry = bool(self._blocked and self._groups)
         needs_maintenance = self._committer.needs_maintenance(is_idle=True)
         pause_s = self._retry_s if is_retry else MAINTENANCE_PAUSE_S if needs_maintenance else None
+        if self._committer.room.disk_bytes_max is not None and not is_retry:
+            pause_s = pause_s or DISK_CHECK_S
+            if self._loop.time() >= self._disk_checked_s + DISK_CHECK_S:
+                self._disk_checked_s = self._loop.time()
+                yield self._committer.check_disk
+                self._on_commit(self._committer.state)
         timer = None if pause_s is None else self._loop.call_later(pause_s, self._wake)
         if not self._is_woken:
             yield None
@@ -328,8 +339,7 @@ class Writer:
         if now_s - self._counted_s >= self.budget.count_interval_s:
             self.count_wear(now_s)
         if events:
-            incoming = (one for group in stored for one in group.events)
-            self.budget.stored((one.device, sum(map(bool, one.packet_ids))) for one in incoming)
+            self.budget.stored((one.device, sum(map(bool, one.packet_ids))) for group in stored for one in group.events)
 
     def count_wear(self, now_s: float) -> None:
         """Report to the write budget the bytes that were written since the last call."""
@@ -355,7 +365,10 @@ class Writer:
         if self._closing:
             return
         if not has_changes:
-            yield self._committer.shrink
+            if not self._committer.room.is_uniform and (yield self._committer.make_space):
+                log.warning("event_log.reserve_released")
+            else:
+                yield self._committer.shrink
             return
         if has_groups:
             groups, self._groups = self._groups, deque()
@@ -389,7 +402,7 @@ class Writer:
         if blocked == self._blocked:
             return
         if blocked:
-            log.error("event_log.appends_wait", cause=blocked, reason=reason, hint=_HINTS[blocked])
+            log.error("event_log.appends_wait", cause=blocked, reason=reason, hint=HINTS[blocked])
         else:
             log.info("event_log.appends_resume")
             self._retry_s = RETRY_FIRST_S
@@ -400,9 +413,3 @@ class Writer:
             resolve(done, None, error)
         self._groups.clear()
         self._changes.clear()
-
-
-_HINTS: Final = {
-    "backlog_full": "devices get no acknowledgements until the uplink frees space; see backlog_bytes_max and when_full",
-    "disk_full": "devices get no acknowledgement until there is space again; see disk_free_bytes_min",
-}

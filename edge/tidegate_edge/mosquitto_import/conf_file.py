@@ -85,9 +85,9 @@ class Line:
             report.add("warning", self, f"the path depends on where mosquitto was started; it was taken as {path}")
         return path
 
-    def error(self, wanted: str) -> ConfigError:
+    def error(self, requested: str) -> ConfigError:
         """The error for a value that can't be parsed."""
-        return ConfigError(f"{self} wants {wanted}, not {self.value[:60]!r}")
+        return ConfigError(f"{self} wants {requested}, not {self.value[:60]!r}")
 
 
 def read_lines(path: Path, report: Report) -> list[Line]:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import os
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +15,7 @@ from tidegate_edge.mosquitto_import.listeners import Table, convert_listener
 from tidegate_edge.mosquitto_import.report import Finding, Report
 from tidegate_edge.mosquitto_import.structure import find_listeners
 from tidegate_edge.mosquitto_import.validation import validate
-from tidegate_wire.errors import ConfigError
+from tidegate_runtime.toml_text import settings_lines
 
 _HEAD: Final = """\
 # Add these three, here or as options:
@@ -74,7 +73,12 @@ def convert(path: Path, *, version: Version | None = None, ignored: Collection[s
         if not line.is_handled:
             report_unhandled(line, report)
     validate({**settings, "listeners": further}, tables, version, report)
-    toml = _HEAD + "\n" + _toml(settings) + "".join(f"\n[[listeners]]\n{_toml(table)}" for table in further)
+    toml = (
+        _HEAD
+        + "\n"
+        + settings_lines(settings)
+        + "".join(f"\n[[listeners]]\n{settings_lines(table)}" for table in further)
+    )
     return Converted(toml, report.findings)
 
 
@@ -97,13 +101,3 @@ def _needs_unchecked_usernames(table: Table) -> bool:
     is_named_by_certificate = "require_certificate" in table and "use_identity_as_username" not in table
     uses_names = "acl_file" in table or "use_username_as_clientid" in table
     return uses_names and "password_file" not in table and not is_named_by_certificate
-
-
-def _toml(settings: Mapping[str, Any]) -> str:
-    """JSON's strings, numbers and lists are TOML too, except that TOML also wants DEL escaped."""
-    text = "".join(f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in settings.items())
-    try:
-        text.encode()
-    except UnicodeEncodeError as error:
-        raise ConfigError("a path is not UTF-8, so TOML can't hold it", hint="rename the directory") from error
-    return text.replace("\x7f", r"\u007f")

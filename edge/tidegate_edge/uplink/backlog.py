@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -28,6 +28,7 @@ from tidegate_edge.uplink.outputs import (
     TakeProducer,
 )
 from tidegate_edge.uplink.sender import SizeLimit
+from tidegate_runtime.tasks import spawn_awaited
 from tidegate_wire.identifiers import BatchSequence, EventSequence
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import Welcome
@@ -46,13 +47,15 @@ log = structlog.get_logger()
 class _EncodedAhead(NamedTuple):
     """A batch set that is encoded before the window asks for it."""
 
-    wanted: BuildBatchSet
+    requested: BuildBatchSet
     read_from: int
     encoding: asyncio.Task[EncodedBatchSet | TooLarge | None]
 
-    def fits(self, wanted: BuildBatchSet, first_unbatched: int) -> bool:
+    def fits(self, requested: BuildBatchSet, first_unbatched: int) -> bool:
         """Whether this batch set matches the request. `rows_max` is ignored, because it is only an estimate."""
-        return self.read_from == first_unbatched and self.wanted == replace(wanted, rows_max=self.wanted.rows_max)
+        return self.read_from == first_unbatched and self.requested == replace(
+            requested, rows_max=self.requested.rows_max
+        )
 
 
 class Backlog:
@@ -66,28 +69,28 @@ class Backlog:
         self._encoded: dict[int, bytes] = {}
         self._ahead: dict[str, _EncodedAhead] = {}
 
-    async def cut(self, wanted: BuildBatchSet, limit: SizeLimit) -> tuple[tuple[RecordedBatch, ...], int] | None:
+    async def cut(self, requested: BuildBatchSet, limit: SizeLimit) -> tuple[tuple[RecordedBatch, ...], int] | None:
         """Build and record a batch set.
 
         Return its batches and uncompressed size, or None if there is nothing to send.
         """
-        if not await self._log.drop_expired(wanted.stream):
+        if not await self._log.drop_expired(requested.stream):
             return None
-        ahead = self._ahead.pop(wanted.stream, None)
-        last = await self._log.correct_times(wanted.stream, wanted.target_bytes, wanted.batch_bytes_max)
-        async with self._log.cutting(wanted.stream):
-            state = self._log.stats.streams[wanted.stream]
-            if ahead is not None and last is None and ahead.fits(wanted, state.first_unbatched):
+        ahead = self._ahead.pop(requested.stream, None)
+        last = await self._log.correct_times(requested.stream, requested.target_bytes, requested.batch_bytes_max)
+        async with self._log.cutting(requested.stream):
+            state = self._log.stats.streams[requested.stream]
+            if ahead is not None and last is None and ahead.fits(requested, state.first_unbatched):
                 encoded = await ahead.encoding
             else:
-                encoded = await self._encode(wanted, state.first_unbatched, last)
+                encoded = await self._encode(requested, state.first_unbatched, last)
         try:
             if isinstance(encoded, EncodedBatchSet):
-                if last is None and _is_followed(wanted, encoded, state.unbatched):
-                    self._encode_ahead(wanted, encoded)
-                return await self._write_batch_set(wanted, state.first_unbatched, encoded), encoded.encoded_bytes
+                if last is None and _is_followed(requested, encoded, state.unbatched):
+                    self._encode_ahead(requested, encoded)
+                return await self._write_batch_set(requested, state.first_unbatched, encoded), encoded.encoded_bytes
             if isinstance(encoded, TooLarge):
-                await self._refuse_event(wanted, state.first_unbatched, encoded, limit)
+                await self._refuse_event(requested, state.first_unbatched, encoded, limit)
         except BatchSetConflict as conflict:
             log.info("uplink.cut_again", reason=str(conflict))
         return None
@@ -129,28 +132,29 @@ class Backlog:
         log.info("uplink.producer_taken", producer_id=take.producer_id, producer_epoch=take.producer_epoch)
 
     async def _encode(
-        self, wanted: BuildBatchSet, first: int, last: int | None = None
+        self, requested: BuildBatchSet, first: int, last: int | None = None
     ) -> EncodedBatchSet | TooLarge | None:
-        share = ROWS_PER_PARTITION_SHARE if wanted.by_device and wanted.partitions > 1 else 1
+        share = ROWS_PER_PARTITION_SHARE if requested.by_device and requested.partitions > 1 else 1
         return await self._log.read(
-            wanted.stream,
+            requested.stream,
             first,
             2**62 if last is None else last,
-            partial(self._encoder.cut, wanted),
-            rows_max=min(wanted.rows_max, BATCH_SET_ROWS_MAX) * share,
-            bytes_max=wanted.target_bytes * share,
+            partial(self._encoder.cut, requested),
+            rows_max=min(requested.rows_max, BATCH_SET_ROWS_MAX) * share,
+            bytes_max=requested.target_bytes * share,
         )
 
-    def _encode_ahead(self, wanted: BuildBatchSet, cut: EncodedBatchSet) -> None:
+    def _encode_ahead(self, requested: BuildBatchSet, cut: EncodedBatchSet) -> None:
         """Encode the next batch set while the current one is synced and sent."""
         bases = {
             one.partition: BatchSequence((one.base_sequence + one.record_count) & SEQUENCE_MAX) for one in cut.batches
         }
-        following, first = replace(wanted, base_sequences={**wanted.base_sequences, **bases}), cut.last_sequence + 1
-        encoding = asyncio.create_task(self._encode(following, first))
-        # The result may never be needed, and a failed log reports its error elsewhere.
-        encoding.add_done_callback(lambda task: task.cancelled() or task.exception())
-        self._ahead[wanted.stream] = _EncodedAhead(following, first, encoding)
+        following, first = (
+            replace(requested, base_sequences={**requested.base_sequences, **bases}),
+            cut.last_sequence + 1,
+        )
+        encoding = spawn_awaited(self._encode(following, first))
+        self._ahead[requested.stream] = _EncodedAhead(following, first, encoding)
 
     async def _encode_again(self, batch: RecordedBatch, records_max: int | None = None) -> bytes:
         record_batch = await self._log.read(
@@ -165,19 +169,19 @@ class Backlog:
         return record_batch
 
     async def _write_batch_set(
-        self, wanted: BuildBatchSet, read_from: EventSequence, encoded: EncodedBatchSet
+        self, requested: BuildBatchSet, read_from: EventSequence, encoded: EncodedBatchSet
     ) -> tuple[RecordedBatch, ...]:
         batches = await self._log.change(
             AddBatchSet(
-                stream=wanted.stream,
+                stream=requested.stream,
                 read_from=read_from,
                 first_sequence=encoded.first_sequence,
                 last_sequence=encoded.last_sequence,
-                device_partitions=wanted.partitions if wanted.by_device else 0,
-                producer_id=wanted.producer_id,
-                producer_epoch=wanted.producer_epoch,
+                device_partitions=requested.partitions if requested.by_device else 0,
+                producer_id=requested.producer_id,
+                producer_epoch=requested.producer_epoch,
                 batches=encoded.batches,
-                target_bytes=wanted.target_bytes,
+                target_bytes=requested.target_bytes,
             )
         )
         for batch, made in zip(batches, encoded.batches, strict=True):
@@ -186,13 +190,13 @@ class Backlog:
         return batches
 
     async def _refuse_event(
-        self, wanted: BuildBatchSet, read_from: EventSequence, event: TooLarge, limit: SizeLimit
+        self, requested: BuildBatchSet, read_from: EventSequence, event: TooLarge, limit: SizeLimit
     ) -> None:
         reason = f"an event of {limit.exceeded_by(len(event.record_batch))}"
-        log.warning("uplink.event_too_large", stream=wanted.stream, sequence=event.sequence, reason=reason)
+        log.warning("uplink.event_too_large", stream=requested.stream, sequence=event.sequence, reason=reason)
         await self._log.change(
             RefuseEvent(
-                stream=wanted.stream,
+                stream=requested.stream,
                 read_from=read_from,
                 sequence=event.sequence,
                 partition=event.partition,
@@ -201,11 +205,11 @@ class Backlog:
         )
 
 
-def _is_followed(wanted: BuildBatchSet, cut: EncodedBatchSet, unbatched_rows: int) -> bool:
+def _is_followed(requested: BuildBatchSet, cut: EncodedBatchSet, unbatched_rows: int) -> bool:
     """Whether a batch set of the same size will follow, because enough rows wait and batches have their
     maximum size.
     """
-    is_largest = wanted.target_bytes >= wanted.batch_bytes_max
+    is_largest = requested.target_bytes >= requested.batch_bytes_max
     return is_largest and unbatched_rows >= 2 * sum(batch.record_count for batch in cut.batches)
 
 
@@ -219,24 +223,25 @@ class Resumption:
         self._by_device = by_device
         self._first_unsent = {name: stream.first_unbatched for name, stream in event_log.stats.streams.items()}
 
-    def logs(self) -> dict[str, StreamLog]:
-        """Describe the streams for a `Hello` that requests a producer id.
+    def logs(self, streams: Set[str]) -> dict[str, StreamLog]:
+        """Describe the streams for which a `Hello` requests a producer id.
 
         That id can't account for events that left the log earlier.
         """
         stats = self._log.stats
         return {
             name: StreamLog(
-                0 if stats.streams[name].batches else self._first_unsent.get(name, 0),
+                self._first_unsent.get(name, 0),
                 self._by_device.get(name, False),
                 tuple(one._replace(first=max(one.first, stats.streams[name].first_kept)) for one in epochs),
             )
             for name, epochs in list(stats.epochs.items())[:EPOCHS_MAX]
+            if name in streams
         }
 
-    def welcomed(self, welcome: Welcome) -> dict[str, Behind]:
+    def welcomed(self, welcome: Welcome, streams: Set[str]) -> dict[str, Behind]:
         """Return what must be passed to `catch_up` before the next handshake. It is nearly always empty."""
-        asked = {name for name in self._first_unsent if not self._log.stats.streams[name].batches}
+        asked = self._first_unsent.keys() & streams
         if welcome.producer_id is not None:  # the bridge has not checked the streams that it refuses
             for name in asked & {info.name for info in welcome.streams}:
                 del self._first_unsent[name]

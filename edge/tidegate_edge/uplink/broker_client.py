@@ -7,7 +7,6 @@ is still moving, and how many bytes crossed the link.
 from __future__ import annotations
 
 import asyncio
-import os
 import socket
 import ssl
 import struct
@@ -18,6 +17,7 @@ from typing import Final, cast
 
 from tidegate_edge.uplink.link import QUICK_PING_S, FastPings, Liveness, TcpState
 from tidegate_runtime.address import Address
+from tidegate_runtime.proxy import ProxyError, ProxyUrl, connection_failure, dial
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_runtime.tls.identity import ClientTls, tls_failure
 from tidegate_wire.errors import ConfigError
@@ -40,8 +40,6 @@ from tidegate_wire.mqtt.packets import (
 )
 from tidegate_wire.mqtt.states import ClientConnection, State
 
-CONNECT_TIMEOUT_S: Final = 5.0
-"""The timeout for the TCP connection to one address of a host name."""
 HANDSHAKE_TIMEOUT_S: Final = 30.0
 """The timeout for the TLS handshake. Exchanging both certificates takes ten seconds at 1 kB/s."""
 GREETING_TIMEOUT_S: Final = 10.0
@@ -95,7 +93,10 @@ class BrokerClient(asyncio.BufferedProtocol):
         self.was_taken_over = False
         self.may_have_refused_size = False
         """Whether the connection ended as it does when a packet is too large."""
+        self.closed_after_idle_s = 0.0
+        """If the other side has closed the connection, for how long it had sent nothing before."""
         self._loop = asyncio.get_running_loop()
+        self._received_at_s = self._loop.time()
         self._connect = connect
         self._on_message = on_message
         self._on_lost = on_lost
@@ -118,7 +119,9 @@ class BrokerClient(asyncio.BufferedProtocol):
         """The packets that wait because of the broker's Receive Maximum. The window limits their number."""
         self._counted = (0, 0)
 
-    async def open(self, address: Address, filters: Sequence[str], tls: ClientTls | None = None) -> None:
+    async def open(
+        self, address: Address, filters: Sequence[str], tls: ClientTls | None = None, proxy: ProxyUrl | None = None
+    ) -> None:
         """Connect, and subscribe.
 
         Raises:
@@ -127,7 +130,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         self._filters = filters
         try:
             context = None if tls is None else tls.client_context()
-            self._socket = await _dial(address)
+            self._socket = await dial(address, proxy)
             self.local_address = str(Address(*self._socket.getsockname()[:2]))
             self._source = _source_address(self._socket)
             await self._loop.create_connection(
@@ -144,8 +147,11 @@ class BrokerClient(asyncio.BufferedProtocol):
                 raise failure
         except ConfigError as error:  # files that were changed since the start, and are wrong now
             raise BrokerUnreachable(str(error)) from error
+        except ProxyError as error:
+            raise BrokerUnreachable(f"{error}; {error.hint}") from error
         except (OSError, UnicodeError) as error:
-            raise BrokerUnreachable(_cause(error) if self._socket is None else _handshake_failure(error)) from error
+            describe = connection_failure if self._socket is None else _handshake_failure
+            raise BrokerUnreachable(describe(error)) from error
         finally:
             if not self._is_open:
                 self.abort()
@@ -198,6 +204,7 @@ class BrokerClient(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         """Handle the complete packets."""
+        self._received_at_s = self._loop.time()
         try:
             for packet in self.mqtt.receive(bytes(self._buffer[:nbytes])):
                 self._handle(packet)
@@ -213,10 +220,11 @@ class BrokerClient(asyncio.BufferedProtocol):
             self._fail(f"no TLS: {tls_failure(exc)}", BrokerUnreachable)
         elif exc is None or isinstance(exc, ConnectionError):
             self.may_have_refused_size = self._connect.version is ProtocolVersion.V311
+            self.closed_after_idle_s = self._loop.time() - self._received_at_s if self._is_open else 0.0
             when = "" if self._has_connack else " before it answered CONNECT; its log may say why"
             self._fail(f"the connection ended: the other side closed it{when}")
         else:
-            self._fail(f"the connection ended: {_cause(exc)}")
+            self._fail(f"the connection ended: {connection_failure(exc)}")
 
     # Packets ---------------------------------------------------------------------------------------------------------
 
@@ -355,22 +363,6 @@ def in_words(code: ReasonCode | ConnectReturnCode) -> str:
     return code.name.replace("_", " ").capitalize()
 
 
-async def _dial(address: Address) -> socket.socket:
-    """Connect to the first address of a host name that accepts the connection."""
-    loop = asyncio.get_running_loop()
-    failure = OSError("its host name has no address")
-    for family, kind, protocol, _, place in await loop.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM):
-        try:
-            with socket.socket(family, kind, protocol) as sock:
-                sock.setblocking(False)
-                async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                    await loop.sock_connect(sock, place)
-                return sock.dup()
-        except OSError as error:
-            failure = error
-    raise failure
-
-
 def _source_address(connected: socket.socket) -> str:
     """Return the local address that a new connection to the same peer would have.
 
@@ -387,14 +379,6 @@ def _source_address(connected: socket.socket) -> str:
 def _reason(packet: Connack | Disconnect) -> str:
     said = packet.properties.reason_string
     return in_words(packet.reason_code) + (f" ({said[:200]})" if said else "")
-
-
-def _cause(error: Exception) -> str:
-    if isinstance(error, socket.gaierror | UnicodeError):
-        return f"its host name can't be resolved: {error}"
-    if isinstance(error, TimeoutError):
-        return "no answer: the link is down, or a firewall drops the packets"
-    return os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
 
 
 def _handshake_failure(error: Exception) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -9,6 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final
+
+import structlog
 
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.broker_client import (
@@ -19,6 +22,8 @@ from tidegate_edge.uplink.broker_client import (
 )
 from tidegate_edge.uplink.link import FastPings
 from tidegate_runtime.address import Address
+from tidegate_runtime.enrolment.renewal import check_soon
+from tidegate_runtime.proxy import IDLE_S_MIN, ProxyUrl
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, speaks_tls
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
@@ -33,6 +38,8 @@ WITHOUT_V5_S: Final = 3_600.0
 """After a broker has ignored an MQTT 5 CONNECT, MQTT 5 is not tried for this long, because the wait would delay every
 reconnect.
 """
+
+_log = structlog.get_logger()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,6 +63,7 @@ class UplinkOptions:
     clock_repair: bool = True
     tls: ClientTls | None = None
     """The TLS configuration, or None for plain text."""
+    proxy: ProxyUrl | None = None
     username: str | None = None
     """The user name for logging in to a broker."""
     password: str | None = field(default=None, repr=False)
@@ -81,6 +89,9 @@ class Connector:
         )
         self._patience = 1
         self._without_v5_until_s = 0.0
+        self._keepalive_s = options.keepalive_s
+        self._last: BrokerClient | None = None
+        self._last_idle_s = 0.0
 
     async def open(self, address: Address, will: bytes) -> BrokerClient:
         """Return a subscribed connection whose last will is the given status report.
@@ -88,10 +99,14 @@ class Connector:
         Raises:
             BrokerUnreachable: the connection failed.
         """
+        self._follow_idle_timeout()
         try:
-            return await self._open(address, will)
+            self._last = await self._open(address, will)
         except BrokerUnreachable as error:
-            raise BrokerUnreachable(str(error) + self._misnamed(error)) from error
+            if " CA " in str(error):  # the gateway's CA may have been replaced
+                check_soon()
+            raise BrokerUnreachable(str(error) + self._misnamed(error) + self._inspected(error)) from error
+        return self._last
 
     def gave_up_batch(self) -> None:
         """Note that a connection was considered dead while a batch was in flight."""
@@ -100,6 +115,22 @@ class Connector:
     def settled_batch(self) -> None:
         """A batch got through."""
         self._patience = 1
+
+    def _follow_idle_timeout(self) -> None:
+        """Ping more often once two tunnels in a row were closed after the same time without traffic."""
+        last, self._last = self._last, None
+        if last is None or self._options.proxy is None:
+            return
+        before_s, idle_s = self._last_idle_s, last.closed_after_idle_s
+        self._last_idle_s = idle_s
+        if min(before_s, idle_s) >= IDLE_S_MIN and math.isclose(before_s, idle_s, rel_tol=0.1, abs_tol=1.0):
+            self._keepalive_s = min(self._keepalive_s, int(idle_s / 2))
+            _log.info("uplink.proxy_closes_idle_tunnels", idle_s=round(idle_s), keepalive_s=self._keepalive_s)
+
+    def _inspected(self, error: BrokerUnreachable) -> str:
+        """Return a hint if a certificate of an unknown CA has arrived through the proxy."""
+        is_suspect = self._options.proxy is not None and "not signed by a CA" in str(error)
+        return "; the proxy may inspect TLS, which `tidegate doctor edge` checks" if is_suspect else ""
 
     async def _open(self, address: Address, will: bytes) -> BrokerClient:
         """Connect with MQTT 5 if the broker supports it, because it reports limits and reasons."""
@@ -112,7 +143,7 @@ class Connector:
         try:
             client = await self._connect(address, ProtocolVersion.V311, will)
         except NotUnderstood as error:
-            if options.tls is None and await speaks_tls(address):
+            if options.tls is None and options.proxy is None and await speaks_tls(address):
                 raise BrokerUnreachable(f"it speaks TLS: set uplink to mqtts://{address}") from error
             raise
         if was_ignored:
@@ -135,11 +166,11 @@ class Connector:
         connect = Connect(
             client_id=client_id(options.edge),
             version=version,
-            keep_alive_s=options.keepalive_s,
-            will=Will(topic=topic(options.edge, UplinkKind.PRESENCE), payload=will, qos=1, retain=True),
+            keep_alive_s=self._keepalive_s,
+            will=Will(topic=topic(options.edge, UplinkKind.STATUS_REPORT), payload=will, qos=1, retain=True),
             username=options.username,
             password=None if options.password is None else options.password.encode(),
         )
         client = self._make_client(connect, patience=self._patience)
-        await client.open(address, [topic(options.edge, kind) for kind in TO_EDGE], options.tls)
+        await client.open(address, [topic(options.edge, kind) for kind in TO_EDGE], options.tls, options.proxy)
         return client

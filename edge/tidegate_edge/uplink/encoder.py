@@ -43,33 +43,33 @@ class BatchEncoder:
     def __init__(self, edge: str) -> None:
         self._edge = edge
 
-    def cut(self, wanted: BuildBatchSet, rows: Rows) -> EncodedBatchSet | TooLarge:
+    def cut(self, requested: BuildBatchSet, rows: Rows) -> EncodedBatchSet | TooLarge:
         """Encode rows, oldest first, until a batch reaches `wanted.target_bytes` or no rows are left.
 
         No batch exceeds `wanted.batch_bytes_max`. An event that is larger than the target gets a batch of its own.
         """
         plan = BatchSetPlan(
-            wanted.producer_id,
-            wanted.producer_epoch,
-            wanted.partitions if wanted.by_device else 0,
-            partition_for(self._edge, wanted.partitions),
-            wanted.base_sequences,
+            requested.producer_id,
+            requested.producer_epoch,
+            requested.partitions if requested.by_device else 0,
+            partition_for(self._edge, requested.partitions),
+            requested.base_sequences,
         )
         dealt = plan.deal(rows)
         first, last = rows.sequences[0], rows.sequences[-1]
-        room_bytes = min(wanted.target_bytes, wanted.batch_bytes_max) - HEADER_BYTES
+        room_bytes = min(requested.target_bytes, requested.batch_bytes_max) - HEADER_BYTES
         for own in dealt.values():
             if (count := own.within(room_bytes, _RECORD_OVERHEAD_BYTES_MAX)) < len(own):
                 last = max(first, min(last, own.sequences[count] - 1))
         taken = {partition: some for partition, own in dealt.items() if (some := own.between(first, last))}
         batches = tuple(plan.encode(partition, own) for partition, own in taken.items())
-        if len(batches[0].record_batch) > wanted.batch_bytes_max:
+        if len(batches[0].record_batch) > requested.batch_bytes_max:
             assert first == last, "several events are taken only where they fit"
             return TooLarge(
                 sequence=EventSequence(first),
                 partition=batches[0].partition,
                 record_batch=batches[0].record_batch,
-                batch_bytes_max=wanted.batch_bytes_max,
+                batch_bytes_max=requested.batch_bytes_max,
             )
         return EncodedBatchSet(
             first_sequence=EventSequence(first),

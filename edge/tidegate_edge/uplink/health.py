@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Final, Protocol
 
 import structlog
 
+from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.event_log.clock_repair import TrueTime
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.uplink.broker_client import BrokerClient, in_words
@@ -19,10 +21,12 @@ from tidegate_edge.uplink.connector import UplinkOptions
 from tidegate_edge.uplink.link import FlowLimit, Meter
 from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_runtime.address import Address
+from tidegate_runtime.boot_clock import suspended_ms
+from tidegate_runtime.kernel_clock import read_kernel_clock
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, CLOCK_UNSET
-from tidegate_wire.uplink.messages import TWIN_MS, Welcome
-from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, Call, StatusReport
+from tidegate_wire.uplink.messages import DUPLICATE_ID_MS, Welcome
+from tidegate_wire.uplink.status_report import STATUS_REPORT_BYTES_MAX, Call, StatusReport, StuckBatch
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 TIME_S_MIN: Final = 1_735_689_600
@@ -31,6 +35,8 @@ TIME_S_MAX: Final = 4_102_444_800
 """The year 2100. A clock that shows a later time is wrong."""
 TIME_SYNCHRONIZED: Final = Path("/run/systemd/timesync/synchronized")
 """systemd-timesyncd has the folder while it runs, and makes the file once it has set the clock."""
+NTP_SERVICES: Final = (Path("/run/chrony"), Path("/run/ntpd.pid"))
+"""One of these exists while chrony or ntpd runs."""
 DRAIN_S_MAX: Final = 3_650 * 86_400
 """A longer estimate means that the backlog does not shrink."""
 REASONS_MAX: Final = 100
@@ -51,6 +57,7 @@ class Condition:
         self.trouble = "not connected yet"
         """Why events do not reach the core, or an empty string while they do."""
         self.connects = 0
+        self.possible_duplicates = 0
         self.address = ""
         """Where the uplink comes from, as the bridge sees it."""
         self.sent = Meter(time.monotonic())
@@ -58,17 +65,18 @@ class Condition:
         self.bridge = address
         """Where the uplink is connected, or is connecting."""
         self._logged: set[tuple[str, str, Address]] = set()
-        self._twin = ""
-        self._twin_until_s = 0.0
+        self._duplicate_id = ""
+        self._duplicate_until_s = 0.0
         self._bridge_clock_ms: tuple[float, float] | None = None
-        """How far the bridge's clock is ahead of the monotonic one here, at least and at most."""
+        """How far the bridge's clock is ahead of the boot clock here, at least and at most."""
         self._is_clock_off = False
         self._awaits_time = TIME_SYNCHRONIZED.parent.is_dir()
+        self._awaits_ntp = any(map(os.path.exists, NTP_SERVICES)) and read_kernel_clock() is not None
 
     @property
     def twin_address(self) -> str:
         """The address of another edge with this id, or an empty string if none has connected recently."""
-        return self._twin if time.monotonic() < self._twin_until_s else ""
+        return self._duplicate_id if time.monotonic() < self._duplicate_until_s else ""
 
     @property
     def clock_offset_ms(self) -> int | None:
@@ -76,7 +84,7 @@ class Condition:
         if self._bridge_clock_ms is None:
             return None
         least, most = self._bridge_clock_ms
-        own = 1000 * (time.time() - time.monotonic())
+        own = 1000 * (time.time() - time.monotonic()) - suspended_ms()
         return round(own - min(max(own, least), most))
 
     @property
@@ -123,11 +131,12 @@ class Condition:
         The bridge sent it between the two monotonic times.
         """
         self.address = welcome.address or self.address
-        self.has_twin(welcome.twin_address)
+        self.note_duplicate_id(welcome.twin_address)
         if welcome.time_ms is not None:
-            self._bridge_clock_ms = (welcome.time_ms - answered_ms, welcome.time_ms + 1 - asked_ms)
+            bridge_ms = welcome.time_ms - suspended_ms()
+            self._bridge_clock_ms = (bridge_ms - answered_ms, bridge_ms + 1 - asked_ms)
 
-    def has_twin(self, twin_address: str) -> None:
+    def note_duplicate_id(self, twin_address: str) -> None:
         """Record the address of another edge with this id, as reported by a bridge. It is empty if there is none."""
         if not twin_address:
             return
@@ -139,25 +148,28 @@ class Condition:
                 twin_address=twin_address,
                 hint="if an SD card was copied, give one of the two edges another id and an empty data directory",
             )
-        self._twin, self._twin_until_s = twin_address, time.monotonic() + TWIN_MS / 1000
+        self._duplicate_id, self._duplicate_until_s = twin_address, time.monotonic() + DUPLICATE_ID_MS / 1000
 
     def clock_header(self) -> str:
         """Return the header `edge-clock` for an event that arrives now. It is empty while the clock seems right."""
         offset_ms = self.clock_offset_ms
         if offset_ms is not None:
             return str(offset_ms) if abs(offset_ms) > CLOCK_OFFSET_MS_MAX else ""
-        return CLOCK_UNSET if self._is_clock_unset() else ""
+        self._awaits_ntp = self._awaits_ntp and not _is_synchronized()
+        return CLOCK_UNSET if self._awaits_ntp or self._is_clock_unset() else ""
 
     def true_time(self) -> TrueTime | None:
         """Return the best knowledge of the time; None if neither this clock nor the bridge's can be trusted.
 
         If the two differ, the bridge is trusted only against a clock that looks like one without a battery.
         """
+        if _is_synchronized():
+            return TrueTime(0, is_confirmed=True)
         offset_ms, now_s = self.clock_offset_ms, time.time()
         if self._bridge_clock_ms is None or offset_ms is None:
             is_usable = not self._is_clock_unset() and now_s < TIME_S_MAX
             return TrueTime(0, is_confirmed=TIME_SYNCHRONIZED.exists()) if is_usable else None
-        bridge_s = time.monotonic() + self._bridge_clock_ms[0] / 1000
+        bridge_s = time.monotonic() + (suspended_ms() + self._bridge_clock_ms[0]) / 1000
         if not TIME_S_MIN <= bridge_s < TIME_S_MAX:
             return None
         if abs(offset_ms) <= CLOCK_OFFSET_MS_MAX:
@@ -167,7 +179,7 @@ class Condition:
         return None
 
     def _is_clock_unset(self) -> bool:
-        self._awaits_time = self._awaits_time and not TIME_SYNCHRONIZED.exists()
+        self._awaits_time = self._awaits_time and not (TIME_SYNCHRONIZED.exists() or _is_synchronized())
         return self._awaits_time or time.time() < TIME_S_MIN
 
     def check_clock(self) -> None:
@@ -180,10 +192,16 @@ class Condition:
                 "uplink.clock_off",
                 offset_ms=offset_ms,
                 reason=f"this clock is {abs(offset_ms) / 1000:.0f} s {way} the bridge's, so event times may be wrong",
-                hint="timedatectl set-ntp true",
+                hint="check the bridge's clock" if _is_synchronized() else "timedatectl set-ntp true",
             )
         elif was_off and not self._is_clock_off:
             log.info("uplink.clock_right", offset_ms=offset_ms)
+
+
+def _is_synchronized() -> bool:
+    """Whether a time service keeps the kernel's clock right, and this process reads that clock."""
+    clock = read_kernel_clock()
+    return clock is not None and clock.is_synchronized and abs(clock.time_s - time.time()) < CLOCK_OFFSET_MS_MAX / 1000
 
 
 class StatusSource(Protocol):
@@ -215,6 +233,7 @@ class Reporter:
         *,
         has_batches: Callable[[], bool],
         drain_s: Callable[[], float | None],
+        stuck: Callable[[], Mapping[str, RecordedBatch]],
     ) -> None:
         self.schedule = ReportSchedule(options.presence_interval_s, metered=options.metered)
         self._status = status
@@ -223,7 +242,8 @@ class Reporter:
         self._flow = flow
         self._has_batches = has_batches
         self._drain_s = drain_s
-        self._topic = topic(options.edge, UplinkKind.PRESENCE)
+        self._stuck = stuck
+        self._topic = topic(options.edge, UplinkKind.STATUS_REPORT)
         self._report_now = asyncio.Event()
 
     def begin(self) -> None:
@@ -234,7 +254,7 @@ class Reporter:
     def called(self, call: Call) -> None:
         """A bridge asks for reports."""
         if self.schedule.called(time.monotonic(), call.watched_for_ms / 1000):
-            self._condition.has_twin(call.twin_address)
+            self._condition.note_duplicate_id(call.twin_address)
             self._report_now.set()
 
     async def run(self, client: BrokerClient, session: str, broker_bytes_max: int | None) -> None:
@@ -246,51 +266,56 @@ class Reporter:
                     await self._report_now.wait()
             self._report_now.clear()
             self._condition.check_clock()
-            presence = self._with_uplink(await self._status.online(session))
+            report = self._with_uplink(await self._status.online(session))
             slow_bytes_per_s = self._flow.slow_bytes_per_s if self._has_batches() else None
-            if self.schedule.is_due(time.monotonic(), presence, self._condition.sent.total_bytes, slow_bytes_per_s):
-                await self._say(client, presence, slow_bytes_per_s, broker_bytes_max)
+            if self.schedule.is_due(time.monotonic(), report, self._condition.sent.total_bytes, slow_bytes_per_s):
+                await self._say(client, report, slow_bytes_per_s, broker_bytes_max)
 
-    def _with_uplink(self, presence: StatusReport) -> StatusReport:
+    def _with_uplink(self, report: StatusReport) -> StatusReport:
         options, condition = self._options, self._condition
         watched = self.schedule.watched(time.monotonic())
         sent, received = condition.bytes_per_day
         drain_s = self._drain_s()
         lingers_ms = (policy.linger_ms(options.gather_ms) for policy in (DEFAULT_POLICY, *options.policies.values()))
         return replace(
-            presence,
+            report,
             backlog_drain_ms=None if drain_s is None or drain_s > DRAIN_S_MAX else round(1000 * drain_s),
             connects=condition.connects,
+            possible_duplicates=condition.possible_duplicates,
             watched=watched,
             metered=options.metered,
             linger_ms=round(max(lingers_ms)),
             hears_bridge=condition.trouble != NO_BRIDGE,
+            stuck_batches=tuple(
+                StuckBatch(stream=name, first_sequence=batch.first_sequence, size_bytes=batch.size_bytes)
+                for name, batch in self._stuck().items()
+            ),
             link_sent_bytes_day=sent,
             link_received_bytes_day=received,
             clock_offset_ms=condition.clock_offset_ms,
             address=condition.address,
             twin_address=condition.twin_address,
-            devices=() if options.metered and watched is False else presence.devices,
+            devices=() if options.metered and watched is False else report.devices,
         )
 
     async def _say(
-        self, client: BrokerClient, presence: StatusReport, slow_bytes_per_s: float | None, broker_bytes_max: int | None
+        self, client: BrokerClient, report: StatusReport, slow_bytes_per_s: float | None, broker_bytes_max: int | None
     ) -> None:
         """Send a report and wait until the broker has it, so that reports do not queue up on a slow link."""
         now_s = time.monotonic()
         bytes_max = min(
-            PRESENCE_BYTES_MAX if broker_bytes_max is None else broker_bytes_max,
-            PRESENCE_BYTES_MAX if slow_bytes_per_s is None else int(2 * slow_bytes_per_s),
-            self._flow.ceiling_bytes(1000 * now_s),
+            STATUS_REPORT_BYTES_MAX if broker_bytes_max is None else broker_bytes_max,
+            STATUS_REPORT_BYTES_MAX if slow_bytes_per_s is None else int(2 * slow_bytes_per_s),
+            self._flow.ceiling.size_bytes(1000 * now_s),
             # An alarm can't overtake a report.
-            self._flow.batch_bytes if self._flow.has_priorities and presence.backlog_events else PRESENCE_BYTES_MAX,
-            PRESENCE_BYTES_MAX,
+            self._flow.batch_bytes if self._flow.has_priorities and report.backlog_events else STATUS_REPORT_BYTES_MAX,
+            STATUS_REPORT_BYTES_MAX,
         )
-        size_bytes = len(presence.encode(bytes_max))
+        size_bytes = len(report.encode(bytes_max))
         interval_ms = round(1000 * self.schedule.interval_s(now_s, size_bytes, slow_bytes_per_s))
-        self.schedule.sent(now_s, presence, size_bytes, self._condition.sent.total_bytes)
+        self.schedule.sent(now_s, report, size_bytes, self._condition.sent.total_bytes)
         answers: asyncio.Queue[ReasonCode] = asyncio.Queue()
-        payload = replace(presence, interval_ms=interval_ms).encode(bytes_max)
+        payload = replace(report, interval_ms=interval_ms).encode(bytes_max)
         self._flow.cap.spend(1000 * now_s, len(payload))
         client.publish(self._topic, payload, answers.put_nowait, retain=True)
         self._condition.published(self._topic, await answers.get())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
@@ -9,7 +10,7 @@ from typing import Final, Literal, NamedTuple
 from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.stream_policy import PRIORITY_DEFAULT
 from tidegate_edge.uplink.outputs import Settle
-from tidegate_wire.identifiers import ProducerEpoch, ProducerId
+from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 
 
 class ChainKey(NamedTuple):
@@ -49,6 +50,33 @@ COMPRESSION_MAX: Final = 10.0
 
 If the next compresses worse, it is at most ten times its target size, and the following one is corrected.
 """
+
+PAUSE_FIRST_MS: Final = 10_000.0
+"""The first pause of a batch that does not get through. Each further pause is twice as long."""
+
+
+@dataclass(slots=True)
+class Pause:
+    """Spaces out the attempts to send a batch that does not get through.
+
+    A pause ends early once the bridge has answered on a connection for twice as long as on any on which the batch
+    failed, because the link has then probably recovered. If the batch itself ends connections, that time doubles with
+    each attempt too. A connection's age proves nothing, because a silent link failure takes long to detect.
+    """
+
+    length_ms: float = 0.0
+    until_ms: float = 0.0
+    steady_ms: float = 0.0
+
+    def extend(self, now_ms: float, worked_ms: float, length_ms_max: float) -> None:
+        """Begin the next pause, after a failure on a connection that is known to have worked for `worked_ms`."""
+        self.length_ms = min(length_ms_max, max(PAUSE_FIRST_MS, 2 * self.length_ms))
+        self.until_ms = now_ms + self.length_ms
+        self.steady_ms = max(self.steady_ms, PAUSE_FIRST_MS / 2, 2 * worked_ms)
+
+    def end_ms(self, connected_ms: float, heard_ms: float) -> float:
+        """When the batch may be sent on a connection, given when it began and when the bridge last answered on it."""
+        return -math.inf if heard_ms >= connected_ms + self.steady_ms else self.until_ms
 
 
 @dataclass(slots=True, eq=False)
@@ -90,6 +118,8 @@ class InFlightBatch:
     """How many connections have ended while it was being sent."""
     size_strikes: int = 0
     """How many of the latest strikes looked like a disconnect for an oversized packet."""
+    pause: Pause | None = None
+    """Set once the batch counts as stuck."""
     stored_records: int = 0
     fate: Fate | None = None
     reason: str = ""
@@ -129,6 +159,17 @@ class Chain:
             if flight.is_probing or flight.batch.base_sequence == 0:
                 return None
         return None
+
+    @property
+    def pause(self) -> Pause | None:
+        """The pause of the batch that is to be sent next, if that batch is stuck."""
+        flight = self.next_to_send()
+        return None if flight is None else flight.pause
+
+    def ready_ms(self, connected_ms: float, heard_ms: float) -> float:
+        """When the chain's pauses end, given when the connection began and when the bridge last answered on it."""
+        pause_ms = -math.inf if (pause := self.pause) is None else pause.end_ms(connected_ms, heard_ms)
+        return max(self.not_before_ms, pause_ms)
 
     def stays_out_of_order(self, now_ms: float, flight: InFlightBatch) -> bool:
         """Note that a batch was answered as out of order, and return whether that answer is final."""
@@ -188,10 +229,13 @@ class StreamWindow:
     """The number of partitions, or 0 until a `Welcome` grants the stream."""
     is_held: bool = False
     """Whether the bridge refuses the stream. Its rows and batches then wait until a later `Welcome` grants it."""
-    is_registered: bool = False
-    """Whether the bridge compared the stream with the core when it assigned the producer id, and tracks that id's
-    progress in it.
+    producer: tuple[ProducerId, ProducerEpoch] | None = None
+    """The producer for new batches, or None at the start and after a gap in one of the stream's chains.
+
+    The bridge compared the stream with the core when it assigned this id, and tracks the id's progress in the stream.
     """
+    base_sequences: dict[int, BatchSequence] = field(default_factory=dict)
+    """The next base sequence of each partition that `producer` has written to."""
     unbatched_rows: int = 0
     unbatched_since_ms: float = 0.0
     due_rows: int = 0
@@ -221,6 +265,18 @@ class StreamWindow:
         """
         oldest = next(iter(self.batch_sets.values()), None)
         return 0 if oldest is None else self.batch_sets_built - oldest.ordinal
+
+    @property
+    def has_earlier_batches(self) -> bool:
+        """Whether a batch set of a producer id that the stream has left is unsettled."""
+        current = None if self.producer is None else self.producer[0]
+        return any(cut.producer_id != current for cut in self.batch_sets.values())
+
+    @property
+    def stuck(self) -> InFlightBatch | None:
+        """The stream's oldest batch that does not get through."""
+        flights = (one for cut in self.batch_sets.values() for one in cut.flights)
+        return next((one for one in flights if one.pause is not None and one.fate is None), None)
 
     @property
     def has_unsent(self) -> bool:

@@ -97,18 +97,22 @@ class LatestSender:
         state, values = self._log.stats.streams[stream.name], stream.values
         values.backlog_is(state.first_unbatched, state.next_sequence - 1)
         for number in range(_CHUNKS_A_LOOK):
-            if (wanted := values.next_range(may_be_old=number > 0)) is None:
+            if (requested := values.next_range(may_be_old=number > 0)) is None:
                 break
-            found = await self._log.read(stream.name, *wanted, newest_in, rows_max=CHUNK_EVENTS, bytes_max=_CHUNK_BYTES)
-            copies, last = found or ([], wanted[1])
-            values.searched(wanted[0], last, copies)
+            found = await self._log.read(
+                stream.name, *requested, newest_in, rows_max=CHUNK_EVENTS, bytes_max=_CHUNK_BYTES
+            )
+            copies, last = found or ([], requested[1])
+            values.searched(requested[0], last, copies)
         if values.is_incomplete:
             self._warn("uplink.latest_incomplete", stream.name, _INCOMPLETE)
 
     async def _send(self, stream: _Stream, publish: Callable[[bytes], None]) -> None:
         flow, limit, sent_s = self._window.flow, self._window.limit, time.monotonic()
         assert limit is not None
-        bytes_max = min(limit.size_bytes, flow.ceiling_bytes(1000 * sent_s), BATCH_BYTES_MAX)
+        bytes_max = min(limit.size_bytes, flow.ceiling.size_bytes(1000 * sent_s), BATCH_BYTES_MAX)
+        if stream.name in self._window.stuck:  # the copy of a large event would not get through either
+            bytes_max = min(bytes_max, flow.batch_bytes)
         target_bytes = min(int(flow.batch_bytes * stream.compression), bytes_max // 2)  # a correction adds a header
         copies = stream.values.take(target_bytes)
         if not copies:
@@ -120,7 +124,7 @@ class LatestSender:
             return
         name, ack = latest_stream(stream.name), None
         self._awaited = number, asyncio.get_running_loop().create_future()
-        flow.cap.spend(1000 * sent_s, len(record_batch))
+        flow.cap.spend(1000 * sent_s, len(record_batch), self._window.priority(stream.name))
         publish(Batch(stream=name, partition=0, record_batch=record_batch, sent_ms=time.time_ns() // 10**6).encode())
         try:
             with suppress(TimeoutError):
@@ -140,7 +144,7 @@ class LatestSender:
 
         Its producer id has no meaning, and its base sequence identifies the bridge's answer.
         """
-        rows = corrected(self._log.stats.clock_spans, stream.name, rows_of(copies))
+        rows = corrected(self._log.stats.clock_spans, stream.name, rows_of(copies), doubt=self._log.doubt())
         record_batch = BatchSetPlan(ProducerId(0), ProducerEpoch(0), 0, 0, {0: number}).encode(0, rows).record_batch
         stream.compression = min(COMPRESSION_MAX, max(1.0, rows.size_bytes / len(record_batch)))
         return record_batch

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Iterable
 from typing import Final, NamedTuple
+
+from tidegate_edge.stream_policy import PRIORITY_DEFAULT, PRIORITY_MAX
 
 FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
 """The most bytes of batches in flight.
@@ -33,11 +36,10 @@ Nothing overtakes within a TCP connection, so its queue must be short.
 CAPPED_BATCH_S: Final = 0.5
 CAPPED_BATCH_BYTES_MIN: Final = 1_024
 """Under a rate cap, a batch is sized to take a fixed time on the link, but is large enough not to be mostly headers."""
+PASSED_OVER_SHARE: Final = 0.1
+"""The part of the link that lower priorities share while a higher one has a backlog."""
 CEILING_MS: Final = 3_600_000.0
-"""How long batches stay below a size that seemed to end connections.
-
-It expires, because the link may just have been bad for a while.
-"""
+"""The longest time for which batches stay below a size that seemed to end connections."""
 
 STALL_S: Final = 5.0
 """If an answer is missing for this long and no bytes move, the link is reported as down."""
@@ -106,40 +108,92 @@ class RetransmissionTimeout:
 
 
 class RateCap:
-    """Spaces messages out, so that the uplink keeps to an average rate."""
+    """Spaces messages out, so that the uplink keeps to an average rate.
+
+    A large event is followed by a long pause. Higher priorities skip most of that pause, and make up for it by leaving
+    a tenth of the rate unused.
+    """
 
     _MESSAGE_OVERHEAD_BYTES: Final = 250
     _PACKET_OVERHEAD: Final = 1.05
     """The bytes of MQTT, TLS and TCP/IP around a message, and of the acknowledgements that the edge sends for it."""
     _CREDIT_MS: Final = 100.0
     """How much lost time may be made up after a late timer."""
+    _YIELD_MS: Final = 1_000.0
+    """The longest pause that one message causes for higher priorities."""
 
-    def __init__(self, bytes_per_s: int | None) -> None:
+    def __init__(self, bytes_per_s: int | None, priorities: Iterable[int]) -> None:
         self.bytes_per_s = bytes_per_s
-        self.free_at_ms = -math.inf
-        """When the next batch may be sent."""
+        self.free_at_ms = dict.fromkeys(sorted(priorities), -math.inf)
+        """When the next batch of each priority may be sent."""
 
-    def spend(self, now_ms: float, size_bytes: int) -> None:
+    def spend(self, now_ms: float, size_bytes: int, priority: int = PRIORITY_MAX) -> None:
         """A message was sent."""
-        if self.bytes_per_s is not None:
-            link_bytes = self._MESSAGE_OVERHEAD_BYTES + self._PACKET_OVERHEAD * size_bytes
-            self.free_at_ms = max(self.free_at_ms, now_ms - self._CREDIT_MS) + 1000 * link_bytes / self.bytes_per_s
+        if self.bytes_per_s is None:
+            return
+        cost_ms = 1000 * (self._MESSAGE_OVERHEAD_BYTES + self._PACKET_OVERHEAD * size_bytes) / self.bytes_per_s
+        lower_ms = math.inf
+        for level, free_at_ms in self.free_at_ms.items():
+            pause_ms = cost_ms if lower_ms == math.inf else cost_ms / (1 - PASSED_OVER_SHARE)
+            if level > priority:
+                pause_ms = min(pause_ms, self._YIELD_MS)
+            self.free_at_ms[level] = lower_ms = min(lower_ms, max(free_at_ms, now_ms - self._CREDIT_MS) + pause_ms)
+
+
+class Ceiling:
+    """A limit on the compressed size of batches, inferred from connections that ended. No peer has announced it.
+
+    The link may just have been bad for a while, so the limit rises with the bytes that one connection delivers. If the
+    larger batches fail again, the cause is probably their size, and the limit then rises much more slowly.
+    """
+
+    _PROOF_FIRST: Final = 2
+    _PROOF_GROWTH: Final = 16
+    """A connection must deliver this multiple of a size before batches of that size are tried."""
+
+    def __init__(self) -> None:
+        self._failed_bytes = self._size_bytes = self._delivered_bytes = 0
+        self._proof = self._PROOF_FIRST
+        self._until_ms = -math.inf
+
+    def size_bytes(self, now_ms: float) -> int:
+        """The size that a batch of several events should not exceed."""
+        return self._size_bytes if now_ms < self._until_ms else 2**31
+
+    def failed(self, now_ms: float, size_bytes: int) -> None:
+        """Record that connections end whenever a batch of this size is sent."""
+        if now_ms >= self._until_ms:
+            self._proof = self._PROOF_FIRST
+        elif self._size_bytes > self._failed_bytes // 2:
+            self._proof *= self._PROOF_GROWTH
+        self._size_bytes = min(self.size_bytes(now_ms), size_bytes // 2)
+        self._failed_bytes, self._until_ms = size_bytes, now_ms + CEILING_MS
+
+    def delivered(self, size_bytes: int) -> None:
+        """Record that the core has stored a batch."""
+        self._delivered_bytes += size_bytes
+        self._size_bytes = max(self._size_bytes, self._delivered_bytes // self._proof)
+        if size_bytes >= self._failed_bytes:
+            self._until_ms = -math.inf
+
+    def disconnected(self) -> None:
+        """Begin to count for the next connection."""
+        self._delivered_bytes = 0
 
 
 class FlowLimit:
     """Derives the limit on bytes in flight, and the batch size, from how fast the broker's PUBACKs arrive."""
 
-    def __init__(self, *, has_priorities: bool = False, bytes_per_s_max: int | None = None) -> None:
-        self.has_priorities = has_priorities
-        self.cap = RateCap(bytes_per_s_max)
-        self.bytes_max = self._start_bytes = FLIGHT_BYTES_MIN if has_priorities else FLIGHT_BYTES_START
+    def __init__(self, priorities: Iterable[int] = (PRIORITY_DEFAULT,), bytes_per_s_max: int | None = None) -> None:
+        self.cap = RateCap(bytes_per_s_max, priorities)
+        self.ceiling = Ceiling()
+        self.has_priorities = len(self.cap.free_at_ms) > 1
+        self.bytes_max = self._start_bytes = FLIGHT_BYTES_MIN if self.has_priorities else FLIGHT_BYTES_START
         self.slow_bytes_per_s: float | None = bytes_per_s_max
         """The link's rate, while batches queue for it."""
         self.passed_bytes_max = 0
         """The largest batch that the broker has confirmed."""
         self._fastest_ms = math.inf
-        self._ceiling_bytes = 0
-        self._ceiling_until_ms = -math.inf
 
     @property
     def batch_bytes(self) -> int:
@@ -147,10 +201,6 @@ class FlowLimit:
         if self.cap.bytes_per_s is None:
             return self.bytes_max // 3
         return min(self.bytes_max // 3, max(CAPPED_BATCH_BYTES_MIN, int(CAPPED_BATCH_S * self.cap.bytes_per_s)))
-
-    def ceiling_bytes(self, now_ms: float) -> int:
-        """The size that a batch of several events should not exceed. It is inferred, and no peer has announced it."""
-        return self._ceiling_bytes if now_ms < self._ceiling_until_ms else 2**31
 
     def confirmed(self, size_bytes: int, queued_bytes: int, after_ms: float, planned_bytes: int = 0) -> None:
         """Record a PUBACK, and how long it took for the `queued_bytes` that were unconfirmed up to this batch.
@@ -175,11 +225,7 @@ class FlowLimit:
         """Forget the measured rate, because the next connection may use another link."""
         self.bytes_max = min(self.bytes_max, self._start_bytes)
         self._fastest_ms = math.inf
-
-    def does_not_pass(self, now_ms: float, size_bytes: int) -> None:
-        """Record that connections end whenever a batch of this size is sent."""
-        self._ceiling_bytes = min(self.ceiling_bytes(now_ms), size_bytes // 2)
-        self._ceiling_until_ms = now_ms + CEILING_MS
+        self.ceiling.disconnected()
 
 
 class TcpState(NamedTuple):

@@ -14,6 +14,8 @@ class SendHello:
 
     session: str
     wants_producer_id: bool
+    for_streams: frozenset[str] = frozenset()
+    """The streams that will use the producer id. The `Hello` describes the logs of only these."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

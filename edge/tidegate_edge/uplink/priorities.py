@@ -11,9 +11,8 @@ from typing import Final
 
 from tidegate_edge.stream_policy import PRIORITY_MAX
 from tidegate_edge.uplink.in_flight import StreamWindow
-from tidegate_edge.uplink.link import FlowLimit
+from tidegate_edge.uplink.link import PASSED_OVER_SHARE, FlowLimit
 
-PASSED_OVER_SHARE: Final = 0.1
 _PROMOTED: Final = PRIORITY_MAX + 1
 
 

@@ -73,42 +73,49 @@ class ReportSchedule:
             return self.look_interval_s
         return max(self.look_interval_s, size_bytes / (TRAFFIC_SHARE * slow_bytes_per_s))
 
-    def is_due(self, now_s: float, presence: StatusReport, traffic_bytes: int, slow_bytes_per_s: float | None) -> bool:
+    def is_due(self, now_s: float, report: StatusReport, traffic_bytes: int, slow_bytes_per_s: float | None) -> bool:
         """Whether this report should be sent. The uplink has sent `traffic_bytes` since it started."""
         self._looks += 1
         last, age_s = self._last, now_s - self._last_s
-        if last is None or _state(last) != _state(presence):
+        if last is None or _state(last) != _state(report):
             return True
         if age_s + self.look_interval_s / 2 >= self.interval_s(now_s, self._last_bytes, slow_bytes_per_s):
             return True
-        has_counted = _counts(last) != _counts(presence)
+        has_counted = _counts(last) != _counts(report)
         if self._looks == 2 and has_counted:  # the first report was made before the devices were back
             return True
         if age_s < NEWS_INTERVAL_S * (30 if self._metered else 1):
             return False
         is_cheap = not self._metered and self._last_bytes <= TRAFFIC_SHARE * (traffic_bytes - self._traffic_bytes)
-        return _has_moved(last, presence) or (has_counted and (is_cheap or age_s >= COUNTS_INTERVAL_S))
+        return _has_moved(last, report) or (has_counted and (is_cheap or age_s >= COUNTS_INTERVAL_S))
 
-    def sent(self, now_s: float, presence: StatusReport, size_bytes: int, traffic_bytes: int) -> None:
+    def sent(self, now_s: float, report: StatusReport, size_bytes: int, traffic_bytes: int) -> None:
         """A report went out."""
-        self._last, self._last_s, self._last_bytes, self._traffic_bytes = presence, now_s, size_bytes, traffic_bytes
+        self._last, self._last_s, self._last_bytes, self._traffic_bytes = report, now_s, size_bytes, traffic_bytes
 
 
-def _state(presence: StatusReport) -> tuple[object, ...]:
+def _state(report: StatusReport) -> tuple[object, ...]:
     """Return the fields whose change is reported at once."""
     return (
-        presence.session,
-        presence.watched,
-        presence.hears_bridge,
-        bool(presence.twin_address),
-        presence.certificate_ends_ms,
-        presence.settings_version,
-        presence.settings_trouble,
+        report.session,
+        report.watched,
+        report.hears_bridge,
+        report.stuck_batches,
+        bool(report.twin_address),
+        report.certificate_ends_ms,
+        report.settings_version,
+        report.settings_trouble,
+        report.policy_trouble,
+        report.policy_note,
+        report.upgrade,
+        report.accounts,
+        report.accounts_digest,
+        report.possible_duplicates,
     )
 
 
-def _counts(presence: StatusReport) -> tuple[object, ...]:
-    return [(one.name, one.stored, one.freed, one.filtered) for one in presence.streams], presence.devices_connected
+def _counts(report: StatusReport) -> tuple[object, ...]:
+    return [(one.name, one.stored, one.freed, one.filtered) for one in report.streams], report.devices_connected
 
 
 def _has_moved(last: StatusReport, now: StatusReport) -> bool:
@@ -124,9 +131,9 @@ def _has_moved(last: StatusReport, now: StatusReport) -> bool:
     )
 
 
-def _is_behind(presence: StatusReport) -> bool:
-    oldest_ms = presence.oldest_event_time_ms
-    return oldest_ms is not None and presence.time_ms - oldest_ms > (presence.linger_ms or 0) + 60_000
+def _is_behind(report: StatusReport) -> bool:
+    oldest_ms = report.oldest_event_time_ms
+    return oldest_ms is not None and report.time_ms - oldest_ms > (report.linger_ms or 0) + 60_000
 
 
 def _differ(one: int | None, other: int | None, step: float) -> bool:

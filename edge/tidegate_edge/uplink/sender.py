@@ -10,7 +10,7 @@ stored      the core has the batch, and its rows are freed
 One producer's batches for one partition form a chain, which the core accepts only in order. After a retriable error or
 a timeout, the chain is resent unchanged from that batch on (go-back-N). After a refusal, or when the core has forgotten
 the producer id, each remaining batch is still sent until it is answered, because an earlier transmission may have been
-stored. Only then does the edge ask for a new producer id (ADR 0003).
+stored. Only then does that stream get a new producer id (ADR 0003). Other streams go on meanwhile.
 
 A batch that is too large for the core, the bridge or a broker may have been stored earlier, under a higher limit. Once
 it is first in its chain, the edge sends a probe: the batch's first record alone, with the same sequence (ADR 0020). If
@@ -21,6 +21,7 @@ sets are settled newest first, and a restart never finds a batch after a gap.
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
@@ -33,6 +34,7 @@ from tidegate_edge.uplink.in_flight import (
     ChainKey,
     Fate,
     InFlightBatch,
+    Pause,
     StreamWindow,
 )
 from tidegate_edge.uplink.link import FlowLimit, RetransmissionTimeout
@@ -45,7 +47,7 @@ OUT_OF_ORDER: Final = "out_of_order_sequence_number"
 STREAM_NOT_ALLOWED: Final = "stream_not_allowed"
 TOO_LARGE: Final = "message_too_large"
 PRODUCER_GONE: Final = frozenset({"unknown_producer_id", "invalid_producer_epoch", "producer_fenced"})
-"""The errors which mean that the core has no state for the producer id. The batch is valid, and was not stored."""
+"""The errors which mean that the core has no state for the producer id. The batch is valid, and was not stored now."""
 
 SILENT_ROUNDS_MAX: Final = 3
 """After this many rounds of retransmission without any ack, the edge reconnects."""
@@ -62,6 +64,16 @@ STRIKES_COSTLY_MAX: Final = 8
 
 STRIKE_BYTES_MIN: Final = 2_048
 """A smaller batch can't be the cause, because status reports are just as large."""
+
+STUCK_PAUSE_MAX_MS: Final = 6 * 3_600_000.0
+"""The longest pause for a batch that can't be made smaller and on which connections keep ending."""
+
+STUCK_ROUNDS: Final = 8
+UNANSWERED_PAUSE_MAX_MS: Final = 600_000.0
+"""After this many rounds in which the core stored only other batches, a batch gets pauses of up to this length."""
+
+CEILING_TOLERANCE: Final = 1.5
+"""A batch may exceed the ceiling by this factor, because its compressed size can't be predicted."""
 
 
 class SizeLimit(NamedTuple):
@@ -85,8 +97,10 @@ class Sender:
         self.priorities = Priorities(streams, flow)
         self.welcome: Welcome | None = None
         """The last `Welcome` on this connection."""
-        self.producer: tuple[ProducerId, ProducerEpoch] | None = None
-        """The producer for new batches, or None once one of its chains has a gap."""
+        self.heard_ms = 0.0
+        """When the bridge last answered a batch or a `Hello` on this connection."""
+        self.possible_duplicates = 0
+        """How many events were sent again although the core may have had them."""
         self._streams = streams
         self._outputs = outputs
         self._chains: OrderedDict[ChainKey, Chain] = OrderedDict()
@@ -94,13 +108,13 @@ class Sender:
         self._returning: set[str] = set()
         """Streams with returned or refused batches that wait until no other answer is open."""
         self._sent_count = 0
-        self._last_ack_ms = 0.0
+        self._connected_ms = self._last_ack_ms = self._last_stored_ms = 0.0
 
     # Inputs, as the window's -----------------------------------------------------------------------------------------
 
     def connected(self, now_ms: float) -> None:
-        """Note a new connection, which cancels the pauses of the previous one."""
-        self._last_ack_ms = now_ms
+        """Note a new connection, which cancels the pauses after retriable errors."""
+        self._connected_ms = self._last_ack_ms = self.heard_ms = now_ms
         for chain in self._chains.values():
             chain.retries = 0
             chain.not_before_ms = 0.0
@@ -154,12 +168,14 @@ class Sender:
 
     def ack(self, now_ms: float, ack: Ack) -> None:
         """Handle a bridge's answer to a batch. It is ignored if the batch already has a final answer."""
-        self._last_ack_ms = now_ms
+        self._last_ack_ms = self.heard_ms = now_ms
         key = ChainKey(ProducerId(ack.producer_id), ProducerEpoch(ack.producer_epoch), ack.stream, ack.partition)
         chain = self._chains.get(key)
         if chain is not None:
             flight = next((item for item in chain.flights if item.batch.base_sequence == ack.base_sequence), None)
             if flight is not None and ack.error is None:
+                if ack.may_be_duplicate and flight.tries > 1:
+                    self._may_store_twice(flight, "the bridge can't find out whether the cluster had the batch")
                 self._stored(now_ms, chain, flight, ack.records)
             elif flight is not None and ack.error is not None and flight.is_meant_by(ack.records):
                 self._failed(now_ms, chain, flight, ack.error)
@@ -176,11 +192,25 @@ class Sender:
         for chain in list(self._chains.values()):
             self._check_answer_time(now_ms, chain)
 
+    def unanswered_events(self) -> int:
+        """Return the number of events that were sent and have no final answer, so that the core may have them."""
+        return sum(one.batch.record_count for chain in self._chains.values() for one in chain.flights if one.tries)
+
+    def is_sending_since(self, time_ms: float) -> bool:
+        """Whether a batch that was sent before this time has not reached the broker yet."""
+        return any(flight.sent_ms < time_ms for flight in self._unconfirmed())
+
+    def is_retrying(self, stream: StreamWindow) -> bool:
+        """Whether a batch of the stream is stuck, or has failed on this connection."""
+        chains = self._chains.values()
+        return stream.stuck is not None or any(chain.retries for chain in chains if chain.key.stream == stream.name)
+
     def return_all(self) -> None:
         """Return all batches to the log, because the edge now talks to another cluster, which has neither them nor the
         producer id.
         """
-        self.producer = None
+        for stream in self._streams.values():
+            stream.producer = None
         for chain in list(self._chains.values()):
             for flight in list(chain.flights):
                 self._resolve(chain, flight, "returned")
@@ -200,13 +230,14 @@ class Sender:
 
         `is_outranked(rank)` tells whether a batch of a higher rank is about to be built.
         """
-        while now_ms >= self.flow.cap.free_at_ms:
+        free_at_ms = self.flow.cap.free_at_ms
+        while True:
             ready = [
                 (self.priorities.rank(stream), chain, flight)
                 for chain in self._chains.values()
-                if now_ms >= chain.not_before_ms
+                if (flight := chain.next_to_send()) is not None
                 and not (stream := self._streams[chain.key.stream]).is_held
-                and (flight := chain.next_to_send()) is not None
+                and now_ms >= max(chain.ready_ms(self._connected_ms, self.heard_ms), free_at_ms[stream.priority])
             ]
             if not ready:
                 return
@@ -227,15 +258,32 @@ class Sender:
 
     def deadlines_ms(self, now_ms: float) -> list[float]:
         """When an answer is overdue, or a pause ends."""
-        times = [self.flow.cap.free_at_ms] if self.flow.cap.free_at_ms > now_ms else []
+        times = [time_ms for time_ms in self.flow.cap.free_at_ms.values() if time_ms > now_ms]
         for chain in self._chains.values():
             first = chain.first_sent()
             # Until the PUBACK, the connection's liveness check applies.
             if first is not None and first.confirmed_ms is not None:
                 times.append(first.confirmed_ms + self.timeout.timeout_ms(chain.retries))
-            if chain.not_before_ms > now_ms:
-                times.append(chain.not_before_ms)
+            if (ready_ms := chain.ready_ms(self._connected_ms, self.heard_ms)) > now_ms:
+                times.append(ready_ms)
+        if now_ms < (check_ms := self.steady_check_ms()) < math.inf:
+            times.append(check_ms)
         return times
+
+    def steady_check_ms(self) -> float:
+        """When to send a `Hello`, because its answer would end the pause of a stuck batch early.
+
+        While batches are in flight, their answers do the same, and a `Hello` could time out in the queue after them.
+        """
+        if self._sent_count:
+            return math.inf
+        times_ms = [
+            time_ms
+            for chain in self._chains.values()
+            if (pause := chain.pause) is not None
+            and self.heard_ms < (time_ms := self._connected_ms + pause.steady_ms) < pause.until_ms
+        ]
+        return min(times_ms, default=math.inf)
 
     def reconnect(self, reason: str) -> None:
         """Ask for another connection, once."""
@@ -254,15 +302,15 @@ class Sender:
         if flight.first_sent_ms is None:
             flight.first_sent_ms = now_ms
         self._sent_count += 1
-        self.priorities.sent(self._streams[flight.batch.stream], flight.link_bytes)
-        self.flow.cap.spend(now_ms, flight.link_bytes)
+        stream = self._streams[flight.batch.stream]
+        self.priorities.sent(stream, flight.link_bytes)
+        self.flow.cap.spend(now_ms, flight.link_bytes, stream.priority)
         flight.queued_bytes = sum(other.link_bytes for other in self._unconfirmed())
         self._outputs.append(SendBatch(number=flight.batch.number, is_probe=flight.is_probing))
 
     def _return_unsent(self) -> None:
         """Return the unsent batches of an abandoned producer id, which need no answer."""
-        current = None if self.producer is None else self.producer[0]
-        for chain in [chain for chain in self._chains.values() if chain.key.producer_id != current]:
+        for chain in [chain for chain in self._chains.values() if self._streams[chain.key.stream].producer is None]:
             for flight in [flight for flight in chain.flights if flight.tries == 0]:
                 self._resolve(chain, flight, "returned")
 
@@ -279,11 +327,18 @@ class Sender:
             self.timeout.measured(now_ms - (flight.confirmed_ms or flight.sent_ms))
         chain.retries = 0
         chain.not_before_ms = 0.0
+        self._last_stored_ms = now_ms
+        self.flow.ceiling.delivered(flight.link_bytes)
         self._resolve(chain, flight, "stored")
 
     def _failed(self, now_ms: float, chain: Chain, flight: InFlightBatch, error: AckError) -> None:
         if error.code in PRODUCER_GONE:
             self.notice("uplink.producer_gone", producer_id=chain.key.producer_id, code=error.code)
+            if flight.tries > 1:
+                self._may_store_twice(flight, "the core has forgotten the batch's producer id")
+            for stream in self._streams.values():
+                if stream.producer == chain.key[:2]:
+                    stream.producer = None
             self._break(chain)
             self._resolve(chain, flight, "returned")
         elif error.code == OUT_OF_ORDER:
@@ -301,6 +356,17 @@ class Sender:
             self._refused_for_size(flight, f"{error.reason} ({hint})")
         else:
             self._refuse(chain, flight, error.code, error.reason)
+
+    def _may_store_twice(self, flight: InFlightBatch, reason: str) -> None:
+        batch = flight.batch
+        self.possible_duplicates += batch.record_count
+        self.notice(
+            "uplink.may_store_twice",
+            stream=batch.stream,
+            first_sequence=batch.first_sequence,
+            last_sequence=batch.last_sequence,
+            reason=reason,
+        )
 
     def _refuse(self, chain: Chain, flight: InFlightBatch, code: str, reason: str) -> None:
         batch = flight.batch
@@ -326,6 +392,8 @@ class Sender:
             self._retry_from(now_ms, chain, flight)
         elif flight.is_probing:  # after a gap that proves nothing, so prefer a duplicate to a loss
             chain.retries = 0
+            if chain.is_broken:
+                self._may_store_twice(flight, "the batch is too large to be sent again unchanged")
             self._resolve(chain, flight, "returned" if chain.is_broken else "stored")
         elif flight.is_inherited and flight.batch.record_count > 1 and self._can_probe:
             flight.is_absent = True
@@ -342,7 +410,6 @@ class Sender:
 
         Earlier batches of the chain still wait for their answers.
         """
-        self._leave_producer(chain.key.producer_id)
         for behind in list(chain.flights)[chain.flights.index(flight) :]:
             self._resolve(chain, behind, "returned")
 
@@ -352,14 +419,9 @@ class Sender:
         Wait for their answers, and then take a new id.
         """
         chain.is_broken = True
-        self._leave_producer(chain.key.producer_id)
         for flight in chain.flights:
             flight.out_of_order = None
         self._send_again(chain.flights)
-
-    def _leave_producer(self, producer_id: ProducerId) -> None:
-        if self.producer is not None and self.producer[0] == producer_id:
-            self.producer = None
 
     def _resolve(self, chain: Chain, flight: InFlightBatch, fate: Fate) -> None:
         self._unsend(flight)
@@ -372,6 +434,7 @@ class Sender:
         if cut.is_stored():
             self._settle(cut)
         if fate != "stored":
+            stream.producer = None  # the chain has a gap
             self._returning.add(stream.name)
         if fate == "returned":
             stream.due_rows += flight.batch.record_count - flight.stored_records
@@ -410,7 +473,7 @@ class Sender:
         """Count a connection that ended while a batch was being sent.
 
         MQTT 3.1.1 has no other way to say that a packet is too large. Smaller batches also help on a link that fails
-        before a batch is through.
+        before a batch is through. A single event can't be made smaller, so it is sent ever more rarely.
         """
         size_bytes = flight.batch.size_bytes
         if size_bytes < STRIKE_BYTES_MIN:
@@ -419,24 +482,39 @@ class Sender:
         flight.size_strikes = flight.size_strikes + 1 if may_be_size else 0
         if flight.batch.record_count > 1 and not flight.is_probing:
             if flight.strikes >= (STRIKES_MAX if self._can_probe else STRIKES_COSTLY_MAX):
-                self.flow.does_not_pass(now_ms, size_bytes)
+                self.flow.ceiling.failed(now_ms, size_bytes)
         elif flight.size_strikes >= STRIKES_COSTLY_MAX and size_bytes > self.flow.passed_bytes_max:
             self._refused_for_size(
                 flight, f"the broker disconnects at batches of {size_bytes} bytes: raise its maximum packet size"
             )
+        elif flight.strikes >= (STRIKES_COSTLY_MAX if may_be_size else STRIKES_MAX):
+            self._pause(now_ms, flight, STUCK_PAUSE_MAX_MS, "connections end while the batch is being sent")
+
+    def _pause(self, now_ms: float, flight: InFlightBatch, length_ms_max: float, reason: str) -> None:
+        if flight.pause is None:
+            flight.pause, batch = Pause(), flight.batch
+            self.notice(
+                "uplink.batch_stuck",
+                stream=batch.stream,
+                first_sequence=batch.first_sequence,
+                size_bytes=batch.size_bytes,
+                reason=reason,
+            )
+        flight.pause.extend(now_ms, self.heard_ms - self._connected_ms, length_ms_max)
 
     def _fit(self, now_ms: float, chain: Chain, limit: SizeLimit) -> None:
         """Hold back the batches that are known to be too large.
 
         If the chain's first batch is held, decide what to do with it.
         """
+        ceiling_bytes = CEILING_TOLERANCE * self.flow.ceiling.size_bytes(now_ms)
         for flight in chain.flights:
             size_bytes = flight.batch.size_bytes
             if flight.is_sent or flight.too_large or flight.is_probing:
                 continue
             if size_bytes > limit.size_bytes:
                 self._hold(chain, flight, limit.exceeded_by(size_bytes))
-            elif size_bytes > self.flow.ceiling_bytes(now_ms) and flight.batch.record_count > 1:
+            elif size_bytes > ceiling_bytes and flight.batch.record_count > 1:
                 self._hold(chain, flight, f"batches of {size_bytes} bytes do not get through the broker or the link")
         while chain.flights:
             first = chain.flights[0]
@@ -468,8 +546,7 @@ class Sender:
         if flight.is_absent or flight.tries == 0 or flight.was_refused_at_once:
             self._return_from(chain, flight)
             return
-        first, last = flight.batch.first_sequence, flight.batch.last_sequence
-        self.notice("uplink.may_store_twice", stream=chain.key.stream, first_sequence=first, last_sequence=last)
+        self._may_store_twice(flight, "the batch is too large to be sent again unchanged")
         self._break(chain)
         self._resolve(chain, flight, "returned")
 
@@ -479,10 +556,17 @@ class Sender:
         if not flight.is_sent:
             return  # it answers an earlier transmission, and the batch already waits to be resent
         pause_ms = min(RETRY_MAX_MS, RETRY_MS * 2 ** min(chain.retries, 16))
-        chain.retries += 1
+        self._count_round(now_ms, chain)
         chain.not_before_ms = now_ms + pause_ms
         position = chain.flights.index(flight)
         self._send_again(list(chain.flights)[position:])
+
+    def _count_round(self, now_ms: float, chain: Chain) -> None:
+        chain.retries += 1
+        first = chain.flights[0]
+        is_passed_over = first.first_sent_ms is not None and self._last_stored_ms > first.first_sent_ms
+        if chain.retries >= STUCK_ROUNDS and is_passed_over and first.link_bytes >= STRIKE_BYTES_MIN:
+            self._pause(now_ms, first, UNANSWERED_PAUSE_MAX_MS, "the core stores other batches, but not this one")
 
     def _send_again(self, flights: Iterable[InFlightBatch]) -> None:
         for flight in flights:
@@ -510,5 +594,5 @@ class Sender:
             self.reconnect(f"the broker accepts batches, but no bridge acknowledged one for {SILENT_ROUNDS_MAX} rounds")
             first.confirmed_ms = now_ms
             return
-        chain.retries += 1
+        self._count_round(now_ms, chain)
         self._send_again(chain.flights)

@@ -11,6 +11,7 @@ from pydantic import AliasChoices, BaseModel, Field, ModelWrapValidatorHandler, 
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.connector import UplinkOptions
 from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.proxy import ProxyUrl
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink.topics import is_edge_id
 
@@ -25,6 +26,13 @@ class UplinkSettings(BaseModel):
     uplink: str = Field(
         description="mqtt://HOST:PORT of the bridge, or of a broker between edge and bridge. Use mqtts:// for TLS, and "
         "USER:PASSWORD@HOST:PORT to log in"
+    )
+    proxy: str | None = Field(
+        default=None,
+        examples=["http://proxy.example:3128"],
+        repr=False,
+        description="http://HOST:PORT of an HTTP proxy for the uplink and for certificate renewal. Use "
+        "USER:PASSWORD@HOST:PORT to log in. The variables https_proxy and no_proxy are ignored",
     )
     tls_certificate: Path | None = Field(
         default=None,
@@ -91,6 +99,11 @@ class UplinkSettings(BaseModel):
         return TlsIdentity.of(*files) if all(files) else None
 
     @property
+    def proxy_url(self) -> ProxyUrl | None:
+        """The proxy for all connections to the gateway, or None."""
+        return ProxyUrl.parse(self.proxy) if self.proxy else None
+
+    @property
     def uplink_tls(self) -> ClientTls | None:
         """The uplink's TLS configuration, or None for plain text."""
         if not MqttUrl.parse(self.uplink).is_tls:
@@ -108,6 +121,7 @@ class UplinkSettings(BaseModel):
             username=uplink.username,
             password=uplink.password,
             tls=self.uplink_tls,
+            proxy=self.proxy_url,
             gather_ms=self.uplink_linger_ms,
             policies=policies,
             bytes_per_s_max=self.uplink_bytes_per_s_max,
@@ -132,6 +146,11 @@ class UplinkSettings(BaseModel):
     @classmethod
     def _uplink(cls, text: str) -> str:
         return MqttUrl.parse(text).secret_text
+
+    @field_validator("proxy")
+    @classmethod
+    def _proxy(cls, text: str | None) -> str | None:
+        return ProxyUrl.parse(text).secret_text if text else None
 
     @model_validator(mode="wrap")
     @classmethod

@@ -43,7 +43,8 @@ from tidegate_edge.uplink.outputs import (
 )
 from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
-from tidegate_runtime.tasks import begin
+from tidegate_runtime.enrolment.renewal import check_soon
+from tidegate_runtime.tasks import begin, spawn_awaited
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.bridge_list import BridgeList
 from tidegate_wire.uplink.latest import LATEST_PREFIX
@@ -144,6 +145,7 @@ class Uplink:
             self._window.flow,
             has_batches=lambda: bool(self._backlog.batches),
             drain_s=lambda: self.drain_s,
+            stuck=lambda: self._window.stuck,
         )
         self._unbatched: dict[str, int] = {}
         self._inbox: deque[Callable[[float], None]] = deque()
@@ -154,7 +156,7 @@ class Uplink:
         self._connection_lost: str | None = None
         self._session = ""
         self._works: set[asyncio.Task[None]] = set()
-        self._hello = ("", 0.0)
+        self._hello: tuple[SendHello, float] | None = None
         """The last unanswered `Hello`, and when it was sent."""
         self._may_hear_roll_call = True
         event_log.on_commit(self._committed)
@@ -291,7 +293,7 @@ class Uplink:
         await asyncio.gather(*self._works, return_exceptions=True)
         if self._client is not None:
             goodbye = self._status.offline(self._session).encode()
-            self._client.publish(self._topics[UplinkKind.PRESENCE], goodbye, retain=True)
+            self._client.publish(self._topics[UplinkKind.STATUS_REPORT], goodbye, retain=True)
             await self._client.close(CLOSE_TIMEOUT_S)
             self._client = None
 
@@ -351,6 +353,7 @@ class Uplink:
                 self._lost(output.reason)
             case Notice():
                 log.warning(output.event, **output.facts)
+                self.condition.possible_duplicates = self._window.possible_duplicates
 
     def _ask_log(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start an operation on the log.
@@ -361,7 +364,7 @@ class Uplink:
             self._watch(task)
 
     def _work(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        return self._watch(asyncio.create_task(coroutine))
+        return self._watch(spawn_awaited(coroutine))
 
     def _watch(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         self._works.add(task)
@@ -392,9 +395,9 @@ class Uplink:
             features=tuple(Feature),
             instance=self._instance,
             address=f"{socket.gethostname()} at {self._client.local_address}",
-            logs=self._resumption.logs() if hello.wants_producer_id else {},
+            logs=self._resumption.logs(hello.for_streams),
         )
-        self._hello = (hello.session, _now_ms())
+        self._hello = (hello, _now_ms())
         self._client.publish(
             self._topics[UplinkKind.HELLO],
             message.encode(),
@@ -502,6 +505,7 @@ class Uplink:
             log.warning("uplink.malformed_message", topic=name, reason=str(error))
 
     def _learn(self, bridges: BridgeList) -> None:
+        check_soon(bridges.rotation_step)
         self._bridges.replace(bridges)
         self._failover.learn(self._bridges.uplinks)
         self._work(self._bridges.save())
@@ -513,11 +517,10 @@ class Uplink:
             self._window.ack(now_ms, ack)
 
     def _welcomed(self, welcome: Welcome, now_ms: float) -> None:
-        session, asked_ms = self._hello
-        if welcome.session != session:
+        if self._hello is None or welcome.session != self._hello[0].session:
             return
-        self._hello = ("", 0.0)
-        if behind := self._resumption.welcomed(welcome):
+        (hello, asked_ms), self._hello = self._hello, None
+        if behind := self._resumption.welcomed(welcome, hello.for_streams):
             catching_up = self._work(self._resumption.catch_up(behind))
             catching_up.add_done_callback(lambda _: self._input(self._window.hello_by))
             return

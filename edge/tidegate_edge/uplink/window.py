@@ -4,6 +4,9 @@ The `Sender` manages each batch until the log has settled it. Kafka recognises d
 batches, and answers an older one as out of order. So the window never builds a batch that is further than that from the
 stream's oldest unsettled one. That holds even if the batches between are settled, and however large the bridge's window
 is, which all streams share.
+
+A stream gets a new producer id only once its batches of earlier ids are settled. Other streams do not wait for that:
+they request an id without it, and all streams move to one id afterwards (ADR 0003).
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.stream_policy import DEFAULT_POLICY, StreamPolicy
@@ -50,13 +53,6 @@ ROWS_MARGIN: Final = 1.25
 PRODUCERS_REMEMBERED: Final = 64
 
 
-class PendingHello(NamedTuple):
-    """A `Hello` that has no answer yet."""
-
-    session: str
-    wants_producer_id: bool
-
-
 class Handshake:
     """Runs the handshake on one connection: when to send a `Hello`, and which `Welcome` counts.
 
@@ -64,27 +60,31 @@ class Handshake:
     """
 
     def __init__(self, session: str) -> None:
-        self.pending: PendingHello | None = None
+        self.pending: SendHello | None = None
+        """The `Hello` that has no answer yet."""
         self.deadline_ms: float | None = 0.0
         """When to send the next `Hello`."""
+        self.sent_ms = 0.0
         self._session = session
         self._count = 0
         self._tries = 0
 
-    def next_output(self, now_ms: float, *, wants_producer_id: bool) -> SendHello | Reconnect | None:
-        """What to do now."""
+    def next_output(self, now_ms: float, for_streams: frozenset[str]) -> SendHello | Reconnect | None:
+        """What to do now. `for_streams` is empty unless a producer id is needed."""
         is_due = self.deadline_ms is not None and now_ms >= self.deadline_ms
-        if not is_due and (self.pending is not None or not wants_producer_id):
+        if not is_due and (self.pending is not None or not for_streams):
             return None
         if self._tries >= HELLO_TRIES_MAX:
             return Reconnect(reason=f"no bridge answered {HELLO_TRIES_MAX} handshake requests")
         self.deadline_ms = now_ms + HELLO_TIMEOUT_MS * 2**self._tries
+        self.sent_ms = now_ms
         self._count += 1
         self._tries += 1
         # Each `Hello` has its own token, so that a late copy of an earlier `Welcome` can't bring back an earlier
         # producer id.
-        self.pending = PendingHello(f"{self._session}-{self._count}", wants_producer_id)
-        return SendHello(session=self.pending.session, wants_producer_id=wants_producer_id)
+        session = f"{self._session}-{self._count}"
+        self.pending = SendHello(session=session, wants_producer_id=bool(for_streams), for_streams=for_streams)
+        return self.pending
 
     def welcomed(self) -> None:
         """Note that the pending `Hello` was answered."""
@@ -135,16 +135,17 @@ class Window:
         self._linger_ms = linger_ms
         self._cutting: str | None = None
         self._taking: tuple[ProducerId, ProducerEpoch] | None = None
+        self._taking_for: frozenset[str] = frozenset()
         self._cluster = cluster
+        self._has_foreign_batches = False
+        """Whether batches of another cluster are unsettled. The log records one cluster for all its batches."""
         self._used: deque[ProducerId] = deque(maxlen=PRODUCERS_REMEMBERED)
-        self._next_base: dict[tuple[str, int], BatchSequence] = {}
         self._greeting: Handshake | None = None
         """The handshake of the current connection, or None without a connection."""
         self._unanswered_since_ms: float | None = None
         self._now_ms = 0.0
         self._outputs: list[Output] = []
-        has_priorities = len({stream.priority for stream in self._streams.values()}) > 1
-        self.flow = FlowLimit(has_priorities=has_priorities, bytes_per_s_max=bytes_per_s_max)
+        self.flow = FlowLimit({stream.priority for stream in self._streams.values()}, bytes_per_s_max)
         self._sender = Sender(self._streams, self._outputs, self.flow)
         self.timeout = self._sender.timeout
         if last_producer_id is not None:
@@ -180,20 +181,19 @@ class Window:
             return
         self._unanswered_since_ms = None
         self._enter(welcome.cluster)
-        is_new_producer = greeting.pending.wants_producer_id
-        if is_new_producer and not self._take_producer(welcome):
-            greeting.answered_in_vain(now_ms + RETRY_MS)
-            return
+        granted = {info.name: info.partitions for info in welcome.streams if info.name not in welcome.refused_streams}
+        if greeting.pending.wants_producer_id and not self._has_foreign_batches:
+            if not self._take_producer(welcome):
+                greeting.answered_in_vain(now_ms + RETRY_MS)
+                return
+            self._taking_for = greeting.pending.for_streams.intersection(granted)
         greeting.welcomed()
-        self._sender.welcome = welcome
+        self._sender.welcome, self._sender.heard_ms = welcome, now_ms
         of_bridge = SizeLimit(welcome.batch_bytes_max, f"batch_bytes_max of the bridge {welcome.bridge}".rstrip())
         self.limit = min(of_bridge, self._broker_limit or of_bridge)
-        granted = {info.name: info.partitions for info in welcome.streams if info.name not in welcome.refused_streams}
         for stream in self._streams.values():
             was_held, stream.is_held = stream.is_held, stream.name not in granted
             stream.partitions = granted.get(stream.name, 0)
-            if is_new_producer:
-                stream.is_registered = not (stream.is_held or stream.batch_sets)
             if stream.is_held:
                 greeting.again_by(now_ms + RECHECK_MS)
                 if not was_held:
@@ -201,7 +201,6 @@ class Window:
                         stream.name, "the bridge's handshake response does not list the stream"
                     )
                     self._sender.notice("uplink.stream_not_granted", stream=stream.name, reason=reason)
-        self._check_registered()
         self._now_ms = now_ms
 
     def hello_by(self, time_ms: float) -> None:
@@ -212,9 +211,10 @@ class Window:
     def producer_taken(self, now_ms: float) -> None:
         """Note that the producer id is recorded and may be used."""
         assert self._taking is not None
-        self._sender.producer, self._taking = self._taking, None
-        self._next_base.clear()
-        self._check_registered()
+        for name, stream in self._streams.items():
+            stream.producer = self._taking if name in self._taking_for and self._may_switch(stream) else None
+            stream.base_sequences = {}
+        self._taking = None
         self._now_ms = now_ms
 
     def confirmed(self, now_ms: float, number: int) -> None:
@@ -252,9 +252,9 @@ class Window:
         state.unbatched_since_ms = now_ms
         for batch in batches:
             self._sender.add(InFlightBatch(batch, 0, encoded_bytes=encoded_bytes * batch.size_bytes // size_bytes))
-            if self._sender.producer is not None and batch.producer_id == self._sender.producer[0]:
+            if state.producer is not None and batch.producer_id == state.producer[0]:
                 following = (batch.base_sequence + batch.record_count) % (SEQUENCE_MAX + 1)
-                self._next_base[stream, batch.partition] = BatchSequence(following)
+                state.base_sequences[batch.partition] = BatchSequence(following)
         self._now_ms = now_ms
 
     def build_failed(self, now_ms: float, stream: str) -> None:
@@ -307,13 +307,27 @@ class Window:
     def has_due_events(self, name: str, now_ms: float) -> bool:
         """Whether a stream has events that wait only for their turn on the link, and whose sequences are final."""
         stream = self._streams[name]
-        is_ready = self.is_welcomed and self._sender.producer is not None and not stream.is_held
+        is_ready = self.is_welcomed and stream.producer is not None and not stream.is_held
         return is_ready and stream.unbatched_rows > 0 and now_ms >= stream.gathered_ms()
+
+    def priority(self, name: str) -> int:
+        """Return a stream's priority."""
+        return self._streams[name].priority
+
+    @property
+    def stuck(self) -> dict[str, RecordedBatch]:
+        """By stream, the oldest batch that does not get through, and that is sent ever more rarely."""
+        return {name: flight.batch for name, stream in self._streams.items() if (flight := stream.stuck) is not None}
 
     @property
     def is_welcomed(self) -> bool:
         """Whether a bridge answered on this connection."""
         return self._sender.welcome is not None
+
+    @property
+    def possible_duplicates(self) -> int:
+        """How many events were sent again although the core may have had them."""
+        return self._sender.possible_duplicates
 
     @property
     def link_event_bytes(self) -> dict[str, float]:
@@ -327,19 +341,39 @@ class Window:
             self._unanswered_since_ms = now_ms
 
     def _say_hello(self, now_ms: float, greeting: Handshake) -> None:
-        wants_producer_id = self._sender.producer is None and self._taking is None and not self._has_open_batch_sets()
-        output = greeting.next_output(now_ms, wants_producer_id=wants_producer_id)
+        if greeting.pending is not None and self._sender.is_sending_since(greeting.sent_ms):
+            # The `Hello` is queued after a batch, which may take minutes. The connection's liveness check applies.
+            greeting.deadline_ms, self._unanswered_since_ms = now_ms + HELLO_TIMEOUT_MS, None
+        if greeting.pending is None and self.is_welcomed and self._sender.steady_check_ms() <= now_ms:
+            greeting.again_by(now_ms)
+        output = greeting.next_output(now_ms, self._streams_for_new_producer())
         if isinstance(output, Reconnect):
             self._sender.reconnect(output.reason)
         elif output is not None:
             self._expect_answer(now_ms)
             self._outputs.append(output)
 
-    def _has_open_batch_sets(self) -> bool:
-        """Whether a stream that the bridge accepts has an unanswered or unsettled batch set."""
-        return self._cutting is not None or any(
-            stream.batch_sets and not stream.is_held for stream in self._streams.values()
-        )
+    def _streams_for_new_producer(self) -> frozenset[str]:
+        """Return the streams for which to request a producer id now, or none.
+
+        A stream that has nothing to send waits for the others, so that one id serves all. The request leaves out
+        streams with batches of earlier ids, or the bridge would take those ids for finished and retire them.
+        """
+        streams = self._streams.values()
+        lacking = [one for one in streams if one.producer is None and not one.is_held]
+        if not lacking or self._taking is not None:
+            return frozenset()
+        if self._has_foreign_batches and (self._cutting is not None or any(one.batch_sets for one in streams)):
+            return frozenset()
+        self._has_foreign_batches = False
+        ready = [one for one in lacking if self._may_switch(one)]
+        if len(ready) < len(lacking) and not any(one.unbatched_rows for one in ready):
+            return frozenset()
+        return frozenset(one.name for one in streams if self._may_switch(one))
+
+    def _may_switch(self, stream: StreamWindow) -> bool:
+        """Whether a stream can move to a new producer id: it has no batch of an id that it has already left."""
+        return not stream.has_earlier_batches and (stream.producer is not None or stream.name != self._cutting)
 
     def _enter(self, cluster: str) -> None:
         """Handle a change of cluster.
@@ -350,13 +384,12 @@ class Window:
         before, self._cluster = self._cluster, cluster or self._cluster
         if before in ("", self._cluster):
             return
-        self._sender.notice("uplink.cluster_changed", cluster=cluster, before=before)
+        in_doubt = self._sender.unanswered_events()
+        self._sender.possible_duplicates += in_doubt
+        self._sender.notice("uplink.cluster_changed", cluster=cluster, before=before, possible_duplicates=in_doubt)
         self._sender.return_all()
-
-    def _check_registered(self) -> None:
-        """Take a new producer id if a stream was granted late, because its log may be an older copy, or become one."""
-        if not all(stream.is_held or stream.is_registered for stream in self._streams.values()):
-            self._sender.producer = None
+        self._taking_for = frozenset()
+        self._has_foreign_batches = self._cutting is not None or any(one.batch_sets for one in self._streams.values())
 
     def _take_producer(self, welcome: Welcome) -> bool:
         if welcome.producer_id is None:
@@ -377,15 +410,16 @@ class Window:
     # Building batches -------------------------------------------------------------------------------------------------
 
     def _request_batch_set(self, welcome: Welcome) -> None:
-        producer, rank = self._sender.producer, self._sender.priorities.rank
-        if self._cutting is not None or producer is None:
+        rank = self._sender.priorities.rank
+        if self._cutting is not None:
             return
         assert self.limit is not None
         due = [self._streams[name] for name in self._turns if self._is_due(self._streams[name], welcome)]
         stream = max((one for one in due if self._sender.has_room(welcome, rank(one), 0)), key=rank, default=None)
         if stream is None:
             return
-        name, target_bytes = stream.name, self._target_bytes(stream)
+        name, producer, target_bytes = stream.name, stream.producer, self._target_bytes(stream)
+        assert producer is not None
         self._turns.remove(name)
         self._turns.append(name)
         self._cutting = name
@@ -397,7 +431,7 @@ class Window:
                 by_device=stream.by_device,
                 producer_id=producer[0],
                 producer_epoch=producer[1],
-                base_sequences={partition: base for (of, partition), base in self._next_base.items() if of == name},
+                base_sequences=dict(stream.base_sequences),
                 target_bytes=target_bytes,
                 rows_max=ROWS_MIN + int(ROWS_MARGIN * target_bytes / stream.event_bytes),
                 batch_bytes_max=self.limit.size_bytes,
@@ -407,16 +441,20 @@ class Window:
     def _is_outranked(self, welcome: Welcome, rank: int) -> bool:
         """Whether a stream of a higher rank is about to have a batch."""
         return self.flow.has_priorities and any(
-            self._sender.priorities.rank(stream) > rank and (name == self._cutting or self._is_due(stream, welcome))
+            (self._sender.priorities.rank(stream) > rank and (name == self._cutting or self._is_due(stream, welcome)))
+            or (stream.priority > rank and self._awaits_producer(stream))
             for name, stream in self._streams.items()
         )
 
+    def _awaits_producer(self, stream: StreamWindow) -> bool:
+        """Whether the stream's events wait only for the next producer id. Its `Hello` can't overtake a batch."""
+        is_changing = stream.producer is None or stream.has_earlier_batches
+        return is_changing and stream.is_waiting and not self._sender.is_retrying(stream)
+
     def _is_due(self, stream: StreamWindow, welcome: Welcome) -> bool:
         """Whether the stream's next batch is to be built as soon as the link has room."""
-        now_ms, producer = self._now_ms, self._sender.producer
-        if stream.unbatched_rows == 0 or producer is None or now_ms < stream.gathered_ms():
-            return False
-        if not self._may_build(stream, producer[0], welcome):
+        now_ms = self._now_ms
+        if stream.unbatched_rows == 0 or now_ms < stream.gathered_ms() or not self._may_build(stream, welcome):
             return False
         # Nagle: at once if nothing of the stream is in flight, otherwise a full batch or none for `linger_ms`.
         return (
@@ -427,14 +465,12 @@ class Window:
 
     def _target_bytes(self, stream: StreamWindow) -> int:
         assert self.limit is not None
-        ceiling_bytes = self.flow.ceiling_bytes(self._now_ms)
-        return min(self.limit.size_bytes, ceiling_bytes, stream.target_bytes(self.flow.batch_bytes))
+        link_bytes = min(self.flow.batch_bytes, self.flow.ceiling.size_bytes(self._now_ms))
+        return min(self.limit.size_bytes, stream.target_bytes(link_bytes))
 
-    def _may_build(self, stream: StreamWindow, producer_id: ProducerId, welcome: Welcome) -> bool:
+    def _may_build(self, stream: StreamWindow, welcome: Welcome) -> bool:
         """Whether the stream may build another batch set: none of another producer is open, and others keep room."""
-        if stream.is_held or any(cut.producer_id != producer_id for cut in stream.batch_sets.values()):
-            return False
-        if stream.has_unsent:
+        if stream.is_held or stream.producer is None or stream.has_earlier_batches or stream.has_unsent:
             return False
         if stream.span >= min(SPAN_BATCHES_MAX, welcome.partition_batches_max, welcome.window_batches_max):
             return False

@@ -5,14 +5,19 @@ A connection uses TLS, and carries one line of JSON each way. A refusal is `{"er
     ask           credentials                  with           answer
     authorities   none                                        authorities (PEM), to compare with a token's fingerprint
     join          a statement (the token)      key (PEM)      certificate; devices, the CA of devices that enrol
+    claim         a reusable token's secret    key, site      as join, with the site's name; or site and is_waiting
     enrol         a device's token             key (PEM)      certificate
     reenrol       a device, its certificate    key (PEM)      certificate
     cacerts       none                                        certificate: the CAs of the gateway, sites and devices
     check         an edge, its certificate     seen, wait,    seen, again_s; revoked, certificate and version if they
                                                version        have changed
     check         a node, its certificate      successor      again_s; certificate if it is due
+    rotations     none                         next           steps: those of all CA rotations. `check` also carries
+                                                              each side's step, and the bridge's answer to `list` has
+                                                              step, and the steps of all components
+    reissue       none                         certificate    certificate: for the same key, if the CA is retired
     revoke        a statement
-    list          a statement                                 joined, revoked, removed
+    list          a statement                                 joined, revoked, removed, has_tokens
     records       a statement                  offset,        a page of the site list's records; count, version, closed,
                                                version        unreadable
     sync          a statement                  records        closed: why the bridge admits no edge, or empty
@@ -26,13 +31,14 @@ A connection uses TLS, and carries one line of JSON each way. A refusal is `{"er
                                                part, number,
                                                is_last
 
-Statements are signed by the gateway's CA. That is done in `signing`, the only module here that needs `cryptography`.
+Statements are signed by the gateway's CA. That is done in `signing`, which needs `cryptography`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import socket
 import ssl
@@ -40,12 +46,18 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.proxy import IDLE_S_MIN, ProxyError, ProxyUrl, open_stream
 from tidegate_runtime.tls.identity import tls_failure
 from tidegate_wire.errors import RefusedError, UnreachableError
 
 SITES_STREAM: Final = "tidegate.sites"
 """The permanent log of joins and revocations, in partition 0."""
 
+LOST_ROTATION: Final = (
+    "this gateway was restored from before a step of a CA rotation; restore a newer backup, or see "
+    "docs/how-to/replace-certificate.md"
+)
+"""A reason why a bridge admits no edge. Neither waiting nor a sync of the site list removes it."""
 SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"
 
 NEW_SERVER_TOKEN: Final = "`tidegate server add` makes a new token"
@@ -62,13 +74,13 @@ WAIT_S: Final = 4 * 3_600.0
 """How long a bridge holds a `check` with `wait` if nothing changes. Six handshakes a day cost about 25 kB."""
 
 _ANSWER_BYTES_MAX: Final = 16 * 1024 * 1024
-_NEXT_ADDRESS_S: Final = 2.0
-"""If one DNS name resolves to several bridges, how long to wait for one before trying the next as well."""
 _KEEPALIVE_S: Final = 120
 """Keeps an idle connection alive in NAT routers, for about 80 kB a day."""
 
 
-async def ask(bridge: Address, context: ssl.SSLContext, question: Mapping[str, object]) -> dict[str, Any]:
+async def ask(
+    bridge: Address, context: ssl.SSLContext, question: Mapping[str, object], proxy: ProxyUrl | None = None
+) -> dict[str, Any]:
     """Send a request to a bridge, and return its answer.
 
     Raises:
@@ -77,7 +89,12 @@ async def ask(bridge: Address, context: ssl.SSLContext, question: Mapping[str, o
     """
     hint = "check that a bridge is running, and that this address is its join_listen"
     try:
-        answer = dict(json.loads(await _exchange(bridge, context, question)))
+        line = await _exchange(bridge, context, question, proxy)
+        if line is None:  # fetch what the bridge would have sent at the end of the wait
+            return await ask(bridge, context, {**question, "wait": False}, proxy) | {"again_s": 1}
+        answer = dict(json.loads(line))
+    except ProxyError as error:
+        raise UnreachableError(f"the bridge at {bridge} can't be reached: {error}", hint=error.hint) from error
     except ssl.SSLError as error:
         hint = "check that the bridge's certificate is valid for this host, and that this machine's clock is right"
         raise UnreachableError(f"no TLS with the bridge at {bridge}: {tls_failure(error)}", hint=hint) from error
@@ -92,11 +109,14 @@ async def ask(bridge: Address, context: ssl.SSLContext, question: Mapping[str, o
     return answer
 
 
-async def _exchange(bridge: Address, context: ssl.SSLContext, question: Mapping[str, object]) -> bytes:
+async def _exchange(
+    bridge: Address, context: ssl.SSLContext, question: Mapping[str, object], proxy: ProxyUrl | None
+) -> bytes | None:
+    """Return the answer, or None if the proxy has closed an idle long poll, which is no failure."""
     async with asyncio.timeout(ANSWER_TIMEOUT_S):
-        reader, writer = await asyncio.open_connection(
-            bridge.host, bridge.port, ssl=context, limit=_ANSWER_BYTES_MAX, happy_eyeballs_delay=_NEXT_ADDRESS_S
-        )
+        reader, writer = await open_stream(bridge, context, proxy, limit_bytes=_ANSWER_BYTES_MAX)
+    loop, line = asyncio.get_running_loop(), b""
+    idle_at_s = loop.time() + (IDLE_S_MIN if proxy and question.get("wait") else math.inf)
     try:
         if connected := writer.get_extra_info("socket"):
             connected.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -104,6 +124,10 @@ async def _exchange(bridge: Address, context: ssl.SSLContext, question: Mapping[
             connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _KEEPALIVE_S // 8)
         writer.write(json.dumps(question).encode() + b"\n")
         async with asyncio.timeout(ANSWER_TIMEOUT_S + (WAIT_S if question.get("wait") else 0)):
-            return await reader.readline()
+            line = await reader.readline()
+    except ConnectionError:
+        if loop.time() < idle_at_s:
+            raise
     finally:
         writer.transport.abort()
+    return line if line or loop.time() < idle_at_s else None

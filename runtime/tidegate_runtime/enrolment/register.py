@@ -6,15 +6,16 @@ at two bridges at once, all agree which was first. A record is valid because the
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import structlog
 
 from tidegate_runtime.enrolment import SYNC_HINT
-from tidegate_runtime.enrolment.signing import read_pem
+from tidegate_runtime.enrolment.signing import read_trusted
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord
 from tidegate_runtime.tls.certificates import Revocations
+from tidegate_runtime.tls.rotations import Step, retired_issuers
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.records import Record, read_fetched_records
@@ -30,9 +31,17 @@ class Register:
     """
 
     def __init__(
-        self, authorities: Path, revoked: Revocations, on_record: Callable[[SiteRecord], object] = lambda _record: None
+        self,
+        authorities: Path,
+        revoked: Revocations,
+        on_record: Callable[[SiteRecord], object] = lambda _record: None,
+        steps: Callable[[], Sequence[Step]] = tuple,
     ) -> None:
-        """Every revocation is added to `revoked`, and stays there when the stream loses it."""
+        """Every revocation is added to `revoked`, and stays there when the stream loses it.
+
+        `steps` returns the CA rotations. A new step changes which records are valid, so the stream is read again.
+        """
+        self._steps, self._read_with = steps, steps()
         self._authorities, self._revoked, self._on_record = authorities, revoked, on_record
         self.restart(Offset(0))
 
@@ -56,6 +65,10 @@ class Register:
         Raises:
             ConfigError: the file of the CAs can't be read.
         """
+        if (steps := self._steps()) != self._read_with:
+            self._read_with = steps
+            self.restart(Offset(0))
+            return False
         asked = self.fetch_offset
         fetched = read_fetched_records(batches, asked)
         records = fetched.records
@@ -64,7 +77,7 @@ class Register:
                 self.restart(Offset(0))
                 return False
             records = records[1:]
-        authorities = read_pem(self._authorities) if records else []
+        authorities = read_trusted(self._authorities, steps) if records else []
         for first, last, reason in fetched.skipped:
             if last >= self._position:
                 self.unreadable += last - first + 1
@@ -74,7 +87,8 @@ class Register:
             try:
                 self._take(SiteRecord.decode(record.value or b"", authorities))
             except RefusedError as error:
-                _log.warning("site_record_passed_over", offset=record.offset, reason=str(error))
+                log = _log.debug if retired_issuers(steps) else _log.warning  # a retired CA's records stay there
+                log("site_record_passed_over", offset=record.offset, reason=str(error))
         self._position = max(self._position, fetched.next_offset)
         self._must_compare = self._position >= high_watermark or fetched.next_offset <= asked
         return self._must_compare

@@ -7,13 +7,18 @@ immediately.
 A site's next certificate is signed by the bridge. The renewals for nodes and bridges are signed together with their
 first certificate, and stored after it in the same file, encrypted ("sealed"). The bridge decrypts the next one when it
 is due.
+
+After a CA rotation, a component and the bridge may no longer trust each other. So the signed steps are fetched without
+TLS verification, and a certificate from the new CA is fetched without presenting the old one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import importlib
 import random
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import ssl
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -23,13 +28,18 @@ import structlog
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import ask
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.proxy import ProxyUrl
 from tidegate_runtime.tls.certificates import REVOKED, SUCCESSOR, pem_block, pem_blocks
-from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust, read_certificate, trusted_in, unverified_context
+from tidegate_runtime.tls.rotations import encode_steps, last_number, retired_issuers, steps_file
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
 RETRY_S_MAX: Final = 60.0
 REFUSED_RETRY_S: Final = 3_600.0
 """The retry delay after a refusal or a disk error. It is long because each handshake costs data on a metered link."""
+
+SERVER_INTERVAL_S: Final = 5.0
+"""How often nodes and bridges ask. They share a network with the bridge, and have to follow a rotation together."""
 
 _VERSION_BYTES_MAX: Final = 512
 
@@ -37,21 +47,36 @@ Ask: TypeAlias = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
 
 _log = structlog.get_logger()
 
+_sleepers: Final[dict[asyncio.Event, int]] = {}
+"""The `keep_renewed` that wait for their next regular check, each with its rotation step."""
 
-def asking(bridge: str, identity: TlsIdentity, others: Callable[[], Iterable[Address]] = tuple) -> Ask:
+
+def check_soon(step: int | None = None) -> None:
+    """Bring the next check forward, because a bridge has this rotation step, or because a peer's CA is unknown."""
+    for woken, own in _sleepers.items():
+        if step is None or step > own:
+            woken.set()
+
+
+def asking(bridge: str, identity: TlsIdentity, others: Sequence[Address] = (), proxy: ProxyUrl | None = None) -> Ask:
     """Return a function that sends requests to a bridge's `join_listen`, each with the current certificate.
 
     If that bridge does not answer, the request goes to each of the `others` in turn.
     """
 
+    def context(asked: str) -> ssl.SSLContext:
+        if asked == "rotations":
+            return unverified_context()
+        return (TlsTrust(identity.authorities, identity.steps()) if asked == "reissue" else identity).client_context()
+
     async def ask_any(question: Mapping[str, Any]) -> Mapping[str, Any]:
         first = Address.parse(bridge)
         try:
-            return await ask(first, identity.client_context(), question)
+            return await ask(first, context(question["ask"]), question, proxy)
         except UnreachableError:
-            for other in (one for one in others() if one != first):
+            for other in (one for one in others if one != first):
                 with suppress(UnreachableError):
-                    return await ask(other, identity.client_context(), question)
+                    return await ask(other, context(question["ask"]), question, proxy)
             raise
 
     return ask_any
@@ -70,7 +95,12 @@ def successors_in(file: Path) -> list[bytes]:
 
 
 async def keep_renewed(
-    identity: TlsIdentity, ask: Ask, *, revoked_in: Path | None = None, version_file: Path | None = None
+    identity: TlsIdentity,
+    ask: Ask,
+    *,
+    revoked_in: Path | None = None,
+    version_file: Path | None = None,
+    is_server: bool = False,
 ) -> None:
     """Run until cancelled. With `revoked_in`, a data directory, wait for revocations and save them there.
 
@@ -79,19 +109,28 @@ async def keep_renewed(
     """
     loop, wait = asyncio.get_running_loop(), revoked_in is not None
     seen, retry_s, said = 0 if wait else None, 0.5, ""
+    pause_s_max, soonest_s = SERVER_INTERVAL_S if is_server else float("inf"), 0.5
     while True:
         began_s = loop.time()
         try:
-            question: dict[str, Any] = {"ask": "check", "seen": seen, "wait": wait}
+            step = last_number(identity.steps())
+            question: dict[str, Any] = {"ask": "check", "seen": seen, "wait": wait, "step": step}
             if version_file is not None:
                 question["version"] = _read_version(version_file)
-            answer = await _check(identity, ask, question)
+            if (answer := await _check_or_follow(identity, ask, question)) is None:
+                soonest_s = 0.5
+                continue
             if revoked_in is not None and "revoked" in answer:
                 await asyncio.to_thread(REVOKED.save, revoked_in)
             if version_file is not None and "version" in answer:
                 await asyncio.to_thread(replace_file, version_file, str(answer["version"]).encode(), mode=0o644)
             seen, retry_s, said = answer.get("seen", seen), 0.5, ""
-            pause_s = max(answer.get("again_s", REFUSED_RETRY_S), 1.0)
+            if "certificate" in answer and successors_in(identity.certificate):
+                continue  # after years offline, many renewals are due
+            pause_s = min(max(answer.get("again_s", REFUSED_RETRY_S), 1.0), pause_s_max)
+            if await _is_woken(step, pause_s * random.uniform(0.5, 1.0)):
+                await asyncio.sleep(soonest_s)
+                soonest_s = min(2 * soonest_s, REFUSED_RETRY_S)  # whatever wakes it may go on doing so
         except (TidegateError, OSError) as error:
             if str(error) != said:
                 said = str(error)
@@ -99,9 +138,64 @@ async def keep_renewed(
                 _log.warning(
                     event, reason=said, hint=getattr(error, "hint", "give this component write access to that folder")
                 )
-            retry_s = 1.0 if loop.time() - began_s > RETRY_S_MAX else min(2 * retry_s, RETRY_S_MAX)
+            retry_s = 1.0 if loop.time() - began_s > RETRY_S_MAX else min(2 * retry_s, RETRY_S_MAX, pause_s_max)
             pause_s = retry_s if isinstance(error, UnreachableError | ConfigError) else REFUSED_RETRY_S
-        await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+            await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
+
+
+async def _is_woken(step: int, timeout_s: float) -> bool:
+    woken = asyncio.Event()
+    _sleepers[woken] = step
+    try:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(woken.wait(), timeout_s)
+    finally:
+        del _sleepers[woken]
+    return woken.is_set()
+
+
+async def _check_or_follow(identity: TlsIdentity, ask: Ask, question: dict[str, Any]) -> Mapping[str, Any] | None:
+    """Return the answer to a check, or None if the component has followed a rotation and has to ask again."""
+    try:
+        answer = await _check(identity, ask, question)
+    except UnreachableError as error:
+        # In TLS 1.3, a client whose certificate is rejected may see only a reset or an empty answer.
+        is_distrust = isinstance(error.__cause__, ssl.SSLError | ConnectionResetError | BrokenPipeError | ValueError)
+        if is_distrust and await follow_rotations(identity, ask):
+            return None
+        raise
+    return None if answer.get("step", 0) != question["step"] and await follow_rotations(identity, ask) else answer
+
+
+async def follow_rotations(identity: TlsIdentity, ask: Ask) -> bool:
+    """Learn the bridge's rotation steps, replace a certificate of a retired CA, and return whether anything changed.
+
+    Raises:
+        TidegateError, OSError: the certificate could not be replaced, or a file can't be read or written.
+    """
+    known = steps = identity.steps()
+    try:
+        offered = (await ask({"ask": "rotations"})).get("steps")
+    except (UnreachableError, RefusedError):  # the bridge of an earlier version refuses
+        return False
+    offered = offered if isinstance(offered, list) else []
+    if missed := [step for step in known if step.number > len(offered)]:  # the gateway was restored from a backup
+        await ask({"ask": "rotations", "next": missed[0].signed})
+    if len(offered) > last_number(known):
+        rotation = await asyncio.to_thread(importlib.import_module, "tidegate_runtime.enrolment.rotation")
+        steps = tuple(await asyncio.to_thread(rotation.extended, known, trusted_in(identity.authorities, ()), offered))
+    if steps != known:
+        await asyncio.to_thread(replace_file, steps_file(identity.certificate), encode_steps(steps), mode=0o644)
+        _log.info("ca_rotation_learned", step=last_number(steps), is_old_ca_retired=steps[-1].retires)
+    if read_certificate(identity.certificate).serial.issuer not in retired_issuers(steps):
+        return steps != known
+    own = pem_block(pem_blocks(identity.certificate.read_bytes())[0], "CERTIFICATE").decode()
+    content = str((await ask({"ask": "reissue", "certificate": own})).get("certificate")).encode()
+    if b"-----BEGIN CERTIFICATE-----" not in content or content.startswith(own.encode()):
+        raise RefusedError("the bridge sent no new certificate", hint="run `tidegate pki rotate --retire` again")
+    await asyncio.to_thread(replace_file, identity.certificate, content, mode=0o644)
+    _log.info("certificate_renewed", ends=identity.validity().ends.isoformat())
+    return True
 
 
 def _read_version(file: Path) -> str:

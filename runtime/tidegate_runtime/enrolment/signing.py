@@ -17,20 +17,29 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime
 from pathlib import Path
-from typing import Final, Literal, Self, TypeAlias
+from typing import Final, Literal, Self, TypeAlias, cast
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, InvalidTag
+from cryptography.exceptions import InvalidSignature, InvalidTag, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from tidegate_runtime.tls.certificates import DEVICE_OF, ROLE
+from tidegate_runtime.tls.certificates import DEVICE_OF, ROLE, pem_blocks
+from tidegate_runtime.tls.rotations import Step, trusted_after
 from tidegate_wire.errors import ConfigError, RefusedError
 
 PublicKey: TypeAlias = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
+Kind: TypeAlias = (
+    Literal["join", "enrol", "revoke", "remove", "list", "sync", "version", "node", "bridge", "rotate"]
+    | Literal["reusable", "approve", "reserve", "replace"]  # `site_list` explains these
+)
+
+SITE_CA_NAME: Final = "Tidegate sites"
+DEVICE_CA_NAME: Final = "Tidegate devices"
+"""After a rotation, the number of the generation follows these names."""
 
 _PURPOSE: Final = b"tidegate statement 1\0"
 """A prefix for domain separation, so that a certificate's signature can't pass for a statement's, or the reverse."""
@@ -45,7 +54,7 @@ _DNS_NAME: Final = re.compile(r"(\*\.)?[\w-]{1,63}(\.[\w-]{1,63})*\.?", re.ASCII
 class Statement:
     """A token, revocation or request that the CA signs. Times are Unix time by the CA's clock."""
 
-    kind: Literal["join", "enrol", "revoke", "remove", "list", "sync", "version", "node", "bridge"]
+    kind: Kind
     expires_s: int
     """A bridge accepts the statement until this time. A revocation that was accepted is permanent."""
     name: str = ""
@@ -61,6 +70,15 @@ class Statement:
     authority: str = ""
     """The `fingerprint` of the CA's certificate."""
     nonce: str = ""
+    step: int = 0
+    old: Sequence[str] = ()
+    new: Sequence[str] = ()
+    """For `rotate`, the fields of a `Step`, with the certificates in base64."""
+    uses: int = 0
+    labels: Sequence[str] = ()
+    approve: bool = False
+    by_serial: bool = False
+    """For `reusable`, the options of `tidegate site token`."""
 
     @classmethod
     def unverified(cls, text: str) -> Self:
@@ -76,7 +94,7 @@ class Statement:
 
     def _checked(self) -> Self:
         texts: list[object] = [self.kind, self.name, self.join, self.uplink, self.authority, self.nonce, *self.hosts]
-        times_s: list[object] = [self.expires_s, self.starts_s]
+        times_s: list[object] = [self.expires_s, self.starts_s, self.uses]
         if not all(isinstance(text, str) and text.isprintable() for text in texts):
             raise TypeError("a field is not a string")
         if not all(isinstance(time_s, int) and 0 <= time_s <= _TIME_S_MAX for time_s in times_s):
@@ -125,9 +143,22 @@ class Signer:
             raise ConfigError(f"{key_file} is not the key of {certificate_file}")
         return cls(certificate, key)
 
-    def named(self, name: str) -> Signer:
-        """Derive a CA with the same key and another name. Trusting one of the two does not imply trusting the other."""
-        own, subject = self.certificate, _subject(name, None)
+    @classmethod
+    def read_all(cls, file: Path) -> list[Self]:
+        """Load the CAs of a file in which each certificate is followed by its key. Errors: as `read`."""
+        first = cls.read(file, file)
+        try:
+            blocks = pem_blocks(file.read_bytes(), "PRIVATE KEY")[1:]
+            keys = [cast("ec.EllipticCurvePrivateKey", serialization.load_der_private_key(one, None)) for one in blocks]
+        except ValueError as error:
+            raise ConfigError(f"{file} holds a damaged key") from error
+        return [first, *map(cls, read_pem(file)[1:], keys)]
+
+    def for_devices(self) -> Signer:
+        """Derive a site CA's device CA. It has the same key, but trusting one does not imply trusting the other."""
+        own = self.certificate
+        generation = own.subject.rfc4514_string().partition(SITE_CA_NAME)[2]
+        subject = _subject(DEVICE_CA_NAME + generation, None)
         times = own.not_valid_before_utc, own.not_valid_after_utc
         builder = _builder(subject, self.key.public_key(), *times, is_authority=True)
         return Signer(_signed(builder, subject, self.key), self.key)
@@ -162,11 +193,7 @@ class Signer:
 
     def has_issued(self, certificate: x509.Certificate) -> bool:
         """Whether this CA signed the certificate."""
-        try:
-            certificate.verify_directly_issued_by(self.certificate)
-        except (ValueError, TypeError, InvalidSignature):
-            return False
-        return True
+        return has_issued(self.certificate, certificate)
 
     def state(self, statement: Statement) -> str:
         """Sign a statement and return its text form."""
@@ -175,8 +202,8 @@ class Signer:
 
     def seal(self, successor: x509.Certificate, *, of: x509.Certificate, due_s: int) -> bytes:
         """Encrypt a renewal. Only the holder of this key can release it, to the owner of `of`, from `due_s` on."""
-        nonce, der = os.urandom(_NONCE_BYTES), successor.public_bytes(serialization.Encoding.DER)
-        return nonce + self._cipher().encrypt(nonce, due_s.to_bytes(8) + der, pem(of))
+        nonce = os.urandom(_NONCE_BYTES)
+        return nonce + self._cipher().encrypt(nonce, due_s.to_bytes(8) + to_der(successor), pem(of))
 
     def unseal(self, sealed_hex: str, *, of: x509.Certificate) -> tuple[x509.Certificate, int]:
         """Decrypt a renewal, and return it with the time when it is due.
@@ -197,6 +224,15 @@ class Signer:
     def _cipher(self) -> AESGCM:
         secret = self.key.private_numbers().private_value.to_bytes((self.key.key_size + 7) // 8)
         return AESGCM(HKDF(hashes.SHA256(), 32, salt=None, info=b"tidegate successors 1").derive(secret))
+
+
+def has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Whether the CA signed the certificate."""
+    try:
+        certificate.verify_directly_issued_by(authority)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
@@ -231,6 +267,17 @@ def read_pem(file: Path) -> list[x509.Certificate]:
         raise ConfigError(f"{file} can't be read: {error.strerror}") from error
     except ValueError as error:
         raise ConfigError(f"{file} holds no certificate in PEM (text that begins with -----BEGIN)") from error
+
+
+def read_trusted(authorities: Path, steps: Sequence[Step]) -> list[x509.Certificate]:
+    """Return a file's CAs after the steps of rotations. Errors: as `read_pem`."""
+    configured = map(to_der, read_pem(authorities))
+    return [x509.load_der_x509_certificate(one) for one in trusted_after(configured, steps)]
+
+
+def to_der(certificate: x509.Certificate) -> bytes:
+    """Encode a certificate as DER."""
+    return certificate.public_bytes(serialization.Encoding.DER)
 
 
 def read_key(file: Path) -> ec.EllipticCurvePrivateKey:

@@ -5,19 +5,30 @@ between the stream `tidegate.sites`, the CA's folder and a bridge's disk, in any
 
 A `version` record states that the cluster had every record of the CA's folder at a certain time. Only the newest one
 matters. A cluster whose version is older than one that the CA has signed may lack revocations.
+
+Machines that choose their own names need four more kinds of statements:
+
+    reusable   a token. With a key and a site, the record is a machine's claim. The first claim of a name counts.
+    approve    admits the claim of the key in its nonce, if the token requires approval
+    reserve    a name that the CA's folder has given out, and that no machine may claim. With the nonce
+               `REQUIRES_LOGIN`, the site has device passwords, which an earlier token does not reflect.
+    replace    lets one machine claim a site that exists. With a key, the record is that machine's join.
 """
 
 from __future__ import annotations
 
 import json
 import os
+from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from cryptography import x509
 
 from tidegate_runtime.enrolment.signing import Statement
+from tidegate_runtime.enrolment.tokens import REQUIRES_LOGIN, REVOKED_TOKEN, is_claimable, token_id
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_wire.errors import ConfigError, RefusedError
 
@@ -25,6 +36,7 @@ JOINS: Final = ("join", "enrol")
 SERVERS: Final = ("node", "bridge")
 """The tokens of core nodes and bridges. The list only records that they are used."""
 REVOCATIONS: Final = ("revoke", "remove")
+CLAIMS: Final = ("reusable", "approve", "reserve", "replace")
 RECORD_BYTES_MAX: Final = 16 * 1024
 """Twice the size of the largest request that a bridge accepts."""
 
@@ -35,6 +47,8 @@ class SiteRecord(NamedTuple):
     statement: Statement
     signed: str
     key: str | None = None
+    site: str = ""
+    """For a reusable token, the name that the key's machine has chosen."""
 
     @classmethod
     def decode(cls, value: bytes | str, authorities: Sequence[x509.Certificate] | None) -> SiteRecord:
@@ -47,23 +61,30 @@ class SiteRecord(NamedTuple):
             raise RefusedError(f"a record of the site list has at most {RECORD_BYTES_MAX:,} bytes")
         try:
             fields = json.loads(value)
-            signed, key = fields["statement"], fields.get("key")
+            signed, key, site = fields["statement"], fields.get("key"), fields.get("site", "")
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             raise RefusedError("this is not a record of the site list") from error
-        if not isinstance(signed, str) or not isinstance(key, str | None):
+        if not isinstance(signed, str) or not isinstance(key, str | None) or not isinstance(site, str):
             raise RefusedError("this is not a record of the site list")
         statement = Statement.unverified(signed) if authorities is None else Statement.verified(signed, authorities)
-        return cls(statement, signed, key)
+        return cls(statement, signed, key, site if statement.kind == "reusable" else "")
 
     def encode(self) -> str:
         """Return one line of JSON."""
-        return json.dumps({"statement": self.signed} | ({} if self.key is None else {"key": self.key}))
+        fields = {"statement": self.signed, "key": self.key, "site": self.site or None}
+        return json.dumps({name: value for name, value in fields.items() if value is not None})
+
+    @property
+    def name(self) -> str:
+        """The name that the record is about."""
+        return self.site or self.statement.name
 
     @property
     def identity(self) -> str:
         """A key that is equal for equivalent records. The signed text is no such key: a signature can be re-encoded."""
         statement = self.statement
-        return f"{statement.kind} {statement.name} {statement.starts_s} {statement.nonce}"
+        identity = f"{statement.kind} {self.name} {statement.starts_s} {statement.nonce}"
+        return f"{identity} {self.key}" if statement.kind in CLAIMS else identity
 
 
 class SiteList:
@@ -77,8 +98,21 @@ class SiteList:
         """By a token's nonce, the fingerprint of the key that used the token first."""
         self.joined: dict[str, int] = {}
         """The start time of the newest certificate, by site or enrolled device."""
+        self.joins: dict[tuple[str, int], SiteRecord] = {}
+        """The join of each certificate, by its name and start time."""
         self.revoked = Revocations()
         self.removed: set[str] = set()
+        self.tokens: dict[str, SiteRecord] = {}
+        """The reusable tokens, by their nonce."""
+        self.uses: Counter[str] = Counter()
+        self.claims: dict[str, SiteRecord] = {}
+        """By a key's fingerprint, the record with which a reusable token has given that key a site."""
+        self.claimed: set[str] = set()
+        """The names that have joined, or that wait for approval, case-folded."""
+        self._reserved: set[str] = set()
+        self._requires_login_s: dict[str, int] = {}
+        self._approved: set[tuple[str, str]] = set()
+        self._replacements: dict[str, SiteRecord] = {}
         self._for_edges: dict[str, dict[str, int]] = {}
         """Revocations that an edge has to know, by site. Those for all edges are under the empty name."""
 
@@ -91,7 +125,8 @@ class SiteList:
         """Whether adding the record would change the list."""
         if record.statement.kind == "version":
             return record.statement.starts_s > self.version_s
-        return record.statement.kind in (*JOINS, *SERVERS, *REVOCATIONS) and record.identity not in self.records
+        is_listed = record.statement.kind in (*JOINS, *SERVERS, *REVOCATIONS, *CLAIMS)
+        return is_listed and record.identity not in self.records
 
     def add(self, record: SiteRecord) -> bool:
         """Add a record, and return whether it was new."""
@@ -104,18 +139,25 @@ class SiteList:
         self.records[record.identity] = record.encode()
         if kind in SERVERS:
             self.keys.setdefault(record.statement.nonce, record.key)
-            return True
-        if kind in JOINS:
+        elif kind in JOINS:
             self.keys.setdefault(record.statement.nonce, record.key)
-            self.joined[name] = max(starts_s, self.joined.get(name, 0))
-            if not self.revoked.has(name, starts_s):
-                self.removed.discard(name)
-            return True
-        self._revoke(name, starts_s)
+            self._join(record)
+        elif kind in CLAIMS:
+            self._take_claim(record)
+        else:
+            self._revoke(name, starts_s)
         if kind == "remove":
             self._revoke(f"{name}/", starts_s)
             if starts_s >= self.joined.get(name, 0):
                 self.removed.add(name)
+        return True
+
+    def replace_signature(self, record: SiteRecord) -> bool:
+        """Take a record that a new CA has signed again in place of the old one, and return whether it differed."""
+        before = self.records.get(record.identity)
+        if before in (None, record.encode()) or json.loads(str(before)).get("key") != record.key:
+            return False
+        self.records[record.identity] = record.encode()
         return True
 
     def add_unverified(self, values: Iterable[bytes | str]) -> int:
@@ -123,7 +165,9 @@ class SiteList:
         unreadable = 0
         for value in values:
             try:
-                SiteList.add(self, SiteRecord.decode(value, None))
+                record = SiteRecord.decode(value, None)
+                SiteList.add(self, record)
+                SiteList.replace_signature(self, record)
             except RefusedError:
                 unreadable += 1
         return unreadable
@@ -140,8 +184,85 @@ class SiteList:
         """The revocations that a site's edge needs: those of its devices, and of certificates issued by hand."""
         return self._for_edges.get("", {}) | self._for_edges.get(site, {})
 
+    def has_name(self, name: str) -> bool:
+        """Whether the name, in any letter case, has joined, waits for approval, is reserved or was revoked."""
+        return name.casefold() in self.claimed or name.casefold() in self._reserved
+
+    def requires_login(self, site: str) -> bool:
+        """Whether the site has got a device password, and has not been removed since."""
+        return site in self._requires_login_s and not self.revoked.has(f"{site}/", self._requires_login_s[site])
+
+    def is_token_revoked(self, token: Statement) -> bool:
+        """Whether a reusable token was revoked."""
+        return REVOKED_TOKEN + token_id(token) in self.revoked.until_s
+
+    def valid_tokens(self, now_s: float) -> list[Statement]:
+        """Return the reusable tokens that are neither expired nor revoked. Even a used-up one can replace a site."""
+        tokens = (one.statement for one in self.tokens.values())
+        return [one for one in tokens if one.expires_s >= now_s and not self.is_token_revoked(one)]
+
+    def waiting(self) -> dict[str, str]:
+        """Return the sites that wait for approval, each with its key's fingerprint."""
+        return {
+            one.site: key
+            for key, one in self.claims.items()
+            if one.name not in self.joined and one.site not in self.revoked.until_s
+        }
+
+    def open_replacement(self, site: str, now_s: float) -> SiteRecord | None:
+        """Return the record that lets a new machine become this site, if none has done so yet."""
+        if (record := self._replacements.get(site.casefold())) is None:
+            return None
+        opened = record.statement
+        is_used = self.joined.get(opened.name, 0) >= opened.starts_s
+        return None if is_used or opened.expires_s < now_s or self.revoked.has(opened.name, opened.starts_s) else record
+
+    def _join(self, record: SiteRecord) -> None:
+        name, starts_s = record.name, record.statement.starts_s
+        if record.statement.kind in CLAIMS:
+            record = record._replace(statement=replace(record.statement, kind="join", name=name))
+        self.joins.setdefault((name, starts_s), record)
+        self.joined[name] = max(starts_s, self.joined.get(name, 0))
+        self.claimed.add(name.casefold())
+        if not self.revoked.has(name, starts_s):
+            self.removed.discard(name)
+
+    def _take_claim(self, record: SiteRecord) -> None:
+        statement, name, key = record.statement, record.name, record.key
+        if statement.kind == "reserve":
+            self._reserved.add(name.casefold())
+            if statement.nonce == REQUIRES_LOGIN:
+                self._requires_login_s[name] = max(statement.starts_s, self._requires_login_s.get(name, 0))
+        elif statement.kind == "approve":
+            self._approved.add((name, statement.nonce))
+            if (claim := self.claims.get(statement.nonce)) and claim.site == name:
+                self._join(claim)
+        elif statement.kind == "replace" and key is None:
+            both = record, self._replacements.get(name.casefold(), record)
+            self._replacements[name.casefold()] = max(both, key=lambda one: one.statement.starts_s)
+        elif key is None:
+            self.tokens.setdefault(statement.nonce, record)
+        elif statement.kind == "replace":
+            if self.keys.setdefault(statement.nonce, key) == key:
+                self.claims.setdefault(key, record)
+                self._join(record)
+        elif self._wins(record, key):
+            self.claims[key] = record
+            self.claimed.add(name)
+            self.uses[statement.nonce] += 1
+            if not statement.approve or (name, key) in self._approved:
+                self._join(record)
+
+    def _wins(self, claim: SiteRecord, key: str) -> bool:
+        """Revocations and reservations are for a bridge to check, because copies of the list get them in any order."""
+        is_free = claim.site not in self.claimed and key not in self.claims
+        return is_free and is_claimable(claim.site) and self.uses[claim.statement.nonce] < claim.statement.uses
+
     def _revoke(self, name: str, until_s: int) -> None:
         self.revoked.add({name: until_s})
+        self._reserved.add(name.casefold())
+        if name.startswith(REVOKED_TOKEN):
+            return
         if (site := name.rpartition("/")[0]) or name not in self.joined:
             self._for_edges.setdefault(site, {})[name] = self.revoked.until_s[name]
 
@@ -176,6 +297,12 @@ class StoredSiteList(SiteList):
         if is_new := super().add(record):
             self._unsaved.append(record.encode())
         return is_new
+
+    def replace_signature(self, record: SiteRecord) -> bool:
+        """Replace a record in memory; `save` writes it."""
+        if differed := super().replace_signature(record):
+            self._unsaved.append(record.encode())
+        return differed
 
     def save(self) -> None:
         """Append the new records and sync the file.

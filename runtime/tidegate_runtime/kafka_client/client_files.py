@@ -19,6 +19,7 @@ from typing import Final
 
 from tidegate_runtime.files import decode_text
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.extras import install_command
 
 FILE_BYTES_MAX: Final = 4 * 1024 * 1024
 """A bundle of all public CAs takes a tenth of this."""
@@ -212,7 +213,7 @@ class KeyStore:
             if content.startswith(b"\x30") and b"-----BEGIN" not in content:
                 return _from_pkcs12(content, self.password)
         except ModuleNotFoundError as error:
-            raise ConfigError(f"{path} is PKCS #12, which needs cryptography: pip install 'tidegate[pki]'") from error
+            raise ConfigError(f"{path} is PKCS #12, which needs cryptography: {install_command('pki')}") from error
         except (ValueError, IndexError) as error:
             raise ConfigError(f"{path} can't be opened: the password is wrong, or the file is damaged") from error
         return content.decode("ascii", "replace")

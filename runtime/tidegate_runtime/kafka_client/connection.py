@@ -29,6 +29,8 @@ from tidegate_runtime.kafka_client.conversation import (
 from tidegate_runtime.kafka_client.diagnosis import diagnose
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.oauth import Tokens
+from tidegate_runtime.kafka_client.produce import ACKS_ALL, ProduceResult, decode_produce_response, encode_produce
+from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_runtime.tls.identity import tls_failure
 from tidegate_wire.errors import ConfigError, TidegateError
 from tidegate_wire.kafka.messages import MessageError, decode_response, encode_request, response_type
@@ -134,7 +136,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
                             spoken = VersionRange(api.min_version, api.max_version)
                             connection.conversation.versions[api.api_key] = spoken
                 if options.login.mechanism:
-                    connection._session = asyncio.create_task(connection._keep_session(await connection._log_in()))
+                    connection._session = spawn(connection._keep_session(await connection._log_in()))
                 on_failure.pop_all()
         except (OSError, ConfigError) as error:
             raise _unreachable(f"the core at {address} can't be reached", error) from error
@@ -201,6 +203,28 @@ class KafkaConnection(asyncio.BufferedProtocol):
         if not self.conversation.speaks(request.__api_key__, request.__version__):
             raise ApiMissing(type(request).__name__.removesuffix("Request"))
         return await self._ask(request)
+
+    def produce(
+        self, topic: str, partition: int, batch: bytes | memoryview, timeout_ms: int, acks: int = ACKS_ALL
+    ) -> asyncio.Future[ProduceResult]:
+        """Send one record batch now. The future fails with `CoreUnreachable` if the batch's fate is unknown."""
+        correlation_id = self.conversation.next_correlation_id()
+        head = encode_produce(
+            correlation_id,
+            self.options.client_id.encode(),
+            topic.encode(),
+            partition=partition,
+            batch_bytes=len(batch),
+            timeout_ms=timeout_ms,
+            acks=acks,
+        )
+        return self.send([head, batch], correlation_id, self._read_produced)
+
+    def _read_produced(self, frame: memoryview) -> ProduceResult:
+        throttle_ms = int.from_bytes(frame[-4:], signed=True)  # the last field
+        if throttle_ms > 0:
+            self.throttled(throttle_ms)
+        return decode_produce_response(frame)
 
     def _ask(self, request: Any, *, at_once: bool = False) -> asyncio.Future[Any]:
         correlation_id = self.conversation.next_correlation_id()
@@ -406,9 +430,7 @@ class ConnectionPool(Generic[K, C]):
         if opening is None:
             if len(self.known() - {key}) >= POOL_MAX:
                 raise CoreUnreachable(f"can't connect to {key}: a client connects to at most {POOL_MAX} nodes")
-            opening = self._opening[key] = asyncio.create_task(self._open(key))
-            # Retrieve the exception even if nobody waits.
-            opening.add_done_callback(lambda task: task.cancelled() or task.exception())
+            opening = self._opening[key] = spawn_awaited(self._open(key))
         await asyncio.wait([opening])
         if opening.cancelled():
             raise CoreUnreachable(f"the connection to {key} was abandoned")

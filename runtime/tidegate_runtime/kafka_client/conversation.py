@@ -6,6 +6,7 @@ first if the cluster requires a login, and again before a session expires (KIP-4
 TidegateError
 +-- CoreUnreachable (UnreachableError)   no connection, or no answer in time; trying again may help
 +-- LoginRefused (RefusedError)          the cluster or its token server rejects this client
++-- RequestRefused (RefusedError)        the cluster answered with an error code
 +-- ApiMissing (RefusedError)            the cluster does not have an API in the version that is needed
 """
 
@@ -20,6 +21,7 @@ from kio.schema.sasl_authenticate.v1.request import SaslAuthenticateRequest
 from kio.schema.sasl_handshake.v1.request import SaslHandshakeRequest
 
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.errors import RefusedError, UnreachableError
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.kafka.scram import Scram, ScramClient, ScramError
@@ -58,6 +60,15 @@ class CoreUnreachable(UnreachableError):  # noqa: N818  # says what happened
 
 class LoginRefused(RefusedError):  # noqa: N818  # says what happened
     """The login was rejected. The message says why, and what to change."""
+
+
+class RequestRefused(RefusedError):  # noqa: N818  # says what happened
+    """The cluster answered with an error code. If the cause is a missing ACL, `missing` is that right."""
+
+    def __init__(self, message: str, code: ErrorCode, *, hint: str = "", missing: Right | None = None) -> None:
+        super().__init__(message, hint=hint)
+        self.code = code
+        self.missing = missing
 
 
 class ApiMissing(RefusedError):  # noqa: N818  # says what happened

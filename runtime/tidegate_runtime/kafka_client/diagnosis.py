@@ -178,7 +178,8 @@ def _server_certificate_rejected(error: ssl.SSLCertVerificationError, address: A
         trusted = "this system trusts" if login.believed is None else "is in tls_authorities"
         return _Finding(
             f"its certificate is not signed by a CA that {trusted}",
-            "set tls_authorities to the cluster's authority.crt; on a bridge with a login, set core_authorities",
+            "set tls_authorities to the cluster's authority.crt; on a bridge with a login, set core_authorities; "
+            "if the CA was replaced, a reader needs the new NAME-ca.crt from the server's pki/handout",
         )
     if error.verify_code in _WRONG_HOST:
         return _Finding(

@@ -204,6 +204,8 @@ class Login:
     @property
     def believed(self) -> KeyStore | None:
         """The trusted CAs; None means the system's."""
+        if self.authorities is None and isinstance(self.identity, TlsIdentity) and self.identity.steps():
+            return KeyStore(tuple(map(ssl.DER_cert_to_PEM_cert, self.identity.trusted())))
         if self.authorities is None:
             return KeyStore((Path(self.identity.authorities),)) if isinstance(self.identity, TlsIdentity) else None
         return self.authorities if isinstance(self.authorities, KeyStore) else KeyStore((Path(self.authorities),))

@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import reduce
 from operator import or_
-from typing import Final, NamedTuple, Protocol
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, Protocol
 
-from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.kafka.topic_settings import Safeguard, StreamOptions
+from kio.schema.create_topics.v5 import request as create_topics
+from kio.schema.types import TopicName
+from kio.static.primitive import i16, i32
+
+from tidegate_runtime.kafka_client.topic_settings import Safeguard, StreamOptions
+from tidegate_wire.kafka.messages import ErrorCode, milliseconds, only_result
 
 OPTION_REFUSED: Final = frozenset(
     {ErrorCode.invalid_config, ErrorCode.policy_violation, ErrorCode.invalid_replication_factor}
 )
 """The errors with which a cluster refuses an option: it is too old or too small, or a hosted service forbids it."""
+
+_CLUSTER_DEFAULT: Final = -1
 
 
 class Answer(NamedTuple):
@@ -21,6 +28,8 @@ class Answer(NamedTuple):
 
     code: ErrorCode
     message: str | None
+    settings: Mapping[str, str] = MappingProxyType({})
+    """The settings of the request that was answered. `create_with_safeguards` fills them in."""
 
 
 class CreateTopic(Protocol):
@@ -30,14 +39,39 @@ class CreateTopic(Protocol):
         """With `only_check`, the cluster validates the request and creates nothing."""
 
 
+def create_topic_request(
+    name: str, partitions: int, options: StreamOptions, *, timeout_ms: int, only_check: bool
+) -> create_topics.CreateTopicsRequest:
+    """Create a topic, or with `only_check` ask whether the cluster would."""
+    configs = [create_topics.CreatableTopicConfig(name=key, value=text) for key, text in options.settings.items()]
+    topic = create_topics.CreatableTopic(
+        name=TopicName(name),
+        num_partitions=i32(partitions),
+        replication_factor=i16(options.replicas or _CLUSTER_DEFAULT),
+        assignments=(),
+        configs=tuple(configs),
+    )
+    return create_topics.CreateTopicsRequest(
+        topics=(topic,), timeout=milliseconds(timeout_ms), validate_only=only_check
+    )
+
+
+def read_created(response: Any) -> Answer:
+    """Return the result for the one requested topic."""
+    topic = only_result(response.topics)
+    return Answer(topic.error_code, topic.error_message)
+
+
 async def create_with_safeguards(create: CreateTopic, asked: StreamOptions, safeguards: Sequence[Safeguard]) -> Answer:
     """Create a topic in one step, so that it never exists without the safeguards that the cluster accepts.
 
-    The caller finds out which safeguards are missing by checking the topic, as it does for any existing one.
+    The caller finds out which safeguards are missing by checking the topic, as it does for any existing one. It also
+    reads the answer's settings back, because a cluster may accept one value and store another.
     """
-    answer = await create(reduce(or_, (ways[0] for ways in safeguards), asked), only_check=False)
+    options = reduce(or_, (ways[0] for ways in safeguards), asked)
+    answer = await create(options, only_check=False)
     if answer.code not in OPTION_REFUSED or not safeguards:
-        return answer
+        return answer._replace(settings=options.settings)
     accepted = asked
     for ways in safeguards:
         for way in ways:
@@ -47,4 +81,4 @@ async def create_with_safeguards(create: CreateTopic, asked: StreamOptions, safe
                 break
             if answer.code not in OPTION_REFUSED:  # a transient error must not cost the stream a safeguard
                 return answer
-    return await create(accepted, only_check=False)
+    return (await create(accepted, only_check=False))._replace(settings=accepted.settings)

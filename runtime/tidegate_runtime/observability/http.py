@@ -18,6 +18,7 @@ import h11
 import structlog
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import spawn_for_client
 
 READ_BYTES: Final = 4_096
 """The size of one read, which fits a scraper's whole request."""
@@ -119,7 +120,7 @@ class HttpServer:
                 return
             del self._idle[oldest]
             oldest.cancel()
-        task = asyncio.get_running_loop().create_task(self._serve(reader, writer), name="observability http")
+        task = spawn_for_client(self._serve(reader, writer), name="observability http")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 

@@ -9,6 +9,8 @@ import structlog
 
 from tidegate_runtime.address import Address
 from tidegate_runtime.observability.metric import Observed
+from tidegate_runtime.readiness import report_start
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.errors import ConfigError
 
 _log = structlog.get_logger()
@@ -18,9 +20,21 @@ _log = structlog.get_logger()
 async def observable(observed: Observed, listen: str | None) -> AsyncIterator[str | None]:
     """Serve a component's metrics and health on `listen` (HOST:PORT) unless it is None, and yield the bound address.
 
+    With or without `listen`, systemd learns when the component works.
+
     Raises:
         ConfigError: the address can't be listened on.
     """
+    reporting = spawn(report_start(observed.readiness))
+    try:
+        async with _served(observed, listen) as address:
+            yield address
+    finally:
+        reporting.cancel()
+
+
+@asynccontextmanager
+async def _served(observed: Observed, listen: str | None) -> AsyncIterator[str | None]:
     if listen is None:
         yield None
         return

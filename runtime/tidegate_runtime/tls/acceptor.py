@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import Callable, Iterable
-from typing import Any, Final, cast
+from typing import Any, Final, NamedTuple, cast
 
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.certificates import Certificate
@@ -28,6 +28,16 @@ _BUFFER_BYTES: Final = 65_536
 """The size of one read or write. OpenSSL keeps a buffer this large for any connection that has once filled it."""
 
 
+class Guest(NamedTuple):
+    """A second protocol on a listener's port. A connection's first byte after the handshake decides between the two."""
+
+    context: ListenerContext
+    """A lenient context, which does all handshakes. It trusts at least the CAs of the listener's own context."""
+    make: Callable[[], asyncio.BufferedProtocol]
+    takes: Callable[[bytes], bool]
+    """Whether a connection with this first byte is the guest's."""
+
+
 class TlsAcceptor:
     """A protocol factory that does the TLS handshake, and then acts as the transport of a protocol from `make`.
 
@@ -37,6 +47,8 @@ class TlsAcceptor:
 
     A peer whose certificate is valid but rejected, for example as revoked, gets no TLS alert. If `explain` is given,
     `explain(first_bytes, reason)` returns the answer to the peer's first bytes, and the connection is closed after it.
+
+    With a `guest`, the connections that it does not take must still have a certificate that `context` accepts.
     """
 
     def __init__(
@@ -49,7 +61,9 @@ class TlsAcceptor:
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         explain: Callable[[bytes, str], bytes] | None = None,
         buffer_bytes: int = _BUFFER_BYTES,
+        guest: Guest | None = None,
     ) -> None:
+        self._guest = guest
         self._context = context
         self._make = make
         self._handshakes_max = handshakes_max if callable(handshakes_max) else lambda: handshakes_max
@@ -61,6 +75,7 @@ class TlsAcceptor:
         self._half_done: dict[_TlsConnection, None] = {}
         """The connections whose handshake is in progress, oldest first."""
         self._judge = context if isinstance(context, ListenerContext) and not context.is_lenient else None
+        assert self._judge is not None or guest is None, "nothing would check the certificates"
         self._admitted: dict[_TlsConnection, Certificate] = {}
         self._reviewed: object = None
         self._next_review: asyncio.TimerHandle | None = None
@@ -77,12 +92,12 @@ class TlsAcceptor:
     def _admit(self, connection: _TlsConnection, der: bytes | None) -> str | None:
         """Return why a connection is rejected after its handshake, or admit it and return None."""
         if self._judge is None or der is None:
-            return None
+            return None if self._guest is None else "it presented no certificate"
         try:
             shown = Certificate.decode(der)
         except ValueError:
             return "its certificate is not in DER"
-        if objection := self._judge.objection(shown):
+        if objection := (self._guest and self._judge.unverified_because(shown)) or self._judge.objection(shown):
             return objection
         self._admitted[connection] = shown
         self._review_soon()
@@ -120,7 +135,10 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
         self._acceptor = acceptor
         self._loop = asyncio.get_running_loop()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-        self._tls = acceptor._context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        context = acceptor._context if acceptor._guest is None else acceptor._guest.context
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self._first_byte = b""
+        """The byte that was read to choose between the listener and its guest, until it has been passed on."""
         self._socket: asyncio.Transport
         self._inside: asyncio.BufferedProtocol | None = None
         """None until the handshake is complete."""
@@ -178,8 +196,11 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     # The handshake
 
     def _shake_hands(self) -> None:
+        guest = self._acceptor._guest
         try:
             self._tls.do_handshake()
+            if guest is not None:
+                self._first_byte = self._tls.read(1)
         except ssl.SSLWantReadError:
             self._flush()
         except ssl.SSLError as error:
@@ -189,21 +210,24 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
         else:
             # The handshake's context has a hook that would slow down every record.
             self._tls.context = self._acceptor._context
-            if objection := self._acceptor._admit(self, self._tls.getpeercert(binary_form=True)):
+            make = self._acceptor._make
+            if guest is not None and guest.takes(self._first_byte):
+                make = guest.make
+            elif objection := self._acceptor._admit(self, self._tls.getpeercert(binary_form=True)):
                 self._refuse(objection)
                 self._objection = objection
                 self._flush()
                 return
             self._end_handshake()
             self._flush()
-            self._inside = self._acceptor._make()
+            self._inside = make()
             self._inside.connection_made(self)
 
     def _explain_refusal(self, reason: str) -> None:
         """Answer the peer's first bytes with the reason. The handshake's limits apply while waiting for them."""
         if explain := self._acceptor._explain:
             try:
-                self.write(explain(self._tls.read(_BUFFER_BYTES), reason))
+                self.write(explain(self._first_byte + self._tls.read(_BUFFER_BYTES), reason))
             except ssl.SSLWantReadError:
                 return
             except ssl.SSLError:
@@ -255,7 +279,9 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
 
     def _decrypt(self, buffer: memoryview) -> int:
         """Decrypt as much of the received data as fits into the buffer."""
-        filled = 0
+        filled = len(self._first_byte)
+        if filled:
+            buffer[:filled], self._first_byte = self._first_byte, b""
         try:
             while filled < len(buffer) and (not filled or self._incoming.pending or self._tls.pending()):
                 count = cast("int", self._tls.read(len(buffer) - filled, buffer[filled:]))

@@ -24,8 +24,15 @@ ROLE: Final = "tidegate role "
 """The prefix of the organizational unit in a certificate with a role. One of `ROLES` follows."""
 ROLES: Final = ("node", "bridge", "admin", "edge")
 
+CA_NAME: Final = "Tidegate authority"
+"""How the name of a gateway's CA begins."""
+
 SUCCESSOR: Final = "TIDEGATE SEALED SUCCESSOR"
 """The PEM label of the encrypted renewals that follow a self-renewing certificate. TLS libraries ignore them."""
+
+ROTATION_STEP: Final = "TIDEGATE ROTATION STEP"
+SERVER_CERTIFICATE: Final = "TIDEGATE SERVER FILE"
+"""The PEM labels of what a CA rotation adds to the site CA's file."""
 
 REVOKED_FILE: Final = "revoked.json"
 """The file of revoked names in a component's data directory."""
@@ -51,11 +58,17 @@ class Certificate(NamedTuple):
     serial: Serial
     starts: datetime
     ends: datetime
+    der: bytes = b""
 
     @property
     def full_name(self) -> str | None:
         """The name used for revocation. For a device it is `SITE/NAME`, because sites may reuse device names."""
         return self.name if self.device_of is None else f"{self.device_of}/{self.name}"
+
+    @property
+    def issuer_name(self) -> str:
+        """The common name of the CA that signed it. Raises `ValueError` if that is malformed."""
+        return dict(_names(self.serial.issuer)).get(_COMMON_NAME, "")
 
     @classmethod
     def decode(cls, der: bytes) -> Certificate:
@@ -70,7 +83,13 @@ class Certificate(NamedTuple):
         unit = names.get(_UNIT, "")
         device_of = unit.removeprefix(DEVICE_OF) if unit.startswith(DEVICE_OF) else None
         role = unit.removeprefix(ROLE) if unit.startswith(ROLE) else None
-        return cls(names.get(_COMMON_NAME), device_of, role, Serial(issuer, number), starts, ends)
+        return cls(names.get(_COMMON_NAME), device_of, role, Serial(issuer, number), starts, ends, der)
+
+
+def subject_and_key(der: bytes) -> tuple[bytes, bytes]:
+    """Return a certificate's subject and public key as raw DER. Raises `ValueError` if it is not a certificate."""
+    _, _, _, _, subject, key, *_ = (field for tag, field in _signed_fields(der) if tag != _VERSION)
+    return subject, key
 
 
 def pem_blocks(content: bytes, label: str = "CERTIFICATE") -> list[bytes]:

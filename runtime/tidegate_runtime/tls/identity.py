@@ -24,8 +24,10 @@ import structlog
 
 from tidegate_runtime.address import Address
 from tidegate_runtime.files import file_stamp
-from tidegate_runtime.tls.certificates import REVOKED, Certificate, Serial, pem_blocks, revoked_serials
+from tidegate_runtime.tls.certificates import REVOKED, Certificate, Serial, pem_blocks, revoked_serials, subject_and_key
+from tidegate_runtime.tls.rotations import Step, read_steps, retired_issuers, steps_file, trusted_after
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
 _PEM_CERTIFICATE: Final = b"-----BEGIN CERTIFICATE-----"
 _PEM_KEY: Final = b"PRIVATE KEY-----"
@@ -33,7 +35,7 @@ _PEM_ENCRYPTED: Final = b"ENCRYPTED"
 
 _HANDSHAKE_RECORD: Final = 22
 _CERTIFICATE_MESSAGE: Final = 11
-_NO_CHECK_TIME: Final = 0x200000
+NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which ssl has no name."""
 
 _UNKNOWN_ISSUER: Final = frozenset({18, 19, 20, 21})
@@ -56,6 +58,8 @@ _FAILURES: Final = {
 
 _files_in_use: Final[dict[Path, bool]] = {}
 """The certificate files that this process presents (True) or trusts as CAs (False)."""
+_rotations_in_use: Final[dict[Path, Sequence[Step]]] = {}
+"""The rotation steps that apply to each of those files of CAs."""
 
 _log = structlog.get_logger()
 
@@ -82,6 +86,8 @@ class TlsIdentity:
     """A further CA that is trusted for incoming connections, but never for outgoing ones."""
     edge: str | None = field(default=None, compare=False)
     """For a device listener, the id of its edge."""
+    rotations: Path | None = field(default=None, compare=False)
+    """For a listener with a certificate of its own, its component's `steps_file`."""
 
     @classmethod
     def of(cls, certificate: Path | None, key: Path | None, authorities: Path | None) -> TlsIdentity | None:
@@ -107,7 +113,7 @@ class TlsIdentity:
             ConfigError: a file can't be used; the message says which, and why.
         """
         authorities = [*filter(None, (self.authorities, self.site_authority))]
-        return ListenerContext.of(self.certificate, self.key, authorities, edge=self.edge)
+        return ListenerContext.of(self.certificate, self.key, authorities, edge=self.edge, rotations=self.rotations)
 
     def client_context(self) -> ssl.SSLContext:
         """Build the context for one outgoing connection, which verifies the server's certificate and host name.
@@ -119,8 +125,16 @@ class TlsIdentity:
         """
         context = _harden(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         _present(context, self.certificate, self.key)
-        _trust(context, self.authorities)
+        _trust(context, self.authorities, self.steps())
         return context
+
+    def steps(self) -> Sequence[Step]:
+        """Return the steps of CA rotations that this component has learned. Raises `ConfigError` if unreadable."""
+        return read_steps(self.rotations or steps_file(self.certificate))
+
+    def trusted(self) -> list[bytes]:
+        """Return the CAs of `authorities` after those steps, as DER. Raises `ConfigError` if they can't be read."""
+        return trusted_in(self.authorities, self.steps())
 
     def validity(self) -> Validity:
         """Return the certificate's validity period.
@@ -145,6 +159,7 @@ class TlsTrust:
     """A client without a certificate of its own. It trusts `authorities`, or by default the system's CAs."""
 
     authorities: Path | None = None
+    steps: Sequence[Step] = ()
 
     def client_context(self) -> ssl.SSLContext:
         """As `TlsIdentity.client_context`."""
@@ -152,7 +167,7 @@ class TlsTrust:
         if self.authorities is None:
             context.load_default_certs()
         else:
-            _trust(context, self.authorities)
+            _trust(context, self.authorities, self.steps)
         return context
 
 
@@ -197,6 +212,9 @@ class ListenerContext(ssl.SSLContext):
     _current: ssl.SSLContext
     _own: Certificate
     _listed: frozenset[Serial]
+    _rotations: Path
+    _retired: frozenset[bytes]
+    _issuers: Sequence[tuple[bytes, Certificate]]
 
     @classmethod
     def of(
@@ -208,6 +226,7 @@ class ListenerContext(ssl.SSLContext):
         lenient: bool = False,
         further: str = "",
         edge: str | None = None,
+        rotations: Path | None = None,
     ) -> ListenerContext:
         """Build a context. Without `authorities`, no client certificate is requested.
 
@@ -220,6 +239,7 @@ class ListenerContext(ssl.SSLContext):
         """
         self = cls(ssl.PROTOCOL_TLS_SERVER)
         self._certificate, self._key, self._authorities, self._is_lenient = certificate, key, authorities, lenient
+        self._rotations = rotations or steps_file(certificate)
         self._further, self._edge, self._stamps = further, edge, self._stamps_now()
         self._fill(self)
         self._take_files()
@@ -248,10 +268,25 @@ class ListenerContext(ssl.SSLContext):
         """Whether the certificate is revoked, by a revocation list in the CA files or by its name."""
         return shown.serial in self._listed or REVOKED.has(shown.full_name, shown.starts.timestamp())
 
+    def unverified_because(self, shown: Certificate) -> str | None:
+        """Return why this context's own handshake would fail for a certificate that a lenient one has verified.
+
+        The lenient context ignores dates, and may trust more CAs. Certificates of intermediate CAs are rejected.
+        """
+        self.refresh()
+        now = datetime.now(UTC)
+        if not shown.starts <= now <= shown.ends:
+            return "its certificate has expired" if now > shown.ends else "its certificate is not yet valid"
+        if not any(name == shown.serial.issuer and ca.starts <= now <= ca.ends for name, ca in self._issuers):
+            return "its certificate is not signed by a CA that this listener trusts"
+        return None
+
     def objection(self, shown: Certificate) -> str | None:
         """Return why this listener rejects a certificate from a trusted CA, or None if it accepts it."""
         if self.is_revoked(shown):
             return "its certificate is revoked"
+        if shown.serial.issuer in self._retired:
+            return "the CA of its certificate is retired"
         own = self._own
         edge_names = (own.name, self._edge) if self._edge is not None or own.role in (None, "edge") else ()
         if shown.device_of is not None and shown.device_of not in edge_names:
@@ -264,7 +299,7 @@ class ListenerContext(ssl.SSLContext):
         return None
 
     def _stamps_now(self) -> list[object]:
-        return [file_stamp(path) for path in (self._certificate, self._key, *self._authorities)]
+        return [file_stamp(path) for path in (self._certificate, self._key, self._rotations, *self._authorities)]
 
     def _take_files(self) -> None:
         listed: frozenset[Serial] = frozenset()
@@ -280,17 +315,23 @@ class ListenerContext(ssl.SSLContext):
         # would only lack the name.
         context._msg_callback = _note_certificate  # type: ignore[attr-defined]
         self._current, self._own = context, read_certificate(self._certificate)
+        steps = read_steps(self._rotations)
+        issuers = []
+        for path in self._authorities:
+            with suppress(ConfigError, ValueError):  # OpenSSL reads more forms than this code does
+                issuers += [(subject_and_key(der)[0], Certificate.decode(der)) for der in trusted_in(path, steps)]
+        self._issuers, self._retired = issuers, retired_issuers(steps) - {name for name, _ in issuers}
 
     def _fill(self, context: ssl.SSLContext) -> None:
         _harden(context).num_tickets = 0
         _present(context, self._certificate, self._key)
         for path in self._authorities:
-            _trust(context, path)
+            _trust(context, path, read_steps(self._rotations))
         if self._further:
             context.load_verify_locations(cadata=self._further)
         if self._is_lenient:
             context.verify_mode = ssl.CERT_OPTIONAL
-            context.verify_flags |= _NO_CHECK_TIME
+            context.verify_flags |= NO_CHECK_TIME
 
     def _begin_handshake(self, connection: ssl.SSLSocket | ssl.SSLObject, _name: str | None, _: ssl.SSLContext) -> None:
         self.refresh()
@@ -304,6 +345,13 @@ def _note_certificate(connection: Any, *told: Any) -> None:
         with suppress(ValueError):
             length = int.from_bytes(message[at : at + 3], "big")
             connection.claimed_name = Certificate.decode(message[at + 3 : at + 3 + length]).name
+
+
+def unverified_context() -> ssl.SSLContext:
+    """Build a client's context that accepts any server. Use it only for public data that is verified otherwise."""
+    context = _harden(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
 
 
 def _harden(context: ssl.SSLContext) -> ssl.SSLContext:
@@ -326,11 +374,34 @@ def _present(context: ssl.SSLContext, certificate: Path, key: Path) -> None:
     _files_in_use[certificate] = True
 
 
-def _trust(context: ssl.SSLContext, authorities: Path) -> None:
+def trusted_in(authorities: Path, steps: Sequence[Step]) -> list[bytes]:
+    """Return a file's CAs after the steps of rotations, as DER. Raises `ConfigError` if it can't be read."""
+    try:
+        return trusted_after(pem_blocks(_read("tls_authorities", authorities, _PEM_CERTIFICATE)), steps)
+    except ValueError as error:
+        raise ConfigError(f"tls_authorities: {authorities} holds a damaged certificate") from error
+
+
+def expiring_ca(authorities: Path, steps: Sequence[Step]) -> Certificate:
+    """Return the CA whose expiry makes a file of CAs useless: the last to expire, or during a rotation the old one.
+
+    Raises:
+        ConfigError, ValueError: the file can't be read.
+    """
+    trusted = trusted_in(authorities, steps)
+    old = [der for der in trusted if steps and der in steps[-1].old]
+    return max(map(Certificate.decode, old or trusted), key=lambda one: one.ends)
+
+
+def _trust(context: ssl.SSLContext, authorities: Path, steps: Sequence[Step]) -> None:
     _read("tls_authorities", authorities, _PEM_CERTIFICATE)
     context.verify_mode = ssl.CERT_REQUIRED
     try:
-        context.load_verify_locations(authorities)
+        if steps:
+            context.load_verify_locations(cadata=b"".join(trusted_in(authorities, steps)))
+            _rotations_in_use[authorities] = steps
+        else:
+            context.load_verify_locations(authorities)
     except ssl.SSLError as error:
         raise ConfigError(f"tls_authorities: {authorities} can't be read: {error.reason}") from error
     _files_in_use.setdefault(authorities, False)
@@ -351,12 +422,23 @@ def read_certificate(path: Path) -> Certificate:
 def certificates_in_use() -> Iterator[tuple[Path, Certificate]]:
     """Yield each certificate file in use, with the certificate whose expiry makes the file useless.
 
-    For a chain that is the first to expire, and for a file of CAs the last.
+    For a chain that is the first to expire, and for a file of CAs it is `expiring_ca`.
     """
     for path, is_shown in list(_files_in_use.items()):
-        with suppress(OSError, ValueError):  # the next connection reports the problem
-            by_end = sorted(map(Certificate.decode, pem_blocks(path.read_bytes())), key=lambda one: one.ends)
-            yield from ((path, one) for one in (by_end[:1] if is_shown else by_end[-1:]))
+        with suppress(OSError, ValueError, ConfigError):  # the next connection reports the problem
+            if is_shown:
+                yield path, min(map(Certificate.decode, pem_blocks(path.read_bytes())), key=lambda one: one.ends)
+            else:
+                yield path, expiring_ca(path, _rotations_in_use.get(path, ()))
+
+
+def certificate_expiries() -> tuple[CertificateExpiry, ...]:
+    """Return the certificates in use, for a status report."""
+    found = (
+        CertificateExpiry(one.name or path.name, round(1000 * one.ends.timestamp()), is_ca=not _files_in_use[path])
+        for path, one in certificates_in_use()
+    )
+    return tuple(dict.fromkeys(found))
 
 
 async def watch_certificates() -> None:

@@ -7,11 +7,12 @@ from collections.abc import Mapping
 from typing import Final
 
 from tidegate.errors import RefusedError, UnknownStreamError
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin, leader_of, try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.groups import commit_offsets, describe_group, require_no_members
-from tidegate.kafka_admin.values import LATEST, ClusterInfo, PartitionInfo, Place
+from tidegate.kafka_admin.values import LATEST, ClusterInfo, PartitionInfo
 from tidegate_wire.kafka.messages import ErrorCode
 
 MOVE_TIMEOUT_S: Final = 10.0
@@ -20,7 +21,7 @@ MOVE_TIMEOUT_S: Final = 10.0
 _POLL_S: Final = 0.1
 
 
-async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms: int) -> Mapping[Place, int]:
+async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms: int) -> Mapping[StreamPartition, int]:
     """Reset the offsets of a group without members to a time (ms), `EARLIEST` or `LATEST`.
 
     Returns:
@@ -33,27 +34,30 @@ async def reset_offsets(admin: KafkaAdmin, group: str, stream: str, timestamp_ms
         CoreUnreachable: no answer; the offsets may or may not have been set.
     """
     partitions = _partitions(await admin.describe_cluster(), stream)
-    places = [Place(stream, partition.partition) for partition in partitions]
+    stream_partitions = [StreamPartition(stream, partition.partition) for partition in partitions]
     require_no_members(await describe_group(admin, group), "its offsets can't be reset")
-    found = await admin.list_offsets(places, timestamp_ms)
-    offsets: dict[Place, int] = {}
-    for place in places:
-        answer = found.get(place)
+    found = await admin.list_offsets(stream_partitions, timestamp_ms)
+    offsets: dict[StreamPartition, int] = {}
+    for stream_partition in stream_partitions:
+        answer = found.get(stream_partition)
         if answer is None or answer.error_code is not ErrorCode.none:
             reason = "has no leader" if answer is None else answer.error_code.name.replace("_", " ")
             raise RefusedError(
-                f"{place.topic}[{place.partition}] {reason}, so nothing was changed", hint="try again when it has one"
+                f"{stream_partition.stream}[{stream_partition.partition}] {reason}, so nothing was changed",
+                hint="try again when it has one",
             )
-        offsets[place] = answer.offset
-    late = [place for place, offset in offsets.items() if offset < 0]  # no record is that recent
+        offsets[stream_partition] = answer.offset
+    late = [stream_partition for stream_partition, offset in offsets.items() if offset < 0]  # no record is that recent
     if late:
         ends = await admin.list_offsets(late, LATEST)
-        offsets |= {place: ends[place].offset for place in late if place in ends}
+        offsets |= {
+            stream_partition: ends[stream_partition].offset for stream_partition in late if stream_partition in ends
+        }
     await commit_offsets(admin, group, offsets)
     return offsets
 
 
-async def move_leader(admin: KafkaAdmin, place: Place, node: int) -> int | None:
+async def move_leader(admin: KafkaAdmin, stream_partition: StreamPartition, node: int) -> int | None:
     """Make an in-sync replica the leader of a partition, by making it the preferred replica and holding an election.
 
     Returns:
@@ -65,33 +69,35 @@ async def move_leader(admin: KafkaAdmin, place: Place, node: int) -> int | None:
         CoreUnreachable: no answer, or the new leader was not seen in time; the move may still complete.
     """
     cluster = await admin.describe_cluster()
-    partition = _partition(cluster, place)
+    partition = _partition(cluster, stream_partition)
     before = partition.leader
     if before == node:
         return before
-    _check_candidate(cluster, place, partition, node)
+    _check_candidate(cluster, stream_partition, partition, node)
     if partition.replicas[0] != node:
-        await _prefer(admin, place, (node, *(replica for replica in partition.replicas if replica != node)))
+        await _prefer(admin, stream_partition, (node, *(replica for replica in partition.replicas if replica != node)))
 
     async def elect() -> None:
-        request = requests.elect_request(place, admin.request_timeout_ms)
-        requests.read_elect(await admin.call_node(await admin.controller(), request), place)
+        request = requests.elect_request(stream_partition, admin.request_timeout_ms)
+        requests.read_elect(await admin.call_node(await admin.controller(), request), stream_partition)
 
     await try_again(elect)
     try:
         async with asyncio.timeout(MOVE_TIMEOUT_S):
-            while leader_of(await admin.describe_cluster(), place) != node:  # noqa: ASYNC110 # nobody tells us
+            while leader_of(await admin.describe_cluster(), stream_partition) != node:  # noqa: ASYNC110 # nobody tells us
                 await asyncio.sleep(_POLL_S)
     except TimeoutError as error:
-        name = f"{place.topic}[{place.partition}]"
+        name = f"{stream_partition.stream}[{stream_partition.partition}]"
         raise CoreUnreachable(
             f"node {node} was elected to lead {name}, but did not become its leader in time"
         ) from error
     return before
 
 
-def _check_candidate(cluster: ClusterInfo, place: Place, partition: PartitionInfo, node: int) -> None:
-    name = f"{place.topic}[{place.partition}]"
+def _check_candidate(
+    cluster: ClusterInfo, stream_partition: StreamPartition, partition: PartitionInfo, node: int
+) -> None:
+    name = f"{stream_partition.stream}[{stream_partition.partition}]"
     if node not in cluster.nodes and node not in cluster.missing_nodes:
         raise RefusedError(
             f"the cluster has no node {node}", hint=f"it has {', '.join(map(str, sorted(cluster.nodes)))}"
@@ -106,19 +112,19 @@ def _check_candidate(cluster: ClusterInfo, place: Place, partition: PartitionInf
         )
 
 
-async def _prefer(admin: KafkaAdmin, place: Place, replicas: tuple[int, ...]) -> None:
+async def _prefer(admin: KafkaAdmin, partition: StreamPartition, replicas: tuple[int, ...]) -> None:
     """Reorder a partition's replicas. The first is the preferred leader."""
 
     async def reassign() -> None:
-        request = requests.reassign_request(place, replicas, admin.request_timeout_ms)
-        requests.read_reassign(await admin.call_node(await admin.controller(), request), place)
+        request = requests.reassign_request(partition, replicas, admin.request_timeout_ms)
+        requests.read_reassign(await admin.call_node(await admin.controller(), request), partition)
 
     async def is_moving() -> bool:
-        request = requests.reassigning_request(place, admin.request_timeout_ms)
+        request = requests.reassigning_request(partition, admin.request_timeout_ms)
         return requests.read_reassigning(await admin.call_node(await admin.controller(), request))
 
     async def first_replica() -> int | None:
-        return next(iter(_partition(await admin.describe_cluster(), place).replicas), None)
+        return next(iter(_partition(await admin.describe_cluster(), partition).replicas), None)
 
     await try_again(reassign)
     try:
@@ -126,7 +132,7 @@ async def _prefer(admin: KafkaAdmin, place: Place, replicas: tuple[int, ...]) ->
             while await try_again(is_moving) or await first_replica() != replicas[0]:  # noqa: ASYNC110 # nobody tells us
                 await asyncio.sleep(_POLL_S)
     except TimeoutError as error:
-        name = f"{place.topic}[{place.partition}]"
+        name = f"{partition.stream}[{partition.partition}]"
         raise CoreUnreachable(f"the replicas of {name} were not reordered in time") from error
 
 
@@ -138,10 +144,11 @@ def _partitions(cluster: ClusterInfo, stream: str) -> tuple[PartitionInfo, ...]:
     return topic.partitions
 
 
-def _partition(cluster: ClusterInfo, place: Place) -> PartitionInfo:
-    partitions = _partitions(cluster, place.topic)
-    if not 0 <= place.partition < len(partitions):
+def _partition(cluster: ClusterInfo, partition: StreamPartition) -> PartitionInfo:
+    partitions = _partitions(cluster, partition.stream)
+    if not 0 <= partition.partition < len(partitions):
         raise UnknownStreamError(
-            f"{place.topic} has no partition {place.partition}", hint=f"its partitions are 0 to {len(partitions) - 1}"
+            f"{partition.stream} has no partition {partition.partition}",
+            hint=f"its partitions are 0 to {len(partitions) - 1}",
         )
-    return partitions[place.partition]
+    return partitions[partition.partition]

@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import Any, Final, Self, TypeVar
 
 from tidegate.errors import TidegateError
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin import consumer_protocol, requests
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.values import (
@@ -17,16 +18,20 @@ from tidegate.kafka_admin.values import (
     GroupInfo,
     GroupListing,
     OffsetFound,
-    Place,
     QuorumInfo,
 )
 from tidegate_runtime.address import Address
-from tidegate_runtime.kafka_client.connection import ClientOptions, ConnectionPool, KafkaConnection, diagnosed
+from tidegate_runtime.kafka_client import produce
+from tidegate_runtime.kafka_client.cluster import ClusterClient
+from tidegate_runtime.kafka_client.connection import ClientOptions, KafkaConnection
+from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login
-from tidegate_runtime.kafka_client.rights import grant_hint
+from tidegate_runtime.kafka_client.metadata import metadata_request
+from tidegate_runtime.kafka_client.offsets import offsets_request
+from tidegate_runtime.kafka_client.retries import retrying
+from tidegate_runtime.kafka_client.rights import Right, grant_hint
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.kafka.topic_settings import is_built_in_core
 
 CLIENT_ID: Final = "tidegate-admin"
 
@@ -58,7 +63,6 @@ _MOVED: Final = frozenset(
 """Errors that mean that the coordinator or controller has moved, so that a new lookup may help."""
 
 TRIES: Final = 3
-_TRY_AGAIN_S: Final = 0.2
 
 T = TypeVar("T")
 
@@ -85,7 +89,6 @@ class KafkaAdmin:
         login: Login | None = None,
         tls: TlsIdentity | None = None,
     ) -> None:
-        self._bootstrap = Address.parse_list(core)
         self._core = core
         self._login = login or Login(identity=tls)
         options = ClientOptions(
@@ -94,8 +97,12 @@ class KafkaAdmin:
             connect_timeout_ms=CONNECT_TIMEOUT_MS,
             request_timeout_ms=request_timeout_ms,
         )
-        self._pool: ConnectionPool[Address, KafkaConnection] = ConnectionPool(
-            lambda address: KafkaConnection.open(address, options), lambda _: RETRY_INTERVAL_S
+        self._client = ClusterClient(
+            Address.parse_list(core),
+            self._login,
+            connect=lambda address: KafkaConnection.open(address, options),
+            pause_s=lambda _: RETRY_INTERVAL_S,
+            is_patient=False,
         )
         self.request_timeout_ms = request_timeout_ms
         self.cluster: ClusterInfo | None = None
@@ -109,7 +116,7 @@ class KafkaAdmin:
     ) -> None:
         if isinstance(error, RequestRefused) and error.missing is not None:  # only the client knows its principal
             error.hint = grant_hint(self._login, self._core, error.missing.options())
-        await self._pool.close()
+        await self._client.close()
 
     # --- the cluster
 
@@ -119,10 +126,8 @@ class KafkaAdmin:
         Raises:
             CoreUnreachable: no node answers.
         """
-        cluster = requests.read_metadata(await self.call_any(requests.metadata_request(None)))
-        self.cluster = cluster
-        if cluster.nodes:
-            self._pool.drop(self._pool.known() - {*self._bootstrap, *cluster.nodes.values()})
+        cluster = self.cluster = await self._client.describe(None)
+        self._client.drop_former_nodes()
         return cluster
 
     async def known_cluster(self) -> ClusterInfo:
@@ -139,11 +144,15 @@ class KafkaAdmin:
         Raises:
             CoreUnreachable: no node answers.
         """
-        if not self._pool.open_ones():
-            await self.describe_cluster()
-        for connection in self._pool.open_ones():
-            return is_built_in_core(connection.conversation.versions)
-        raise CoreUnreachable("the core has closed the connection")
+        return await self._client.is_built_in_core()
+
+    async def topic_ids(self, topics: Sequence[str]) -> dict[str, str]:
+        """Return the ids of those topics that exist. They are empty on a cluster without topic ids.
+
+        Raises:
+            CoreUnreachable: no node answers.
+        """
+        return {name: topic.topic_id for name, topic in (await self._client.describe_with_ids(topics)).topics.items()}
 
     async def allowed(self, topics: Iterable[str]) -> Allowed:
         """Return the operations that ACLs allow this client on the cluster and on these topics.
@@ -151,7 +160,7 @@ class KafkaAdmin:
         Raises:
             CoreUnreachable: no node answers.
         """
-        return requests.read_allowed(await self.call_any(requests.allowed_request(topics)))
+        return requests.read_allowed(await self.call_any(metadata_request(topics, with_operations=True)))
 
     async def probe(self, node: int) -> float:
         """Measure how long a node takes to answer, in ms.
@@ -160,10 +169,10 @@ class KafkaAdmin:
             CoreUnreachable: the node does not answer.
         """
         loop = asyncio.get_running_loop()
-        request = requests.metadata_request(())
+        request = metadata_request(())
         address = await self._address(node)
         began = loop.time()
-        await self._call(address, request)
+        await self._client.call_at(address, request)
         return (loop.time() - began) * 1000
 
     async def describe_quorum(self) -> QuorumInfo:
@@ -185,7 +194,7 @@ class KafkaAdmin:
         """
         address = await self._address(node)
         version = 4 if await self._speaks(address, _LOG_DIRS, 4) else 1
-        return requests.read_log_dirs(await self._call(address, requests.log_dirs_request(version)))
+        return requests.read_log_dirs(await self._client.call_at(address, requests.log_dirs_request(version)))
 
     async def describe_settings(self, node: int, *names: str) -> dict[str, str]:
         """Return a node's settings, under Kafka's names. Settings that the node does not have are left out.
@@ -199,7 +208,9 @@ class KafkaAdmin:
 
     # --- offsets
 
-    async def list_offsets(self, places: Iterable[Place], timestamp_ms: int) -> dict[Place, OffsetFound]:
+    async def list_offsets(
+        self, partitions: Iterable[StreamPartition], timestamp_ms: int
+    ) -> dict[StreamPartition, OffsetFound]:
         """Look up each partition's offset for a time (ms since the Unix epoch), `EARLIEST` or `LATEST`.
 
         Partitions without a leader, or whose leader does not answer, are left out.
@@ -208,36 +219,68 @@ class KafkaAdmin:
             CoreUnreachable: some partitions have leaders, but none of the leaders answers.
         """
         cluster = await self.known_cluster()
-        by_leader: dict[int, list[Place]] = {}
-        for place in places:
-            leader = leader_of(cluster, place)
+        by_leader: dict[int, list[StreamPartition]] = {}
+        for partition in partitions:
+            leader = leader_of(cluster, partition)
             if leader is not None:
-                by_leader.setdefault(leader, []).append(place)
+                by_leader.setdefault(leader, []).append(partition)
         chunks = [
             (leader, mine[start : start + PARTITIONS_ASKED_MAX])
             for leader, mine in by_leader.items()
             for start in range(0, len(mine), PARTITIONS_ASKED_MAX)
         ]
         answers = await asyncio.gather(
-            *(self.call_node(leader, requests.offsets_request(mine, timestamp_ms)) for leader, mine in chunks),
+            *(self.call_node(leader, _offsets_request(mine, timestamp_ms)) for leader, mine in chunks),
             return_exceptions=True,
         )
-        found: dict[Place, OffsetFound] = {}
+        found: dict[StreamPartition, OffsetFound] = {}
         for answer in _some(answers):
             found |= requests.read_offsets(answer)
         return found
 
-    async def fetch_batches(self, place: Place, offset: int, bytes_max: int) -> bytes | memoryview:
+    async def fetch_batches(self, partition: StreamPartition, offset: int, bytes_max: int) -> bytes | memoryview:
         """Fetch record batches, starting with the one that holds `offset`. The first is returned whatever its size.
 
         Raises:
             CoreUnreachable: the leader does not answer, or there is none.
             RequestRefused: the node is not the leader, or does not have the offset.
         """
-        leader = leader_of(await self.known_cluster(), place)
-        if leader is None:
-            raise CoreUnreachable(f"{place.topic}[{place.partition}] has no leader")
-        return requests.read_fetched(await self.call_node(leader, requests.fetch_request(place, offset, bytes_max)))
+        request = fetch_request(*partition, offset, bytes_max)
+        fetched = read_fetched(await self._client.call_at(await self._leader(partition), request))
+        what = f"{partition.stream}[{partition.partition}]"
+        requests.check(fetched.error_code, what, needs=Right("read", (partition.stream,)))
+        return fetched.records
+
+    async def produce_batch(
+        self,
+        partition: StreamPartition,
+        batch: bytes,
+        *,
+        timeout_ms: int,
+        acks: int = produce.ACKS_ALL,
+        node: int | None = None,
+    ) -> None:
+        """Send one record batch to the partition's leader, or to `node`, without retrying.
+
+        Raises:
+            CoreUnreachable: the leader does not answer, or there is none.
+            RequestRefused: the node is not the leader, or does not accept the batch.
+        """
+        address = await (self._leader(partition) if node is None else self._address(node))
+        connection = await self._client.connection(address)
+        if not connection.conversation.speaks(produce.API_KEY, produce.API_VERSION):
+            raise ApiMissing("Produce")
+        result = await connection.produce(*partition, batch, timeout_ms, acks)
+        what = f"{partition.stream} can't be written"
+        requests.check(result.error_code, what, result.message, needs=Right("write", (partition.stream,)))
+
+    async def _leader(self, partition: StreamPartition) -> Address:
+        await self.known_cluster()
+        if (address := self._client.leader_address(*partition)) is None:
+            raise CoreUnreachable(
+                f"{partition.stream}[{partition.partition}] has no leader", hint="run `tidegate cluster health`"
+            )
+        return address
 
     # --- groups
 
@@ -302,7 +345,7 @@ class KafkaAdmin:
         """
         return requests.read_coordinator(await self.call_any(requests.coordinator_request(group)), group)
 
-    async def committed_offsets(self, coordinators: Mapping[str, int]) -> dict[str, dict[Place, int]]:
+    async def committed_offsets(self, coordinators: Mapping[str, int]) -> dict[str, dict[StreamPartition, int]]:
         """Return the committed offsets of groups, given each one's coordinator.
 
         Groups without an answer are left out.
@@ -319,7 +362,7 @@ class KafkaAdmin:
             group: answer for group, answer in zip(names, answers, strict=True) if not isinstance(answer, BaseException)
         }
 
-    async def _committed(self, group: str, node: int) -> dict[Place, int]:
+    async def _committed(self, group: str, node: int) -> dict[StreamPartition, int]:
         return requests.read_committed(await self.call_node(node, requests.committed_request(group)), group)
 
     async def call_coordinator(self, group: str, request: Any) -> Any:
@@ -339,7 +382,7 @@ class KafkaAdmin:
             CoreUnreachable: it does not answer, or is not known.
             ApiMissing: it does not have the API.
         """
-        return await self._call(await self._address(node), request)
+        return await self._client.call_at(await self._address(node), request)
 
     async def speaks(self, node: int, request_type: Any) -> bool:
         """Whether a node supports this request type and version.
@@ -356,23 +399,7 @@ class KafkaAdmin:
             CoreUnreachable: no node answers.
             ApiMissing: the first that can be reached does not have the API.
         """
-        known = () if self.cluster is None else tuple(self.cluster.nodes.values())
-        addresses = sorted(dict.fromkeys((*known, *self._bootstrap)), key=lambda a: self._pool.ready(a) is None)
-        failures: dict[Address, CoreUnreachable] = {}
-        for address in addresses:
-            try:
-                return await self._call(address, request)
-            except CoreUnreachable as error:
-                failures[address] = error
-        address, failure = max(failures.items(), key=lambda item: item[1].is_diagnosed)
-        if address not in self._pool.failures and failure.is_down:  # the connection opened, and the node closed it
-            failure = await diagnosed(failure, address, self._login)
-        if failure.hint:
-            raise failure.with_traceback(None)
-        remedy = "does the cluster have a majority? Run `tidegate doctor --core`"
-        if address in self._pool.failures:
-            remedy = "is the core running?"
-        raise CoreUnreachable(str(failure), hint=f"none of {len(addresses)} addresses answers: {remedy}")
+        return await self._client.call_any(request)
 
     async def controller(self) -> int:
         """Fetch the current controller's node id.
@@ -385,17 +412,8 @@ class KafkaAdmin:
             raise CoreUnreachable("the cluster has no controller at the moment")
         return cluster.controller
 
-    async def _call(self, address: Address, request: Any) -> Any:
-        return await (await self._connection(address)).call(request)
-
     async def _speaks(self, address: Address, api_key: int, version: int) -> bool:
-        return (await self._connection(address)).conversation.speaks(api_key, version)
-
-    async def _connection(self, address: Address) -> KafkaConnection:
-        failure = self._pool.failures.get(address)
-        if failure is not None and asyncio.get_running_loop().time() < failure.retry_at:
-            raise failure.error.with_traceback(None)
-        return await self._pool.get(address)
+        return (await self._client.connection(address)).conversation.speaks(api_key, version)
 
     async def _address(self, node: int) -> Address:
         address = (await self.known_cluster()).nodes.get(node)
@@ -404,12 +422,12 @@ class KafkaAdmin:
         return address
 
 
-def leader_of(cluster: ClusterInfo, place: Place) -> int | None:
+def leader_of(cluster: ClusterInfo, partition: StreamPartition) -> int | None:
     """Return a partition's leader, or None if it has none or does not exist."""
-    topic = cluster.topics.get(place.topic)
-    if topic is None or not 0 <= place.partition < len(topic.partitions):
+    topic = cluster.topics.get(partition.stream)
+    if topic is None or not 0 <= partition.partition < len(topic.partitions):
         return None
-    return topic.partitions[place.partition].leader
+    return topic.partitions[partition.partition].leader
 
 
 async def try_again(function: Callable[[], Awaitable[T]]) -> T:
@@ -418,17 +436,14 @@ async def try_again(function: Callable[[], Awaitable[T]]) -> T:
     Raises:
         TidegateError: the error of the last attempt.
     """
-    for left in range(TRIES - 1, -1, -1):
-        try:
-            return await function()
-        except RequestRefused as error:
-            if error.code not in _MOVED or not left:
-                raise
-        except CoreUnreachable:
-            if not left:
-                raise
-        await asyncio.sleep(_TRY_AGAIN_S)
-    raise AssertionError
+    return await retrying(function, _MOVED, tries=TRIES)
+
+
+def _offsets_request(partitions: Iterable[StreamPartition], timestamp_ms: int) -> Any:
+    asked: dict[str, dict[int, int]] = {}
+    for stream, index in partitions:
+        asked.setdefault(stream, {})[index] = timestamp_ms
+    return offsets_request(asked)
 
 
 def _some(answers: Sequence[T | BaseException]) -> list[T]:

@@ -11,7 +11,8 @@ from kio.schema.consumer_group_describe.v0.request import ConsumerGroupDescribeR
 from kio.schema.consumer_group_describe.v0.response import ConsumerGroupDescribeResponse, Member
 from kio.schema.types import GroupId
 
-from tidegate.kafka_admin.values import GroupInfo, MemberInfo, Place
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin.values import GroupInfo, MemberInfo
 from tidegate_wire.kafka.messages import ErrorCode
 
 
@@ -40,5 +41,7 @@ def _member(member: Member) -> MemberInfo:
         name=member.instance_id or member.member_id,
         client_id=member.client_id,
         host=member.client_host.removeprefix("/"),
-        partitions=tuple(sorted(Place(topic.topic_name, index) for topic in topics for index in topic.partitions)),
+        partitions=tuple(
+            sorted(StreamPartition(topic.topic_name, index) for topic in topics for index in topic.partitions)
+        ),
     )

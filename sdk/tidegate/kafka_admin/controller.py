@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
-from datetime import timedelta
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kio.schema.list_partition_reassignments.v0.request import ListPartitionReassignmentsRequest
-from kio.static.primitive import i32Timedelta
 
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin
-from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
-from tidegate.kafka_admin.values import Place
+from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER
-from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.messages import ErrorCode, milliseconds
 
 T = TypeVar("T")
 
@@ -37,12 +34,12 @@ class Reassignment(NamedTuple):
     """The nodes that are still copying the partition."""
 
 
-async def read_reassignments(admin: KafkaAdmin) -> dict[Place, Reassignment]:
+async def read_reassignments(admin: KafkaAdmin) -> dict[StreamPartition, Reassignment]:
     """Return the partition moves that are in progress."""
-    timeout = i32Timedelta.parse(timedelta(milliseconds=admin.request_timeout_ms))
+    timeout = milliseconds(admin.request_timeout_ms)
     response = await ask_controller(admin, ListPartitionReassignmentsRequest(timeout=timeout, topics=None))
     return {
-        Place(topic.name, part.partition_index): Reassignment(
+        StreamPartition(topic.name, part.partition_index): Reassignment(
             tuple(one for one in part.replicas if one not in part.removing_replicas), tuple(part.adding_replicas)
         )
         for topic in response.topics
@@ -65,13 +62,4 @@ async def ask_controller(admin: KafkaAdmin, request: Any) -> Any:
 
 async def patiently(ask: Callable[[], Awaitable[T]]) -> T:
     """Call `ask`, and keep retrying during a controller election."""
-    loop = asyncio.get_running_loop()
-    end_s = loop.time() + ELECTION_S
-    while loop.time() < end_s:
-        try:
-            return await ask()
-        except (CoreUnreachable, RequestRefused) as error:
-            if isinstance(error, RequestRefused) and error.code not in ELECTING:
-                raise
-        await asyncio.sleep(POLL_S)
-    return await ask()
+    return await retrying(ask, ELECTING, for_s=ELECTION_S)

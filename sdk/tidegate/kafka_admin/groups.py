@@ -14,11 +14,12 @@ from typing import Final
 from kio.schema.delete_groups.v1.request import DeleteGroupsRequest
 from kio.schema.types import GroupId
 
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.requests import check, commit_request, read_commit
 from tidegate.kafka_admin.streams import read_bounds, total
-from tidegate.kafka_admin.values import GroupInfo, MemberInfo, Place
+from tidegate.kafka_admin.values import GroupInfo, MemberInfo
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -119,8 +120,8 @@ async def find_group(admin: KafkaAdmin, name: str) -> GroupReport:
 async def _describe(admin: KafkaAdmin, coordinators: Mapping[str, int]) -> list[GroupReport]:
     infos, committed = await asyncio.gather(admin.describe_groups(coordinators), admin.committed_offsets(coordinators))
     owners = {name: _owners(infos.get(name)) for name in coordinators}
-    places = {name: sorted({*owners[name], *committed.get(name, ())}) for name in coordinators}
-    starts, ends = await read_bounds(admin, list({place for some in places.values() for place in some}))
+    partitions = {name: sorted({*owners[name], *committed.get(name, ())}) for name in coordinators}
+    starts, ends = await read_bounds(admin, list({partition for some in partitions.values() for partition in some}))
     return [
         GroupReport(
             name=name,
@@ -130,22 +131,22 @@ async def _describe(admin: KafkaAdmin, coordinators: Mapping[str, int]) -> list[
             protocol=infos[name].protocol if name in infos else None,
             positions=tuple(
                 Position(
-                    stream=place.topic,
-                    partition=place.partition,
-                    committed_offset=committed.get(name, {}).get(place),
-                    start_offset=starts.get(place),
-                    end_offset=ends.get(place),
-                    member=owners[name].get(place),
+                    stream=partition.stream,
+                    partition=partition.partition,
+                    committed_offset=committed.get(name, {}).get(partition),
+                    start_offset=starts.get(partition),
+                    end_offset=ends.get(partition),
+                    member=owners[name].get(partition),
                 )
-                for place in places[name]
+                for partition in partitions[name]
             ),
         )
         for name, coordinator in sorted(coordinators.items())
     ]
 
 
-def _owners(info: GroupInfo | None) -> dict[Place, str]:
-    return {place: member.name for member in (info.members if info else ()) for place in member.partitions}
+def _owners(info: GroupInfo | None) -> dict[StreamPartition, str]:
+    return {partition: member.name for member in (info.members if info else ()) for partition in member.partitions}
 
 
 def require_no_members(group: GroupReport, consequence: str) -> None:
@@ -158,12 +159,14 @@ def require_no_members(group: GroupReport, consequence: str) -> None:
         )
 
 
-async def commit_offsets(admin: KafkaAdmin, name: str, offsets: Mapping[Place, int]) -> None:
+async def commit_offsets(
+    admin: KafkaAdmin, name: str, offsets: Mapping[StreamPartition, int], metadata: str = ""
+) -> None:
     """Set offsets of a group that has no members. This creates the group if it does not exist."""
 
     async def commit() -> None:
-        code = read_commit(await admin.call_coordinator(name, commit_request(name, offsets)))
-        needs = Right("read", tuple(sorted({place.topic for place in offsets})), name)
+        code = read_commit(await admin.call_coordinator(name, commit_request(name, offsets, metadata)))
+        needs = Right("read", tuple(sorted({partition.stream for partition in offsets})), name)
         check(code, f"the offsets of group {name}", hint=_STOP_THEM if code in _NOT_EMPTY else "", needs=needs)
 
     await try_again(commit)

@@ -14,18 +14,19 @@ from kio.schema.describe_quorum.v2 import request as describe_quorum
 from kio.schema.types import TopicName
 from kio.static.primitive import i32
 
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.controller import ELECTING, POLL_S, Reassignment, patiently, read_reassignments
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.streams import read_in_sync_min
-from tidegate.kafka_admin.values import ClusterInfo, Place
+from tidegate.kafka_admin.values import ClusterInfo
 from tidegate.kafka_admin.voters import PROBE_S, MetadataQuorum, answering_nodes, describe_voters, probe_replicas
 
 BEHIND_MS: Final = 2_000
 """A replica that has not caught up for this long is lagging. The ISR in Metadata takes ten seconds to show that."""
 
-_METADATA: Final = Place(requests.METADATA_TOPIC, 0)
+_METADATA: Final = StreamPartition(requests.METADATA_TOPIC, 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,10 +79,14 @@ async def _check_built_in_core(admin: KafkaAdmin) -> Health:
     """Ask every leader how far its followers lag. Each partition is a Raft quorum, which DescribeQuorum describes."""
     quorum = await probe_replicas(admin, await patiently(partial(describe_voters, admin)))
     cluster = await admin.known_cluster()
-    parts = {Place(name, part.partition): part for name, topic in cluster.topics.items() for part in topic.partitions}
-    led: dict[int | None, list[Place]] = defaultdict(list, {quorum.leader: [_METADATA]})
-    for place, part in parts.items():
-        led[part.leader].append(place)
+    parts = {
+        StreamPartition(name, part.partition): part
+        for name, topic in cluster.topics.items()
+        for part in topic.partitions
+    }
+    led: dict[int | None, list[StreamPartition]] = defaultdict(list, {quorum.leader: [_METADATA]})
+    for partition, part in parts.items():
+        led[part.leader].append(partition)
     asked = [_ask_leader(admin, one.node, led[one.node]) for one in quorum.replicas if one.answers and led[one.node]]
     served = [behind for answer in await asyncio.gather(*asked) for behind in answer]
     known = {one.node: one for one in quorum.replicas}
@@ -92,7 +97,7 @@ async def _check_built_in_core(admin: KafkaAdmin) -> Health:
             address=known[node].address if node in known else None,
             answers=node in known and bool(known[node].answers),
             votes=node in known and known[node].votes,
-            leads=sum(place != _METADATA for place in led[node]),
+            leads=sum(partition != _METADATA for partition in led[node]),
             replicas=held[node],
             behind=sum(node in behind for behind in served),
         )
@@ -110,13 +115,13 @@ async def _check_built_in_core(admin: KafkaAdmin) -> Health:
     )
 
 
-async def _ask_leader(admin: KafkaAdmin, leader: int, places: Iterable[Place]) -> list[set[int]]:
+async def _ask_leader(admin: KafkaAdmin, leader: int, partitions: Iterable[StreamPartition]) -> list[set[int]]:
     """Return the lagging replicas of each partition that this node really leads."""
     topics = tuple(
         describe_quorum.TopicData(
             topic_name=TopicName(topic), partitions=(describe_quorum.PartitionData(partition_index=i32(index)),)
         )
-        for topic, index in places
+        for topic, index in partitions
     )
     try:
         response = await admin.call_node(leader, describe_quorum.DescribeQuorumRequest(topics=topics))
@@ -144,7 +149,7 @@ class KafkaObservation:
     quorum: MetadataQuorum | None = None
     """None if there is no controller, or if the cluster hides its quorum, as hosted services do."""
     has_controller: bool = True
-    reassignments: Mapping[Place, Reassignment] = field(default_factory=dict)
+    reassignments: Mapping[StreamPartition, Reassignment] = field(default_factory=dict)
     in_sync_min: Mapping[str, int] = field(default_factory=dict)
     """The `min.insync.replicas` of the topics that reveal it."""
 
@@ -186,22 +191,26 @@ def judge_kafka(seen: KafkaObservation) -> Health:
     after its death, and for as long as there is no controller.
     """
     cluster, answering = seen.cluster, seen.answering
-    parts = {Place(name, part.partition): part for name, topic in cluster.topics.items() for part in topic.partitions}
+    parts = {
+        StreamPartition(name, part.partition): part
+        for name, topic in cluster.topics.items()
+        for part in topic.partitions
+    }
     leads = Counter(part.leader for part in parts.values() if part.leader in answering)
     held = Counter(node for part in parts.values() for node in part.replicas)
     behind: Counter[int] = Counter()
     leaderless, unwritable, under_replicated = [], [], []
-    for place, part in parts.items():
+    for partition, part in parts.items():
         in_sync = answering.intersection(part.in_sync)
-        adding = seen.reassignments[place].adding if place in seen.reassignments else ()
+        adding = seen.reassignments[partition].adding if partition in seen.reassignments else ()
         lagging = set(part.replicas) - in_sync - set(adding)
         behind.update(lagging)
         if part.leader not in answering:
-            leaderless.append(place)
-        elif lagging and len(in_sync) < seen.in_sync_min.get(place.topic, 1):
-            unwritable.append(place)
+            leaderless.append(partition)
+        elif lagging and len(in_sync) < seen.in_sync_min.get(partition.stream, 1):
+            unwritable.append(partition)
         elif lagging:
-            under_replicated.append(place)
+            under_replicated.append(partition)
     brokers = {*cluster.nodes, *held}
     known = {} if seen.quorum is None else {one.node: one for one in seen.quorum.replicas}
     addresses = {node: one.address for node, one in known.items()} | {n: str(at) for n, at in cluster.nodes.items()}
@@ -222,13 +231,13 @@ def judge_kafka(seen: KafkaObservation) -> Health:
     problems = _node_problems(nodes)
     if not seen.has_controller:
         problems.append("the cluster has no controller")
-    for places, what in (
+    for partitions, what in (
         (leaderless, "have no leader"),
         (unwritable, "have fewer in-sync replicas than min.insync.replicas, and accept no events"),
         (under_replicated, "are under-replicated"),
     ):
-        if places:
-            problems.append(f"{len(places)} partitions {what}")
+        if partitions:
+            problems.append(f"{len(partitions)} partitions {what}")
     return Health(
         controller=-1 if seen.quorum is None else seen.quorum.leader,
         nodes=nodes,

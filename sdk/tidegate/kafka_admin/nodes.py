@@ -10,6 +10,7 @@ from typing import Final
 from kio.schema.types import BrokerId
 from kio.schema.unregister_broker.v0.request import UnregisterBrokerRequest
 
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin import requests
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.controller import POLL_S, ask_controller, patiently, read_reassignments
@@ -19,15 +20,15 @@ from tidegate.kafka_admin.health import NodeHealth as NodeHealth  # noqa: PLC041
 from tidegate.kafka_admin.health import check_health as check_health  # noqa: PLC0414
 from tidegate.kafka_admin.health import until_gone as until_gone  # noqa: PLC0414
 from tidegate.kafka_admin.health import until_healthy as until_healthy  # noqa: PLC0414
-from tidegate.kafka_admin.values import Place
 from tidegate.kafka_admin.voters import add_voter, remove_voter
+from tidegate_runtime.kafka_client.metadata import metadata_request, read_metadata
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.messages import ErrorCode
 
 COPIES: Final = 3
 """How many voters and replicas a cluster needs to survive the failure of one node."""
 
-Placement = Mapping[Place, tuple[int, ...]]
+Placement = Mapping[StreamPartition, tuple[int, ...]]
 """The nodes of each partition, the preferred leader first."""
 
 # --- plans
@@ -41,17 +42,18 @@ def plan_drain(placement: Placement, node: int, others: Collection[int]) -> Plac
     """
     held = Counter(one for replicas in placement.values() for one in replicas)
     moves = {}
-    for place, replicas in sorted(placement.items()):
+    for partition, replicas in sorted(placement.items()):
         if node not in replicas:
             continue
         heir = min(sorted(set(others) - set(replicas)), key=held.__getitem__, default=None)
         if heir is None:
             raise RefusedError(
-                f"no node that answers is left to take node {node}'s replica of {place.topic}[{place.partition}]",
+                f"no node that answers is left to take node {node}'s replica of"
+                f" {partition.stream}[{partition.partition}]",
                 hint="start another node first; nothing was moved",
             )
         held[heir] += 1
-        moves[place] = tuple(heir if one == node else one for one in replicas)
+        moves[partition] = tuple(heir if one == node else one for one in replicas)
     return moves
 
 
@@ -60,39 +62,49 @@ def plan_add(placement: Placement, node: int, replicas_min: int) -> Placement:
 
     A partition with fewer than `replicas_min` replicas gets one more.
     """
-    wanted = {
-        place: (*replicas, node) if node not in replicas and len(replicas) < replicas_min else replicas
-        for place, replicas in placement.items()
+    requested = {
+        partition: (*replicas, node) if node not in replicas and len(replicas) < replicas_min else replicas
+        for partition, replicas in placement.items()
     }
-    places = sorted(wanted, key=lambda place: (place.partition, place.topic))  # so that it gets some of each topic
-    held = Counter(one for replicas in wanted.values() for one in replicas)
-    while free := [place for place in places if node not in wanted[place]]:
-        giver = max(sorted({one for place in free for one in wanted[place]}), key=held.__getitem__)
+    partitions = sorted(
+        requested, key=lambda partition: (partition.partition, partition.stream)
+    )  # so that it gets some of each topic
+    held = Counter(one for replicas in requested.values() for one in replicas)
+    while free := [partition for partition in partitions if node not in requested[partition]]:
+        giver = max(sorted({one for partition in free for one in requested[partition]}), key=held.__getitem__)
         if held[giver] <= held[node] + 1:
             break
-        place = next(place for place in free if giver in wanted[place])
-        wanted[place] = (*(one for one in wanted[place] if one != giver), node)
+        partition = next(partition for partition in free if giver in requested[partition])
+        requested[partition] = (*(one for one in requested[partition] if one != giver), node)
         held.update({giver: -1, node: 1})
-    leads = Counter(replicas[0] for replicas in wanted.values())
-    for place in places * 2:
-        first, idlest = wanted[place][0], min(wanted[place], key=leads.__getitem__)
+    leads = Counter(replicas[0] for replicas in requested.values())
+    for partition in partitions * 2:
+        first, idlest = requested[partition][0], min(requested[partition], key=leads.__getitem__)
         if leads[first] > leads[idlest] + 1:
-            wanted[place] = (idlest, *(one for one in wanted[place] if one != idlest))
+            requested[partition] = (idlest, *(one for one in requested[partition] if one != idlest))
             leads.update({first: -1, idlest: 1})
-    return {place: wanted[place] for place in sorted(wanted) if wanted[place] != placement[place]}
+    return {
+        partition: requested[partition]
+        for partition in sorted(requested)
+        if requested[partition] != placement[partition]
+    }
 
 
 def plan_growth(placement: Placement, node: int, answering: Collection[int]) -> Placement:
     """Plan the moves that give every partition three replicas on nodes that answer, and `node` its share."""
-    wanted = dict(placement)
+    requested = dict(placement)
     held = Counter(one for replicas in placement.values() for one in replicas)
-    for place in sorted(wanted):
-        others = sorted(set(answering) - set(wanted[place]), key=lambda one: (held[one], one))
-        added = others[: max(COPIES - len(wanted[place]), 0)]
-        wanted[place] += tuple(added)
+    for partition in sorted(requested):
+        others = sorted(set(answering) - set(requested[partition]), key=lambda one: (held[one], one))
+        added = others[: max(COPIES - len(requested[partition]), 0)]
+        requested[partition] += tuple(added)
         held.update(added)
-    wanted |= plan_add(wanted, node, COPIES)
-    return {place: wanted[place] for place in sorted(wanted) if wanted[place] != placement[place]}
+    requested |= plan_add(requested, node, COPIES)
+    return {
+        partition: requested[partition]
+        for partition in sorted(requested)
+        if requested[partition] != placement[partition]
+    }
 
 
 # --- carrying them out
@@ -101,20 +113,24 @@ def plan_growth(placement: Placement, node: int, answering: Collection[int]) -> 
 async def read_placement(admin: KafkaAdmin) -> Placement:
     """Return where each partition will be once the reassignments in progress have finished."""
     moves = await _moves(admin)
-    topics = requests.read_metadata(await ask_controller(admin, requests.metadata_request(None))).topics
-    now = {Place(name, part.partition): part.replicas for name, topic in topics.items() for part in topic.partitions}
+    topics = read_metadata(await ask_controller(admin, metadata_request(None))).topics
+    now = {
+        StreamPartition(name, part.partition): part.replicas
+        for name, topic in topics.items()
+        for part in topic.partitions
+    }
     return now | dict(moves)
 
 
 async def _moves(admin: KafkaAdmin) -> Placement:
-    return {place: moving.target for place, moving in (await read_reassignments(admin)).items()}
+    return {partition: moving.target for partition, moving in (await read_reassignments(admin)).items()}
 
 
 async def move(admin: KafkaAdmin, moves: Placement) -> AsyncIterator[str]:
     """Start the moves, and yield progress until none is left. The cluster finishes them even if the caller stops."""
-    for place, replicas in moves.items():
-        request = requests.reassign_request(place, replicas, admin.request_timeout_ms)
-        requests.read_reassign(await ask_controller(admin, request), place)
+    for partition, replicas in moves.items():
+        request = requests.reassign_request(partition, replicas, admin.request_timeout_ms)
+        requests.read_reassign(await ask_controller(admin, request), partition)
     total = len(moves)
     while left := len(await _moves(admin)):
         total = max(total, left)
@@ -156,15 +172,15 @@ async def grow(admin: KafkaAdmin, node: int) -> AsyncIterator[str]:
 
 async def cancel_moves(admin: KafkaAdmin, stream: str) -> int:
     """Return a stream's moving partitions to their former nodes, and return how many there were."""
-    places = [place for place in await _moves(admin) if place.topic == stream]
-    for place in places:
-        request = requests.reassign_request(place, None, admin.request_timeout_ms)
+    partitions = [partition for partition in await _moves(admin) if partition.stream == stream]
+    for partition in partitions:
+        request = requests.reassign_request(partition, None, admin.request_timeout_ms)
         try:
-            requests.read_reassign(await ask_controller(admin, request), place)
+            requests.read_reassign(await ask_controller(admin, request), partition)
         except RequestRefused as error:
             if error.code is not ErrorCode.no_reassignment_in_progress:  # it has just finished
                 raise
-    return len(places)
+    return len(partitions)
 
 
 async def retire(admin: KafkaAdmin, node: int) -> AsyncIterator[str]:

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Mapping
-from dataclasses import replace
-from datetime import timedelta
 from typing import Final
 
 from kio.schema.alter_partition_reassignments.v0 import request as alter_reassignments
@@ -29,49 +27,42 @@ from kio.schema.describe_quorum.v0 import request as describe_quorum
 from kio.schema.describe_quorum.v0.response import DescribeQuorumResponse
 from kio.schema.elect_leaders.v2 import request as elect_leaders
 from kio.schema.elect_leaders.v2.response import ElectLeadersResponse
-from kio.schema.fetch.v11 import request as fetch
-from kio.schema.fetch.v11.response import FetchResponse
 from kio.schema.find_coordinator.v2.request import FindCoordinatorRequest
 from kio.schema.find_coordinator.v2.response import FindCoordinatorResponse
 from kio.schema.list_groups.v3.request import ListGroupsRequest as ListGroupsRequestV3
 from kio.schema.list_groups.v3.response import ListGroupsResponse as ListGroupsResponseV3
 from kio.schema.list_groups.v4.request import ListGroupsRequest as ListGroupsRequestV4
 from kio.schema.list_groups.v4.response import ListGroupsResponse as ListGroupsResponseV4
-from kio.schema.list_offsets.v5 import request as list_offsets
 from kio.schema.list_offsets.v5.response import ListOffsetsResponse
 from kio.schema.list_partition_reassignments.v0 import request as list_reassignments
 from kio.schema.list_partition_reassignments.v0.response import ListPartitionReassignmentsResponse
-from kio.schema.metadata.v8 import request as metadata
 from kio.schema.metadata.v8.response import MetadataResponse
 from kio.schema.offset_commit.v7 import request as offset_commit
 from kio.schema.offset_commit.v7.response import OffsetCommitResponse
 from kio.schema.offset_fetch.v6 import request as offset_fetch
 from kio.schema.offset_fetch.v6.response import OffsetFetchResponse
 from kio.schema.types import BrokerId, GroupId, TopicName
-from kio.static.primitive import i8, i32, i32Timedelta, i64
+from kio.static.primitive import i8, i32, i64
 
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.values import (
     Allowed,
-    ClusterInfo,
     DiskUsage,
     GroupInfo,
     GroupListing,
     MemberInfo,
     OffsetFound,
-    PartitionInfo,
-    Place,
     QuorumInfo,
-    TopicInfo,
 )
-from tidegate_runtime.address import Address
+from tidegate_runtime.kafka_client.metadata import node_or_none
 from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER, Right
-from tidegate_wire.kafka.messages import ErrorCode, MessageError, decode_message
+from tidegate_wire.kafka.messages import ErrorCode, MessageError, decode_message, milliseconds
 
 _VERSION: Final = struct.Struct(">h")
 
 
-def decode_assignment(assignment: bytes | memoryview) -> tuple[Place, ...]:
+def decode_assignment(assignment: bytes | memoryview) -> tuple[StreamPartition, ...]:
     """Return a member's partitions in order, or nothing if the group does not use the consumer protocol."""
     if len(assignment) < _VERSION.size:
         return ()
@@ -79,7 +70,9 @@ def decode_assignment(assignment: bytes | memoryview) -> tuple[Place, ...]:
         found = decode_message(ConsumerProtocolAssignment, assignment, _VERSION.size)
     except MessageError:
         return ()
-    return tuple(sorted(Place(topic.topic, index) for topic in found.assigned_partitions for index in topic.partitions))
+    return tuple(
+        sorted(StreamPartition(topic.topic, index) for topic in found.assigned_partitions for index in topic.partitions)
+    )
 
 
 METADATA_TOPIC: Final = "__cluster_metadata"
@@ -88,7 +81,6 @@ METADATA_TOPIC: Final = "__cluster_metadata"
 _PREFERRED: Final = 0
 _OPERATIONS_MAX: Final = 31
 _BROKER: Final = 4
-_NO_NODE: Final = -1
 
 _NOT_AUTHORIZED: Final = frozenset(
     {ErrorCode.topic_authorization_failed, ErrorCode.group_authorization_failed, ErrorCode.cluster_authorization_failed}
@@ -110,51 +102,6 @@ def check(
 
 
 # --- the cluster
-
-
-def metadata_request(topics: Iterable[str] | None) -> metadata.MetadataRequest:
-    """Ask for the nodes, the controller and the topics (None means all of them), without creating any topic."""
-    asked = None if topics is None else tuple([metadata.MetadataRequestTopic(name=TopicName(name)) for name in topics])
-    return metadata.MetadataRequest(
-        topics=asked,
-        allow_auto_topic_creation=False,
-        include_cluster_authorized_operations=False,
-        include_topic_authorized_operations=False,
-    )
-
-
-def read_metadata(response: MetadataResponse) -> ClusterInfo:
-    """Read a Metadata response. Topics with an error are left out: they don't exist, or are hidden by ACLs."""
-    return ClusterInfo(
-        cluster_id=response.cluster_id or "",
-        controller=_node(response.controller_id),
-        nodes={int(broker.node_id): Address(broker.host, broker.port) for broker in response.brokers},
-        topics={
-            str(topic.name): TopicInfo(
-                name=str(topic.name),
-                internal=topic.is_internal,
-                partitions=tuple(
-                    PartitionInfo(
-                        partition=part.partition_index,
-                        leader=_node(part.leader_id),
-                        leader_epoch=part.leader_epoch,
-                        replicas=part.replica_nodes,
-                        in_step=part.isr_nodes,
-                    )
-                    for part in sorted(topic.partitions, key=lambda part: part.partition_index)
-                ),
-            )
-            for topic in response.topics
-            if topic.error_code is ErrorCode.none
-        },
-    )
-
-
-def allowed_request(topics: Iterable[str]) -> metadata.MetadataRequest:
-    """Ask which operations ACLs allow this client on the cluster and on topics."""
-    return replace(
-        metadata_request(topics), include_cluster_authorized_operations=True, include_topic_authorized_operations=True
-    )
 
 
 def read_allowed(response: MetadataResponse) -> Allowed:
@@ -187,7 +134,7 @@ def read_log_dirs(response: DescribeLogDirsResponseV1 | DescribeLogDirsResponseV
     """
     if isinstance(response, DescribeLogDirsResponseV4):
         check(response.error_code, "the disks")
-    sizes: dict[Place, int] = {}
+    sizes: dict[StreamPartition, int] = {}
     total = free = 0
     for directory in response.results:
         if directory.error_code is not ErrorCode.none:
@@ -196,8 +143,8 @@ def read_log_dirs(response: DescribeLogDirsResponseV1 | DescribeLogDirsResponseV
         free += getattr(directory, "usable_bytes", -1)
         for topic in directory.topics:
             for part in topic.partitions:
-                place = Place(topic.name, part.partition_index)
-                sizes[place] = sizes.get(place, 0) + part.partition_size
+                partition = StreamPartition(topic.name, part.partition_index)
+                sizes[partition] = sizes.get(partition, 0) + part.partition_size
     return DiskUsage(sizes=sizes, total_bytes=total if total > 0 else None, free_bytes=free if total > 0 else None)
 
 
@@ -238,7 +185,7 @@ def read_quorum(response: DescribeQuorumResponse) -> QuorumInfo:
     check(response.error_code, "the quorum")
     for topic in response.topics:
         for part in topic.partitions:
-            leader = _node(part.leader_id)
+            leader = node_or_none(part.leader_id)
             if leader is None:
                 check(part.error_code, "the quorum")
             return QuorumInfo(leader=leader, leader_epoch=part.leader_epoch)
@@ -248,58 +195,13 @@ def read_quorum(response: DescribeQuorumResponse) -> QuorumInfo:
 # --- offsets
 
 
-def offsets_request(places: Iterable[Place], timestamp_ms: int) -> list_offsets.ListOffsetsRequest:
-    """Ask for the offsets for a time (ms since the Unix epoch), `EARLIEST` or `LATEST`."""
-    time_ms = i64(timestamp_ms)
-    topics = tuple(
-        [
-            list_offsets.ListOffsetsTopic(
-                name=TopicName(topic),
-                partitions=tuple(
-                    [list_offsets.ListOffsetsPartition(partition_index=i32(p), timestamp=time_ms) for p in partitions]
-                ),
-            )
-            for topic, partitions in _by_topic(places).items()
-        ]
-    )
-    return list_offsets.ListOffsetsRequest(replica_id=BrokerId(_NO_NODE), isolation_level=i8(0), topics=topics)
-
-
-def read_offsets(response: ListOffsetsResponse) -> dict[Place, OffsetFound]:
+def read_offsets(response: ListOffsetsResponse) -> dict[StreamPartition, OffsetFound]:
     """Read a ListOffsets response, and return the result for each partition."""
     return {
-        Place(topic.name, part.partition_index): OffsetFound(error_code=part.error_code, offset=part.offset)
+        StreamPartition(topic.name, part.partition_index): OffsetFound(error_code=part.error_code, offset=part.offset)
         for topic in response.topics
         for part in topic.partitions
     }
-
-
-def fetch_request(place: Place, offset: int, bytes_max: int) -> fetch.FetchRequest:
-    """Ask for the records from `offset` on, without waiting. The first batch is returned whatever its size."""
-    asked = fetch.FetchPartition(
-        partition=i32(place.partition), fetch_offset=i64(offset), partition_max_bytes=i32(bytes_max)
-    )
-    return fetch.FetchRequest(
-        max_wait=_milliseconds(0),
-        min_bytes=i32(1),
-        max_bytes=i32(bytes_max),
-        topics=(fetch.FetchTopic(topic=TopicName(place.topic), partitions=(asked,)),),
-        forgotten_topics_data=(),
-    )
-
-
-def read_fetched(response: FetchResponse) -> bytes | memoryview:
-    """Return the concatenated record batches. The last one may be truncated.
-
-    Raises:
-        RequestRefused: the node does not lead the partition, or does not have the offset.
-    """
-    check(response.error_code, "Fetch")
-    for topic in response.responses:
-        for part in topic.partitions:
-            check(part.error_code, f"{topic.topic}[{part.partition_index}]", needs=Right("read", (topic.topic,)))
-            return part.records or b""
-    return b""
 
 
 # --- groups
@@ -381,7 +283,7 @@ def committed_request(group: str) -> offset_fetch.OffsetFetchRequest:
     return offset_fetch.OffsetFetchRequest(group_id=GroupId(group), topics=None)
 
 
-def read_committed(response: OffsetFetchResponse, group: str) -> dict[Place, int]:
+def read_committed(response: OffsetFetchResponse, group: str) -> dict[StreamPartition, int]:
     """Offsets by partition, without those that were never committed.
 
     Raises:
@@ -389,14 +291,16 @@ def read_committed(response: OffsetFetchResponse, group: str) -> dict[Place, int
     """
     check(response.error_code, f"the offsets of group {group}", needs=Right("describe", group=group))
     return {
-        Place(topic.name, part.partition_index): part.committed_offset
+        StreamPartition(topic.name, part.partition_index): part.committed_offset
         for topic in response.topics or ()  # some clusters send null instead of an empty list
         for part in topic.partitions
         if part.error_code is ErrorCode.none and part.committed_offset >= 0
     }
 
 
-def commit_request(group: str, offsets: Mapping[Place, int]) -> offset_commit.OffsetCommitRequest:
+def commit_request(
+    group: str, offsets: Mapping[StreamPartition, int], metadata: str = ""
+) -> offset_commit.OffsetCommitRequest:
     """Sets offsets of a group that has no members."""
     by_topic = _by_topic(offsets)
     return offset_commit.OffsetCommitRequest(
@@ -411,8 +315,8 @@ def commit_request(group: str, offsets: Mapping[Place, int]) -> offset_commit.Of
                         [
                             offset_commit.OffsetCommitRequestPartition(
                                 partition_index=i32(index),
-                                committed_offset=i64(offsets[Place(topic, index)]),
-                                committed_metadata="",
+                                committed_offset=i64(offsets[StreamPartition(topic, index)]),
+                                committed_metadata=metadata,
                             )
                             for index in partitions
                         ]
@@ -434,38 +338,42 @@ def read_commit(response: OffsetCommitResponse) -> ErrorCode:
 
 
 def reassign_request(
-    place: Place, replicas: Iterable[int] | None, timeout_ms: int
+    stream_partition: StreamPartition, replicas: Iterable[int] | None, timeout_ms: int
 ) -> alter_reassignments.AlterPartitionReassignmentsRequest:
     """Give a partition these replicas, the preferred leader first. None cancels its move."""
     partition = alter_reassignments.ReassignablePartition(
-        partition_index=i32(place.partition),
+        partition_index=i32(stream_partition.partition),
         replicas=None if replicas is None else tuple([BrokerId(node) for node in replicas]),
     )
     return alter_reassignments.AlterPartitionReassignmentsRequest(
-        timeout=_milliseconds(timeout_ms),
-        topics=(alter_reassignments.ReassignableTopic(name=TopicName(place.topic), partitions=(partition,)),),
+        timeout=milliseconds(timeout_ms),
+        topics=(
+            alter_reassignments.ReassignableTopic(name=TopicName(stream_partition.stream), partitions=(partition,)),
+        ),
     )
 
 
-def read_reassign(response: AlterPartitionReassignmentsResponse, place: Place) -> None:
+def read_reassign(response: AlterPartitionReassignmentsResponse, partition: StreamPartition) -> None:
     """Check that the controller accepted the reassignment.
 
     Raises:
         RequestRefused: the controller rejected it.
     """
-    what = f"the replicas of {place.topic}[{place.partition}]"
+    what = f"the replicas of {partition.stream}[{partition.partition}]"
     check(response.error_code, what, response.error_message, needs=ALTER_CLUSTER)
     for topic in response.responses:
         for part in topic.partitions:
             check(part.error_code, what, part.error_message, needs=ALTER_CLUSTER)
 
 
-def reassigning_request(place: Place, timeout_ms: int) -> list_reassignments.ListPartitionReassignmentsRequest:
+def reassigning_request(
+    partition: StreamPartition, timeout_ms: int
+) -> list_reassignments.ListPartitionReassignmentsRequest:
     """Ask whether a partition is being reassigned."""
     topic = list_reassignments.ListPartitionReassignmentsTopics(
-        name=TopicName(place.topic), partition_indexes=(i32(place.partition),)
+        name=TopicName(partition.stream), partition_indexes=(i32(partition.partition),)
     )
-    return list_reassignments.ListPartitionReassignmentsRequest(timeout=_milliseconds(timeout_ms), topics=(topic,))
+    return list_reassignments.ListPartitionReassignmentsRequest(timeout=milliseconds(timeout_ms), topics=(topic,))
 
 
 def read_reassigning(response: ListPartitionReassignmentsResponse) -> bool:
@@ -478,21 +386,21 @@ def read_reassigning(response: ListPartitionReassignmentsResponse) -> bool:
     return any(topic.partitions for topic in response.topics)
 
 
-def elect_request(place: Place, timeout_ms: int) -> elect_leaders.ElectLeadersRequest:
+def elect_request(partition: StreamPartition, timeout_ms: int) -> elect_leaders.ElectLeadersRequest:
     """Ask for the election of a partition's preferred replica."""
-    topic = elect_leaders.TopicPartitions(topic=TopicName(place.topic), partitions=(i32(place.partition),))
+    topic = elect_leaders.TopicPartitions(topic=TopicName(partition.stream), partitions=(i32(partition.partition),))
     return elect_leaders.ElectLeadersRequest(
-        election_type=i8(_PREFERRED), topic_partitions=(topic,), timeout=_milliseconds(timeout_ms)
+        election_type=i8(_PREFERRED), topic_partitions=(topic,), timeout=milliseconds(timeout_ms)
     )
 
 
-def read_elect(response: ElectLeadersResponse, place: Place) -> None:
+def read_elect(response: ElectLeadersResponse, partition: StreamPartition) -> None:
     """Check that the preferred replica was elected, or was already the leader.
 
     Raises:
         RequestRefused: the preferred replica is not the leader.
     """
-    what = f"the leader of {place.topic}[{place.partition}]"
+    what = f"the leader of {partition.stream}[{partition.partition}]"
     check(response.error_code, what, needs=ALTER_CLUSTER)
     for topic in response.replica_election_results:
         for part in topic.partition_result:
@@ -500,16 +408,8 @@ def read_elect(response: ElectLeadersResponse, place: Place) -> None:
                 check(part.error_code, what, part.error_message, needs=ALTER_CLUSTER)
 
 
-def _by_topic(places: Iterable[Place]) -> dict[str, list[int]]:
+def _by_topic(partitions: Iterable[StreamPartition]) -> dict[str, list[int]]:
     topics: dict[str, list[int]] = {}
-    for topic, partition in places:
+    for topic, partition in partitions:
         topics.setdefault(topic, []).append(partition)
     return topics
-
-
-def _node(node_id: int) -> int | None:
-    return int(node_id) if node_id >= 0 else None
-
-
-def _milliseconds(value: int) -> i32Timedelta:
-    return i32Timedelta.parse(timedelta(milliseconds=value))

@@ -7,13 +7,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin import nodes, streams
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
-from tidegate.kafka_admin.values import Place, TopicInfo
+from tidegate.kafka_admin.values import TopicInfo
 from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED
+from tidegate_runtime.kafka_client.topic_settings import REPLICAS, Problem
 from tidegate_wire.identifiers import Offset
-from tidegate_wire.kafka.topic_settings import REPLICAS, Problem
 from tidegate_wire.records import read_fetched_records
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError
@@ -48,12 +49,14 @@ async def gateway_streams(admin: KafkaAdmin) -> list[TopicInfo]:
 
 
 async def _reported_streams(admin: KafkaAdmin, reports: TopicInfo) -> set[str]:
-    starts, ends = await streams.read_bounds(admin, [Place(reports.name, one.partition) for one in reports.partitions])
+    starts, ends = await streams.read_bounds(
+        admin, [StreamPartition(reports.name, one.partition) for one in reports.partitions]
+    )
     newest: dict[bytes | None, bytes] = {}
-    for place in starts.keys() & ends.keys():
-        offset = Offset(max(starts[place], ends[place] - REPORTS_READ_MAX))
-        while offset < ends[place]:
-            read = read_fetched_records(await admin.fetch_batches(place, offset, _FETCH_BYTES_MAX), offset)
+    for partition in starts.keys() & ends.keys():
+        offset = Offset(max(starts[partition], ends[partition] - REPORTS_READ_MAX))
+        while offset < ends[partition]:
+            read = read_fetched_records(await admin.fetch_batches(partition, offset, _FETCH_BYTES_MAX), offset)
             # An edge's last will names no streams, so it must not replace the report before it.
             newest |= {one.key: one.value for one in read.records if one.value and b'"stored"' in one.value}
             if read.next_offset <= offset:
@@ -70,26 +73,25 @@ async def plan_replicas(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> nodes
     """Plan three replicas for each partition that has fewer. The plan is empty unless three nodes are online."""
     cluster = await admin.describe_cluster()
     held = Counter(node for topic in cluster.topics.values() for part in topic.partitions for node in part.replicas)
-    plan: dict[Place, tuple[int, ...]] = {}
+    plan: dict[StreamPartition, tuple[int, ...]] = {}
     for topic in topics if len(cluster.nodes) >= REPLICAS else ():
         for part in topic.partitions:
             others = sorted(cluster.nodes.keys() - set(part.replicas), key=lambda node: (held[node], node))
             if added := others[: max(REPLICAS - len(part.replicas), 0)]:
-                plan[Place(topic.name, part.partition)] = (*part.replicas, *added)
+                plan[StreamPartition(topic.name, part.partition)] = (*part.replicas, *added)
                 held.update(added)
     return plan
 
 
 async def correct(admin: KafkaAdmin, stream: str, problem: Problem, *, only_check: bool) -> str:
-    """Apply the topic settings that correct a problem. Return why the cluster refuses them, or an empty string.
+    """Apply the topic settings that correct a problem. Return why they don't apply, or an empty string.
 
     Raises:
         RequestRefused: the client lacks a permission.
     """
     try:
-        await streams.store_settings(admin, stream, problem.fix, only_check=only_check)
+        return "; ".join(await streams.store_settings(admin, stream, problem.fix, only_check=only_check))
     except RequestRefused as error:
         if error.code not in OPTION_REFUSED:
             raise
         return str(error)
-    return ""

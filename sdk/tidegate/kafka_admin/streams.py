@@ -3,8 +3,8 @@
 All functions raise `CoreUnreachable` if the cluster does not answer, and `RequestRefused` if it refuses. A function
 that changes something returns when the cluster shows the change, so that the next command sees it.
 
-`retention.ms` means the same on every cluster: how long events are kept after they have arrived. This module translates
-it to and from the value that is stored on Apache Kafka (see `tidegate_wire.kafka.topic_settings`).
+`retention.ms` means the same on every cluster: how long events are kept after they have arrived. On Apache Kafka,
+the topic's own setting is -1 and the value is in `tidegate.retention`. This module translates in both directions.
 """
 
 from __future__ import annotations
@@ -13,26 +13,34 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
 from kio.schema.create_partitions.v1 import request as create_partitions
-from kio.schema.create_topics.v4 import request as create_topics
 from kio.schema.delete_topics.v3 import request as delete_topics
 from kio.schema.describe_configs.v2 import request as describe_configs
 from kio.schema.incremental_alter_configs.v1 import request as alter_configs
 
 from tidegate.errors import UnknownStreamError
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin import retention
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.requests import check
-from tidegate.kafka_admin.values import EARLIEST, LATEST, Place, TopicInfo
+from tidegate.kafka_admin.values import EARLIEST, LATEST, TopicInfo
 from tidegate.stream_hint import streams_hint
+from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.retention import RetentionRecords
 from tidegate_runtime.kafka_client.rights import Right
-from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED, Answer, create_with_safeguards
-from tidegate_wire.kafka import topic_settings
-from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.kafka.topic_settings import ANY_EVENT_TIME, RETENTION, Problem, StreamOptions
+from tidegate_runtime.kafka_client.stream_creation import (
+    OPTION_REFUSED,
+    Answer,
+    create_topic_request,
+    create_with_safeguards,
+)
+from tidegate_runtime.kafka_client.topic_settings import ANY_EVENT_TIME, FOREVER, RETENTION, Problem, StreamOptions
+from tidegate_wire.kafka.acls import Operation
+from tidegate_wire.kafka.messages import ErrorCode, milliseconds
+from tidegate_wire.kafka.retention_records import RETENTION_STREAM, RETENTION_STREAM_SETTINGS
 
 VISIBLE_S: Final = 10.0
 """How long to wait until the cluster shows a change that its controller has accepted."""
@@ -41,7 +49,6 @@ _POLL_S: Final = 0.05
 _TOPIC: Final = 2
 _SET, _DELETE = 0, 1
 _SET_ON_TOPIC: Final = 1
-_CLUSTER_DEFAULT: Final = -1
 
 
 class Setting(NamedTuple):
@@ -72,7 +79,7 @@ class StreamReport:
     name: str
     partitions: tuple[PartitionReport, ...]
     settings: Mapping[str, Setting]
-    """It is empty if ACLs don't let this client read them."""
+    """It is empty if ACLs don't let this client read them. It lacks `retention.ms` if only that is unknown."""
     problems: tuple[Problem, ...] = ()
     """The settings that break one of Tidegate's promises. A stream of the built-in core has none."""
 
@@ -117,17 +124,18 @@ async def find_stream(admin: KafkaAdmin, name: str) -> TopicInfo:
 
 async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> list[StreamReport]:
     """Fetch the offsets, sizes and settings of streams."""
-    places = [Place(topic.name, part.partition) for topic in topics for part in topic.partitions]
+    partitions = [StreamPartition(topic.name, part.partition) for topic in topics for part in topic.partitions]
     (starts, ends), sizes, settings, is_built_in = await asyncio.gather(
-        read_bounds(admin, places),
+        read_bounds(admin, partitions),
         _sizes(admin),
         _settings(admin, [topic.name for topic in topics]),
         admin.is_built_in_core(),
     )
+    effective = settings if is_built_in else await _effective(admin, settings)
     return [
         StreamReport(
             name=topic.name,
-            settings=_effective(settings.get(topic.name, {})),
+            settings=effective.get(topic.name, {}),
             problems=() if is_built_in else _problems(topic, settings.get(topic.name, {})),
             partitions=tuple(
                 PartitionReport(
@@ -135,9 +143,9 @@ async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> li
                     leader=part.leader,
                     replicas=part.replicas,
                     in_sync=part.in_sync,
-                    start_offset=starts.get(Place(topic.name, part.partition)),
-                    end_offset=ends.get(Place(topic.name, part.partition)),
-                    size_bytes=sizes.get(Place(topic.name, part.partition)),
+                    start_offset=starts.get(StreamPartition(topic.name, part.partition)),
+                    end_offset=ends.get(StreamPartition(topic.name, part.partition)),
+                    size_bytes=sizes.get(StreamPartition(topic.name, part.partition)),
                 )
                 for part in topic.partitions
             ),
@@ -162,18 +170,40 @@ async def read_in_sync_min(admin: KafkaAdmin, names: Sequence[str]) -> dict[str,
 async def retained_by_arrival(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
     """Return those of the streams from which the bridges delete old events."""
     stored = await _settings(admin, names, keys=(RETENTION,))
-    return {name for name, settings in stored.items() if _effective(settings) != settings}
+    return {name for name, kept_ms in (await _by_arrival(admin, stored)).items() if kept_ms not in (None, FOREVER)}
 
 
 def _problems(topic: TopicInfo, stored: Mapping[str, Setting]) -> tuple[Problem, ...]:
     replicas = min((len(part.replicas) for part in topic.partitions), default=0)
-    values = {name: setting.value for name, setting in stored.items()}
-    return tuple(topic_settings.stream_problems(topic.name, values, replicas=replicas))
+    return tuple(topic_settings.stream_problems(topic.name, _values(stored), replicas=replicas))
 
 
-def _effective(stored: Mapping[str, Setting]) -> Mapping[str, Setting]:
-    retention_ms = topic_settings.arrival_retention_ms({name: setting.value for name, setting in stored.items()})
-    return stored if retention_ms is None else {**stored, RETENTION: Setting(str(retention_ms), is_default=False)}
+def _values(stored: Mapping[str, Setting]) -> dict[str, str]:
+    return {name: setting.value for name, setting in stored.items()}
+
+
+async def _effective(admin: KafkaAdmin, stored: Mapping[str, dict[str, Setting]]) -> dict[str, dict[str, Setting]]:
+    """Replace `retention.ms` with the retention by arrival."""
+    effective = {name: dict(settings) for name, settings in stored.items()}
+    for name, retention_ms in (await _by_arrival(admin, stored)).items():
+        if retention_ms is None:
+            del effective[name][RETENTION]
+        else:
+            effective[name][RETENTION] = Setting(str(retention_ms), is_default=False)
+    return effective
+
+
+async def _by_arrival(admin: KafkaAdmin, stored: Mapping[str, Mapping[str, Setting]]) -> dict[str, int | None]:
+    """Return the streams that have a retention by arrival. It is None if `tidegate.retention` can't be read."""
+    values = {name: _values(settings) for name, settings in stored.items()}
+    recorded = [name for name in values if topic_settings.needs_retention_record(name, values[name])]
+    records, ids = RetentionRecords(), {}
+    if recorded:
+        with suppress(CoreUnreachable, RequestRefused):
+            records, ids = await retention.read_records(admin), await admin.topic_ids(recorded)
+    found = {name: records.retention_ms(name, ids.get(name, ""), values[name]) for name in values}
+    unknown = dict.fromkeys(set(recorded) - ids.keys())
+    return {name: retention_ms for name, retention_ms in found.items() if retention_ms is not None} | unknown
 
 
 async def read_defaults(admin: KafkaAdmin) -> dict[str, str]:
@@ -189,25 +219,27 @@ async def read_defaults(admin: KafkaAdmin) -> dict[str, str]:
     raise failure or CoreUnreachable("the cluster has no nodes at the moment")
 
 
-async def read_bounds(admin: KafkaAdmin, places: Sequence[Place]) -> tuple[dict[Place, int], dict[Place, int]]:
+async def read_bounds(
+    admin: KafkaAdmin, partitions: Sequence[StreamPartition]
+) -> tuple[dict[StreamPartition, int], dict[StreamPartition, int]]:
     """Fetch the start offsets and the end offsets. Partitions whose leader does not answer are left out."""
 
-    async def read(which: int) -> dict[Place, int]:
+    async def read(which: int) -> dict[StreamPartition, int]:
         with suppress(CoreUnreachable):
-            found = await admin.list_offsets(places, which)
-            return {place: one.offset for place, one in found.items() if one.error_code is ErrorCode.none}
+            found = await admin.list_offsets(partitions, which)
+            return {partition: one.offset for partition, one in found.items() if one.error_code is ErrorCode.none}
         return {}
 
     return await asyncio.gather(read(EARLIEST), read(LATEST))
 
 
-async def _sizes(admin: KafkaAdmin) -> dict[Place, int]:
-    sizes: dict[Place, int] = {}
+async def _sizes(admin: KafkaAdmin) -> dict[StreamPartition, int]:
+    sizes: dict[StreamPartition, int] = {}
 
     async def read(node: int) -> None:
         with suppress(ApiMissing, CoreUnreachable, RequestRefused):
-            for place, size_bytes in (await admin.describe_disk(node)).sizes.items():
-                sizes[place] = max(size_bytes, sizes.get(place, 0))
+            for partition, size_bytes in (await admin.describe_disk(node)).sizes.items():
+                sizes[partition] = max(size_bytes, sizes.get(partition, 0))
 
     await asyncio.gather(*map(read, (await admin.known_cluster()).nodes))
     return sizes
@@ -234,19 +266,14 @@ async def _settings(
 
 async def create_stream(
     admin: KafkaAdmin, name: str, *, partitions: int, replicas: int | None, settings: Mapping[str, str]
-) -> None:
-    """Create a stream with the same safeguards as a bridge would. `settings` take precedence over them."""
-    schema: Any = create_topics
+) -> list[str]:
+    """Create a stream with the same safeguards as a bridge would. `settings` take precedence over them.
+
+    Return a description of each setting for which the cluster has stored another value.
+    """
 
     async def create(options: StreamOptions, *, only_check: bool) -> Answer:
-        topic = schema.CreatableTopic(
-            name=name,
-            num_partitions=partitions,
-            replication_factor=options.replicas or _CLUSTER_DEFAULT,
-            assignments=(),
-            configs=tuple(schema.CreatableTopicConfig(name=key, value=text) for key, text in options.settings.items()),
-        )
-        request = schema.CreateTopicsRequest(topics=(topic,), timeout=_timeout(admin), validate_only=only_check)
+        request = create_topic_request(name, partitions, options, timeout_ms=_timeout_ms(admin), only_check=only_check)
         try:
             await _change(admin, request, "topics", f"stream {name} can't be created", Right("create", (name,)))
         except RequestRefused as error:
@@ -257,20 +284,55 @@ async def create_stream(
 
     asked = StreamOptions(replicas=replicas, settings=settings)
     safeguards: list[topic_settings.Safeguard] = [(StreamOptions(settings={**ANY_EVENT_TIME, **settings}),)]
+    retention_ms = await _retention_to_record(admin, name, settings.get(RETENTION))
     if not await admin.is_built_in_core():
         nodes = len((await admin.describe_cluster()).nodes)
         safeguards = topic_settings.safeguards(name, asked, node=await read_defaults(admin), nodes=nodes)
+    if retention_ms is not None:
+        await _prepare_records(admin)
     answer = await create_with_safeguards(create, asked, safeguards)
     if answer.code is not ErrorCode.none:
         raise RequestRefused(answer.message or "", answer.code)
     await _until(lambda: _has_leaders(admin, name, partitions))
+    if retention_ms is not None and topic_settings.needs_retention_record(name, answer.settings):
+        await retention.write_record(admin, name, retention_ms)
+    return topic_settings.differences(name, answer.settings, _values((await _settings(admin, [name])).get(name, {})))
+
+
+async def _retention_to_record(admin: KafkaAdmin, name: str, requested: str | None) -> int | None:
+    """Return None unless a stream's retention belongs into `tidegate.retention`."""
+    if not topic_settings.has_event_times(name) or await admin.is_built_in_core():
+        return None
+    return topic_settings.retention_to_record(requested, await read_defaults(admin))
+
+
+async def _prepare_records(admin: KafkaAdmin, *, only_check: bool = False) -> None:
+    """Make sure that this client can record a retention, so that a refusal leaves no half of a change."""
+    exists = RETENTION_STREAM in (await admin.describe_cluster()).topics
+    allowed = (await admin.allowed([RETENTION_STREAM])).topics.get(RETENTION_STREAM)
+    if allowed is not None and Operation.WRITE not in allowed and (allowed or not exists):
+        check(ErrorCode.topic_authorization_failed, "the retention can't be recorded", needs=retention.NEEDS)
+    if not exists and not only_check:
+        try:
+            await create_stream(
+                admin, RETENTION_STREAM, partitions=1, replicas=None, settings=RETENTION_STREAM_SETTINGS
+            )
+        except RequestRefused as error:
+            if error.code is ErrorCode.topic_authorization_failed:
+                check(error.code, "the retention can't be recorded", needs=retention.NEEDS)
+            if error.code is not ErrorCode.topic_already_exists:
+                raise
+            await _until(lambda: _has_leaders(admin, RETENTION_STREAM, 1))
+        await _prepare_records(admin, only_check=True)  # the permissions on a missing stream were not reported
 
 
 async def add_partitions(admin: KafkaAdmin, name: str, partitions: int, *, only_check: bool = False) -> None:
     """Raise a stream's number of partitions to `partitions`. With `only_check`, change nothing."""
     schema: Any = create_partitions
     topic = schema.CreatePartitionsTopic(name=name, count=partitions, assignments=None)
-    request = schema.CreatePartitionsRequest(topics=(topic,), timeout=_timeout(admin), validate_only=only_check)
+    request = schema.CreatePartitionsRequest(
+        topics=(topic,), timeout=milliseconds(_timeout_ms(admin)), validate_only=only_check
+    )
     await _change(admin, request, "results", f"stream {name} can't get more partitions", Right("alter", (name,)))
     if not only_check:
         await _until(lambda: _has_leaders(admin, name, partitions))
@@ -278,22 +340,35 @@ async def add_partitions(admin: KafkaAdmin, name: str, partitions: int, *, only_
 
 async def alter_settings(
     admin: KafkaAdmin, name: str, changes: Mapping[str, str | None], *, only_check: bool = False
-) -> None:
-    """Change these settings of a stream, and keep the others. None restores a default."""
-    if RETENTION in changes and topic_settings.has_event_times(name) and not await admin.is_built_in_core():
-        stored = topic_settings.stored_retention(changes[RETENTION], await read_defaults(admin))
-        try:
-            return await store_settings(admin, name, {**changes, RETENTION: stored}, only_check=only_check)
-        except RequestRefused as error:
-            if error.code not in OPTION_REFUSED:  # if a hosted service limits the retention, `problems` reports it
-                raise
-    return await store_settings(admin, name, changes, only_check=only_check)
+) -> list[str]:
+    """Change these settings of a stream, and keep the others. None restores a default.
+
+    Return a description of each setting for which the cluster has stored another value.
+    """
+    try:
+        return await store_settings(admin, name, changes, only_check=only_check)
+    except RequestRefused as error:
+        if error.code not in OPTION_REFUSED or RETENTION not in changes:
+            raise
+    # A hosted service may forbid an unlimited retention. Kafka then counts from event time, and `problems` reports it.
+    return await _store(admin, name, changes, only_check=only_check)
 
 
 async def store_settings(
     admin: KafkaAdmin, name: str, changes: Mapping[str, str | None], *, only_check: bool = False
-) -> None:
-    """Change settings as `alter_settings` does, but store `retention.ms` exactly as it is given."""
+) -> list[str]:
+    """Change settings as `alter_settings` does, but fail if the retention can't count from arrival."""
+    retention_ms = await _retention_to_record(admin, name, changes[RETENTION]) if RETENTION in changes else None
+    if retention_ms is not None:
+        changes = {**changes, RETENTION: str(FOREVER)}
+        await _store(admin, name, changes, only_check=True)
+        await _prepare_records(admin, only_check=only_check)
+        if not only_check:  # the record comes first, so that an earlier one never applies again
+            await retention.write_record(admin, name, retention_ms)
+    return await _store(admin, name, changes, only_check=only_check)
+
+
+async def _store(admin: KafkaAdmin, name: str, changes: Mapping[str, str | None], *, only_check: bool) -> list[str]:
     schema: Any = alter_configs
     configs = tuple(
         schema.AlterableConfig(name=key, config_operation=_DELETE if value is None else _SET, value=value)
@@ -304,19 +379,25 @@ async def store_settings(
     before = (await _settings(admin, [name])).get(name)
     await _change(admin, request, "responses", f"stream {name} can't be changed", Right("alter-configs", (name,)))
 
+    requested = {key: value for key, value in changes.items() if value is not None}
+    now = before or {}
+
     async def is_visible() -> bool:
+        nonlocal now
         now = (await _settings(admin, [name])).get(name, {})
         own = {key: setting.value for key, setting in now.items() if not setting.is_default}
         return now != before or all(own.get(key) == value for key, value in changes.items())
 
-    if before and not only_check:
-        await _until(is_visible)
+    if not before or only_check:
+        return []
+    await _until(is_visible)
+    return topic_settings.differences(name, requested, _values(now))
 
 
 async def delete_stream(admin: KafkaAdmin, name: str) -> None:
     """Delete a stream with its events, and the offsets that groups have committed in it."""
     schema: Any = delete_topics
-    request = schema.DeleteTopicsRequest(topic_names=(name,), timeout=_timeout(admin))
+    request = schema.DeleteTopicsRequest(topic_names=(name,), timeout=milliseconds(_timeout_ms(admin)))
     try:
         await _change(admin, request, "responses", f"stream {name} can't be deleted", Right("delete", (name,)))
     except RequestRefused as error:
@@ -341,8 +422,8 @@ async def _change(admin: KafkaAdmin, request: Any, results: str, what: str, need
 
 async def _has_leaders(admin: KafkaAdmin, name: str, partitions: int) -> bool:
     topic = (await admin.describe_cluster()).topics.get(name)
-    places = [Place(name, partition) for partition in range(partitions)]
-    return topic is not None and len((await read_bounds(admin, places))[1]) == partitions
+    stream_partitions = [StreamPartition(name, partition) for partition in range(partitions)]
+    return topic is not None and len((await read_bounds(admin, stream_partitions))[1]) == partitions
 
 
 async def _until(is_done: Callable[[], Awaitable[bool]], timeout_s: float = VISIBLE_S) -> None:
@@ -353,6 +434,6 @@ async def _until(is_done: Callable[[], Awaitable[bool]], timeout_s: float = VISI
                 await asyncio.sleep(_POLL_S)
 
 
-def _timeout(admin: KafkaAdmin) -> timedelta:
+def _timeout_ms(admin: KafkaAdmin) -> int:
     """The controller must give up before the client does, so that its reason arrives."""
-    return timedelta(milliseconds=admin.request_timeout_ms * 4 // 5)
+    return admin.request_timeout_ms * 4 // 5

@@ -4,74 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Final, NamedTuple
 
-from tidegate_runtime.address import Address
+from tidegate.event import StreamPartition
+from tidegate_runtime.kafka_client.metadata import ClusterInfo as ClusterInfo  # noqa: PLC0414 # these five are released names
+from tidegate_runtime.kafka_client.metadata import PartitionInfo as PartitionInfo  # noqa: PLC0414
+from tidegate_runtime.kafka_client.metadata import TopicInfo as TopicInfo  # noqa: PLC0414
+from tidegate_runtime.kafka_client.offsets import EARLIEST as EARLIEST  # noqa: PLC0414
+from tidegate_runtime.kafka_client.offsets import LATEST as LATEST  # noqa: PLC0414
 from tidegate_wire.kafka.messages import ErrorCode
 
-EARLIEST: Final = -2
-"""Asks ListOffsets for the log's start."""
-LATEST: Final = -1
-"""Asks ListOffsets for the high watermark."""
-
-
-class Place(NamedTuple):
-    """A partition of a topic."""
-
-    topic: str
-    partition: int
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PartitionInfo:
-    """A partition, as described in a Metadata response."""
-
-    partition: int
-    leader: int | None
-    leader_epoch: int
-    """The leader epoch, or -1 if the cluster does not report it."""
-    replicas: tuple[int, ...]
-    in_step: tuple[int, ...]
-    """The released name of `in_sync`, which the constructor still takes."""
-
-    @property
-    def in_sync(self) -> tuple[int, ...]:
-        """The in-sync replicas (Kafka's ISR)."""
-        return self.in_step
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TopicInfo:
-    """A topic, as described in a Metadata response."""
-
-    name: str
-    internal: bool
-    partitions: tuple[PartitionInfo, ...]
-    """The partitions, ordered by number."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClusterInfo:
-    """A Metadata answer."""
-
-    cluster_id: str
-    controller: int | None
-    nodes: Mapping[int, Address]
-    """The nodes that are online."""
-    topics: Mapping[str, TopicInfo]
-
-    @property
-    def missing_nodes(self) -> frozenset[int]:
-        """The nodes that have replicas but are offline."""
-        hosts = {node for topic in self.topics.values() for part in topic.partitions for node in part.replicas}
-        return frozenset(hosts - self.nodes.keys())
+Place = StreamPartition
+"""The released name of `StreamPartition`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskUsage:
     """One node's DescribeLogDirs response, summed over its directories."""
 
-    sizes: Mapping[Place, int]
+    sizes: Mapping[StreamPartition, int]
     """Bytes of the node's replica of each partition."""
     total_bytes: int | None
     """The total size of the file systems. It is None before version 4 of DescribeLogDirs."""
@@ -114,7 +64,7 @@ class MemberInfo:
     name: str
     client_id: str
     host: str
-    partitions: tuple[Place, ...]
+    partitions: tuple[StreamPartition, ...]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

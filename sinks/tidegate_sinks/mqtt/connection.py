@@ -31,15 +31,27 @@ PACKET_BYTES_MAX: Final = 268_435_455
 
 _UNSUPPORTED_PROTOCOL: Final = 0x84
 _REFUSED_LOGINS: Final = frozenset({0x85, 0x86, 0x87, 0x8A, 0x8C})
+BROKER_TROUBLE: Final = frozenset({0x89, 0x8B, 0x8D, 0x8E, 0x91, 0x93, 0x96, 0x97, 0x98, 0x9C, 0x9D, 0x9F, 0xA0})
+"""The reasons in a PUBACK or DISCONNECT that are not about the message: busy, shutting down, a quota, a rate limit."""
+
 _HINT: Final = "check --broker, and that the broker is running"
 
 
 class ConnectionLostError(TargetUnavailableError):
-    """The broker closed the connection, or the network did."""
+    """The broker closed the connection, or the network did. A message may have caused that."""
 
 
 class ProtocolRefusedError(TargetUnavailableError):
     """The broker may not speak this version of MQTT."""
+
+
+class _Client(Client):
+    disconnect_reason: int | None = None
+
+    def _handle_disconnect(self) -> None:
+        """Keep the reason of the broker's DISCONNECT. paho 2.1 drops it from a packet without properties."""
+        self.disconnect_reason = next(iter(self._in_packet["packet"]), None)
+        super()._handle_disconnect()
 
 
 class Connection:
@@ -57,11 +69,11 @@ class Connection:
         self.acknowledgements: dict[int, ReasonCode] = {}
         """The PUBACKs by packet id. The caller removes them."""
         self.mqtt5 = mqtt5
-        self._retain = settings.retain
+        self._retains = settings.retain or settings.retain_as_published
         self._connack: tuple[ReasonCode, Properties] | None = None
-        self._client = Client(
+        self._client = _Client(
             CallbackAPIVersion.VERSION2,
-            client_id=f"tidegate-sink-{secrets.token_hex(4)}",
+            client_id=settings.client_id or f"tidegate-sink-{secrets.token_hex(4)}",
             protocol=MQTTProtocolVersion.MQTTv5 if mqtt5 else MQTTProtocolVersion.MQTTv311,
             reconnect_on_failure=False,
         )
@@ -102,14 +114,18 @@ class Connection:
         reason, properties = self._connack
         if reason.value in _REFUSED_LOGINS:
             raise RefusedError(
-                f"the broker refused the login: {reason}", hint="check the user name and the password in --broker"
+                f"the broker refused the login: {reason}",
+                hint="check the user name and the password in --broker, and --client-id",
             )
         if reason.is_failure:
             raise TargetUnavailableError(f"the broker refused the connection: {reason}", hint=_HINT)
         if getattr(properties, "MaximumQoS", 1) < 1:
             raise RefusedError("the broker accepts only QoS 0", hint="allow QoS 1, which at-least-once delivery needs")
-        if self._retain and not getattr(properties, "RetainAvailable", 1):
-            raise RefusedError("the broker accepts no retained messages", hint="run the sink without --retain")
+        if self._retains and not getattr(properties, "RetainAvailable", 1):
+            raise RefusedError(
+                "the broker accepts no retained messages",
+                hint="run the sink without --retain and --retain-as-published",
+            )
         if self.mqtt5:
             self.window = min(getattr(properties, "ReceiveMaximum", WINDOW_MAX), WINDOW_MAX)
             self.packet_bytes_max = getattr(properties, "MaximumPacketSize", PACKET_BYTES_MAX)
@@ -122,7 +138,9 @@ class Connection:
             properties.UserProperty = message.user_properties
             if message.content_type:
                 properties.ContentType = message.content_type
-        return self._client.publish(message.topic, message.payload, 1, self._retain, properties).mid
+            if message.expiry_s is not None:
+                properties.MessageExpiryInterval = message.expiry_s
+        return self._client.publish(message.topic, message.payload, 1, message.retain, properties).mid
 
     def poll(self, timeout_s: float) -> None:
         """Send and receive what is due. The keep-alive ends a connection to a broker that does not answer.
@@ -134,9 +152,13 @@ class Connection:
             result = self._client.loop(timeout_s)
         except (ValueError, KeyError) as error:  # such as a reason code that the packet type does not allow
             raise ConnectionLostError(f"the broker sent a packet that is not valid MQTT: {error}") from error
+        if (code := self._client.disconnect_reason) in BROKER_TROUBLE:
+            raise TargetUnavailableError(
+                f"the broker disconnected: {ReasonCode(PacketTypes.DISCONNECT, identifier=code)}"
+            )
         if result == MQTTErrorCode.MQTT_ERR_KEEPALIVE:
             raise TargetUnavailableError("the broker stopped answering", hint=_HINT)
-        if result != MQTTErrorCode.MQTT_ERR_SUCCESS:
+        if result != MQTTErrorCode.MQTT_ERR_SUCCESS or code is not None:
             raise ConnectionLostError("the connection to the broker was closed", hint=_HINT)
 
     def close(self) -> None:

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import math
 import re
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -16,16 +20,19 @@ _FORBIDDEN: Final = rf"\x00-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}"
 _FORBIDDEN_IN_TEXT: Final = re.compile(f"[{_FORBIDDEN}]")
 _FORBIDDEN_IN_TOPIC: Final = re.compile(rf"^\$|[+#{_FORBIDDEN}]")
 _STRING_BYTES_MAX: Final = 65_535
-_FRAMING_BYTES_MAX: Final = 16
+_FRAMING_BYTES_MAX: Final = 21
+_EXPIRY_S_MAX: Final = 2**32 - 1
 
 
 class Message(NamedTuple):
-    """The content of a PUBLISH packet. MQTT 3.1.1 carries only the topic and the payload."""
+    """The content of a PUBLISH packet. MQTT 3.1.1 carries only the topic, the payload and `retain`."""
 
     topic: str
     payload: bytes
     content_type: str
     user_properties: list[tuple[str, str]]
+    retain: bool
+    expiry_s: int | None
 
     def fits(self, packet_bytes_max: int) -> bool:
         """Whether MQTT can encode the message, in a packet of at most that size."""
@@ -35,7 +42,7 @@ class Message(NamedTuple):
         return max(sizes) <= _STRING_BYTES_MAX and packet_bytes <= packet_bytes_max
 
 
-def message_of(event: Event, prefix: str | None, *, decodes_sparkplug: bool = False) -> Message:
+def message_of(event: Event, prefix: str | None, *, decodes_sparkplug: bool = False, retain: bool = False) -> Message:
     """The message for EDGE/TOPIC. A record that did not come from an edge goes to STREAM/KEY."""
     topic = _escape(_FORBIDDEN_IN_TOPIC, f"{event.edge or event.stream}/{event.topic or event.device}")
     properties = [
@@ -44,7 +51,8 @@ def message_of(event: Event, prefix: str | None, *, decodes_sparkplug: bool = Fa
         ("tidegate-event-time-ms", str(event.event_time_ms)),
         *event.user_properties,
     ]
-    decoded = sparkplug_json(event, with_transient=True) if decodes_sparkplug else None
+    decoded = sparkplug_json(event, with_transient=True) if decodes_sparkplug and not event.deleted else None
+    left_s = _time_left_s(event)
     return Message(
         topic=f"{prefix}/{topic}" if prefix else topic,
         payload=decoded or event.payload,
@@ -52,7 +60,39 @@ def message_of(event: Event, prefix: str | None, *, decodes_sparkplug: bool = Fa
         user_properties=[
             (_escape(_FORBIDDEN_IN_TEXT, name), _escape(_FORBIDDEN_IN_TEXT, value)) for name, value in properties
         ],
+        retain=retain,
+        expiry_s=None if left_s is None else max(left_s, 1),
     )
+
+
+def without_expired(events: Iterable[Event], retains: Callable[[Event], bool]) -> tuple[list[Event], int]:
+    """Leave out the events whose Message Expiry Interval has passed, and count them.
+
+    A retained message replaced its predecessor before it expired. So if it is its topic's last, it becomes a tombstone,
+    which is published as an empty message and deletes that predecessor.
+    """
+    kept: list[Event] = []
+    expired, replaced = 0, set()
+    for event in reversed(list(events)):
+        is_expired = not event.deleted and (left_s := _time_left_s(event)) is not None and left_s <= 0
+        expired += is_expired
+        if not is_expired:
+            kept.append(event)
+        if retains(event) and (topic := (event.edge, event.topic)) not in replaced:
+            replaced.add(topic)
+            if is_expired:
+                kept.append(replace(event, payload=b"", deleted=True))
+    return kept[::-1], expired
+
+
+def _time_left_s(event: Event) -> int | None:
+    """What is left of the Message Expiry Interval. If the edge's clock was not set, the event's age is unknown."""
+    if not (expiry_s := min(event.expiry_s or 0, _EXPIRY_S_MAX)):
+        return None
+    if event.receive_time_ms is None or event.time_quality == "unset":
+        return expiry_s
+    age_s = time.time() - (event.receive_time_ms - (event.clock_offset_ms or 0)) / 1000
+    return math.ceil(expiry_s - max(age_s, 0))
 
 
 def _escape(forbidden: re.Pattern[str], text: str) -> str:

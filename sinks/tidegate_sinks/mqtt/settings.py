@@ -42,6 +42,16 @@ class MqttSettings(SinkSettings):
         default=None, examples=["sites"], description="Publish to PREFIX/EDGE/TOPIC. Unset: EDGE/TOPIC."
     )
     retain: bool = Field(default=False, description="Publish retained messages, so new subscribers get last values.")
+    retain_as_published: bool = Field(
+        default=False, description="Retain only the messages that the device published with the retain flag."
+    )
+    client_id: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=1_024,
+        examples=["tidegate-1"],
+        description="The sink's MQTT client id. Each running sink needs its own. Unset: a random one.",
+    )
     sparkplug: Literal["json", "raw"] = Field(
         default="json", description="Publish Sparkplug B payloads as JSON with named metrics, or unchanged."
     )
@@ -75,6 +85,19 @@ class MqttSettings(SinkSettings):
         if prefix is not None and (not prefix.isprintable() or "+" in prefix or "#" in prefix):
             raise ValueError(f"{prefix!r} is not a topic name: it may not contain +, # or control characters")
         return prefix and prefix.rstrip("/")
+
+    @field_validator("client_id")
+    @classmethod
+    def _check_client_id(cls, client_id: str | None) -> str | None:
+        if client_id is not None and not client_id.isprintable():
+            raise ValueError(f"{client_id!r} is not a client id: it may not contain control characters")
+        return client_id
+
+    @model_validator(mode="after")
+    def _check_retain(self) -> Self:
+        if self.retain and self.retain_as_published:
+            raise ValueError("retain retains every message, and retain_as_published only some: set one of them")
+        return self
 
     @model_validator(mode="after")
     def _check_broker_login(self) -> Self:

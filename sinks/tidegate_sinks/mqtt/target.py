@@ -2,36 +2,84 @@
 
 A batch counts as written when the broker has acknowledged all of it. After an outage the sink continues with the first
 event that was not acknowledged. The consumer group keeps the offsets.
+
+A broker often refuses a message by closing the connection, as it also does when it is in trouble. So the sink tests a
+refused event against a control, which is normally the last acknowledged event, published once more.
+
+A PUBACK that denies a topic leaves the connection open. The sink then goes on, and tests each newly denied topic once
+at the end of the batch, so a busy topic that the ACL denies costs neither time nor duplicates.
 """
 
 from __future__ import annotations
 
 import asyncio
+import random
 import threading
+import time
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
 
 import structlog
-from paho.mqtt.reasoncodes import ReasonCode
 
 from tidegate import Event, StreamPartition
 from tidegate.errors import RefusedError
 from tidegate_runtime.address import MqttUrl
-from tidegate_sinks.mqtt.connection import Connection, ConnectionLostError, ProtocolRefusedError
-from tidegate_sinks.mqtt.messages import message_of
+from tidegate_sinks.mqtt.connection import BROKER_TROUBLE, Connection, ConnectionLostError, ProtocolRefusedError
+from tidegate_sinks.mqtt.messages import Message, message_of, without_expired
 from tidegate_sinks.mqtt.settings import MqttSettings
-from tidegate_sinks.target import Batch, Counts, Source, StartOffset, TargetUnavailableError, global_host
+from tidegate_sinks.target import (
+    Batch,
+    Counts,
+    NothingAcceptedError,
+    Source,
+    StartOffset,
+    TargetUnavailableError,
+    global_host,
+)
 
-DISCONNECTS_MAX: Final = 5
-"""An event is skipped when the broker has closed this many new connections in a row on receiving it."""
+ACKNOWLEDGEMENT_TIMEOUT_S: Final = 60.0
+"""A broker that throttles a client may drop its messages, and still answer its pings."""
+
+TRIALS_MAX: Final = 2
+"""An event is skipped after this many attempts in a row in which the broker refused it and accepted the control."""
+
+LATER_CONTROL_EVERY: Final = 8
+"""Without another control, every so many attempts use a later event. That is rare, because it overtakes the others."""
+
+WINDOW_BYTES: Final = 8 * 1024 * 1024
+"""No further message is sent while the unacknowledged payloads have this size."""
+
+DENIED_TOPICS_MAX: Final = 100_000
+"""How many denied topics the sink remembers. It tests a forgotten one again."""
 
 _NOT_AUTHORIZED: Final = 0x87
-_BAD_MESSAGE: Final = frozenset({0x90, 0x99})
-"""The PUBACK reasons "topic name invalid" and "payload format invalid"."""
 
 _log = structlog.get_logger()
+
+
+class _MessageRefusedError(TargetUnavailableError):
+    """A PUBACK reports a failure that the message may have caused."""
+
+
+class _TopicDeniedError(_MessageRefusedError):
+    """A PUBACK reports that the sink may not publish to the topic."""
+
+
+@dataclass(slots=True)
+class _Denials:
+    """The events of a batch that the broker has denied, until it is clear that their topics are to blame."""
+
+    since_first: deque[Event]
+    """The batch from the first of them on."""
+    events: list[Event] = field(default_factory=list)
+    is_followed_by_success: bool = False
+
+
+_REFUSALS: Final = (ConnectionLostError, _MessageRefusedError)
 
 
 class MqttTarget:
@@ -42,12 +90,17 @@ class MqttTarget:
         self.counts = Counts()
         self.name = str(url)
         self.identity = f"{global_host(url.address.host)}:{url.address.port}/{settings.topic_prefix or ''}"
+        self.identity += "".join(f"\0{one}" for one in settings.topic)  # other filters need other offsets
         self.rewind_hint = "if the core was restored from a backup, reset the group's offsets, or give a new --group"
         self._settings = settings
         self._connection: Connection | None = None
         self._batch: Batch | None = None
         self._unacknowledged: deque[Event] = deque()
-        self._disconnects = 0  # since the last acknowledgement
+        self._control: Event | None = None  # the last event that the broker accepted
+        self._refusals = 0  # the attempts in which the broker refused the first unacknowledged event
+        self._trials = 0  # how many of the last of those showed that it accepts the control
+        self._denials: _Denials | None = None
+        self._denied_topics: set[int] = set()  # hashes, because a topic can be long
         self._closing = threading.Event()
         self._busy = threading.Lock()  # a cancelled call leaves its thread running
 
@@ -69,11 +122,24 @@ class MqttTarget:
         """Return None, because a broker keeps no offsets."""
         return {}
 
+    async def has(self, event: Event, source: Source) -> bool:  # noqa: ARG002
+        """See `Target`. A broker keeps no offsets, so it is never asked."""
+        return True
+
+    async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
+        """See `has`."""
+
     async def write(self, batch: Batch) -> None:
         """Publish the batch. A repeated call continues where the last one failed."""
         if batch is not self._batch:
             self._batch, self._unacknowledged = batch, deque(batch.events)
+            self._trials, self._denials = 0, None
+        current, expired = without_expired(self._unacknowledged, self._retains)
+        if expired:
+            self._unacknowledged, self._refusals, self._trials = deque(current), 0, 0
+            self.counts.outdated += expired
         await asyncio.to_thread(self._flush)
+        self._batch = None
 
     async def close(self) -> None:
         """See `Target`."""
@@ -86,81 +152,172 @@ class MqttTarget:
             if self._closing.is_set():
                 self._disconnect()
                 return
-            connection = self._connection = self._connection or self._connect()
             try:
-                connection.poll(0)
-                self._publish_all(connection)
-            except TargetUnavailableError as error:
+                self._connected().poll(0)
+                while self._unacknowledged and not self._closing.is_set():
+                    if self._refusals:
+                        self._publish_refused()
+                    else:
+                        self._publish_all()
+                if self._denials is not None and not self._closing.is_set():
+                    self._settle(self._denials)
+            except TargetUnavailableError:
                 self._disconnect()
-                if isinstance(error, ConnectionLostError) and self._unacknowledged:
-                    self._count_disconnect(str(error))
                 raise
 
+    def _connected(self) -> Connection:
+        self._connection = self._connection or self._connect()
+        return self._connection
+
     def _connect(self) -> Connection:
-        try:
+        """Connect with MQTT 3.1.1 only if the broker refuses MQTT 5 both before and after accepting 3.1.1.
+
+        A restart must not cause that fallback, because 3.1.1 has no properties and acknowledges refused messages.
+        """
+        with suppress(ProtocolRefusedError):
+            return Connection(self._settings, mqtt5=True)
+        Connection(self._settings, mqtt5=False).close()
+        for _ in range(2):  # a load balancer may fail every other connection
             with suppress(ProtocolRefusedError):
                 return Connection(self._settings, mqtt5=True)
-            return Connection(self._settings, mqtt5=False)
-        except TargetUnavailableError:
-            self._disconnects = 0  # the broker is down, so no event is to blame
-            raise
+        return Connection(self._settings, mqtt5=False)
 
     def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
 
-    def _publish_all(self, connection: Connection) -> None:
-        events = self._unacknowledged
-        sent: deque[int | None] = deque()  # the packet ids of the first events; None for an event that is too large
+    def _publish_all(self) -> None:
+        connection, events = self._connected(), self._unacknowledged
+        sent: deque[tuple[int | None, int]] = deque()  # packet id (None if too large) and size of the first events
+        sent_bytes = 0
         while events and not self._closing.is_set():
-            window = 1 if self._disconnects else connection.window  # one at a time reveals an event that is to blame
-            while len(sent) < min(window, len(events)):
-                message = message_of(
-                    events[len(sent)], self._settings.topic_prefix, decodes_sparkplug=self._settings.sparkplug == "json"
-                )
-                sent.append(connection.publish(message) if message.fits(connection.packet_bytes_max) else None)
-            if sent[0] is None:
+            while len(sent) < min(connection.window, len(events)) and sent_bytes < WINDOW_BYTES:
+                message = self._message(events[len(sent)])
+                fits = message.fits(connection.packet_bytes_max)
+                sent.append((connection.publish(message) if fits else None, len(message.payload)))
+                sent_bytes += len(message.payload)
+            packet_id, size_bytes = sent.popleft()
+            sent_bytes -= size_bytes
+            if packet_id is None:
                 self._skip("the message is larger than the broker allows")
-            elif sent[0] in connection.acknowledgements:
-                self._acknowledge(connection.acknowledgements.pop(sent[0]))
-            else:
-                connection.poll(0.1)
                 continue
-            sent.popleft()
+            try:
+                self._await_acknowledgement(connection, packet_id, events[0])
+            except _TopicDeniedError:
+                self._denials = self._denials or _Denials(events.copy())
+                self._denials.is_followed_by_success &= _topic_of(events[0]) in self._denied_topics
+                self._denials.events.append(events.popleft())
+                continue
+            except _REFUSALS:
+                self._refusals = 1
+                raise
+            self._count_written()
 
-    def _acknowledge(self, reason: ReasonCode) -> None:
-        if reason.value == _NOT_AUTHORIZED:
-            topic = message_of(self._unacknowledged[0], self._settings.topic_prefix).topic
-            raise RefusedError(
-                f"the broker does not allow the sink to publish to {topic[:200]!r}",
+    def _settle(self, denials: _Denials) -> None:
+        """Skip the denied events if the broker denies their topics again after it has accepted another message."""
+        untested = {_topic_of(one): one for one in denials.events if _topic_of(one) not in self._denied_topics}
+        if untested and not denials.is_followed_by_success and (not self._control or self._refusal_of(self._control)):
+            self._unacknowledged, self._denials = denials.since_first, None
+            error = RefusedError if self._settings.until_end else NothingAcceptedError
+            raise error(
+                f"the broker does not allow the sink to publish to {self._message(denials.events[0]).topic[:200]!r}, "
+                "and accepts no other topic so far",
                 hint="allow the topic in the broker's ACL; the sink then continues with this event",
             )
-        if reason.value in _BAD_MESSAGE:
-            self._skip(str(reason))
-        elif reason.is_failure:
-            raise TargetUnavailableError(f"the broker rejected a message: {reason}")
-        else:
-            self._unacknowledged.popleft()
-            self._disconnects = 0
-            self.counts.written += 1
+        if len(self._denied_topics) > DENIED_TOPICS_MAX:
+            self._denied_topics.clear()
+        for topic, event in untested.items():
+            with suppress(_TopicDeniedError):
+                self._publish_alone(event)
+                self._unacknowledged, self._denials = denials.since_first, None  # publishing again restores the order
+                raise TargetUnavailableError("the broker denied a topic for a moment")
+            self._denied_topics.add(topic)
+        self._denials = None
+        for event in denials.events:
+            self._reject(event, f"the broker does not allow the topic {self._message(event).topic[:200]!r}")
 
-    def _count_disconnect(self, reason: str) -> None:
-        """Count a disconnect, and skip an event that the broker never accepts.
+    def _publish_refused(self) -> None:
+        """Publish the first event alone. If the broker refuses it, publish the control, and then the event again.
 
-        A broker that accepts no event at all needs an operator.
+        The event goes first after the runner's pause, so the control can't take the one message that a rate limit has
+        allowed meanwhile.
         """
-        self._disconnects += 1
-        if self._disconnects < DISCONNECTS_MAX:
-            return
-        if not self.counts.written:
-            raise RefusedError(
-                f"the broker closes the connection whenever it receives the event {self._unacknowledged[0].id}",
-                hint="see the broker's log, and check its ACL and its limits",
-            )
-        self._skip(reason)
+        event, trials, self._trials = self._unacknowledged[0], self._trials, 0
+        if (reason := self._refusal_of(event)) is not None:
+            self._refusals += 1
+            if not any(self._refusal_of(control) is None for control in self._controls()):
+                raise NothingAcceptedError(f"the broker accepts no message for now: {reason}")
+            reason = self._refusal_of(event)
+        if reason is None:
+            self._count_written()
+        elif trials + 1 < TRIALS_MAX:
+            self._trials = trials + 1
+            raise TargetUnavailableError(reason)
+        else:
+            self._skip(reason)
+
+    def _controls(self) -> Iterator[Event]:
+        if self._control is not None:
+            yield self._control
+        turn, rest = divmod(self._refusals, LATER_CONTROL_EVERY)
+        if not rest and len(self._unacknowledged) > 1:
+            later = sorted(islice(self._unacknowledged, 1, None), key=lambda one: len(one.topic) + len(one.payload))
+            yield later[0] if turn == 1 else random.choice(later)
+
+    def _refusal_of(self, event: Event) -> str | None:
+        """Publish one event alone. Return why the broker refused it, or None if it accepted it."""
+        if not self._message(event).fits(self._connected().packet_bytes_max):
+            return "the message is larger than the broker allows"
+        try:
+            self._publish_alone(event)
+        except _REFUSALS as error:
+            self._disconnect()
+            return str(error)
+        return None
+
+    def _publish_alone(self, event: Event) -> None:
+        connection = self._connected()
+        self._await_acknowledgement(connection, connection.publish(self._message(event)), event)
+
+    def _message(self, event: Event) -> Message:
+        prefix, decodes = self._settings.topic_prefix, self._settings.sparkplug == "json"
+        return message_of(event, prefix, decodes_sparkplug=decodes, retain=self._retains(event))
+
+    def _retains(self, event: Event) -> bool:
+        return self._settings.retain or (self._settings.retain_as_published and event.retained)
+
+    def _await_acknowledgement(self, connection: Connection, packet_id: int, event: Event) -> None:
+        deadline_s = time.monotonic() + ACKNOWLEDGEMENT_TIMEOUT_S
+        while packet_id not in connection.acknowledgements:
+            if self._closing.is_set() or time.monotonic() > deadline_s:
+                raise TargetUnavailableError("the broker does not acknowledge a message")
+            connection.poll(0.1)
+        reason = connection.acknowledgements.pop(packet_id)
+        if reason.value == _NOT_AUTHORIZED:
+            raise _TopicDeniedError(f"the broker does not allow the topic {self._message(event).topic[:200]!r}")
+        if reason.is_failure:
+            kind = TargetUnavailableError if reason.value in BROKER_TROUBLE else _MessageRefusedError
+            raise kind(f"the broker rejected a message: {reason}")
+        self._control = event
+        if self._denied_topics:
+            self._denied_topics.discard(_topic_of(event))
+        if self._denials is not None:
+            self._denials.is_followed_by_success = True
+
+    def _count_written(self) -> None:
+        self._unacknowledged.popleft()
+        self._refusals = 0
+        self.counts.written += 1
 
     def _skip(self, reason: str) -> None:
-        _log.warning("sink_event_rejected", id=self._unacknowledged.popleft().id, reason=reason)
-        self._disconnects = 0
+        self._reject(self._unacknowledged.popleft(), reason)
+        self._refusals = 0
+
+    def _reject(self, event: Event, reason: str) -> None:
+        _log.warning("sink_event_rejected", id=event.id, reason=reason)
         self.counts.rejected += 1
+
+
+def _topic_of(event: Event) -> int:
+    return hash((event.edge or event.stream, event.topic or event.device))

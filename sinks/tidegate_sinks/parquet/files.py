@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import io
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import pyarrow as pa
@@ -27,9 +28,39 @@ SCHEMA: Final = pa.schema(
 )
 """The same columns as in the PostgreSQL sink's table."""
 
+ROW_GROUP_BYTES: Final = 16 * 1024 * 1024
+"""A file is encoded in row groups of about this size, because decoded Sparkplug B can dwarf its payload."""
+
 
 def encode_file(events: Sequence[Event]) -> bytes:
     """A whole file, compressed with Zstandard."""
+    output = io.BytesIO()
+    with pq.ParquetWriter(output, SCHEMA, compression="zstd") as writer:
+        for table in _row_groups(events):
+            writer.write_table(table)
+    return output.getvalue()
+
+
+def row_count(content: bytes) -> int | None:
+    """How many rows a file has, or None if it lacks its footer, which is written last."""
+    try:
+        return int(pq.read_metadata(pa.BufferReader(content)).num_rows)
+    except (pa.ArrowInvalid, OSError):
+        return None
+
+
+def _row_groups(events: Sequence[Event]) -> Iterator[pa.Table]:
+    texts: list[bytes | None] = []
+    size_bytes = 0
+    for end, event in enumerate(events, 1):
+        texts.append(text := json_of(event))
+        size_bytes += len(event.payload) + len(text or b"")
+        if size_bytes >= ROW_GROUP_BYTES or end == len(events):
+            yield _table(events[end - len(texts) : end], texts)
+            texts, size_bytes = [], 0
+
+
+def _table(events: Sequence[Event], json_texts: Sequence[bytes | None]) -> pa.Table:
     columns = {
         "edge": [event.edge for event in events],
         "stream": [event.stream for event in events],
@@ -39,9 +70,7 @@ def encode_file(events: Sequence[Event]) -> bytes:
         "event_time": [storable_time_ms(event.event_time_ms) for event in events],
         "receive_time": [storable_time_ms(event.receive_time_ms) for event in events],
         "payload": [event.payload for event in events],
-        "json": [json_of(event) for event in events],
+        "json": json_texts,
         "id": [event.id for event in events],
     }
-    output = pa.BufferOutputStream()
-    pq.write_table(pa.table(columns, schema=SCHEMA), output, compression="zstd")
-    return bytes(output.getvalue())
+    return pa.table(columns, schema=SCHEMA)

@@ -1,8 +1,8 @@
 """Writes each event into exactly one Parquet file.
 
 Each partition has a small progress file. Before the sink writes a data file, it records there the file's path and the
-offset that follows the file. After a crash, the data file either exists or it does not, and that decides where the
-partition continues. Afterwards the sink records the new offset alone, so users may move or delete data files.
+offset that follows the file. After a crash, the sink reads the data file back. Whether it is there and whole decides
+where the partition continues. Afterwards the sink records the new offset alone, so users may move or delete data files.
 """
 
 from __future__ import annotations
@@ -14,12 +14,16 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 
+import structlog
+
 from tidegate import Event, StreamPartition
 from tidegate.errors import IntegrityError
-from tidegate_sinks.parquet.files import encode_file
+from tidegate_sinks.parquet.files import encode_file, row_count
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.stores import Store, open_store
 from tidegate_sinks.target import Batch, Counts, OffsetsRewoundError, Source, StartOffset
+
+_log = structlog.get_logger()
 
 
 class PartitionFiles:
@@ -31,11 +35,24 @@ class PartitionFiles:
         self._stream = source.stream
         self._name = f"{digest}-{partition}"
         self._state = f"_tidegate/{source.stream}/{self._name}"
+        self._last_id = ""  # these two come from the progress file
+        self._rewinds = 0
 
     def next_offset(self) -> int:
         """The offset after the last event that is in a file."""
         with self._store.lock(f"{self._state}.lock"):
             return self._read_progress()
+
+    def ends_with(self, event: Event) -> bool:
+        """Whether the last file ends with this event. It may, if an earlier version has written that file."""
+        return self.next_offset() != event.offset + 1 or self._last_id in ("", event.id)
+
+    def rewind(self, offset: int) -> None:
+        """Continue at an earlier offset, in files whose names differ from those of all earlier files."""
+        with self._store.lock(f"{self._state}.lock"):
+            self._read_progress()
+            self._last_id, self._rewinds = "", self._rewinds + 1
+            self._write_progress(next_offset=offset)
 
     def append(self, events: Sequence[Event], known_offset: int) -> int:
         """Write those of the events that no file has yet, and return their number."""
@@ -48,12 +65,25 @@ class PartitionFiles:
                 first, last = events[0].offset, events[-1].offset
                 # Folders go by the day of writing. By event time, each late event would leave a tiny file.
                 folder = f"{self._stream}/written={datetime.now(UTC):%Y-%m-%d}"
-                path = f"{folder}/{self._name}-{first:012}-{last:012}.parquet"
+                rewound = f".r{self._rewinds}" if self._rewinds else ""
+                path = f"{folder}/{self._name}-{first:012}-{last:012}{rewound}.parquet"
                 content = encode_file(events)
-                self._write_progress(next_offset=offset, pending_file=path, pending_next_offset=last + 1)
+                self._write_progress(
+                    next_offset=offset, pending_file=path, pending_next_offset=last + 1, pending_last_id=events[-1].id
+                )
                 self._store.write(path, content, scratch=f"{self._state}.partial")
+                self._last_id = events[-1].id
                 self._write_progress(next_offset=last + 1)
             return len(events)
+
+    def pass_over(self, event: Event, known_offset: int) -> None:
+        """Continue after an event that no topic filter selects, so that its later expiry does not count as a loss."""
+        with self._store.lock(f"{self._state}.lock"):
+            if (offset := self._read_progress()) < known_offset:
+                raise OffsetsRewoundError(f"{self._state}.json went back from offset {known_offset} to {offset}")
+            if offset <= event.offset:
+                self._last_id = event.id
+                self._write_progress(next_offset=event.offset + 1)
 
     def _read_progress(self) -> int:
         content = self._store.read(f"{self._state}.json")
@@ -61,18 +91,31 @@ class PartitionFiles:
             return 0
         try:
             progress = json.loads(content)
-            if "pending_file" in progress and self._store.exists(progress["pending_file"]):
+            self._last_id, self._rewinds = str(progress.get("last_id", "")), int(progress.get("rewinds", 0))
+            if "pending_file" in progress and self._was_written(progress["pending_file"]):
+                self._last_id = str(progress.get("pending_last_id", ""))
                 self._write_progress(next_offset=int(progress["pending_next_offset"]))
                 return int(progress["pending_next_offset"])
             return int(progress["next_offset"])
-        except (ValueError, KeyError, TypeError) as error:
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise IntegrityError(
                 f"the progress file {self._state}.json in {self._store.name} is damaged",
                 hint=f'write {{"next_offset": N}} into it, where N is 1 more than the last number in the name of the '
                 f"newest file {self._name}-*.parquet",
             ) from error
 
+    def _was_written(self, path: str) -> bool:
+        content = self._store.read(path)
+        rows = 0 if content is None else row_count(content)
+        if rows is not None:
+            return rows > 0
+        # One truncated file fails every query over the folder, and the sink may lack the permission to delete it.
+        _log.warning("sink_file_truncated", file=path, action="it is emptied, and its events are written again")
+        self._store.write(path, encode_file(()), scratch=f"{self._state}.partial")
+        return False
+
     def _write_progress(self, **progress: int | str) -> None:
+        progress |= {"last_id": self._last_id, "rewinds": self._rewinds}
         self._store.write(f"{self._state}.json", json.dumps(progress).encode(), scratch=f"{self._state}.partial")
 
 
@@ -111,6 +154,16 @@ class ParquetTarget:
             self._offsets[partition] = await asyncio.to_thread(files.next_offset)
         return {partition: self._offsets[partition] or "earliest" for partition in partitions}
 
+    async def has(self, event: Event, source: Source) -> bool:
+        """See `Target`."""
+        return await asyncio.to_thread(PartitionFiles(self._store, source, event.partition).ends_with, event)
+
+    async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
+        """See `Target`. The events between there and the end of the core's backup are then in two files."""
+        for (stream, partition), offset in offsets.items():
+            await asyncio.to_thread(PartitionFiles(self._store, sources[stream], partition).rewind, offset)
+        self._offsets |= offsets
+
     async def write(self, batch: Batch) -> None:
         """Write one file for each partition that has events in the batch."""
         by_partition: dict[StreamPartition, list[Event]] = defaultdict(list)
@@ -124,3 +177,8 @@ class ParquetTarget:
                 self._offsets[partition] = events[-1].offset + 1
                 self.counts.written += written
                 self.counts.duplicates += len(events) - written
+        for partition, last in {StreamPartition(one.stream, one.partition): one for one in batch.filtered}.items():
+            if last.offset >= (known_offset := self._offsets.get(partition, 0)):
+                files = PartitionFiles(self._store, batch.sources[partition.stream], partition.partition)
+                await asyncio.to_thread(files.pass_over, last, known_offset)
+                self._offsets[partition] = last.offset + 1

@@ -1,7 +1,9 @@
 """Maintains the table that says, for each edge, up to which receive time its events are all in the database.
 
-The times are computed from the committed offsets, on the connection that then stores them. So the table is never ahead
-of the rows, also when several sinks share the partitions, and after a crash or failover of the database.
+An event that is missing counts if the table of gaps has it. So the loss records are copied before a time is stored.
+
+The times are computed from the committed offsets, and stored only if the offsets still stand. So the table is never
+ahead of the rows, also when several sinks share the partitions, and after a crash or failover of the database.
 """
 
 from __future__ import annotations
@@ -15,7 +17,10 @@ import structlog
 
 from tidegate import CompletenessTracker, StreamPartition
 from tidegate.errors import RefusedError, TidegateError
-from tidegate_sinks.postgres.database import Database
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_sinks.postgres.database import Connection, Database, transaction
+from tidegate_sinks.postgres.gaps import LossCopier
+from tidegate_sinks.postgres.marker import Marker
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.target import Source, TargetUnavailableError
@@ -30,8 +35,36 @@ _STORE_TIMES: Final = """
     ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to
     WHERE excluded.complete_up_to > old.complete_up_to
 """
+_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext('tidegate sink: complete'), hashtext({events_name}))"
+# A sink of an earlier version writes only the table `complete`, with one row for each set of streams.
+_STORE_PROGRESS: Final = """
+    INSERT INTO {progress} AS old (edge, stream, complete_up_to)
+    SELECT edge, stream, max(time) FROM (
+        SELECT * FROM unnest($1::text[], $2::timestamptz[]) AS given (edge, time), unnest($3::text[]) AS stream
+        UNION ALL SELECT edge, complete_up_to, unnest(streams) FROM {complete}
+    ) AS claims GROUP BY 1, 2
+    ON CONFLICT (edge, stream) DO UPDATE SET complete_up_to = excluded.complete_up_to
+    WHERE excluded.complete_up_to > old.complete_up_to
+"""
+# An edge has one row, which holds for all streams that any sink writes to the table.
+_COMBINE: Final = """
+    WITH copied AS (SELECT array_agg(DISTINCT stream ORDER BY stream) AS streams FROM {offsets}),
+    superseded AS (DELETE FROM {complete} WHERE streams <> (SELECT streams FROM copied))
+    INSERT INTO {complete} AS old (edge, streams, complete_up_to, has_gaps)
+    SELECT edge, streams, min(complete_up_to),
+        (SELECT true FROM {losses} WHERE edge = p.edge LIMIT 1) IS NOT NULL
+        OR EXISTS (SELECT FROM {losses} WHERE edge IS NULL) OR edge IN (SELECT DISTINCT edge FROM {rejected})
+    FROM {progress} AS p JOIN copied ON stream = ANY(streams) GROUP BY 1, 2 HAVING count(*) = cardinality(streams)
+    ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to, has_gaps = excluded.has_gaps
+    WHERE (excluded.complete_up_to, excluded.has_gaps) IS DISTINCT FROM (old.complete_up_to, old.has_gaps)
+"""
 
 _log = structlog.get_logger()
+
+
+async def withdraw_times(connection: Connection, schema: Schema) -> None:
+    """Call nothing complete any more. The caller opens a transaction."""
+    await connection.execute(schema.statement(f"{_LOCK}; DELETE FROM {{complete}}; DELETE FROM {{progress}}"))
 
 
 class CompleteTable:
@@ -43,6 +76,7 @@ class CompleteTable:
         self._database = Database(settings)
         self._schema = Schema(settings.table)
         self._tracker: CompletenessTracker | None = None
+        self._losses: LossCopier
         self._tracked: dict[str, Source] = {}
         self._stack = AsyncExitStack()
         self._logged_reason = ""
@@ -63,6 +97,8 @@ class CompleteTable:
         try:
             if self._tracker is None:
                 tracker = CompletenessTracker(*settings.stream, core=",".join(settings.core), login=settings.login())
+                admin = KafkaAdmin(",".join(settings.core), login=settings.login())
+                self._losses = LossCopier(settings, self._schema, await self._stack.enter_async_context(admin))
                 self._tracker = await self._stack.enter_async_context(tracker)
             if sources:
                 await self._update(self._tracker, sources)
@@ -82,16 +118,32 @@ class CompleteTable:
         await self._database.close()
 
     async def _update(self, tracker: CompletenessTracker, sources: Mapping[str, Source]) -> None:
+        statement = self._schema.statement
         async with self._database.connection() as connection:
-            cursor = await connection.execute(self._schema.statement(_READ_OFFSETS))
-            offsets = {
-                StreamPartition(stream, partition): offset
-                for stream, cluster_id, stream_id, partition, offset in await cursor.fetchall()
-                if sources.get(stream) == Source(stream, cluster_id, stream_id)
-            }
+            async with transaction(connection):
+                offsets = await self._read_offsets(connection, sources)
+                is_current = await self._schema.is_current(connection)
             times = await tracker.complete_up_to(offsets)
             known = {edge: time for edge, time in times.items() if time is not None and "\0" not in edge}
-            await connection.execute(
-                self._schema.statement(_STORE_TIMES), [list(known), list(known.values()), list(self._settings.stream)]
-            )
+            parameters = [list(known), list(known.values()), list(self._settings.stream)]
+            if is_current:
+                await self._losses.copy(connection)
+            async with transaction(connection):  # through a pooler, this may be another server since a failover
+                await connection.execute(statement(_LOCK))
+                current = await self._read_offsets(connection, sources)
+                if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
+                    return
+                if not is_current:
+                    await connection.execute(statement(_STORE_TIMES), parameters)
+                elif not await Marker(self._schema).is_lost(connection):
+                    await connection.execute(statement(_STORE_PROGRESS), parameters)
+                    await connection.execute(statement(_COMBINE))
         self._logged_reason = ""
+
+    async def _read_offsets(self, connection: Connection, sources: Mapping[str, Source]) -> dict[StreamPartition, int]:
+        cursor = await connection.execute(self._schema.statement(_READ_OFFSETS))
+        return {
+            StreamPartition(stream, partition): offset
+            for stream, cluster_id, stream_id, partition, offset in await cursor.fetchall()
+            if sources.get(stream) == Source(stream, cluster_id, stream_id)
+        }

@@ -1,17 +1,26 @@
-"""A connection to PostgreSQL that reconnects on demand, and tells an outage from an error that needs an operator."""
+"""A connection to PostgreSQL that reconnects on demand, and tells an outage from an error that needs an operator.
+
+Nothing outlives a transaction: no setting, prepared statement, temporary table or lock. So a pooler may give each
+transaction another session.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import os
 import re
+import socket
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, Final, TypeAlias
 
 import psycopg
-from psycopg import errors
+from psycopg import errors, sql
+from psycopg.adapt import Dumper
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from tidegate.errors import ConfigError, RefusedError
+from tidegate_sinks.postgres.rows import EncodedArray
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.settings import read_secret
 from tidegate_sinks.target import TargetUnavailableError
@@ -27,12 +36,19 @@ _DEFAULTS: Final = {
 }
 """With these, the sink notices within a minute that the server's machine is gone. The DSN can override them."""
 
-_SESSION: Final = """
-    SET tcp_keepalives_idle = 15; SET tcp_keepalives_interval = 5; SET tcp_keepalives_count = 3;
-    SET idle_in_transaction_session_timeout = '60s'; SET lock_timeout = '30s';
-    SET default_transaction_isolation = 'read committed'
+TRANSACTION_TIMEOUT_S: Final = 300.0
+"""After this time the sink closes the connection. It covers a proxy that stays connected and never answers."""
+
+_SET_LIMITS: Final = """
+    SELECT set_config(name, value, true) FROM (VALUES
+        ('tcp_keepalives_idle', '15'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '3'),
+        ('idle_in_transaction_session_timeout', '60s'), ('lock_timeout', '30s'), ('statement_timeout', '60s'),
+        ('transaction_timeout', '300s')
+    ) AS limits (name, value)
+    WHERE current_setting(name, true) = '0' OR name LIKE 'tcp%'
 """
-"""The server releases the locks of a sink whose machine is gone, and a sink that waits for a lock logs it."""
+"""The server releases the locks of a sink that is stuck or gone. A timeout that the administrator has set stays, and
+one that the server does not know is left out."""
 
 _REFUSED_LOGIN: Final = re.compile(
     r"authentication failed|no password supplied|does not exist|pg_hba\.conf|permission denied for"
@@ -45,11 +61,23 @@ _OUTAGES: Final = (
     psycopg.InterfaceError,
     errors.ReadOnlySqlTransaction,  # the server is a standby since a failover
     errors.IdleInTransactionSessionTimeout,
+    errors.InternalError_,  # some poolers and storage layers report all their trouble so
+    errors.UndefinedTable,  # a table was dropped, which the sink examines when it reconnects
 )
+
+_NOT_ABOUT_A_ROW: Final = frozenset("08 0A 25 26 28 3B 3D 3F 40 42 53 55 57 58 72 F0 XX".split())  # noqa: SIM905
+"""The classes of SQLSTATE for the connection, the server, the privileges and the statement itself."""
+
+
+class _ArrayDumper(Dumper):
+    format = psycopg.pq.Format.BINARY
+
+    def dump(self, obj: EncodedArray) -> bytes:
+        return obj.content
 
 
 class Database:
-    """One connection in autocommit mode. Its statements use PostgreSQL's own placeholders: $1, $2."""
+    """One connection. Its statements run inside `transaction`, and use PostgreSQL's own placeholders: $1, $2."""
 
     def __init__(self, settings: PostgresSettings) -> None:
         self._fields = _DEFAULTS | {name: str(value) for name, value in conninfo_to_dict(settings.dsn).items()}
@@ -71,15 +99,16 @@ class Database:
         """
         if self._connection is None:
             self._connection = await self._connect()
+        connection = self._connection
         try:
-            yield self._connection
-        except _OUTAGES as error:
-            await self.close()
-            raise TargetUnavailableError(reason_of(error), hint="check that PostgreSQL is running") from error
+            yield connection
         except psycopg.Error as error:
+            if isinstance(error, _OUTAGES) or connection.closed:
+                await self.close()
+                raise TargetUnavailableError(reason_of(error), hint="check that PostgreSQL is running") from error
             raise RefusedError(
                 f"PostgreSQL refused a statement: {reason_of(error)}",
-                hint="check --table and the user's privileges; the sink creates its tables if they do not exist",
+                hint="check --table and the user's privileges; `tidegate sink postgres schema` prints what it needs",
             ) from error
 
     async def close(self) -> None:
@@ -93,7 +122,7 @@ class Database:
         conninfo = make_conninfo(**self._fields | password | {"client_encoding": "UTF8"})
         try:
             connection = await psycopg.AsyncConnection.connect(
-                conninfo, autocommit=True, cursor_factory=psycopg.AsyncRawCursor
+                conninfo, autocommit=True, prepare_threshold=None, cursor_factory=psycopg.AsyncRawCursor
             )
         except psycopg.ProgrammingError as error:
             raise ConfigError(f"dsn: {reason_of(error)}") from error
@@ -106,14 +135,43 @@ class Database:
             raise TargetUnavailableError(
                 reason_of(error), hint="check --dsn, and that PostgreSQL is running"
             ) from error
-        try:
-            await connection.execute(_SESSION)
-        except psycopg.Error as error:
-            await connection.close()
-            raise TargetUnavailableError(reason_of(error)) from error
+        connection.adapters.register_dumper(EncodedArray, _ArrayDumper)
+        await connection.set_isolation_level(psycopg.IsolationLevel.READ_COMMITTED)
         return connection
+
+
+@asynccontextmanager
+async def transaction(connection: Connection, *, rolls_back: bool = False) -> AsyncIterator[None]:
+    """A transaction with time limits. The caller waits for nothing but the database inside it."""
+    timer = asyncio.get_running_loop().call_later(TRANSACTION_TIMEOUT_S, _break, connection)
+    async with AsyncExitStack() as stack:
+        stack.callback(timer.cancel)
+        try:
+            await stack.enter_async_context(connection.transaction(force_rollback=rolls_back))
+            await connection.execute(_SET_LIMITS)
+        except psycopg.OperationalError as error:
+            # A plain error makes the sink reconnect. After a failed BEGIN, psycopg miscounts its transactions.
+            raise psycopg.OperationalError(reason_of(error)) from error
+        yield
+
+
+def _break(connection: Connection) -> None:
+    """Make the pending call fail. If it were cancelled instead, psycopg would wait for the server once more."""
+    with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(connection.fileno())) as duplicate:
+        duplicate.shutdown(socket.SHUT_RDWR)
 
 
 def reason_of(error: psycopg.Error) -> str:
     """The error on one line. The server's details are left out, because they quote payloads."""
     return " ".join((error.diag.message_primary or str(error)).split())
+
+
+def is_row_error(error: psycopg.Error) -> bool:
+    """Whether one row's content can cause the error. A trigger that a user added may raise any SQLSTATE."""
+    is_fatal = error.diag.severity_nonlocalized in {"FATAL", "PANIC"}
+    return error.sqlstate is not None and error.sqlstate[:2] not in _NOT_ABOUT_A_ROW and not is_fatal
+
+
+async def fetch(connection: Connection, statement: sql.Composed, *parameters: object) -> list[tuple[Any, ...]]:
+    """Run a statement, and return its rows."""
+    return await (await connection.execute(statement, parameters)).fetchall()

@@ -1,98 +1,40 @@
-"""The sink's tables and views, and the code that creates and checks them."""
+"""Names, creates and checks the sink's tables and views."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
-from psycopg import sql
+from psycopg import errors, sql
 
 from tidegate.errors import ConfigError
-from tidegate_sinks.postgres.database import Connection
-from tidegate_sinks.postgres.rows import COLUMNS
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.definitions import (
+    ADD_COLUMN,
+    ADDED_TABLES,
+    CONDITIONS,
+    EVENT_COLUMNS,
+    EVENT_TABLES,
+    LITERALS,
+    PRIVILEGES,
+    TRIGGER,
+    VIEWS,
+)
+from tidegate_sinks.postgres.rows import COLUMNS, unnest_of
 
-EVENT_COLUMNS: Final = """
-    edge text NOT NULL,
-    stream text NOT NULL,
-    sequence bigint,
-    device text NOT NULL,
-    topic text NOT NULL,
-    event_time timestamptz NOT NULL,
-    receive_time timestamptz,
-    payload bytea NOT NULL,
-    json jsonb,
-    id text COLLATE "C" NOT NULL
+SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
+_MAKE_HYPERTABLE: Final = "\nDO {make_hypertable}"
+_RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
+_READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
+
+_HAS_COLUMN: Final = """
+    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({complete_name}) AND attname = 'has_gaps')
 """
-
-_DEFINITIONS: Final = {
-    # A unique index of a hypertable has to contain the time. With the time first, it also serves time ranges.
-    "events": "CREATE TABLE {events} ({event_columns}, UNIQUE (event_time, id))",
-    # The key is a hash of edge, device and topic, because a topic can be longer than an index entry.
-    "last": "CREATE TABLE {last} ({event_columns}, key bytea PRIMARY KEY) WITH (fillfactor = 50)",
-    # A hash index takes ids of any length.
-    "rejected": "CREATE TABLE {rejected} ({event_columns}, reason text NOT NULL, EXCLUDE USING hash (id WITH =))",
-    "offsets": """
-        CREATE TABLE {offsets} (
-            stream text, cluster_id text, stream_id text, partition integer, next_offset bigint NOT NULL,
-            PRIMARY KEY (stream, cluster_id, stream_id, partition)
-        )
-    """,
-    "complete": """
-        CREATE TABLE {complete} (
-            edge text, streams text[], complete_up_to timestamptz NOT NULL, PRIMARY KEY (edge, streams)
-        )
-    """,
-    # A device can publish any JSON under a Sparkplug topic, so every cast is guarded.
-    "metrics": """
-        CREATE VIEW {metrics} AS
-        SELECT
-            CASE WHEN metric->>'time_ms' ~ '^[0-9]+$' AND length(metric->>'time_ms') < 16
-                THEN to_timestamp((metric->>'time_ms')::bigint / 1000.0) ELSE event_time
-            END AS time,
-            edge, json->>'group' AS group_id, json->>'node' AS node_id, json->>'device' AS device_id,
-            coalesce(metric->>'name', 'alias ' || (metric->>'alias')) AS name, metric->>'type' AS type,
-            metric->'value' AS value, metric->>'unit' AS unit, metric ? 'historical' AS historical,
-            device, topic, stream, event_time, receive_time, id
-        FROM {events},
-            jsonb_array_elements(CASE WHEN jsonb_typeof(json->'metrics') = 'array' THEN json->'metrics' END) AS metric
-        WHERE topic LIKE 'spBv1.0/%' AND json ? 'birth_known'
-    """,
-    # The CASE keeps a number that no float can hold from failing the whole query.
-    "fields": """
-        CREATE VIEW {fields} AS
-        SELECT event_time, edge, device, topic, numbers.field, numbers.value, stream, receive_time
-        FROM {events} AS event, LATERAL (
-            WITH RECURSIVE nodes (path, node) AS (
-                SELECT NULL::text, event.json
-                UNION ALL
-                SELECT concat_ws('.', path, child.key), child.value
-                FROM nodes, LATERAL (
-                    SELECT key, value FROM jsonb_each(CASE WHEN jsonb_typeof(node) = 'object' THEN node END)
-                    UNION ALL
-                    SELECT (ordinality - 1)::text, value
-                    FROM jsonb_array_elements(CASE WHEN jsonb_typeof(node) = 'array' THEN node END) WITH ORDINALITY
-                ) AS child
-                WHERE jsonb_typeof(node) IN ('object', 'array')
-            )
-            SELECT coalesce(path, 'value') AS field,
-                CASE
-                    WHEN jsonb_typeof(node) <> 'number' THEN NULL
-                    WHEN abs(node::numeric) < 1e-307 THEN 0
-                    WHEN abs(node::numeric) <= 1.797e308 THEN node::double precision
-                END AS value
-            FROM nodes WHERE jsonb_typeof(node) = 'number'
-        ) AS numbers
-        WHERE NOT (topic LIKE 'spBv1.0/%' AND json ? 'birth_known')
-        UNION ALL
-        SELECT time, edge, device, topic, concat_ws('/', nullif(device_id, ''), name),
-            CASE
-                WHEN jsonb_typeof(value) <> 'number' THEN NULL
-                WHEN abs(value::numeric) < 1e-307 THEN 0
-                WHEN abs(value::numeric) <= 1.797e308 THEN value::double precision
-            END,
-            stream, receive_time
-        FROM {metrics} WHERE jsonb_typeof(value) = 'number' AND topic !~ '^[^/]*/[^/]*/[ND](CMD|DEATH)/'
-    """,
-}
+_MAY_USE: Final = """
+    SELECT bool_and(coalesce(has_table_privilege(to_regclass(name), privilege), false))
+    FROM unnest($1::text[], $2::text[]) AS needed (name, privileges),
+        unnest(string_to_array(privileges, ', ')) privilege
+"""
 
 
 class Schema:
@@ -101,25 +43,48 @@ class Schema:
     def __init__(self, table: str) -> None:
         self.table = table
         *schema, name = table.split(".")
-        self._relations = {
-            relation: sql.Identifier(*schema, name if relation == "events" else f"{name}_{relation}")
-            for relation in _DEFINITIONS
+        self._schema = schema
+        self._statements: dict[str, sql.Composed] = {}
+        self._names: dict[str, sql.Composable] = {
+            "event_columns": sql.SQL(EVENT_COLUMNS),
+            "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
+            "given_rows": sql.SQL(unnest_of(COLUMNS)),
         }
+        for relation in (*_RELATIONS, "queue"):
+            self._names[relation] = sql.Identifier(*schema, name if relation == "events" else f"{name}_{relation}")
+            self._names[f"{relation}_name"] = sql.Literal(self.quoted(relation))
+        self._names |= {key: self.statement(text) for key, text in CONDITIONS.items()}
+        self._names |= {key: _dollar_quoted(self.statement(text).as_string()) for key, text in LITERALS.items()}
 
     def statement(self, template: str) -> sql.Composed:
         """Fill in the quoted names of relations, such as `{events}` or `{last}`, and the lists of columns."""
-        return sql.SQL(template).format(
-            **self._relations,
-            event_columns=sql.SQL(EVENT_COLUMNS),
-            columns=sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
-        )
+        if template not in self._statements:
+            self._statements[template] = sql.SQL(template).format(**self._names)
+        return self._statements[template]
 
     def quoted(self, relation: str) -> str:
         """The name of a relation as it is written in SQL."""
-        return self._relations[relation].as_string()
+        return self._names[relation].as_string()
+
+    def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
+        """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
+        templates = [*EVENT_TABLES.values(), _MAKE_HYPERTABLE, *ADDED_TABLES.values(), ADD_COLUMN, *VIEWS.values()]
+        lines = ["BEGIN;", self._joined([*templates, TRIGGER, SET_REPLICA_IDENTITIES]).as_string() + ";\n"]
+        grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
+        if writer is not None:
+            deleting = {"events": f"{PRIVILEGES['events']}, DELETE"} if deletes_events else {}
+            grants[writer] = grants.get(writer, {}) | PRIVILEGES | deleting
+        for role, privileges in grants.items():
+            to = f"TO {sql.Identifier(role).as_string()};"
+            lines += [f"GRANT USAGE ON SCHEMA {sql.Identifier(name).as_string()} {to}" for name in self._schema]
+            lines += [f"GRANT {words} ON {self.quoted(relation)} {to}" for relation, words in privileges.items()]
+        return "\n".join([*lines, "COMMIT;"])
 
     async def create(self, connection: Connection) -> list[str]:
-        """Create the relations that are missing, and return their names. The caller opens a transaction.
+        """Create the relations that are missing, and return their keys. The caller opens a transaction.
+
+        Nothing here waits for the users of an existing table of events. If the role may not add to the tables of an
+        earlier version, they stay as they are.
 
         Raises:
             ConfigError: the database or an existing table does not fit the sink.
@@ -130,27 +95,43 @@ class Schema:
                 hint="create one with: createdb --encoding UTF8 --template template0 NAME",
             )
         await connection.execute("SELECT pg_advisory_xact_lock(hashtext('tidegate sink: create tables'))")
-        created = []
-        for relation, definition in _DEFINITIONS.items():
-            cursor = await connection.execute("SELECT to_regclass($1)", [self.quoted(relation)])
-            if await cursor.fetchone() == (None,):
-                await connection.execute(self.statement(definition))
-                created.append(self.quoted(relation))
-                if relation == "events":
-                    await self._make_hypertable(connection)
-            elif relation == "events":
-                await self._check_events_table(connection)
-        return created
+        statement = self.statement("SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NULL")
+        absent = await fetch(connection, statement, list(map(self.quoted, _RELATIONS)))
+        missing = [relation for relation in _RELATIONS if (self.quoted(relation),) in absent]
+        if "events" not in missing:
+            await self._check_events_table(connection)
+        created = [relation for relation in missing if relation in EVENT_TABLES]
+        if created:
+            hypertable = [_MAKE_HYPERTABLE] if "events" in created else []
+            await connection.execute(self._joined([*map(EVENT_TABLES.__getitem__, created), *hypertable]))
+        additions = [_RELATIONS[relation] for relation in missing if relation not in created]
+        if await fetch(connection, self.statement(_HAS_COLUMN)) == [(False,)]:
+            additions.append(ADD_COLUMN)
+        if "events" in created:
+            additions += [TRIGGER, SET_REPLICA_IDENTITIES]
+        if additions:
+            try:
+                async with connection.transaction():
+                    await connection.execute(self._joined(additions))
+            except errors.InsufficientPrivilege:
+                return created
+            except (errors.UndefinedColumn, errors.UndefinedFunction, errors.WrongObjectType) as error:
+                names = ", ".join(self.quoted(name) for name in ADDED_TABLES if name not in missing)
+                raise ConfigError(
+                    f"one of {names} exists, and is not the sink's table: {error.diag.message_primary}",
+                    hint="rename your table or view, and the sink creates its own",
+                ) from error
+        return missing
 
-    async def _make_hypertable(self, connection: Connection) -> None:
-        cursor = await connection.execute(
-            "SELECT nspname FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace WHERE extname = 'timescaledb'"
-        )
-        if found := await cursor.fetchone():
-            call = sql.SQL("SELECT {}($1::regclass, 'event_time'::name, create_default_indexes => false)")
-            await connection.execute(
-                call.format(sql.Identifier(found[0], "create_hypertable")), [self.quoted("events")]
-            )
+    async def is_current(self, connection: Connection) -> bool:
+        """Whether the tables for values and gaps exist, and the role may write to them."""
+        needed = ("complete", *ADDED_TABLES)
+        statement = self.statement(f"SELECT ({_HAS_COLUMN}) AND ({_MAY_USE})")
+        names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
+        return await fetch(connection, statement, names, privileges) == [(True,)]
+
+    def _joined(self, templates: Iterable[str]) -> sql.Composed:
+        return sql.SQL(";\n").join(map(self.statement, templates))
 
     async def _check_events_table(self, connection: Connection) -> None:
         hint = "give --table a name that is not in use, and the sink creates the table"
@@ -161,17 +142,16 @@ class Schema:
         types = {row[0]: row[1] for row in await cursor.fetchall()}
         if missing := [f"{name} ({kind})" for name, kind in COLUMNS.items() if types.get(name) != kind]:
             raise ConfigError(f"the table {self.table} exists, but lacks the columns {', '.join(missing)}", hint=hint)
-        cursor = await connection.execute(
-            """
-            SELECT FROM pg_index WHERE indrelid = $1::regclass AND indisunique AND indisvalid AND indpred IS NULL
-            AND indnatts = 2 AND ARRAY['event_time', 'id']::name[] = ARRAY(
-                SELECT attname FROM pg_attribute WHERE attrelid = indrelid AND attnum = ANY(indkey) ORDER BY attname
-            )
-            """,
-            [self.quoted("events")],
-        )
-        if not cursor.rowcount:
+        if not await fetch(connection, self.statement("SELECT 1 FROM pg_index WHERE {is_key_of_events}")):
             raise ConfigError(
                 f"the table {self.table} has no unique index on (event_time, id), which keeps duplicates out",
                 hint=f"run: CREATE UNIQUE INDEX ON {self.quoted('events')} (event_time, id)",
             )
+
+
+def _dollar_quoted(body: str) -> sql.SQL:
+    """The body as a string literal that stays readable. A table's name may contain any tag."""
+    tag = "$body$"
+    while tag in body:
+        tag = f"$_{tag[1:]}"
+    return sql.SQL(f"{tag}{body}\n{tag}")

@@ -14,6 +14,8 @@ from tidegate_sinks.settings import SinkSettings
 TABLE_NAME_BYTES_MAX: Final = 63 - len("_rejected")
 """PostgreSQL truncates names after 63 bytes, and the names of the other tables add a suffix."""
 
+RETENTION_DAYS_MAX: Final = 100_000
+
 
 class PostgresSettings(SinkSettings):
     """The database and the table."""
@@ -32,6 +34,33 @@ class PostgresSettings(SinkSettings):
         default="readings",
         description="TABLE or SCHEMA.TABLE, case-sensitive. The sink creates it, and other tables named after it.",
     )
+    events_retention_days: float | None = Field(
+        default=None,
+        gt=0,
+        le=RETENTION_DAYS_MAX,
+        examples=[30],
+        description="Delete raw events after this time. Their values and hourly summaries stay. Unset: keep them.",
+    )
+    values_retention_days: float | None = Field(
+        default=None,
+        gt=0,
+        le=RETENTION_DAYS_MAX,
+        examples=[365],
+        description="Delete values after this time. Their hourly summaries stay. Unset: keep them.",
+    )
+    hourly_retention_days: float | None = Field(
+        default=None,
+        gt=0,
+        le=RETENTION_DAYS_MAX,
+        examples=[3650],
+        description="Delete hourly summaries after this time. Unset: keep them.",
+    )
+    device_series_max: int = Field(
+        default=20_000,
+        ge=0,
+        description="The most series (pairs of topic and field) of one device. Further fields are only in raw events.",
+    )
+    edge_series_max: int = Field(default=200_000, ge=0, description="The most series of all devices of one edge.")
 
     @field_validator("dsn")
     @classmethod
@@ -54,9 +83,14 @@ class PostgresSettings(SinkSettings):
     @field_validator("table")
     @classmethod
     def _check_table(cls, table: str) -> str:
-        names = table.split(".")
-        if len(names) > 2 or not all(names) or not table.isprintable():
-            raise ValueError(f"{table!r} is not TABLE or SCHEMA.TABLE")
-        if len(names[-1].encode()) > TABLE_NAME_BYTES_MAX:
-            raise ValueError(f"a table name has at most {TABLE_NAME_BYTES_MAX} bytes")
-        return table
+        return checked_table(table)
+
+
+def checked_table(table: str) -> str:
+    """Return the name of a table, or raise `ValueError`."""
+    names = table.split(".")
+    if len(names) > 2 or not all(names) or not table.isprintable():
+        raise ValueError(f"{table!r} is not TABLE or SCHEMA.TABLE")
+    if len(names[-1].encode()) > TABLE_NAME_BYTES_MAX:
+        raise ValueError(f"a table name has at most {TABLE_NAME_BYTES_MAX} bytes")
+    return table

@@ -1,16 +1,22 @@
 """Writes each event into PostgreSQL exactly once.
 
-One transaction holds a batch's rows, the last values and the partitions' next offsets, so a crash on either side never
+One transaction holds a batch's rows, their values, the gaps and the partitions' next offsets, so a crash never
 separates them. The transaction first locks the offsets and drops the events before them, so it is harmless when the
 former owner of a partition still writes. Offsets mean nothing on another cluster. There, the unique index on the
 event's id keeps duplicates out.
+
+A row that the table refuses is set aside only if the table accepts a control row, and then refuses that row again. The
+control is rolled back. So a trigger that enforces a quota, and refuses every row, only makes the sink wait.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+import random
+import time
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from itertools import chain, islice, tee
 from typing import Final
 
 import psycopg
@@ -18,31 +24,49 @@ import structlog
 from psycopg import errors
 
 from tidegate import Event, StreamPartition
-from tidegate_sinks.postgres.database import Connection, Database, reason_of
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, SeriesKey
+from tidegate.errors import RefusedError
+from tidegate_sinks.postgres.completeness import withdraw_times
+from tidegate_sinks.postgres.database import Connection, Database, fetch, is_row_error, reason_of, transaction
+from tidegate_sinks.postgres.gaps import gaps_before_start, store_gaps
+from tidegate_sinks.postgres.holes import FORGET_SEEN, source_key, was_seen_last
+from tidegate_sinks.postgres.marker import Marker, TableLostError
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.target import Batch, Counts, OffsetsRewoundError, Source, StartOffset, global_host
+from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
+from tidegate_sinks.postgres.upkeep import RESTART_SCAN, SERIES_LOCK
+from tidegate_sinks.postgres.value_writer import ValueWriter
+from tidegate_sinks.target import (
+    Batch,
+    Counts,
+    NothingAcceptedError,
+    OffsetsRewoundError,
+    Source,
+    StartOffset,
+    TargetUnavailableError,
+    global_host,
+)
 
-_CHUNK_EVENTS: Final = 500
+_CHUNK_BYTES: Final = 128 * 1024
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
 
-_ROW_ERRORS: Final = (
-    psycopg.DataError,
-    errors.CheckViolation,
-    errors.ForeignKeyViolation,
-    errors.UniqueViolation,
-    errors.RaiseException,
-    errors.ProgramLimitExceeded,
-    errors.StatementTooComplex,
-)
-"""Errors that one row's content can cause, also through a constraint, index or trigger that the user added."""
+_STATEMENT_BYTES: Final = 8 * 1024 * 1024
+"""A statement takes rows up to about this size, because decoded Sparkplug B can be far larger than its payload."""
+
+_CONTROLS_MAX: Final = 16
+"""How many later events of a batch are tried as the control for one refused row."""
+
+_CURRENT_MS: Final = range(-86_400_000, 3_600_000)
+"""An event time this close to now, or to a receive time of the last year, is not wrong. If no partition of the table
+covers it, the sink waits for one."""
+_YEAR_MS: Final = 366 * 86_400_000
+
+IDLE_CHECK_INTERVAL_S: Final = 5.0
+"""While no event comes, the sink checks this often that the database still has what it wrote."""
 
 _SIZE_ERRORS: Final = (errors.OutOfMemory, errors.QueryCanceled)
 """Errors that a smaller batch may avoid: too many chunks of a hypertable to lock, or the statement timeout."""
 
-_CREATE_STAGING: Final = "CREATE TEMPORARY TABLE tidegate_staging ({event_columns}) ON COMMIT DELETE ROWS"
-_COPY_TO_STAGING: Final = "COPY pg_temp.tidegate_staging ({columns}) FROM STDIN (FORMAT binary)"
 _COPY_TO_EVENTS: Final = "COPY {events} ({columns}) FROM STDIN (FORMAT binary)"
 _ADVANCE_OFFSETS: Final = """
     INSERT INTO {offsets} AS old (stream, cluster_id, stream_id, partition, next_offset)
@@ -51,13 +75,35 @@ _ADVANCE_OFFSETS: Final = """
     DO UPDATE SET next_offset = greatest(old.next_offset, excluded.next_offset)
     RETURNING stream, partition, next_offset
 """
-_INSERT_NEW: Final = """
-    WITH staged AS (DELETE FROM pg_temp.tidegate_staging RETURNING {columns})
-    INSERT INTO {events} ({columns}) SELECT * FROM staged ON CONFLICT (event_time, id) DO NOTHING RETURNING id
+_REWIND: Final = """
+    UPDATE {offsets} SET next_offset = $5::bigint
+    WHERE (stream, cluster_id, stream_id, partition) = ($1::text, $2::text, $3::text, $4::integer)
 """
+_FIND_ROW: Final = "SELECT 1 FROM {given_rows} JOIN {events} USING (event_time, id)"
+_INSERT: Final = "INSERT INTO {events} ({columns}) SELECT * FROM {given_rows}"
+_INSERT_NEW: Final = _INSERT + " ON CONFLICT (event_time, id) DO NOTHING RETURNING id"
 _INSERT_REJECTED: Final = """
-    INSERT INTO {rejected} ({columns}, reason) SELECT {columns}, $1 FROM pg_temp.tidegate_staging ON CONFLICT DO NOTHING
+    INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
 """
+_PARSE_ROWS: Final = "SELECT count(json) FROM {given_rows}"
+_READ_CONTROLS: Final = f"""
+    SELECT {STORED_COLUMNS} FROM (
+        SELECT edge, stream, device, topic, id || '/control' AS id, sequence, event_time, now() AS receive_time,
+            payload, json
+        FROM (
+            (SELECT * FROM {{last}} ORDER BY receive_time DESC NULLS LAST LIMIT 1)
+            UNION ALL (SELECT * FROM {{last}} ORDER BY random() LIMIT 8)
+        ) AS stored
+    ) AS controls
+"""
+_READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
+_LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequence"
+_TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
+_FORGET_REJECTED: Final = "DELETE FROM {rejected} WHERE id = ANY($1::text[])"
+_UPDATE_REASON: Final = "UPDATE {rejected} SET reason = $2::text WHERE id = $1::text"
+_BEGIN_WRITING: Final = (
+    f"SELECT set_config('tidegate.writes_values', 'on', true), pg_advisory_xact_lock_shared({SERIES_LOCK})"
+)
 # Within a stream the sequence decides, because an edge's clock can jump back. The receive time decides between streams,
 # and for a replaced edge that starts its sequences again.
 _UPDATE_LAST: Final = """
@@ -66,7 +112,7 @@ _UPDATE_LAST: Final = """
         convert_to(edge, 'UTF8') || decode('00', 'hex') || convert_to(device, 'UTF8') || decode('00', 'hex')
         || convert_to(topic, 'UTF8')
     ), {columns}
-    FROM pg_temp.tidegate_staging ORDER BY 1, receive_time DESC
+    FROM {given_rows} ORDER BY 1, receive_time DESC
     ON CONFLICT (key) DO UPDATE SET
         stream = excluded.stream, sequence = excluded.sequence, id = excluded.id, event_time = excluded.event_time,
         receive_time = excluded.receive_time, payload = excluded.payload, json = excluded.json
@@ -74,6 +120,8 @@ _UPDATE_LAST: Final = """
         excluded.receive_time > old.receive_time OR excluded.stream = old.stream AND excluded.sequence > old.sequence
     ) IS NOT FALSE
 """
+
+_UPGRADE_HINT: Final = "have the tables' owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints"
 
 _log = structlog.get_logger()
 
@@ -85,9 +133,14 @@ class PostgresTarget:
         self.counts = Counts()
         self._database = Database(settings)
         self._schema = Schema(settings.table)
+        self._values = ValueWriter(self._schema, settings)
+        self._marker = Marker(self._schema)
+        self._is_current = True  # otherwise the tables are those of an earlier version, and get only the events
+        self._checked_s = 0.0
         self._prepared: Connection | None = None
         self._offsets: dict[StreamPartition, int] = {}  # the stored next offsets, as last seen
         self._expects_duplicates = False
+        self._accepts_nothing = False
 
     @property
     def name(self) -> str:
@@ -109,21 +162,25 @@ class PostgresTarget:
     def rewind_hint(self) -> str:
         """See `Target`."""
         return (
-            f"if the core was restored from a backup, run DELETE FROM {self._schema.quoted('offsets')} and start the "
-            "sink again; it then reads the streams from the start and adds the events that the table lacks"
+            "if the core was restored from a backup, run `tidegate sink postgres reload` with the sink's options; it "
+            "reads the streams from the start and adds the events that the table lacks"
         )
 
     async def check(self) -> str:
         """Prepare everything in a transaction that is rolled back."""
-        async with self._database.connection() as connection, connection.transaction(force_rollback=True):
+        async with self._database.connection() as connection, transaction(connection, rolls_back=True):
             created = await self._prepare(connection)
+            if self._is_current and await self._marker.is_lost(connection):
+                raise TableLostError(self._schema.table)
             state = "the sink will create its tables" if created else "the tables exist"
+            state = state if self._is_current else f"gets no values or gaps: {_UPGRADE_HINT}"
             return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
 
     async def open(self) -> None:
         """Create the tables."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
+            await self._check_table(connection)
 
     async def close(self) -> None:
         """See `Target`."""
@@ -131,20 +188,38 @@ class PostgresTarget:
 
     async def _prepare_once(self, connection: Connection) -> None:
         if connection is not self._prepared:
-            async with connection.transaction():
+            async with transaction(connection):
                 created = await self._prepare(connection)
             self._prepared = connection
             if created:
-                _log.info("sink_tables_created", tables=created)
+                _log.info("sink_tables_created", tables=list(map(self._schema.quoted, created)))
+            if not self._is_current:
+                _log.warning("sink_tables_not_upgraded", reason="only raw events are stored", hint=_UPGRADE_HINT)
+
+    async def _check_table(self, connection: Connection) -> None:
+        """Raise `TableLostError` if the table has lost its rows. Nothing is called complete after that."""
+        async with transaction(connection):
+            if is_lost := self._is_current and await self._marker.is_lost(connection):
+                await withdraw_times(connection, self._schema)
+        if is_lost:
+            raise TableLostError(self._schema.table)
 
     async def _prepare(self, connection: Connection) -> list[str]:
         """Create what is missing. Then run the statements without rows, which reveals a missing privilege now."""
         created = await self._schema.create(connection)
-        statement = self._schema.statement
-        await connection.execute(statement(_CREATE_STAGING))
-        await connection.execute(statement(_INSERT_NEW))
-        await connection.execute(statement(_UPDATE_LAST))
-        await connection.execute(statement(_INSERT_REJECTED), [""])
+        statement, no_rows = self._schema.statement, as_arrays(())
+        self._is_current = await self._schema.is_current(connection)
+        if self._is_current:
+            await self._marker.initialize(connection, is_table_new="events" in created)
+            if {"series", "values", "times"} & set(created):
+                await connection.execute(statement(RESTART_SCAN))
+        try:
+            async with connection.transaction():
+                await connection.execute(statement(_INSERT_NEW), no_rows)
+                await connection.execute(statement(_UPDATE_LAST), no_rows)
+        except psycopg.Error as error:  # a statement's trigger may refuse all for now
+            _about_a_row(error)
+        await connection.execute(statement(_INSERT_REJECTED), [*no_rows, ""])
         await self._advance_offsets(connection, {}, {})
         return created
 
@@ -154,113 +229,245 @@ class PostgresTarget:
         """The offsets that were stored with the rows."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
-            stored = await self._advance_offsets(connection, sources, dict.fromkeys(partitions, 0))
+            async with transaction(connection):
+                stored = await self._advance_offsets(connection, sources, dict.fromkeys(partitions, 0))
         self._offsets |= stored
         return {partition: offset or "earliest" for partition, offset in stored.items()}
+
+    async def has(self, event: Event, source: Source) -> bool:
+        """Whether the sink has read the event. A wrong "no" only makes it read again what the table then skips."""
+        row = as_arrays(RowEncoder(with_json=False).encode([event]))
+        async with self._database.connection() as connection, transaction(connection):
+            if self._is_current and await was_seen_last(connection, self._schema, event, source):
+                return True
+            return await (await connection.execute(self._schema.statement(_FIND_ROW), row)).fetchone() is not None
+
+    async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
+        """See `Target`."""
+        async with self._database.connection() as connection, transaction(connection):
+            for (stream, partition), offset in offsets.items():
+                await connection.execute(self._schema.statement(_REWIND), [*sources[stream], partition, offset])
+                if self._is_current:
+                    key = source_key(sources[stream], partition)
+                    await connection.execute(self._schema.statement(FORGET_SEEN), [key, offset])
+        self._offsets |= offsets
 
     async def write(self, batch: Batch) -> None:
         """Store the batch in one transaction, unless PostgreSQL rejects one of its rows."""
         moved = {key: offset for key, offset in batch.next_offsets.items() if offset > self._offsets.get(key, 0)}
+        is_check_due = time.monotonic() - self._checked_s > IDLE_CHECK_INTERVAL_S
+        if moved or is_check_due:
+            async with self._database.connection() as connection:
+                await self._prepare_once(connection)
+                if is_check_due:
+                    await self._check(connection, batch)
+                if moved:
+                    gaps = [*batch.gaps, *gaps_before_start(batch, self._offsets)]
+                    try:
+                        await self._write_or_split(connection, replace(batch, next_offsets=moved, gaps=gaps), ())
+                    except TableLostError:
+                        await self._check_table(connection)
+                        raise OffsetsRewoundError("the table is being loaded again") from None
         if not moved:
             self.counts.duplicates += len(batch.events)
-            return
-        async with self._database.connection() as connection:
-            await self._prepare_once(connection)
-            await self._write_or_split(connection, replace(batch, next_offsets=moved))
 
-    async def _write_or_split(self, connection: Connection, batch: Batch) -> None:
-        """Halve a batch that fails until the row is found that PostgreSQL rejects."""
+    async def _check(self, connection: Connection, batch: Batch) -> None:
+        """Notice a failover, a reload, an emptied table or an upgrade, also in a partition that has no new events."""
+        async with transaction(connection):
+            rows = await fetch(connection, self._schema.statement(_READ_OFFSETS))
+            if not self._is_current and await self._schema.is_current(connection):
+                self._prepared = None
+        await self._prepare_once(connection)
+        stored = {StreamPartition(row[0], row[3]): row[4] for row in rows if row[:3] == batch.sources.get(row[0])}
+        self._check_offsets({partition: stored.get(partition, 0) for partition in batch.next_offsets})
+        await self._check_table(connection)
+        self._checked_s = time.monotonic()
+
+    def _check_offsets(self, stored: Mapping[StreamPartition, int]) -> None:
+        for partition, offset in stored.items():
+            if offset < (earlier := self._offsets.get(partition, 0)):
+                raise OffsetsRewoundError(
+                    f"the database had {partition.stream}[{partition.partition}] up to offset {earlier}, "
+                    f"and now has it up to {offset}"
+                )
+
+    async def _write_or_split(self, connection: Connection, batch: Batch, later: Sequence[Event]) -> None:
+        """Halve a batch that fails until the row is found that PostgreSQL refuses. `later` follows the batch."""
+        if self._accepts_nothing and len(batch.events) > 1:  # each row of a failed attempt is left for VACUUM
+            await self._split(connection, batch, later, 1)
+            return
         try:
             await self._commit(connection, batch)
-        except (*_ROW_ERRORS, *_SIZE_ERRORS) as error:
+        except psycopg.Error as error:
+            if not is_row_error(error) and not isinstance(error, _SIZE_ERRORS):
+                raise
             if isinstance(error, errors.UniqueViolation) and not self._expects_duplicates:
                 self._expects_duplicates = True
-                await self._write_or_split(connection, batch)
+                await self._write_or_split(connection, batch, later)
             elif len(batch.events) > 1:
-                middle = len(batch.events) // 2
-                first, second = batch.events[:middle], batch.events[middle:]
-                offsets = {StreamPartition(event.stream, event.partition): event.offset + 1 for event in first}
-                await self._write_or_split(connection, replace(batch, events=first, next_offsets=offsets))
-                await self._write_or_split(connection, replace(batch, events=second))
-            elif batch.events and isinstance(error, _ROW_ERRORS):
-                await self._write_rejected(connection, batch, error)
+                await self._split(connection, batch, later, len(batch.events) // 2)
+            elif batch.events and is_row_error(error):
+                await self._write_refused(connection, batch, later, error)
             else:
                 raise
 
-    async def _write_rejected(self, connection: Connection, batch: Batch, error: psycopg.Error) -> None:
-        """Store one event without its `json`. If the table rejects that too, store it in the table of rejected rows."""
+    async def _split(self, connection: Connection, batch: Batch, later: Sequence[Event], index: int) -> None:
+        first, second = batch.events[:index], batch.events[index:]
+        offsets = {StreamPartition(event.stream, event.partition): event.offset + 1 for event in first}
+        await self._write_or_split(connection, replace(batch, events=first, next_offsets=offsets), [*second, *later])
+        await self._write_or_split(connection, replace(batch, events=second), later)
+
+    async def _write_refused(
+        self, connection: Connection, batch: Batch, later: Sequence[Event], error: psycopg.Error
+    ) -> None:
+        """Try the batch's only event again, and set it aside if it is to blame.
+
+        Raises:
+            NothingAcceptedError: nothing shows that it is to blame.
+        """
+        (event,) = batch.events
+        with_json = await self._is_jsonb(connection, event)
+        if not with_json:
+            self._expects_duplicates = True
+            try:
+                return await self._commit(connection, batch, with_json=False)
+            except psycopg.Error as other:
+                error = _about_a_row(other)
+        control = await self._accepted_control(connection, event, later, error)
+        if control is None:
+            self._accepts_nothing = True
+            raise NothingAcceptedError(f"the table accepts no row for now: {reason_of(error)}") from error
+        # A table that refuses writes at random, or every other one, does not keep to this pattern.
+        is_consistent = all(
+            [
+                await self._accepts(connection, one, with_json=with_json or one is control) == (one is control)
+                for one in (event, event, control) * 2
+            ]
+        )
         self._expects_duplicates = True
         try:
-            await self._commit(connection, batch, with_json=False)
-        except _ROW_ERRORS:
-            await self._commit(connection, batch, rejection=reason_of(error))
-            _log.warning("sink_event_rejected", id=batch.events[0].id, sqlstate=error.sqlstate)
+            await self._commit(connection, batch, with_json=with_json)
+        except psycopg.Error as again:
+            _about_a_row(again)
+            if not is_consistent:
+                raise TargetUnavailableError(f"the table refuses rows on and off: {reason_of(again)}") from again
+            await self._commit(connection, batch, with_json=with_json, rejection=reason_of(again))
+            _log.warning("sink_event_rejected", id=event.id, sqlstate=again.sqlstate)
+        return None
+
+    async def _is_jsonb(self, connection: Connection, event: Event) -> bool:
+        """Whether the type jsonb can hold the event's JSON, whatever the table. `1e999999` is too large for it."""
+        parse = self._schema.statement(_PARSE_ROWS)
+        async with transaction(connection, rolls_back=True):
+            await connection.execute(parse, as_arrays(RowEncoder(with_json=False).encode([event])))  # the control
+            try:
+                await connection.execute(parse, as_arrays(RowEncoder().encode([event])))
+            except (psycopg.DataError, errors.ProgramLimitExceeded, errors.StatementTooComplex):
+                return False
+        return True
+
+    async def _accepted_control(
+        self, connection: Connection, refused: Event, later: Sequence[Event], error: psycopg.Error
+    ) -> Event | None:
+        """Another event that the table accepts now: a copy of a stored one, or one of the later events."""
+        controls: list[Event] = []
+        lacks_partition = error.diag.source_function == "ExecFindPartition"  # the message depends on the locale
+        if not lacks_partition:  # otherwise a stored row only shows that its own partition exists
+            async with transaction(connection):
+                rows = await fetch(connection, self._schema.statement(_READ_CONTROLS))
+            controls += map(StoredEvent.of, dict.fromkeys(rows))
+        elif _has_plausible_time(refused):
+            return None
+        controls += random.sample(later, min(len(later), _CONTROLS_MAX))  # the next attempt tries others
+        for control in controls:
+            if await self._accepts(connection, control, with_json=True):
+                return control
+        return None
+
+    async def _accepts(self, connection: Connection, event: Event, *, with_json: bool) -> bool:
+        """Whether the event could be stored now. Nothing of it stays."""
+        rows = RowEncoder(with_json=with_json).encode([event])
+        try:
+            async with transaction(connection, rolls_back=True):
+                await connection.execute(self._schema.statement(_INSERT), as_arrays(rows))
+                await self._update_last_values(connection, rows)
+                if self._is_current:
+                    await self._values.write(connection, [event], expects_duplicates=True)
+                await connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
+        except psycopg.Error as error:
+            _about_a_row(error)
+            return False
+        return True
 
     async def _commit(
         self, connection: Connection, batch: Batch, *, with_json: bool = True, rejection: str | None = None
     ) -> None:
         """Run one transaction, and count its events after it has committed."""
-        async with connection.transaction():
-            events = await self._lock_and_filter(connection, batch)
+        async with transaction(connection):
+            before = await self._advance_offsets(connection, batch.sources, dict.fromkeys(batch.next_offsets, 0))
+            self._check_offsets(before)
+            offsets: Mapping[tuple[str, int], int] = dict((self._offsets | before).items())
+            events = [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
+            if self._is_current:
+                if await self._marker.is_lost(connection):
+                    raise TableLostError(self._schema.table)
+                await store_gaps(connection, self._schema, batch, before)
             if rejection is None:
                 inserted = await self._insert(connection, events, with_json=with_json)
             else:
-                await self._copy(connection, _COPY_TO_STAGING, events, with_json=False)
-                inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), [rejection])).rowcount
+                parameters = [*as_arrays(RowEncoder(with_json=with_json).encode(events)), rejection]
+                inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
+            if self._is_current and events and rejection is None:
+                await self._marker.move_to(connection, events[-1])
             stored = await self._advance_offsets(connection, batch.sources, batch.next_offsets)
         self._offsets |= stored
+        self._accepts_nothing = False
         self.counts.written += inserted if rejection is None else 0
         self.counts.rejected += 0 if rejection is None else inserted
         self.counts.duplicates += len(batch.events) - inserted
 
-    async def _lock_and_filter(self, connection: Connection, batch: Batch) -> Sequence[Event]:
-        """Lock the offsets of the batch's partitions, and return the events that are not stored yet."""
-        stored = self._offsets | await self._advance_offsets(
-            connection, batch.sources, dict.fromkeys(batch.next_offsets, 0)
+    async def _insert(
+        self, connection: Connection, events: Sequence[Event], *, with_json: bool, is_retry: bool = False
+    ) -> int:
+        """Insert the events and values that the tables lack, and return the number of new events."""
+        if self._is_current and events:
+            await connection.execute(self._schema.statement(_BEGIN_WRITING))
+        insert = self._insert_new if self._expects_duplicates else self._copy  # COPY can't skip duplicates
+        inserted, remaining = 0, iter(events)
+        for first in remaining:  # each statement takes as many of the remaining events as fit
+            inserted += await insert(connection, chain([first], remaining), with_json=with_json)
+        had_values = bool(self._is_current and events) and await self._values.write(
+            connection, events, expects_duplicates=self._expects_duplicates, is_retry=is_retry
         )
-        for partition, offset in self._offsets.items():
-            if stored[partition] < offset:
-                raise OffsetsRewoundError(
-                    f"the database had {partition.stream}[{partition.partition}] up to offset {offset}, "
-                    f"and now has it up to {stored[partition]}"
-                )
-        offsets: Mapping[tuple[str, int], int] = dict(stored.items())
-        return [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
-
-    async def _insert(self, connection: Connection, events: Sequence[Event], *, with_json: bool) -> int:
-        """Insert the events that the table lacks, update the last values, and return the number of new rows."""
-        if self._expects_duplicates:  # COPY is faster, but can't skip duplicates
-            await self._copy(connection, _COPY_TO_STAGING, events, with_json=with_json)
-            cursor = await connection.execute(self._schema.statement(_INSERT_NEW))
-            new_ids = {row[0] for row in await cursor.fetchall()}
-            encoder = RowEncoder(with_json=with_json)
-            encoder.encode(event for event in events if event.id in new_ids)
-            last_rows = encoder.last_rows
-            inserted = cursor.rowcount
-            self._expects_duplicates = inserted < len(events)
-        else:
-            last_rows = await self._copy(connection, _COPY_TO_EVENTS, events, with_json=with_json)
-            inserted = len(events)
-        await self._update_last_values(connection, last_rows.values())
+        self._expects_duplicates = had_values or inserted < len(events)
         return inserted
 
-    async def _copy(
-        self, connection: Connection, template: str, events: Sequence[Event], *, with_json: bool
-    ) -> dict[SeriesKey, bytes]:
-        """COPY the events, and return the last row of each edge, stream, device and topic."""
-        encoder = RowEncoder(with_json=with_json)
-        async with connection.cursor().copy(self._schema.statement(template)) as copy:
+    async def _copy(self, connection: Connection, events: Iterator[Event], *, with_json: bool) -> int:
+        encoder, count = RowEncoder(with_json=with_json), 0
+        async with connection.cursor().copy(self._schema.statement(_COPY_TO_EVENTS)) as copy:
             await copy.write(COPY_HEADER)
-            for start in range(0, len(events), _CHUNK_EVENTS):
-                await copy.write(b"".join(encoder.encode(events[start : start + _CHUNK_EVENTS])))
+            while encoder.size_bytes < _STATEMENT_BYTES and (rows := encoder.encode(events, _CHUNK_BYTES)):
+                await copy.write(b"".join(rows))
                 await asyncio.sleep(0)
+                count += len(rows)
             await copy.write(COPY_TRAILER)
-        return encoder.last_rows
+        await self._update_last_values(connection, encoder.last_rows.values())
+        return count
+
+    async def _insert_new(self, connection: Connection, events: Iterator[Event], *, with_json: bool) -> int:
+        events, taken = tee(events)
+        rows = RowEncoder(with_json=with_json).encode(events, _STATEMENT_BYTES)
+        cursor = await connection.execute(self._schema.statement(_INSERT_NEW), as_arrays(rows))
+        new_ids = {row[0] for row in await cursor.fetchall()}
+        encoder = RowEncoder(with_json=with_json)
+        encoder.encode(event for event in islice(taken, len(rows)) if event.id in new_ids)
+        if self._is_current and new_ids:  # a replay has brought an event that was set aside before
+            await connection.execute(self._schema.statement(_FORGET_REJECTED), [list(new_ids)])
+        await self._update_last_values(connection, encoder.last_rows.values())
+        return cursor.rowcount
 
     async def _update_last_values(self, connection: Connection, rows: Iterable[bytes]) -> None:
-        async with connection.cursor().copy(self._schema.statement(_COPY_TO_STAGING)) as copy:
-            await copy.write(b"".join((COPY_HEADER, *rows, COPY_TRAILER)))
-        await connection.execute(self._schema.statement(_UPDATE_LAST))
+        await connection.execute(self._schema.statement(_UPDATE_LAST), as_arrays(list(rows)))
 
     async def _advance_offsets(
         self, connection: Connection, sources: Mapping[str, Source], offsets: Mapping[StreamPartition, int]
@@ -270,3 +477,54 @@ class PostgresTarget:
         columns = [[row[index] for row in rows] for index in range(5)]
         cursor = await connection.execute(self._schema.statement(_ADVANCE_OFFSETS), columns)
         return {StreamPartition(stream, partition): offset for stream, partition, offset in await cursor.fetchall()}
+
+    # --- for an operator's commands
+
+    async def repair(self, action: Callable[[Connection, Schema], Awaitable[object]]) -> None:
+        """Create what is missing, and run one of the functions of the module `repair`."""
+        async with self._database.connection() as connection:
+            await self._prepare_once(connection)
+            if not self._is_current:
+                raise RefusedError("the tables are those of an earlier version", hint=_UPGRADE_HINT)
+            await action(connection, self._schema)
+        self._expects_duplicates = True
+
+    async def retry_rejected(self) -> None:
+        """Move each event that was set aside to the table, in a transaction of its own. `counts` has the outcome."""
+        await self.repair(lambda connection, _: self._retry_all(connection))
+
+    async def _retry_all(self, connection: Connection) -> None:
+        statement = self._schema.statement
+        await self._check_table(connection)
+        async with transaction(connection):
+            ids = await fetch(connection, statement(_LIST_REJECTED))
+        for (event_id,) in ids:
+            self._expects_duplicates = True
+            try:
+                async with transaction(connection):
+                    events = list(map(StoredEvent.of, await fetch(connection, statement(_TAKE_REJECTED), event_id)))
+                    with_json = all([await self._is_jsonb(connection, event) for event in events])
+                    inserted = await self._insert(connection, events, with_json=with_json, is_retry=True)
+            except psycopg.Error as error:
+                reason = reason_of(_about_a_row(error))
+                async with transaction(connection):
+                    await connection.execute(statement(_UPDATE_REASON), [event_id, reason])
+                self.counts.rejected += 1
+            else:
+                self.counts.written += inserted
+                self.counts.duplicates += len(events) - inserted
+
+
+def _about_a_row(error: psycopg.Error) -> psycopg.Error:
+    """Return an error that a row can cause, and raise any other."""
+    if not is_row_error(error):
+        raise error
+    return error
+
+
+def _has_plausible_time(event: Event) -> bool:
+    now_ms, receive_ms = round(time.time() * 1000), event.receive_time_ms or 0
+    is_recent = receive_ms - now_ms in range(-_YEAR_MS, _CURRENT_MS.stop)
+    return event.event_time_ms - now_ms in _CURRENT_MS or (
+        is_recent and event.event_time_ms - receive_ms in _CURRENT_MS
+    )

@@ -1,49 +1,64 @@
 """Tests which offsets the checkpoints of `tidegate.arrivals` allow a bridge to delete, without I/O."""
 
+import json
 from dataclasses import replace
 from random import Random
 
 import pytest
 
-from tidegate_bridge.kafka.arrivals import CHECKPOINTS_PER_RETENTION, SLOTS, Arrivals, Retained
+from tidegate_bridge.kafka.arrivals import (
+    CHECKPOINTS_PER_RETENTION,
+    CLOCK_KEY,
+    SLOTS,
+    STEP_MS_MAX,
+    Arrivals,
+    Moment,
+    Retained,
+)
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 STREAM = Retained(name="events", topic_id="a", retention_ms=100_000, partitions=2)
 
 
-def write(records, time_ms, *readers):
+def at(time_ms):
+    return Moment(time_ms, time_ms)
+
+
+def write(records, time_ms, *readers, monotonic_ms=0):
     for key, value in records.items():
         for reader in readers:
-            reader.learn(Record(0, time_ms, key.encode(), value, ()))
+            reader.learn(Record(0, time_ms, key.encode(), value, ()), monotonic_ms)
 
 
 def noted(ends, time_ms=1_000):
     arrivals = Arrivals()
-    write(arrivals.checkpoint(STREAM, ends, time_ms), time_ms, arrivals)
+    write(arrivals.checkpoint(STREAM, ends, at(time_ms)), time_ms, arrivals)
     return arrivals
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_nothing_is_deleted_early_whatever_the_bridges_clocks_say(seed):
+@pytest.mark.parametrize("wrong_clock", ["cluster", "bridges"])
+def test_nothing_is_deleted_early_while_one_clock_is_right(seed, wrong_clock):
     random, stream = Random(seed), STREAM
     bridges, arrived, keys, deleted = [Arrivals(), Arrivals()], [[], []], set(), 0
-    for now_ms in range(1_000, 600_000, 1_000):
+    for now_ms in range(10**10, 10**10 + 1_500_000, 1_000):
         if random.random() < 0.01:
             stream = replace(stream, retention_ms=random.choice([10_000, 100_000, 300_000]))
         if random.random() < 0.003:  # the topic is deleted and created again
             stream, arrived = replace(stream, topic_id=str(now_ms)), [[], []]
         random.choice(arrived).append(now_ms)
-        believed_ms = now_ms + random.choice([0, 0, 0, 10**9, -(10**9)])
+        wrong_ms = now_ms + random.choice([0] * 100 + [10**9, -(10**9)])
+        now = Moment(wrong_ms, now_ms) if wrong_clock == "cluster" else Moment(now_ms, wrong_ms)
         ends = {index: len(times) for index, times in enumerate(arrived) if random.random() < 0.9}
+        for one in bridges:
+            one.distrust(stream, ends, now)
         # Both bridges decide before either has read what the other wrote.
-        for records in [
-            one.checkpoint(stream, ends, believed_ms) for one in bridges if one.is_due(stream, believed_ms)
-        ]:
+        for records in [one.checkpoint(stream, ends, now) for one in bridges]:
             keys |= records.keys()
             if random.random() < 0.9:
-                write(records, now_ms, *bridges)
-        for partition, offset in random.choice(bridges).expired(stream, now_ms).items():
+                write(records, now.cluster_ms, *bridges)
+        for partition, offset in random.choice(bridges).expired(stream, now).items():
             assert arrived[partition][offset - 1] + stream.retention_ms <= now_ms
             deleted += 1
     assert deleted
@@ -53,32 +68,62 @@ def test_nothing_is_deleted_early_whatever_the_bridges_clocks_say(seed):
 def test_records_are_deleted_within_a_fiftieth_of_the_retention():
     arrivals, interval_ms = Arrivals(), STREAM.retention_ms // CHECKPOINTS_PER_RETENTION
     for now_ms in range(1_000, 400_000, 1_000):  # a record's offset is the second of its arrival
-        if arrivals.is_due(STREAM, now_ms):
-            write(arrivals.checkpoint(STREAM, {0: now_ms // 1_000, 1: 0}, now_ms), now_ms, arrivals)
-        assert arrivals.expired(STREAM, now_ms).get(0, 0) * 1_000 >= now_ms - STREAM.retention_ms - interval_ms
+        write(arrivals.checkpoint(STREAM, {0: now_ms // 1_000, 1: 0}, at(now_ms)), now_ms, arrivals)
+        assert arrivals.expired(STREAM, at(now_ms)).get(0, 0) * 1_000 >= now_ms - STREAM.retention_ms - interval_ms
     assert len(arrivals.keys("events")) <= CHECKPOINTS_PER_RETENTION + 2
 
 
+def test_bridges_pass_the_running_time_on_and_count_it_once():
+    first, second, later = Arrivals(), Arrivals(), Arrivals()
+    for now_ms in range(0, 100_001, 1_000):
+        record = {CLOCK_KEY: (second if now_ms % 2_000 else first).clock_record(now_ms)}
+        write(record, 1, first, second, monotonic_ms=now_ms)
+    assert first.running_ms(100_000) == second.running_ms(100_000) == 100_000
+    write(record, 1, later, monotonic_ms=10**12)
+    write({CLOCK_KEY: b"{}"}, 1, later, monotonic_ms=10**12)  # from a bridge that knows only format 1
+    assert later.running_ms(10**12 + 500) == 100_500
+    assert first.running_ms(10**12) == 100_000 + STEP_MS_MAX
+
+
 def test_an_idle_stream_gets_no_checkpoints():
-    assert Arrivals().checkpoint(STREAM, {0: 0, 1: 0}, 1_000) == {}
-    assert noted({0: 5, 1: 7}).checkpoint(STREAM, {0: 5}, 50_000) == {}
+    assert Arrivals().checkpoint(STREAM, {0: 0, 1: 0}, at(1_000)) == {}
+    assert noted({0: 5, 1: 7}).checkpoint(STREAM, {0: 5}, at(50_000)) == {}
 
 
 def test_checkpoints_of_another_topic_with_that_name_are_void():
     arrivals = noted({0: 5, 1: 7})
-    assert arrivals.expired(STREAM, 101_000) == {0: 5, 1: 7}
-    assert arrivals.expired(STREAM, 100_999) == arrivals.expired(replace(STREAM, topic_id="b"), 101_000) == {}
+    assert arrivals.expired(STREAM, at(101_000)) == {0: 5, 1: 7}
+    assert arrivals.expired(STREAM, at(100_999)) == arrivals.expired(replace(STREAM, topic_id="b"), at(101_000)) == {}
 
 
-def test_a_truncated_partition_voids_the_checkpoints_beyond_its_end():
-    arrivals = noted({0: 5, 1: 7})
-    write(arrivals.checkpoint(STREAM, {0: 5, 1: 3}, 50_000), 50_000, arrivals)
-    assert arrivals.expired(STREAM, 101_000) == {}
-    assert arrivals.expired(STREAM, 150_000) == {0: 5, 1: 3}
+@pytest.mark.parametrize(
+    ("ends", "now"),
+    [({0: 9, 1: 8}, at(60_000)), ({0: 9, 1: 9}, Moment(20_000, 60_000))],
+    ids=["an offset", "the cluster's clock"],
+)
+def test_going_backwards_voids_even_the_checkpoints_that_look_right(ends, now):
+    arrivals, other = noted({0: 5, 1: 7}), noted({0: 5, 1: 7})
+    write(arrivals.checkpoint(STREAM, {0: 9, 1: 9}, at(50_000)), 50_000, arrivals, other)
+    assert not arrivals.distrust(STREAM, {0: 9}, Moment(49_000, 60_000))
+    assert arrivals.distrust(STREAM, ends, now)
+    assert arrivals.expired(STREAM, at(10**9)) == {}, "even if the deletions can't be written"
+    write(arrivals.checkpoint(STREAM, ends, now), now.cluster_ms, other)
+    assert other.expired(STREAM, at(159_999)) == {}
+    assert other.expired(STREAM, at(160_000)) == ends
+
+
+def test_checkpoints_of_format_1_are_replaced_and_its_bridges_get_none():
+    arrivals = Arrivals()
+    write(dict.fromkeys(["events/0", "events/7"], b'{"topic_id":"a","end_offsets":[5,7]}'), 1_000, arrivals)
+    assert arrivals.expired(STREAM, at(10**9)) == {}
+    records = arrivals.checkpoint(STREAM, {0: 5, 1: 7}, at(500_000))
+    assert (json.loads(records["events/0"])["end_offsets"], records["events/7"]) == ([], None)
+    write(records, 500_000, arrivals)
+    assert arrivals.expired(STREAM, at(600_000)) == {0: 5, 1: 7}
 
 
 def test_a_checkpoint_that_the_cluster_did_not_stamp_is_ignored():
-    assert noted({0: 5, 1: 7}, time_ms=0).expired(STREAM, 10**12) == {}
+    assert noted({0: 5, 1: 7}, time_ms=0).expired(STREAM, at(10**12)) == {}
 
 
 @pytest.mark.parametrize(
@@ -87,12 +132,16 @@ def test_a_checkpoint_that_the_cluster_did_not_stamp_is_ignored():
         ("events", b"{}"),
         ("events/64", b"{}"),
         ("events/1", b"["),
-        ("events/1", b'{"end_offsets": [1]}'),
-        *(("events/1", b'{"topic_id": "a", "end_offsets": [%s]}' % end) for end in (b"-1", b"true", b"1e3", b"9" * 30)),
+        ("events/1", b'{"ends": [1], "running_ms": 1}'),
+        ("events/1", b'{"topic_id": "a", "ends": [1], "running_ms": -1}'),
+        *(
+            ("events/1", b'{"topic_id":"a","running_ms":1,"ends":[%s]}' % end)
+            for end in (b"-1", b"true", b"1e3", b"9" * 30)
+        ),
     ],
 )
 def test_an_unreadable_record_deletes_nothing(key, value):
     arrivals = Arrivals()
     with pytest.raises(UplinkMessageError):
         write({key: value}, 1_000, arrivals)
-    assert arrivals.expired(STREAM, 10**12) == {}
+    assert arrivals.expired(STREAM, at(10**12)) == {}

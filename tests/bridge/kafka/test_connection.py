@@ -16,14 +16,15 @@ from kio.schema.metadata.v8.response import MetadataResponse
 from kio.static.primitive import i16, i32Timedelta
 
 from tests.bridge.conftest import Stage, stop
-from tests.bridge.waiting import eventually
 from tests.support.ports import free_port
+from tests.support.waiting import until
 from tidegate_bridge.errors import CoreRefused, CoreTooOld, CoreUnreachable
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.connection import ClientOptions
 from tidegate_runtime.kafka_client.conversation import RESPONSE_BYTES_MAX
+from tidegate_runtime.kafka_client.metadata import metadata_request
 from tidegate_wire.kafka.messages import ErrorCode, decode_request_header, encode_response
 
 Answer = Callable[[int, asyncio.StreamWriter], Awaitable[None]]
@@ -86,7 +87,7 @@ async def _connected(address: Address, *, request_timeout_ms: int = 5_000) -> As
 
 
 async def _call(connection: ProducerConnection) -> Any:
-    return await connection.call(api.metadata_request([]))
+    return await connection.call(metadata_request([]))
 
 
 async def _say_nothing(_: int, __: asyncio.StreamWriter) -> None:
@@ -141,7 +142,7 @@ async def test_an_answer_to_no_request_ends_the_connection() -> None:
 
     async with _peer(answer) as address, _connected(address) as connection:
         assert (await _call(connection)).topics == ()
-        await eventually(lambda: connection.closed, "the connection is closed")
+        await until(lambda: connection.closed, "the connection is closed")
 
 
 async def test_answers_are_read_however_the_network_cuts_them() -> None:

@@ -35,7 +35,9 @@ class Leader:
         if request.__api_key__ == LIST_OFFSETS:
             answer = SimpleNamespace(error_code=self.error, offset=end)
         else:
-            answer = SimpleNamespace(error_code=ErrorCode.none, high_watermark=end, records=builder.build() * end)
+            answer = SimpleNamespace(
+                error_code=ErrorCode.none, high_watermark=end, log_start_offset=0, records=builder.build() * end
+            )
         topics = [SimpleNamespace(partitions=[answer])]
         return SimpleNamespace(error_code=ErrorCode.none, topics=topics, responses=topics)
 

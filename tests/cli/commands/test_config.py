@@ -11,11 +11,12 @@ from typing import Any
 import pytest
 
 from tests.cli.commands.tidegate import tidegate
-from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.component_spec import Component
-from tidegate_cli.commands.components import COMPONENTS
-from tidegate_cli.configuration.facts import config_template, plain
-from tidegate_cli.configuration.loading import load_settings
+from tidegate_admin.components import COMPONENTS, Component
+from tidegate_admin.settings.facts import plain
+from tidegate_admin.settings.loading import load_settings
+from tidegate_admin.settings.models import settings_model
+from tidegate_admin.settings.template import config_template
+from tidegate_edge.stream_settings import StreamSettings
 
 EDGE = 'id = "plant-7"\nuplink = "mqtt://127.0.0.1:1884"\n\nlinger_ms = 20\n'
 
@@ -59,8 +60,15 @@ def test_the_file_loads_with_everything_uncommented_and_names_every_setting(
     text = uncommented(template(component))
     load(component, text, tmp_path)
     exclusive = {"broker"} if component.name == "bridge" else set()
-    without_example = {line.split()[-3] for line in text.splitlines() if line.startswith("# Unset by default: ")}
+    top = text.split("\n[[")[0]
+    without_example = {line.split()[-3] for line in top.splitlines() if line.startswith("# Unset by default: ")}
     assert set(tomllib.loads(text)) | without_example | exclusive == set(settings_model(component).model_fields)
+
+
+def test_the_file_of_an_edge_shows_every_setting_of_a_stream() -> None:
+    component = next(component for component in COMPONENTS if component.name == "edge")
+    (stream,) = tomllib.loads(uncommented(template(component)))["streams"]
+    assert set(stream) == set(StreamSettings.model_fields)
 
 
 def test_a_bridge_takes_the_broker_that_its_file_shows_instead_of_listen(tmp_path: Path) -> None:

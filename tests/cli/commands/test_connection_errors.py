@@ -22,18 +22,18 @@ import structlog
 import typer
 from structlog.testing import capture_logs
 
-from tests.bridge.waiting import eventually
 from tests.support.certificates import Authority, tls_options
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
+from tests.support.waiting import until
 from tidegate import Consumer, Gateway, Table
 from tidegate.errors import TidegateError
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.machine.doctor.machine import needed_packages
+from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_bridge import service as bridge
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_cli import commands
-from tidegate_cli.commands.tls_options import LoginOptions
-from tidegate_cli.doctor.machine import needed_packages
-from tidegate_cli.sites import SiteOffice
 from tidegate_runtime.tls.certificates import REVOKED_FILE
 
 pytestmark = pytest.mark.slow
@@ -95,8 +95,8 @@ def cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("cluster")
     ca, other = Authority(folder / "pki"), Authority(folder / "other")
     admin, revoked = ca.identity("admin", role="admin"), ca.identity("gone", role="admin")
-    office = SiteOffice(ca.directory)
-    office.open(join="127.0.0.1:1", uplink="mqtts://127.0.0.1:1")
+    registry = SiteRegistry(ca.directory)
+    registry.open(join="127.0.0.1:1", uplink="mqtts://127.0.0.1:1")
     (folder / "core").mkdir()
     files = {"password": "wet", "mistyped": "dry", "ledger.jsonl": "", "fleet.toml": "[all]"}
     for name, text in (files | {f"core/{REVOKED_FILE}": json.dumps({"gone": int(time.time()) + 1})}).items():
@@ -180,7 +180,7 @@ async def bridge_warning(core, login_settings):
     with capture_logs() as logs:
         running = asyncio.create_task(bridge.run(BridgeSettings(listen="127.0.0.1:0", core=[core], **login_settings)))
         try:
-            await eventually(warnings, "the bridge warns", 60)
+            await until(warnings, "the bridge warns", 60)
         finally:
             running.cancel()
             await asyncio.gather(running, return_exceptions=True)

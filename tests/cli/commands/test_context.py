@@ -6,7 +6,6 @@ import shutil
 import stat
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -19,14 +18,10 @@ from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
 from tests.support.markdown import how_to, programs_of
 from tests.support.processes import TidegatePart
-from tidegate_cli import contexts
-from tidegate_cli.contexts import Context, ContextFile
-from tidegate_cli.dev.data_dir import DataDir
-from tidegate_cli.dev.discovery import announced
-from tidegate_cli.dev.options import USUAL, default_data_dir
-from tidegate_cli.dev.state import DevState
-from tidegate_cli.local import topology
-from tidegate_cli.local.processes import identify, own_identity
+from tidegate_admin.contexts import store as contexts
+from tidegate_admin.contexts.running_dev import RunningCore, announced, default_data_dir
+from tidegate_admin.contexts.store import Context, ContextFile
+from tidegate_devtools.local import topology
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError
 
@@ -71,9 +66,15 @@ def refused(*words, typed=""):
     return result.stderr
 
 
-def start_dev(directory, supervisor=None, port=19_092):
+def running_dev(directory, port=19_092):
     directory.mkdir(parents=True, exist_ok=True)
-    DataDir(directory).save(DevState(ports=replace(USUAL, kafka=(port,)), supervisor=supervisor or own_identity()))
+    return announced(directory, RunningCore(f"127.0.0.1:{port}", {}))
+
+
+@pytest.fixture
+def dev():
+    with running_dev(default_data_dir()):
+        yield
 
 
 def test_contexts_are_added_listed_chosen_and_removed():
@@ -124,8 +125,7 @@ def test_any_text_is_read_back(text):
     assert contexts.find() == context
 
 
-def test_the_order_in_which_a_context_is_chosen(monkeypatch):
-    start_dev(default_data_dir())
+def test_the_order_in_which_a_context_is_chosen(dev, monkeypatch):
     assert contexts.find().name == "dev"
     for file, name in [(ContextFile.of_machine(), "machine"), (ContextFile.of_user(), "own")]:
         file.save(Context(name=name, core="127.0.0.1:1"), use=True)
@@ -136,8 +136,13 @@ def test_the_order_in_which_a_context_is_chosen(monkeypatch):
 
 
 def test_a_dead_dev_is_not_found_and_no_other_cluster_takes_its_place(prod):
-    with subprocess.Popen([sys.executable, "-IS", "-c", "input()"], stdin=subprocess.PIPE) as process:
-        start_dev(default_data_dir(), identify(process.pid))
+    default_data_dir().mkdir(parents=True)
+    program = (
+        "from tidegate_admin.contexts.running_dev import *\n"
+        "with announced(default_data_dir(), RunningCore('127.0.0.1:1', {})): input('running\\n')"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout.readline() == b"running\n"
         ok("context", "use", "dev")
         process.kill()
     result = in_process("cluster", "health")
@@ -147,8 +152,7 @@ def test_a_dead_dev_is_not_found_and_no_other_cluster_takes_its_place(prod):
 
 
 def test_a_dev_in_another_directory_is_found_while_it_runs(tmp_path, monkeypatch):
-    start_dev(tmp_path / "other", port=7)
-    with announced(tmp_path / "other"):
+    with running_dev(tmp_path / "other", port=7):
         assert contexts.find().core == "127.0.0.1:7"
         with monkeypatch.context() as patch:
             patch.setenv("TIDEGATE_DEV_DATA_DIR", str(tmp_path / "third"))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tidegate_admin.machine.doctor.checks import checks, make_plan
+from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, Verdict
+from tidegate_admin.machine.doctor.start import judge_accounts
 from tidegate_broker.password_file import PasswordHash
-from tidegate_cli.doctor.checks import checks, make_plan
-from tidegate_cli.doctor.findings import EXIT_SETTINGS, Verdict
-from tidegate_cli.doctor.start import judge_accounts
 
 
 def test_files_that_do_files_that_others_read_and_files_with_mistakes(tmp_path: Path) -> None:

@@ -10,9 +10,9 @@ from tests.cli.commands.tidegate import tidegate
 from tests.faults.test_cluster_backup import produce
 from tests.support.cluster import Cluster
 from tidegate import Consumer
-from tidegate_cli.doctor.core import judge_core, measure_core
-from tidegate_cli.doctor.findings import Verdict
-from tidegate_cli.doctor.ports import PortState, judge_port
+from tidegate_admin.machine.doctor.core import judge_core, measure_core
+from tidegate_admin.machine.doctor.findings import Verdict
+from tidegate_admin.machine.doctor.ports import PortState, judge_port
 from tidegate_runtime.address import Address
 from tidegate_wire.uplink.event import LOSS_STREAM
 

@@ -10,7 +10,7 @@ from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, Tide
 
 
 def exit_code_of(error: BaseException, *, debug: bool = False) -> int:
-    with pytest.raises(typer.Exit) as raised, failures_reported(debug=debug):
+    with pytest.raises(typer.Exit) as raised, failures_reported(is_debug=lambda: debug):
         raise error
     return int(raised.value.exit_code)
 
@@ -38,9 +38,9 @@ def test_an_error_out_of_task_groups_is_said_like_any_other(capsys: pytest.Captu
 
 
 def test_a_bug_of_ours_keeps_its_traceback_also_beside_an_error_of_the_world() -> None:
-    with pytest.raises(ZeroDivisionError), failures_reported(debug=False):
+    with pytest.raises(ZeroDivisionError), failures_reported(is_debug=lambda: False):
         raise ZeroDivisionError
-    with pytest.raises(BaseExceptionGroup), failures_reported(debug=False):
+    with pytest.raises(BaseExceptionGroup), failures_reported(is_debug=lambda: False):
         raise BaseExceptionGroup("both", [UnreachableError("gone"), ZeroDivisionError()])
 
 

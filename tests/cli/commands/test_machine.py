@@ -8,18 +8,17 @@ import sys
 
 import pytest
 
-from tests.cli.commands.tidegate import tidegate
+from tests.cli.commands.tidegate import in_process, tidegate
 from tests.observability.scrape import get
 from tests.support.certificates import Authority, tls_options
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, wait_until
-from tidegate_cli.doctor.running import Running, judge_card, judge_running
-from tidegate_cli.installation import Installation
-from tidegate_cli.sites import SiteOffice
+from tidegate_admin.contexts.store import visible
+from tidegate_admin.machine.doctor.running import Running, judge_card, judge_running
+from tidegate_admin.machine.installation import Installation
 from tidegate_core.settings import CoreSettings
-from tidegate_runtime.tls.identity import read_certificate
-from tidegate_wire.errors import ConfigError
+from tidegate_wire.errors import RefusedError
 
 
 def edge_words(directory):
@@ -65,11 +64,11 @@ def test_a_setting_of_several_lines_is_replaced_whole(tmp_path):
     installation.config.parent.mkdir(parents=True)
     installation.config.write_text('voters = [\n  "1@a:1", # old\n]\nnode_id = 1\ndata_dir = "/d" # mine\n')
     text = installation.settings_with({"voters": "2@127.0.0.1:9092", "node_id": "2"}, {})
-    assert text == 'voters = "2@127.0.0.1:9092"\nnode_id = "2"\ndata_dir = "/d" # mine\n'
+    assert text == 'voters = "2@127.0.0.1:9092"\nnode_id = 2\ndata_dir = "/d" # mine\n'
 
 
 def test_rules_and_dashboard_are_written_but_not_over_ones_own(tmp_path):
-    assert len(tidegate("monitoring", str(tmp_path)).stdout.splitlines()) == 3
+    assert len(tidegate("monitoring", str(tmp_path)).stdout.splitlines()) == 4
     assert "TidegateEdgeOffline" in (tmp_path / "alerts.yml").read_text()
     assert tidegate("monitoring", str(tmp_path)).returncode == 2
 
@@ -127,23 +126,52 @@ def test_what_only_a_running_edge_knows_is_told():
         assert card.verdict.value == verdict
 
 
-def test_a_list_of_devices_is_read_as_a_spreadsheet_saves_it_and_whole_or_not_at_all(tmp_path):
-    office, file = SiteOffice(Authority(tmp_path / "pki").directory), tmp_path / "devices.csv"
-    office.open(join="127.0.0.1:1", uplink="mqtts://127.0.0.1:1")
-    office.token("plant-7", hosts=[], hours=1)
-    text = "Geräte, 2026\r\n\r\nRoom;Device ID;SITE\r\n1;boiler;Plant-7\r\n;;\r\n2; 007 ;PLANT-7\r\n"
-    file.write_bytes(f"{text}3;fan;plant-9\r\n4;../fan;plant-7".encode("cp1252"))
-    with pytest.raises(ConfigError, match=r"(?s):7: 'plant-9' is not a known site.*:8: '../fan' can't be"):
-        office.issue_devices(file, days=1, renew=False)
-    file.write_bytes(f"{text}Total;2;".encode("utf-16"))
-    issued = office.issue_devices(file, days=1, renew=False)
-    assert {read_certificate(path).full_name for path in issued if issued[path]} == {"plant-7/boiler", "plant-7/007"}
-    assert not any(office.issue_devices(file, days=1, renew=False).values())
-    with pytest.raises(ConfigError, match="has no record of plnat-7"):
-        office.revoke("plnat-7", remove=False, force=False)
-
-
 def test_import_prints_settings_and_names_what_it_leaves_out(tmp_path):
     (tmp_path / "mosquitto.conf").write_text("listener 1999 127.0.0.1\nallow_anonymous true\nwhatever 3\n")
     done = tidegate("edge", "import", "mosquitto.conf", cwd=tmp_path)
     assert (done.returncode, "127.0.0.1:1999" in done.stdout, "whatever" in done.stderr) == (0, True, True)
+
+
+@pytest.mark.parametrize("command", ["edge", "server"])
+def test_a_token_can_come_from_a_file_or_from_stdin(tmp_path, monkeypatch, command):
+    received = []
+
+    def refuse(*arguments):
+        received.extend(one for one in arguments if isinstance(one, str))
+        raise RefusedError("enough")
+
+    monkeypatch.setattr("tidegate_admin.machine.edge.join_site", refuse)
+    monkeypatch.setattr("tidegate_admin.machine.server.token.ServerToken.parse", refuse)
+    (file := tmp_path / "token").write_bytes(f"sudo tidegate {command} join abc.def\r\n".encode("utf-16"))
+    join = (command, "join", "--root", str(tmp_path))
+    assert in_process(*join, "--token-file", str(file)).exit_code == in_process(*join, "-", typed="abc.def\n").exit_code
+    assert received == ["abc.def", "abc.def"]
+    assert "stdin has 2 lines" in in_process(*join, "-", typed="a\nb\n").stderr
+    assert in_process(*join).exit_code == in_process(*join, "a", "--token-file", str(file)).exit_code == 2
+
+
+@pytest.mark.slow
+def test_the_journal_gets_the_priority_of_each_line(tmp_path):
+    with (tmp_path / "journal").open("w+") as journal:
+        status = os.fstat(journal.fileno())
+        environment = os.environ | {"JOURNAL_STREAM": f"{status.st_dev}:{status.st_ino}"}
+        program = """if True:
+            import logging, structlog
+            from tidegate_cli.commands.failures import say
+            from tidegate_runtime.observability.logs import LogSettings, configure_logs
+            configure_logs(LogSettings(log_level="debug"))
+            log = structlog.get_logger()
+            log.debug("a"), log.info("b"), log.warning("c"), log.exception("d"), logging.critical("e")
+            say("error: f"), say("g")"""
+        subprocess.run([sys.executable, "-c", program], env=environment, stderr=journal, check=True)
+        journal.seek(0)
+        assert [line[:3] for line in journal] == ["<7>", "<6>", "<4>", "<3>", "<2>", "<3>", "<6>"]
+    elsewhere = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, check=True)
+    assert b"<" not in elsewhere.stderr
+
+
+def test_contexts_can_be_looked_up_without_a_home_folder(monkeypatch):
+    for name in ("HOME", "XDG_STATE_HOME", "XDG_CONFIG_HOME", "TIDEGATE_DEV_DATA_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
+    assert visible().contexts == {}

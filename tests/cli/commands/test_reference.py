@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 import typer.main
 
+from tidegate_admin.components import COMPONENTS
+from tidegate_admin.settings.loading import flag_for
+from tidegate_admin.settings.models import settings_model
 from tidegate_cli.commands import make_app
-from tidegate_cli.commands.component_command import settings_model
-from tidegate_cli.commands.components import COMPONENTS
 from tidegate_cli.commands.reference import commands, write_pages
-from tidegate_cli.configuration.loading import flag_for
 
 DOCS = Path(__file__).parents[3] / "docs" / "reference"
 _SHELL = frozenset({"|", ">", "<"})

@@ -5,16 +5,12 @@ import pty
 import subprocess
 import sys
 import time
-from dataclasses import replace
 
 import pytest
 
 from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
 from tests.cli.commands.tidegate import in_process
 from tests.support.machine_disk import is_machine_disk_nearly_full
-from tidegate_cli.status_report import attention
-from tidegate_tui.feed.state import FeedState
-from tidegate_tui.model import Alert, Health
 from tidegate_wire.uplink.status_report import StatusReport
 
 pytestmark = pytest.mark.slow
@@ -58,13 +54,6 @@ def test_a_terminal_is_asked_before_a_stream_is_deleted(core, answer, code):
 def test_bad_input_is_refused_in_words(core, words):
     result = in_process(*words, "--core", core.address)
     assert (result.exit_code, result.stderr[:7]) == (2, "error: ")
-
-
-def test_status_has_one_line_for_the_lagging_replicas_of_all_streams():
-    kinds = [("node:2", "unreachable"), ("stream:a", "behind"), ("stream:b", "behind"), ("node:1", "disk")]
-    alerts = tuple(Alert(health=Health.WARNING, text=kind, subject=name, kind=kind, since_ms=0) for name, kind in kinds)
-    snapshot = replace(FeedState("", 0).snapshot(0, 0), alerts=alerts)
-    assert [one.text[:11] for one in attention(snapshot)] == ["unreachable", "2 streams h", "disk"]
 
 
 def test_status_fits_one_screen_and_names_what_needs_attention(core):

@@ -11,7 +11,7 @@ import pytest
 from tests.cli.commands.tidegate import tidegate, without_progress
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
-from tidegate_wire.ledger import LedgerEntry
+from tidegate_sim.ledger import LedgerEntry
 
 
 def write_ledger(path: Path, acknowledged: Iterable[tuple[str, int]]) -> Path:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -281,10 +281,3 @@ async def turns(count: int = 20) -> None:
     """Let everything run that can without waiting for a disk."""
     for _ in range(count):
         await asyncio.sleep(0)
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    """Return when that is so."""
-    async with asyncio.timeout(DEADLINE_S):
-        while not holds():  # noqa: ASYNC110  # what it waits for has no event
-            await asyncio.sleep(0.001)

@@ -10,8 +10,9 @@ from uuid import UUID
 import pytest
 
 from tests.core.groups.driver import join_request
-from tests.core.groups.replicas import DAY_MS, NOW_MS, TOPIC_T, Cluster, cluster_of, turns, until
+from tests.core.groups.replicas import DAY_MS, NOW_MS, TOPIC_T, Cluster, cluster_of, turns
 from tests.core.log.support import opened
+from tests.support.waiting import until
 from tidegate_core.cluster.groups.group import GroupState
 from tidegate_core.cluster.groups.messages import LeavingMember
 from tidegate_core.cluster.groups.records import CommittedOffset, OffsetKey, encode_offset, encode_offset_key

@@ -6,7 +6,7 @@ Every message goes through the codec. A process that dies takes its answers with
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from random import Random
 from typing import Self
 from uuid import UUID
@@ -222,9 +222,3 @@ class PeersOf:
 
 def _through_codec(message: PeerMessage) -> PeerMessage:
     return decode(memoryview(b"".join(encode(message))))
-
-
-async def eventually(condition: Callable[[], bool], within_s: float = 60.0) -> None:
-    async with asyncio.timeout(within_s):
-        while not condition():  # noqa: ASYNC110  # what it looks at are disks and tasks, which set no event
-            await asyncio.sleep(0.01)

@@ -11,8 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.core.replication.founding import VOTERS, Disk, Net, eventually
+from tests.core.replication.founding import VOTERS, Disk, Net
 from tests.core.replication.virtual_time import in_virtual_time
+from tests.support.waiting import until
 from tidegate_core.cluster.replication.bootstrap import ALIVE_S
 from tidegate_core.errors import DataDirError
 from tidegate_wire.errors import ConfigError
@@ -96,7 +97,7 @@ async def test_the_lowest_crashes_at_its_founding_and_the_others_wait_for_it(mom
         net.disk(1).crash_at_founding = moment
         for node in VOTERS:
             net.start(node)
-        await eventually(lambda: net.processes[1].is_dead)
+        await until(lambda: net.processes[1].is_dead)
         own = net.disks[1].cluster_id
         assert (own is not None) == (moment == "after")
         await asyncio.sleep(30)
@@ -129,7 +130,7 @@ async def test_a_node_that_was_wiped_between_its_answer_and_the_founding_is_a_re
         net.disk(1).crash_at_founding = "after"
         for node in VOTERS:
             net.start(node)
-        await eventually(lambda: net.processes[1].is_dead)
+        await until(lambda: net.processes[1].is_dead)
         await net.crash(2)
         net.wipe(2)
         net.start(2)
@@ -270,7 +271,7 @@ async def test_a_node_that_is_no_voter_does_not_join_what_a_single_voter_can_los
         net.disk(1).crash_at_founding = "after"
         for node in (*VOTERS, 4):
             net.start(node)
-        await eventually(lambda: net.processes[1].is_dead)
+        await until(lambda: net.processes[1].is_dead)
         net.cut = {(node, 1) for node in (2, 3)} | {(1, node) for node in (2, 3)}
         net.start(1)
         await asyncio.sleep(30)
@@ -298,17 +299,17 @@ async def test_a_node_id_that_a_running_node_has_is_refused() -> None:
 @virtual
 async def test_of_two_new_nodes_with_one_id_the_one_at_its_address_stays(is_first: bool) -> None:
     async with Net() as net:
-        twin = Disk(1, net.new_id())
+        duplicate = Disk(1, net.new_id())
         if is_first:
-            impostor = net.start(1, disk=twin)
+            impostor = net.start(1, disk=duplicate)
         for node in VOTERS:
             net.start(node)
         if not is_first:
-            impostor = net.start(1, disk=twin)
+            impostor = net.start(1, disk=duplicate)
         await net.all_found(*VOTERS)
         with pytest.raises(ConfigError, match="node id 1 is taken: node id 1 is taken by the node at this address"):
             await impostor.task
-        assert twin.cluster_id is None
+        assert duplicate.cluster_id is None
 
 
 @pytest.mark.slow
@@ -317,12 +318,12 @@ async def test_of_two_new_nodes_with_one_id_the_one_at_its_address_stays(is_firs
 async def test_two_new_nodes_with_one_id_found_no_two_clusters_although_neither_reaches_its_address(seed: int) -> None:
     async with Net(seed) as net:
         net.cut.add((1, 1))
-        twin = Disk(1, net.new_id())
+        duplicate = Disk(1, net.new_id())
         for node in VOTERS:
             net.start(node)
-        impostor = net.start(1, disk=twin)
+        impostor = net.start(1, disk=duplicate)
         await asyncio.sleep(60)
-        assert len(net.cluster_ids() | ({twin.cluster_id} - {None})) <= 1
+        assert len(net.cluster_ids() | ({duplicate.cluster_id} - {None})) <= 1
         ended = [task for task in (impostor.task, net.processes[1].task) if task.done() and not task.cancelled()]
         assert any(isinstance(task.exception(), ConfigError) for task in ended)
 

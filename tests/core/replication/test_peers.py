@@ -26,6 +26,7 @@ from tests.core.replication.wires import (
     read_request,
     serving,
 )
+from tests.support.waiting import until
 from tidegate_core.cluster.replication.transport.codec import encode
 from tidegate_core.cluster.replication.transport.messages import (
     PEER_API,
@@ -85,12 +86,6 @@ async def pair(directory: Path, answer: Answer, **served: Any) -> AsyncIterator[
     """Node 1's network, and node 2."""
     async with serving(directory, answer, **served) as node, asking((2, node.address)) as network:
         yield network, node
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(LONG_S):
-        while not condition():  # noqa: ASYNC110  # what it looks at sets no event
-            await asyncio.sleep(0.002)
 
 
 # Questions and answers.

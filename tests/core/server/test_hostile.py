@@ -8,7 +8,7 @@ import random
 import resource
 import socket
 import struct
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -26,6 +26,7 @@ from tests.core.server.harness import (
     seconds,
     values_of,
 )
+from tests.support.waiting import until
 from tidegate_core.front import context
 from tidegate_core.protocol import translate
 from tidegate_core.protocol.versions import VERSIONS, Api
@@ -274,13 +275,6 @@ async def test_an_idle_client_is_closed_and_one_that_waits_for_records_is_not(tm
         assert (await waiting.receive(sent)).error_code is ErrorCode.none
 
 
-async def eventually(condition: Callable[[], bool]) -> None:
-    deadline = asyncio.get_running_loop().time() + REPLY_TIMEOUT_S
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline
-        await asyncio.sleep(0.01)
-
-
 def peers_of(address: Address) -> int:
     """How many connections the node has, as the kernel counts them."""
     at_port = f":{address.port:04X}"
@@ -315,7 +309,7 @@ async def test_a_client_that_does_not_take_its_answers_is_held_back_and_closed(t
                 assert (await client.fetch("t", 7)).error_code is ErrorCode.none
             # 5 clients asked for 20 answers of 7 MiB each; each holds one.
             assert resident_bytes() - before < 200 * MIB
-            await eventually(lambda: peers_of(address) == 1)
+            await until(lambda: peers_of(address) == 1)
         finally:
             for sock in slow:
                 sock.close()
@@ -423,5 +417,5 @@ async def test_a_client_that_goes_away_while_it_waits_leaves_nothing_behind(tmp_
             for _ in range(3):
                 client.send(Api.PRODUCE, 9, **produce_fields("t", batch_of(b"a")))
             await client.writer.drain()
-        await eventually(lambda: not any(task.get_name() == "kafka 127.0.0.1" for task in asyncio.all_tasks()))
+        await until(lambda: not any(task.get_name() == "kafka 127.0.0.1" for task in asyncio.all_tasks()))
         assert await is_serving(address)

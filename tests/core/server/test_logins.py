@@ -15,7 +15,8 @@ from tests.core.server.test_access import REQUESTS, tls_settings
 from tests.support.certificates import Authority
 from tidegate import Consumer
 from tidegate.errors import RefusedError
-from tidegate.kafka_admin import KafkaAdmin, Place, RequestRefused
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.access import add_acls, list_users, remove_user, set_password
 from tidegate.kafka_settings import login_settings
 from tidegate_core.cluster.metadata.image import MetadataImage, listeners_registered, node_unregistered, user_changed
@@ -108,7 +109,7 @@ async def test_clients_log_in_and_are_held_to_their_acls(core, office, mechanism
     assert await stored(core) == [b"librdkafka", b"aiokafka"]
     async with admin_at(office, login) as admin:
         with pytest.raises(RequestRefused, match="to read the stream events"):
-            await admin.fetch_batches(Place("events", 0), 0, 1000)
+            await admin.fetch_batches(StreamPartition("events", 0), 0, 1000)
     for wrong in (replace(login, password="other"), replace(login, username="nobody")):
         with pytest.raises(LoginRefused, match="wrong name or password"):
             await cluster_at(office, wrong)

@@ -14,9 +14,10 @@ from textual.pilot import Pilot
 from tests.tui.pictures import CORE, healthy_picture, lost_core_picture, now_ms, outage_picture
 from tests.tui.tail.scripted import HOSTILE, STREAM, ScriptedFeed, event, readings, trace_of
 from tidegate.event import Event
+from tidegate_admin.state.feed import TailFrom
+from tidegate_admin.state.model import LossView, Snapshot
 from tidegate_tui.app import MonitorApp
 from tidegate_tui.events.tail_state import EVENTS_MAX
-from tidegate_tui.model import LossView, Snapshot, TailFrom
 from tidegate_tui.screens.tail import TailScreen
 from tidegate_tui.widgets.tail import EventList
 

@@ -14,12 +14,13 @@ from tests.tui.pictures import NOW_MS, healthy_picture, outage_picture, stream
 from tests.tui.tail.scripted import HOSTILE, event, trace_of
 from tidegate.damage import Damage
 from tidegate.event import Event
+from tidegate_admin.state.feed import TailFrom, Trace, TraceStep
+from tidegate_admin.state.model import Freshness, Health, IntegrityRow, LossView, Source
 from tidegate_tui import symbols
 from tidegate_tui.events.event_text import columns_for, event_lines, header_line, row_line
 from tidegate_tui.events.tail_state import COLUMNS, Row, export_rows
 from tidegate_tui.events.timeline import CLOCK_WENT_BACK, CLOCKS_DIFFER, clock_spans, stations, timeline_lines
 from tidegate_tui.export import event_command, tail_command
-from tidegate_tui.model import Freshness, Health, IntegrityRow, LossView, Source, TailFrom, Trace, TraceStep
 from tidegate_tui.screens.integrity import verdict
 from tidegate_tui.screens.tail import proposed_stream
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, plain

@@ -17,7 +17,7 @@ from tidegate_wire.uplink.messages import (
     UplinkMessageError,
     Welcome,
 )
-from tidegate_wire.uplink.status_report import PRESENCE_BYTES_MAX, DeviceStatus, StatusReport, StreamStatus
+from tidegate_wire.uplink.status_report import STATUS_REPORT_BYTES_MAX, DeviceStatus, StatusReport, StreamStatus
 
 int64 = st.integers(-(2**63), 2**63 - 1)
 int31 = st.integers(0, 2**31 - 1)
@@ -52,7 +52,7 @@ acks = st.builds(
     offset=st.none() | int64,
     error=st.none() | st.builds(AckError, code=text, reason=text, retriable=st.booleans()),
 )
-presences = st.builds(
+status_reports = st.builds(
     StatusReport,
     edge=text,
     online=st.booleans(),
@@ -96,7 +96,7 @@ def test_an_ack_is_read_back_as_written(message: Ack) -> None:
     assert Ack.decode(message.encode()) == message
 
 
-@given(presences)
+@given(status_reports)
 def test_a_presence_is_read_back_as_written(message: StatusReport) -> None:
     assert StatusReport.decode(message.encode()) == message
 
@@ -143,7 +143,7 @@ def test_a_presence_that_would_be_too_large_names_fewer_devices() -> None:
         for number in range(200)
     )
     payload = StatusReport(edge="oslo-3", online=True, devices_known=200, devices=devices).encode()
-    assert len(payload) <= PRESENCE_BYTES_MAX
+    assert len(payload) <= STATUS_REPORT_BYTES_MAX
     read = StatusReport.decode(payload)
     assert read.devices_known == 200
     assert 0 < len(read.devices) < 200

@@ -7,8 +7,9 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from tidegate.event import Event
+from tidegate.values import WHOLE_PAYLOAD
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import WHOLE_PAYLOAD, measurements_first, payload_fields, value_text
+from tidegate_tui.events.fields import measurements_first, payload_fields, shown, value_text
 from tidegate_tui.events.payload import one_line
 from tidegate_tui.events.timeline import time_of_day
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, safe_text
@@ -71,11 +72,11 @@ def _payload_line(event: Event, chars_max: int) -> Line:
     if (message := sparkplug.message_of(event)) is not None:
         return (Piece(safe_text(message.summary(), chars_max)),)
     fields = payload_fields(event)
-    if not fields or WHOLE_PAYLOAD in fields:
+    if not fields or (WHOLE_PAYLOAD in fields and WHOLE_PAYLOAD.encode() not in event.payload):
         return one_line(event.payload, chars_max)
     pieces: list[Piece] = []
     for path, value in measurements_first(fields).items():
-        name, text = f"{' ' if pieces else ''}{safe_text(path, 60)}=", value_text(value)
+        name, text = f"{' ' if pieces else ''}{safe_text(path, 60)}=", value_text(shown(value))
         pieces += Piece(name, TextRole.MUTED), Piece(text)
         chars_max -= len(name) + len(text)
         if chars_max <= 0:

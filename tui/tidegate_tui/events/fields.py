@@ -1,4 +1,4 @@
-"""Turns payloads into fields that are named by their path, such as `temperature`, `a.b` or `list.0`."""
+"""Chooses and formats the values of an event that the monitor shows, and finds fields in JSON by their path."""
 
 from __future__ import annotations
 
@@ -6,24 +6,23 @@ import json
 from typing import Any, Final, TypeAlias
 
 from tidegate.event import Event
+from tidegate.values import Value, values_of
 from tidegate_tui.events import sparkplug
 from tidegate_tui.text import safe_text
 
 PARSED_BYTES_MAX: Final = 64 * 1024
 """A larger payload has no fields here: reading it for each event would hold up the screen."""
 PATHS_MAX: Final = 200
+METRICS_MAX: Final = 50_000
 TEXT_CHARS_MAX: Final = 80
 """The longest text that is shown as a value."""
-WHOLE_PAYLOAD: Final = "."
-"""The path of a payload that is a single value."""
-_LEVELS_MAX: Final = 8
 _METADATA: Final = frozenset(
     {"boot", "device", "device_id", "deviceId", "id", "last_seen", "quantity", "seq", "sequence", "time", "Time",
      "time_ms", "timestamp", "ts", "unit"}
 )  # fmt: skip
 """Top-level fields that describe a message and not a measurement."""
 
-Value: TypeAlias = str | int | float | bool | None
+Scalar: TypeAlias = str | int | float | bool | None
 
 
 class _Missing:
@@ -41,7 +40,7 @@ def parsed(payload: bytes) -> Any:
     if not payload or len(payload) > PARSED_BYTES_MAX:
         return MISSING
     try:
-        return json.loads(payload)
+        return json.loads(payload.rstrip(b"\0"))
     except (ValueError, RecursionError):
         return MISSING
 
@@ -75,22 +74,24 @@ def number(value: Any) -> float | None:
 
 
 def payload_fields(event: Event) -> dict[str, Value]:
-    """Return the fields of an event's payload by path, in the order of the payload.
+    """Return the newest value of each name in an event, without Sparkplug's historical values and its controls.
 
-    The sensor list, the plots and Tail's rows all get their fields here. A payload that is a single JSON value or a
-    short text has one field, `WHOLE_PAYLOAD`. A binary payload has none.
+    The sensor list, the plots and Tail's rows all get their fields here.
     """
-    if (message := sparkplug.message_of(event)) is not None:
-        return _metric_fields(sparkplug.readings(message))
-    value = parsed(event.payload)
-    if value is MISSING:
-        text = _short_text(event.payload)
-        return {WHOLE_PAYLOAD: text} if text else {}
-    if not isinstance(value, (dict, list)):
-        return {WHOLE_PAYLOAD: value}
+    is_sparkplug = event.sparkplug_context is not None
+    if len(event.payload) > (sparkplug.DECODED_BYTES_MAX if is_sparkplug else PARSED_BYTES_MAX):
+        return {}
     fields: dict[str, Value] = {}
-    _flatten(value, "", 1, fields)
+    for value in values_of(event, values_max=METRICS_MAX if is_sparkplug else PATHS_MAX):
+        is_reading = not is_sparkplug or sparkplug.is_reading(value)
+        if is_reading and value.time_ms >= fields.get(value.name, value).time_ms:
+            fields[value.name] = value
     return fields
+
+
+def shown(value: Value) -> Scalar:
+    """Return what the device sent, or the quality if that is not good."""
+    return value.raw if value.quality == "good" else "stale" if value.quality == "stale" else f"{value.quality} quality"
 
 
 def measurements(fields: dict[str, Value]) -> dict[str, Value]:
@@ -103,38 +104,10 @@ def measurements_first(fields: dict[str, Value]) -> dict[str, Value]:
     return measurements(fields) | fields
 
 
-def value_text(value: Value) -> str:
+def value_text(value: Scalar) -> str:
     """Format a value briefly. The result is safe to draw."""
     if isinstance(value, str):
         return safe_text(value, TEXT_CHARS_MAX)
     if isinstance(value, float):
         return f"{value:.8g}"
     return safe_text(json.dumps(value), TEXT_CHARS_MAX)
-
-
-def _metric_fields(readings: dict[str, Any]) -> dict[str, Value]:
-    """Every scalar metric is a field. The items of arrays and data sets follow, as far as there is room."""
-    fields = {name: value for name, value in readings.items() if not isinstance(value, list)}
-    _flatten({name: value for name, value in readings.items() if isinstance(value, list)}, "", 1, fields)
-    return {name: value.hex() if isinstance(value, bytes) else value for name, value in fields.items()}
-
-
-def _flatten(container: dict[str, Any] | list[Any], prefix: str, level: int, fields: dict[str, Value]) -> None:
-    for name, inner in container.items() if isinstance(container, dict) else enumerate(container):
-        if len(fields) >= PATHS_MAX:
-            return
-        path = f"{prefix}{name}"
-        if not isinstance(inner, (dict, list)):
-            fields[path] = inner
-        elif level < _LEVELS_MAX:
-            _flatten(inner, f"{path}.", level + 1, fields)
-
-
-def _short_text(payload: bytes) -> str:
-    if len(payload) > TEXT_CHARS_MAX:
-        return ""
-    try:
-        text = payload.decode().strip()
-    except UnicodeDecodeError:
-        return ""
-    return text if text.isprintable() else ""

@@ -27,8 +27,9 @@ from typing import Any, Final
 import re2  # type: ignore[import-untyped] # google-re2 ships no types
 
 from tidegate.event import Event
+from tidegate.values import WHOLE_PAYLOAD
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import MISSING, field, parsed, split_path
+from tidegate_tui.events.fields import MISSING, field, parsed, payload_fields, split_path
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.topics import check_topic_filter
@@ -242,8 +243,8 @@ class _Parser:
         return self._position >= len(self._text)
 
     def _error(self, message: str, position: int | None = None, hint: str = EXAMPLES) -> FilterError:
-        place = self._position if position is None else position
-        return FilterError(message, text=self._text, position=place, hint=hint)
+        column = self._position if position is None else position
+        return FilterError(message, text=self._text, position=column, hint=hint)
 
 
 # Matching events against a filter.
@@ -298,10 +299,12 @@ class EventFilter:
         if self._field_tests:
             message = sparkplug.message_of(event)  # decoding costs most, so it comes last and happens once
             value = parsed(event.payload) if message is None else message.values
-            if value is MISSING:
+            named = payload_fields(event) if value is MISSING or isinstance(value, list) else {}  # CBOR and SenML
+            if value is MISSING and not named.keys() - {WHOLE_PAYLOAD}:
                 return False
             for path, holds in self._field_tests:
-                if not holds(field(value, path)):
+                found = named.get(".".join(path))
+                if not holds(field(value, path) if found is None else found.raw):
                     return False
         return True
 
@@ -336,17 +339,17 @@ def topic_matches(pattern: list[str], topic: str) -> bool:
 
 def _contains(text: str) -> _Test:
     """Search the site, the device, the topic and the payload, ignoring case."""
-    wanted = text.lower()
-    wanted_bytes = wanted.encode()
-    is_ascii = wanted.isascii()
+    requested = text.lower()
+    wanted_bytes = requested.encode()
+    is_ascii = requested.isascii()
 
     def test(event: Event) -> bool:
-        if wanted in event.device.lower() or wanted in event.topic.lower() or wanted in event.edge.lower():
+        if requested in event.device.lower() or requested in event.topic.lower() or requested in event.edge.lower():
             return True
         payload = event.payload[:SEARCHED_BYTES_MAX]
         if is_ascii:
             return wanted_bytes in payload.lower()
-        return wanted in payload.decode(errors="replace").lower()
+        return requested in payload.decode(errors="replace").lower()
 
     return test
 
@@ -376,34 +379,34 @@ def _compiled(pattern: str, text: str, position: int) -> Any:
 
 def _compare_name(term: Comparison, text: str) -> _Test:
     get = _NAMES[term.name]
-    wanted = term.value.text
+    requested = term.value.text
     if term.operator is Operator.MATCHES:
-        pattern = _compiled(wanted, text, term.value.position)
+        pattern = _compiled(requested, text, term.value.position)
         return lambda event: pattern.search(get(event)) is not None
     _only_equality(term, text)
-    if wanted.endswith("*") and not term.value.quoted:
-        start = wanted[:-1]
+    if requested.endswith("*") and not term.value.quoted:
+        start = requested[:-1]
         if term.operator is Operator.NOT_EQUAL:
             return lambda event: not get(event).startswith(start)
         return lambda event: get(event).startswith(start)
     if term.operator is Operator.NOT_EQUAL:
-        return lambda event: get(event) != wanted
-    return lambda event: get(event) == wanted
+        return lambda event: get(event) != requested
+    return lambda event: get(event) == requested
 
 
 def _compare_topic(term: Comparison, text: str) -> _Test:
-    wanted = term.value.text
+    requested = term.value.text
     if term.operator is Operator.MATCHES:
-        pattern = _compiled(wanted, text, term.value.position)
+        pattern = _compiled(requested, text, term.value.position)
         return lambda event: pattern.search(event.topic) is not None
     _only_equality(term, text)
     try:
-        check_topic_filter(wanted)
+        check_topic_filter(requested)
     except MqttError as error:
         raise FilterError(
             str(error), text=text, position=term.value.position, hint="for example plant/+/temp or plant/#"
         ) from error
-    levels = wanted.split("/")
+    levels = requested.split("/")
     if term.operator is Operator.NOT_EQUAL:
         return lambda event: not topic_matches(levels, event.topic)
     return lambda event: topic_matches(levels, event.topic)
@@ -412,7 +415,7 @@ def _compare_topic(term: Comparison, text: str) -> _Test:
 def _compare_number(term: Comparison, text: str) -> _Test:
     get = _NUMBERS[term.name]
     try:
-        wanted = int(term.value.text)
+        requested = int(term.value.text)
     except ValueError as error:
         raise FilterError(
             f"{term.name} is a whole number",
@@ -425,17 +428,17 @@ def _compare_number(term: Comparison, text: str) -> _Test:
             f"~ is for text; {term.name} is a number",
             text=text,
             position=term.position,
-            hint=f"for example {term.name} = {wanted}",
+            hint=f"for example {term.name} = {requested}",
         )
     if term.operator is Operator.EQUAL:
-        return lambda event: get(event) == wanted
+        return lambda event: get(event) == requested
     if term.operator is Operator.NOT_EQUAL:
-        return lambda event: get(event) != wanted
+        return lambda event: get(event) != requested
     compare = _ORDERS[term.operator]
 
     def test(event: Event) -> bool:
         found = get(event)
-        return found is not None and compare(found, wanted)
+        return found is not None and compare(found, requested)
 
     return test
 
@@ -444,29 +447,29 @@ def _compare_field(term: Comparison, text: str) -> Callable[[Any], bool]:
     if term.operator is Operator.MATCHES:
         pattern = _compiled(term.value.text, text, term.value.position)
         return lambda found: isinstance(found, str) and pattern.search(found) is not None
-    wanted = _literal(term.value)
+    requested = _literal(term.value)
     if term.operator is Operator.EQUAL:
-        return lambda found: _same(found, wanted)
+        return lambda found: _same(found, requested)
     if term.operator is Operator.NOT_EQUAL:
-        return lambda found: found is not MISSING and not _same(found, wanted)
+        return lambda found: found is not MISSING and not _same(found, requested)
     compare = _ORDERS[term.operator]
-    if isinstance(wanted, str):
-        return lambda found: isinstance(found, str) and compare(found, wanted)
-    if wanted is None or isinstance(wanted, bool):
+    if isinstance(requested, str):
+        return lambda found: isinstance(found, str) and compare(found, requested)
+    if requested is None or isinstance(requested, bool):
         raise FilterError(
             f"{term.operator} is for numbers and text",
             text=text,
             position=term.position,
             hint=f"{term.name} = {term.value.text}",
         )
-    return lambda found: isinstance(found, (int, float)) and not isinstance(found, bool) and compare(found, wanted)
+    return lambda found: isinstance(found, (int, float)) and not isinstance(found, bool) and compare(found, requested)
 
 
-def _same(found: Any, wanted: Any) -> bool:
+def _same(found: Any, requested: Any) -> bool:
     """Equal and of one kind: true is not 1."""
-    if isinstance(found, bool) or isinstance(wanted, bool):
-        return found is wanted
-    return bool(found == wanted)
+    if isinstance(found, bool) or isinstance(requested, bool):
+        return found is requested
+    return bool(found == requested)
 
 
 def _literal(value: Value) -> Any:

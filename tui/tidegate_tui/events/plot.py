@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from itertools import groupby, pairwise
 from typing import Final
 
-from tidegate_tui import units
+from tidegate_admin import units
 from tidegate_tui.events.series import Point
 from tidegate_tui.text import Line, Piece, TextRole
 

@@ -13,8 +13,9 @@ from typing import Final, NamedTuple
 
 from tidegate.event import Event
 from tidegate.latest import Arrival, original_of
+from tidegate.values import WHOLE_PAYLOAD, Value
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import TEXT_CHARS_MAX, WHOLE_PAYLOAD, Value, measurements, number, payload_fields
+from tidegate_tui.events.fields import TEXT_CHARS_MAX, Scalar, measurements, payload_fields, shown
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 
 SENSORS_MAX: Final = 50_000
@@ -23,8 +24,6 @@ HISTORY_VALUES: Final = 24
 """The values that a sparkline shows."""
 NAME_CHARS_MAX: Final = 1_024
 """The limit on a sensor's site, device, topic and field together. It keeps the memory of a sensor bounded."""
-
-_UNNAMED_FIELDS: Final = (WHOLE_PAYLOAD, "value")
 
 
 class SensorKey(NamedTuple):
@@ -38,10 +37,10 @@ class SensorKey(NamedTuple):
     @property
     def field_label(self) -> str:
         """The field, after the part of the topic that follows the device's name: `kitchen/temperature`."""
-        levels = self.topic.split("/") if self.topic else []
-        if self.device in levels:
-            levels = levels[levels.index(self.device) + 1 :]
-        if self.field not in _UNNAMED_FIELDS:
+        _, has_name, rest = f"/{self.topic}/".partition(f"/{self.device}/")
+        rest = rest[:-1] if has_name else self.topic
+        levels = [rest] if rest else []
+        if self.field != WHOLE_PAYLOAD:
             levels.append(self.field)
         return "/".join(levels) or "value"
 
@@ -56,7 +55,7 @@ class Sensor(NamedTuple):
 
     key: SensorKey
     stream: str
-    value: Value
+    value: Scalar
     unit: str
     time_ms: int
     history: tuple[float, ...]
@@ -96,10 +95,8 @@ class SensorIndex:
 
     def _add(self, event: Event, fields: dict[str, Value]) -> None:
         edge, device, topic, arrival = event.edge, event.device, sparkplug.sensor_topic(event), Arrival.of(event)
-        message = sparkplug.message_of(event)
-        units = {"value": fields.get("unit")} if message is None else sparkplug.units(message)
         field_chars_max = NAME_CHARS_MAX - len(edge) - len(device) - len(topic)
-        for path, value in (measurements(fields) if message is None else fields).items():
+        for path, value in (measurements(fields) if event.sparkplug_context is None else fields).items():
             if len(path) > field_chars_max:
                 self.is_incomplete = True
                 continue
@@ -109,12 +106,10 @@ class SensorIndex:
                 continue
             self._sensors.pop(key, None)
             history = () if before is None else before.history
-            if (plotted := number(value)) is not None:
-                history = (*history[1 - HISTORY_VALUES :], plotted)
-            unit = units.get(path)
-            kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
-            unit_text = unit[:TEXT_CHARS_MAX] if isinstance(unit, str) else ""
-            self._sensors[key] = Sensor(key, event.stream, kept, unit_text, arrival.time_ms, history, arrival)
+            if value.number is not None:
+                history = (*history[1 - HISTORY_VALUES :], value.number)
+            kept = text[:TEXT_CHARS_MAX] if isinstance(text := shown(value), str) else text
+            self._sensors[key] = Sensor(key, event.stream, kept, value.unit or "", arrival.time_ms, history, arrival)
         while len(self._sensors) > self._sensors_max:
             self._sensors.popitem(last=False)
             self.is_incomplete = True

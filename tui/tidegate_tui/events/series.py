@@ -8,7 +8,7 @@ from typing import Final
 
 from tidegate.event import Event
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import number, payload_fields
+from tidegate_tui.events.fields import payload_fields
 from tidegate_tui.events.sensors import SensorKey, reading_time_ms
 
 SLOTS_MAX: Final = 600
@@ -71,39 +71,40 @@ class SensorSeries:
         key = self.key
         if event.device != key.device or event.edge != key.edge or sparkplug.sensor_topic(event) != key.topic:
             return None
-        return number(payload_fields(event).get(key.field))
+        value = payload_fields(event).get(key.field)
+        return None if value is None else value.number
 
     def add_value(self, time_ms: int, value: float) -> None:
         """Take a value in."""
-        place = time_ms // self._widths_ms[0]
-        if self._newest is not None and place <= self._newest - SLOTS_MAX:
+        index = time_ms // self._widths_ms[0]
+        if self._newest is not None and index <= self._newest - SLOTS_MAX:
             self.too_old += 1
             return
         self.values += 1
-        slot = self._slots.get(place)
+        slot = self._slots.get(index)
         if slot is not None:
             slot.lowest = min(slot.lowest, value)
             slot.highest = max(slot.highest, value)
             slot.last = value
             return
-        self._slots[place] = Slot(value, value, value)
-        self._newest = place if self._newest is None else max(self._newest, place)
-        self._oldest = place if self._oldest is None else min(self._oldest, place)
+        self._slots[index] = Slot(value, value, value)
+        self._newest = index if self._newest is None else max(self._newest, index)
+        self._oldest = index if self._oldest is None else min(self._oldest, index)
         self._fit()
 
     def points(self) -> list[Point]:
         """What was measured, oldest first."""
         width_ms = self._widths_ms[0]
         return [
-            Point(time_ms=place * width_ms, lowest=slot.lowest, highest=slot.highest, last=slot.last)
-            for place, slot in sorted(self._kept())
+            Point(time_ms=index * width_ms, lowest=slot.lowest, highest=slot.highest, last=slot.last)
+            for index, slot in sorted(self._kept())
         ]
 
     def _kept(self) -> list[tuple[int, Slot]]:
         if self._newest is None:
             return []
         beyond = self._newest - SLOTS_MAX
-        return [(place, slot) for place, slot in self._slots.items() if place > beyond]
+        return [(index, slot) for index, slot in self._slots.items() if index > beyond]
 
     def _fit(self) -> None:
         """Widen the slots while that helps, and then drop the oldest, many at a time."""
@@ -118,10 +119,10 @@ class SensorSeries:
     def _widen(self) -> None:
         factor = self._widths_ms[1] // self._widths_ms[0]
         merged: dict[int, Slot] = {}
-        for place, slot in sorted(self._slots.items()):
-            into = merged.get(place // factor)
+        for index, slot in sorted(self._slots.items()):
+            into = merged.get(index // factor)
             if into is None:
-                merged[place // factor] = slot
+                merged[index // factor] = slot
             else:
                 into.lowest = min(into.lowest, slot.lowest)
                 into.highest = max(into.highest, slot.highest)

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import json
-from typing import Any, Final
+import re
+from typing import Final
 
 from tidegate.errors import PayloadError
 from tidegate.event import Event
-from tidegate_wire.sparkplug.message import BD_SEQ, Message
+from tidegate.values import Value
+from tidegate_wire.sparkplug.message import Message, is_bd_seq
 from tidegate_wire.sparkplug.topics import PREFIX, parse_topic
 
 DECODED_BYTES_MAX: Final = 512 * 1024
 """A larger payload is shown as bytes, because decoding it would hold up the screen."""
-STALE: Final = "stale"
-"""The value of a sensor whose node or device is offline."""
 
-_CONTROLS: Final = ("Node Control/", "Device Control/")
+_CONTROL: Final = re.compile("(?:[^/]*/)?(?:Node|Device) Control/")
 
 
 def message_of(event: Event) -> Message | None:
@@ -34,25 +34,10 @@ def sensor_topic(event: Event) -> str:
     return event.topic if topic is None else f"{PREFIX}{topic.group}/{topic.node}"
 
 
-def readings(message: Message) -> dict[str, Any]:
-    """Return the current values that a message reports, as `DEVICE/METRIC`. A command reports none."""
-    by_device: dict[str, dict[str, Any]] = {}
-    if message.stale is not None:
-        by_device = {device: dict.fromkeys(names, STALE) for device, names in message.stale.items()}
-    elif message.type.endswith(("BIRTH", "DATA")):
-        by_device = {message.device: message.values}
-    return {
-        f"{device}/{name}" if device else name: value
-        for device, values in by_device.items()
-        for name, value in values.items()
-        if name != BD_SEQ and not name.startswith(_CONTROLS)
-    }
-
-
-def units(message: Message) -> dict[str, str]:
-    """Return the units of the metrics that have one, under the names that `readings` uses."""
-    prefix = f"{message.device}/" if message.device else ""
-    return {prefix + metric.label: metric.unit for metric in message.metrics if metric.unit}
+def is_reading(value: Value) -> bool:
+    """Whether a value of a Sparkplug message is current, and is not part of the protocol."""
+    is_historical = value.metric is not None and value.metric.is_historical
+    return not is_historical and not is_bd_seq(value.name) and not _CONTROL.match(value.name)
 
 
 def shown_payload(event: Event) -> bytes:

@@ -6,7 +6,7 @@ import base64
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeAlias
 
-from tidegate.event import Event
+from tidegate.event import Event, metadata_bytes
 from tidegate_tui.events.difference import LastPayloads
 from tidegate_tui.events.filter import EventFilter
 from tidegate_tui.events.series import SensorSeries
@@ -21,6 +21,7 @@ ROW_BYTES: Final = 1_000
 """What an event costs beside its payloads: the object, its headers, its strings (measured: 600 to 900)."""
 _HEADERS_COUNTED: Final = 5
 """The number of headers that `ROW_BYTES` covers: Tidegate's own and one more. Further ones are counted separately."""
+_HEADER_BYTES: Final = 100
 
 
 class Row(NamedTuple):
@@ -36,10 +37,7 @@ class Row(NamedTuple):
     def held_bytes(self) -> int:
         """About what it costs to keep."""
         held = ROW_BYTES + len(self.event.payload) + (0 if self.before is None else len(self.before))
-        headers = self.event.headers
-        if len(headers) > _HEADERS_COUNTED:
-            held += sum(len(key) + len(value or b"") + 100 for key, value in headers)
-        return held
+        return held + metadata_bytes(self.event) + _HEADER_BYTES * max(len(self.event.headers) - _HEADERS_COUNTED, 0)
 
 
 class EventBuffer:
@@ -147,7 +145,7 @@ class TailState:
         """Add events that have arrived."""
         number = self.seen
         exchange = self._last.exchange
-        rows = [Row(number + place, event, exchange(event)) for place, event in enumerate(events, 1)]
+        rows = [Row(number + index, event, exchange(event)) for index, event in enumerate(events, 1)]
         self.seen += len(rows)
         self._recent.extend(rows)
         if self.filter:
@@ -162,12 +160,12 @@ class TailState:
             for row in rows:
                 add(row.event)
 
-    def set_filter(self, wanted: EventFilter) -> None:
+    def set_filter(self, requested: EventFilter) -> None:
         """Apply a filter, first to the newest events and then to those that arrive."""
-        self.filter = wanted
+        self.filter = requested
         self._matched.clear()
-        if wanted:
-            found = [row for row in self._recent.copy() if wanted.matches(row.event)]
+        if requested:
+            found = [row for row in self._recent.copy() if requested.matches(row.event)]
             self._matched.extend(found)
             self.matching = len(found)
         else:

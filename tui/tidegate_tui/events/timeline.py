@@ -6,8 +6,9 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
-from tidegate_tui import units
-from tidegate_tui.model import Health, Trace, TraceStep
+from tidegate_admin import units
+from tidegate_admin.state.feed import Trace, TraceStep
+from tidegate_admin.state.model import Health
 from tidegate_tui.symbols import Symbols
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, safe_text
 
@@ -120,8 +121,8 @@ def timeline_lines(trace: Trace | None, refusal: str, symbols: Symbols, *, width
     ending = _summary(trace)
     roomy = 2 * len(found) + len(ending) + len(lines) <= height
     hop_width = min(_HOP_WIDTH_MAX, max((len(station.step.hop) for station in found), default=0))
-    for place, station in enumerate(found):
-        if place and roomy:
+    for index, station in enumerate(found):
+        if index and roomy:
             lines.append(_between(station, symbols))
         lines.append(cut_line(_station(station, symbols, hop_width, roomy=roomy), width, symbols.ellipsis))
     return [*lines, (), *ending]

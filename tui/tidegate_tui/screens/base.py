@@ -22,13 +22,13 @@ from textual.events import Resize, ScreenResume
 from textual.screen import Screen
 from textual.widgets import Static
 
+from tidegate_admin.state.model import LinkState, Snapshot, Source
+from tidegate_admin.units import number_of
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ExportDialog, HelpDialog
 from tidegate_tui.export import Export
-from tidegate_tui.model import LinkState, Snapshot, Source
 from tidegate_tui.navigation import SCREENS, open_screen
 from tidegate_tui.text import safe_text
-from tidegate_tui.units import number_of
 from tidegate_tui.widgets.bars import FreshnessLine, KeyBar, MonitorHeader, link_banner
 from tidegate_tui.widgets.rows import Column, Row
 from tidegate_tui.widgets.table import LiveTable, TablePane, row_text, table_export

@@ -8,9 +8,9 @@ from typing import ClassVar, Final, NamedTuple
 from textual.binding import BindingType
 from textual.content import Content
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import CommandView, Health, Snapshot, Source
 from tidegate_tui.dialogs import HelpDialog
-from tidegate_tui.model import CommandView, Health, Snapshot, Source
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.screens.changes import SEND_COMMAND, ask_to_command
 from tidegate_tui.symbols import Symbols, Tone, health_tone
@@ -59,9 +59,9 @@ class CommandsScreen(TableScreen):
         return [
             Row(
                 " ".join(command.key),
-                LazyCells(_RowData(place, command, snapshot.now_ms, self.context.symbols), _CELLS),
+                LazyCells(_RowData(number, command, snapshot.now_ms, self.context.symbols), _CELLS),
             )
-            for place, command in enumerate(snapshot.commands, 1)
+            for number, command in enumerate(snapshot.commands, 1)
         ]
 
     def about(self, snapshot: Snapshot) -> Content:
@@ -90,7 +90,7 @@ class CommandsScreen(TableScreen):
 
 
 class _RowData(NamedTuple):
-    place: int
+    number: int
     command: CommandView
     now_ms: int
     symbols: Symbols
@@ -120,7 +120,7 @@ def _text(text: str, tone: Tone = Tone.PLAIN) -> Cell:
 
 
 _CELLS: Final[tuple[Callable[[_RowData], Cell], ...]] = (
-    lambda seen: Cell(str(seen.place), seen.place, Tone.MUTED),
+    lambda seen: Cell(str(seen.number), seen.number, Tone.MUTED),
     lambda seen: _text(seen.command.edge, Tone.STRONG),
     lambda seen: _text(seen.command.device) if seen.command.device else Cell("the edge", "", Tone.MUTED),
     _state,

@@ -11,10 +11,10 @@ from textual.containers import Horizontal
 from textual.content import Content
 from textual.widgets import Static
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import WEAR_KNOWN_AFTER_MS, DeviceView, EdgeView, Health, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import device_command, edge_command
-from tidegate_tui.model import WEAR_KNOWN_AFTER_MS, DeviceView, EdgeView, Health, Snapshot, Source
 from tidegate_tui.screens.base import DetailScreen
 from tidegate_tui.screens.changes import SEND_COMMAND, ask_to_command
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style

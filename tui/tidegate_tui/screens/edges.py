@@ -7,9 +7,10 @@ from typing import ClassVar, Final, NamedTuple
 
 from textual.content import Content
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import WEAR_KNOWN_AFTER_MS, EdgeView, Health, Snapshot, Source
+from tidegate_admin.state.upgrades import upgrade_progress
 from tidegate_tui.export import edge_command
-from tidegate_tui.model import WEAR_KNOWN_AFTER_MS, EdgeView, Health, Snapshot, Source
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.screens.edge_detail import EdgeDetailScreen
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
@@ -87,6 +88,7 @@ class EdgesScreen(TableScreen):
         return Content.assemble(
             (f"{symbols.healths[health]} {online}", tone_style(health_tone(health))) if snapshot.edges else "",
             f"  {units.number_of(backlog, 'events')} buffered" if backlog else "",
+            f"  upgrade to {safe_text(progress, 120)}" if (progress := upgrade_progress(snapshot.edges)) else "",
         )
 
     def on_live_table_opened(self, message: LiveTable.Opened) -> None:

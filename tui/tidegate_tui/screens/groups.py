@@ -10,10 +10,10 @@ from textual.containers import Horizontal
 from textual.content import Content
 from textual.widgets import Static
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import GroupPartitionView, GroupView, Health, MemberView, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import group_command
-from tidegate_tui.model import GroupPartitionView, GroupView, Health, MemberView, Snapshot, Source
 from tidegate_tui.screens.base import DetailScreen, TableScreen
 from tidegate_tui.screens.changes import ask_to_reset
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style

@@ -11,11 +11,11 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate.damage import Damage
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import SEVERITY, Freshness, Health, IntegrityRow, LossView, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.filter import quoted
 from tidegate_tui.export import Export, losses_command
-from tidegate_tui.model import SEVERITY, Freshness, Health, IntegrityRow, LossView, Snapshot, Source
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
@@ -45,7 +45,7 @@ def verdict(
     rows: Sequence[IntegrityRow], losses: Sequence[LossView], *, stale: bool, damage: Sequence[Damage] = ()
 ) -> Verdict:
     """Sum up the table. With `stale` figures, the verdict is never good."""
-    if harmful := [str(place) for place in damage if place.is_loss]:
+    if harmful := [str(damaged) for damaged in damage if damaged.is_loss]:
         text = "Records were lost to disk damage in the core. See docs/how-to/damage.md"
         return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
     if not rows:
@@ -251,7 +251,7 @@ class IntegrityScreen(MonitorScreen):
         now_ms = max(snapshot.now_ms, self.context.now_ms())
         heard = [snapshot.freshness.get(source, Freshness()) for source in (Source.EDGES, Source.AUDIT)]
         stale = any(freshness.is_stale(now_ms) for freshness in heard)
-        damage = [place for node in snapshot.nodes for place in node.damage]
+        damage = [damaged for node in snapshot.nodes for damaged in node.damage]
         found = verdict(snapshot.integrity, snapshot.losses, stale=stale, damage=damage)
         sign = self.context.symbols.healths[found.health]
         said = Content.assemble(

@@ -11,9 +11,10 @@ from textual.containers import Horizontal, Vertical
 from textual.content import Content
 from textual.widgets import Static
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.causes import NEEDED
+from tidegate_admin.state.model import SEVERITY, Alert, EdgeView, Health, LinkState, Snapshot, Source
 from tidegate_tui.export import Export, edge_list_command
-from tidegate_tui.model import SEVERITY, Alert, EdgeView, Health, LinkState, Snapshot, Source
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.symbols import Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
@@ -28,6 +29,8 @@ _COLUMNS: Final = (
     Column(name="what", title="Alert", width=56, grows=1),
     Column(name="since_ms", title="For", width=11, right=True, rank=1),
 )
+
+_ALERT_LENGTH_MAX: Final = 600
 
 _SCREEN_OF_STATION: Final = {
     "devices": "edges",
@@ -109,11 +112,14 @@ class OverviewScreen(MonitorScreen):
         self._show_whole_alert()
 
     def _show_whole_alert(self) -> None:
-        """The selected alert below the table, where it does not fit in its line and is not the headline."""
+        """Show the selected alert's command below the table, after its text if that is not shown whole elsewhere."""
         alert = self._selected_alert()
-        text = "" if alert is None or alert is self.shown.alerts[0] else safe_text(alert.text)
+        text = ""
+        if alert is not None:
+            fits = cell_len(alert.text) <= self.query_one("#alerts", TablePane).table.width_of("what")
+            text = safe_text(alert.hint if fits or alert is self.shown.alerts[0] else alert.line, _ALERT_LENGTH_MAX)
         line = self.query_one("#alert-text", Static)
-        line.display = cell_len(text) > self.query_one("#alerts", TablePane).table.width_of("what")
+        line.display = bool(text)
         if line.display:
             line.update(Content(text))
 
@@ -183,6 +189,9 @@ def _all_is_well(snapshot: Snapshot, listed: Sequence[EdgeView]) -> str:
         return "This cluster has no tidegate.* streams, so no edges are shown."
     if not snapshot.edges:
         return "No edge has reported yet."
-    if any(edge.quiet for edge in listed):
+    unread = (
+        snapshot.freshness.get(source) for source in NEEDED if NEEDED[source] not in snapshot.link.missing_streams
+    )
+    if any(edge.quiet for edge in listed) or any(one and one.is_stale(snapshot.now_ms) for one in unread):
         return "No alerts so far. Waiting for fresh status reports."
     return "All is well: every edge is online, and there are no alerts."

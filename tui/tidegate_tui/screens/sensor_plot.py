@@ -13,7 +13,8 @@ from textual.events import Resize
 from textual.widgets import Static
 
 from tidegate.event import Event
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceDialog
 from tidegate_tui.events.fields import value_text
@@ -21,7 +22,6 @@ from tidegate_tui.events.plot import LINE_ROLES, plot_lines
 from tidegate_tui.events.sensors import Sensor
 from tidegate_tui.events.series import Point, RangeSeries
 from tidegate_tui.export import Export
-from tidegate_tui.model import Snapshot, Source
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.screens.reading import read_in_turns
 from tidegate_tui.symbols import Tone, tone_style
@@ -150,7 +150,7 @@ class SensorPlotScreen(MonitorScreen):
         legend = [
             cut_line(self._legend(line), width, self.context.symbols.ellipsis) for line in range(len(self._points))
         ]
-        view.show([*legend, *plot], keep_place=True)
+        view.show([*legend, *plot], keep_scroll=True)
         self.query_one("#plot-title", Static).update(self._title(), layout=False)
 
     def _legend(self, line: int) -> Line:

@@ -10,13 +10,13 @@ from textual.binding import Binding, BindingType
 from textual.content import Content
 from textual.timer import Timer
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import Freshness, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.fields import number, value_text
 from tidegate_tui.events.plot import LINE_ROLES
 from tidegate_tui.events.sensors import Sensor, SensorIndex, SensorKey
 from tidegate_tui.export import device_command
-from tidegate_tui.model import Freshness, Snapshot, Source
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.screens.reading import UNSEEN_S_MAX, read_in_turns
 from tidegate_tui.screens.sensor_plot import SensorPlotScreen

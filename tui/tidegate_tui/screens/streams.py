@@ -9,10 +9,10 @@ from textual.binding import Binding, BindingType
 from textual.content import Content
 from textual.widgets import Static
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import Health, PartitionView, Snapshot, Source, StreamView
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import partition_command, stream_command
-from tidegate_tui.model import Health, PartitionView, Snapshot, Source, StreamView
 from tidegate_tui.screens.base import DetailScreen, TableScreen
 from tidegate_tui.screens.changes import ask_to_move_leader
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style

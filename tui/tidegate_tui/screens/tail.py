@@ -13,17 +13,18 @@ from textual.timer import Timer
 from textual.widgets import Static
 from textual.worker import Worker
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.feed import TailFrom
+from tidegate_admin.state.model import Freshness, Health, LinkState, Snapshot, Source, StreamView
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceDialog
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import WHOLE_PAYLOAD, measurements_first, number, payload_fields, value_text
+from tidegate_tui.events.fields import measurements_first, payload_fields, value_text
 from tidegate_tui.events.filter import FilterError
 from tidegate_tui.events.sensors import SensorKey
 from tidegate_tui.events.series import SensorSeries
 from tidegate_tui.events.tail_state import COLUMNS, TailState, export_rows
 from tidegate_tui.export import Export, event_command, tail_command
-from tidegate_tui.model import Freshness, Health, LinkState, Snapshot, Source, StreamView, TailFrom
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.screens.reading import UNSEEN_S_MAX, read_in_turns
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
@@ -158,8 +159,8 @@ class TailScreen(MonitorScreen):
     def follow(self, stream: str, start: TailFrom) -> None:
         """Forget what is kept and follow a stream."""
         self._end()
-        wanted, self.state = self.state.filter, TailState()
-        self.state.set_filter(wanted)
+        requested, self.state = self.state.filter, TailState()
+        self.state.set_filter(requested)
         self.stream = stream
         if self.frozen:
             self.action_freeze()
@@ -297,7 +298,7 @@ class TailScreen(MonitorScreen):
 
     def on_filter_line_changed(self, message: FilterLine.Changed) -> None:
         """Apply the new filter, also to the buffered events."""
-        self.state.set_filter(message.wanted)
+        self.state.set_filter(message.requested)
         events = self.query_one(EventList)
         if self.frozen:
             events.hold(self.state.held, None)
@@ -347,11 +348,11 @@ class TailScreen(MonitorScreen):
         if not options:
             self.notify("No stream is known yet.", severity="warning", markup=False)
             return
-        followed = next((place for place, stream in enumerate(streams) if stream.name == self.stream), 0)
+        followed = next((index for index, stream in enumerate(streams) if stream.name == self.stream), 0)
         hint = "Each stream is shown with its rate and its number of events."
-        place = await self.app.push_screen_wait(ChoiceDialog("Stream to follow", options, hint, first=followed))
-        if place is not None:
-            self.follow(streams[place].name, TailFrom.LATEST)
+        index = await self.app.push_screen_wait(ChoiceDialog("Stream to follow", options, hint, first=followed))
+        if index is not None:
+            self.follow(streams[index].name, TailFrom.LATEST)
 
     @work
     async def action_plot(self) -> None:
@@ -361,16 +362,16 @@ class TailScreen(MonitorScreen):
             return
         row = self.query_one(EventList).selected
         fields = {} if row is None else measurements_first(payload_fields(row.event))
-        paths = [path for path, value in fields.items() if number(value) is not None]
+        paths = [path for path, value in fields.items() if value.number is not None]
         if row is None or not paths:
             self.refuse("The selected event has no numeric field to plot.")
             return
         event = row.event
-        options = [_plot_option(path, value_text(fields[path])) for path in paths]
+        options = [_plot_option(path, value_text(fields[path].raw)) for path in paths]
         hint = "To plot several sensors over a time range, use Sensors (key 0)."
-        place = await self.app.push_screen_wait(ChoiceDialog("Field to plot", options, hint))
-        if place is not None:
-            self._plot(SensorSeries(SensorKey(event.edge, event.device, sparkplug.sensor_topic(event), paths[place])))
+        index = await self.app.push_screen_wait(ChoiceDialog("Field to plot", options, hint))
+        if index is not None:
+            self._plot(SensorSeries(SensorKey(event.edge, event.device, sparkplug.sensor_topic(event), paths[index])))
 
     def _plot(self, series: SensorSeries | None) -> None:
         self.state.plot(series)
@@ -433,8 +434,7 @@ def stream_option(stream: StreamView, *, selected: bool) -> Content:
 
 
 def _plot_option(path: str, value: str) -> Content:
-    name = "the whole payload" if path == WHOLE_PAYLOAD else safe_text(path, 28)
-    return Content.assemble((fitted(name, 28) + "  ", "bold"), (value, tone_style(Tone.MUTED)))
+    return Content.assemble((fitted(safe_text(path, 28), 28) + "  ", "bold"), (value, tone_style(Tone.MUTED)))
 
 
 # The status line of a tail: its stream, whether it follows, and the counts of events seen, matched, kept and dropped.

@@ -13,10 +13,11 @@ from textual.widgets import Static
 from textual.worker import Worker
 
 from tidegate.event import Event
+from tidegate_admin.state.feed import Trace
+from tidegate_admin.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.timeline import outstanding, stations, timeline_lines
 from tidegate_tui.export import Export, event_command
-from tidegate_tui.model import Snapshot, Source, Trace
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.symbols import Tone, tone_style
 from tidegate_tui.text import plain, safe_text
@@ -159,7 +160,7 @@ class TraceScreen(MonitorScreen):
         view = self.query_one(LinesView)
         room = max(0, self.size.height - _FRAME_LINES)
         lines = timeline_lines(self.trace, self._refusal, self.context.symbols, width=self.size.width - 3, height=room)
-        view.show(lines, keep_place=True)
+        view.show(lines, keep_scroll=True)
         self.query_one("#trace-event", Static).update(_headline(self.event))
 
 

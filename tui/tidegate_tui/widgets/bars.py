@@ -13,9 +13,9 @@ from textual.screen import Screen
 from textual.widget import Widget
 from textual.widgets import Static
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import Freshness, Health, Link, LinkState, Snapshot, Source
 from tidegate_tui.context import MonitorContext
-from tidegate_tui.model import Freshness, Health, Link, LinkState, Snapshot, Source
 from tidegate_tui.navigation import SCREENS, ScreenEntry
 from tidegate_tui.symbols import health_tone, tone_style
 from tidegate_tui.text import safe_text

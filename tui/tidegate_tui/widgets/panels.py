@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 from textual.content import Content
 from textual.widgets import Static
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import EdgeView, Snapshot, worst_edges
 from tidegate_tui.events.plot import curve
-from tidegate_tui.model import EdgeView, Snapshot, worst_edges
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import fitted, safe_text
 
@@ -125,7 +125,7 @@ class WaitingPanel(Static):
 
     def show(self, snapshot: Snapshot) -> None:
         """Draw the places."""
-        waiting = _places(snapshot)
+        waiting = _backlogs(snapshot)
         if waiting != self._waiting:
             self._waiting = waiting
             self._draw()
@@ -142,38 +142,38 @@ class WaitingPanel(Static):
             self.update(Content.styled("No backlog and no consumer lag.", "$foreground-muted"), layout=False)
             return
         shown = self._waiting[: height if len(self._waiting) <= height else height - 1]
-        most = max(_FULL_BAR_EVENTS_MIN, *(place.events for place in self._waiting))
-        counts = max(len(units.count(place.events)) for place in shown)
-        since = max(len(place.since) for place in shown)
+        most = max(_FULL_BAR_EVENTS_MIN, *(backlog.events for backlog in self._waiting))
+        counts = max(len(units.count(backlog.events)) for backlog in shown)
+        since = max(len(backlog.since) for backlog in shown)
         room = width - counts - since - 3  # three blanks between
         names = max(1, min(_NAME_WIDTH, room - _BAR_WIDTH_MIN))
         widths = _Widths(names, max(_BAR_WIDTH_MIN, room - names), counts, since)
-        lines = [self._line(place, most, widths) for place in shown]
+        lines = [self._line(backlog, most, widths) for backlog in shown]
         if len(shown) < len(self._waiting):
             rest = self._waiting[len(shown) :]
-            events = units.number_of(sum(place.events for place in rest), "events")
+            events = units.number_of(sum(backlog.events for backlog in rest), "events")
             lines.append(
                 Content.styled(f"and {events} in {units.number_of(len(rest), 'more places')}", "$foreground-muted")
             )
         self.update(Content("\n").join(lines), layout=False)
 
-    def _line(self, place: Waiting, most: int, widths: _Widths) -> Content:
+    def _line(self, backlog: Waiting, most: int, widths: _Widths) -> Content:
         return Content.assemble(
-            fitted(place.name, widths.name, ellipsis=self._symbols.ellipsis),
+            fitted(backlog.name, widths.name, ellipsis=self._symbols.ellipsis),
             " ",
-            (self._symbols.bar(place.events / most, widths.bar), "$warning" if place.warns else "$primary"),
+            (self._symbols.bar(backlog.events / most, widths.bar), "$warning" if backlog.warns else "$primary"),
             " ",
-            (units.count(place.events).rjust(widths.number), "bold"),
+            (units.count(backlog.events).rjust(widths.number), "bold"),
             " ",
-            (place.since.rjust(widths.since), "$foreground-muted"),
+            (backlog.since.rjust(widths.since), "$foreground-muted"),
         )
 
 
-def _places(snapshot: Snapshot) -> list[Waiting]:
+def _backlogs(snapshot: Snapshot) -> list[Waiting]:
     """Return the fullest edges and the lagging groups. All other edges together count as one place."""
     holding = [edge for edge in snapshot.edges if edge.held_events]
     fullest = heapq.nlargest(_EDGES_LISTED_MAX, holding, key=attrgetter("held_events"))
-    places = [
+    backlogs = [
         Waiting(
             f"edge {safe_text(edge.name, 40)}",
             edge.held_events,
@@ -183,9 +183,9 @@ def _places(snapshot: Snapshot) -> list[Waiting]:
         for edge in fullest
     ]
     if others := len(holding) - len(fullest):
-        events = sum(edge.held_events for edge in holding) - sum(place.events for place in places)
-        places.append(Waiting(units.number_of(others, "other edges"), events, "", False))
-    places += [
+        events = sum(edge.held_events for edge in holding) - sum(backlog.events for backlog in backlogs)
+        backlogs.append(Waiting(units.number_of(others, "other edges"), events, "", False))
+    backlogs += [
         Waiting(
             f"group {safe_text(group.name, 40)}",
             group.lag_events,
@@ -195,7 +195,7 @@ def _places(snapshot: Snapshot) -> list[Waiting]:
         for group in snapshot.groups
         if group.lag_events
     ]
-    return sorted(places, key=lambda place: (-place.events, place.name))
+    return sorted(backlogs, key=lambda backlog: (-backlog.events, backlog.name))
 
 
 class WorstEdgesPanel(Static):

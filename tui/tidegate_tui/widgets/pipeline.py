@@ -12,8 +12,8 @@ from textual.content import Content
 from textual.message import Message
 from textual.widgets import Static
 
-from tidegate_tui import units
-from tidegate_tui.model import Health, Hop, Snapshot
+from tidegate_admin import units
+from tidegate_admin.state.model import Health, Hop, Snapshot
 from tidegate_tui.symbols import Symbols, health_tone, tone_style
 from tidegate_tui.text import fitted, safe_text
 from tidegate_tui.widgets.panels import stretched
@@ -110,6 +110,8 @@ class HopBox(Static, can_focus=True):
 def _counted(hop: Hop, width: int) -> str:
     if hop.name == "devices" and hop.health is Health.UNKNOWN:
         text = f"{units.count(hop.count)} unknown"
+    elif hop.name == "core" and hop.count == hop.count_ok:
+        text = units.number_of(hop.count, "nodes")
     elif hop.count == hop.count_ok:
         text = f"{units.count(hop.count)} {_COUNTED.get(hop.name, '')}"
     else:

@@ -121,8 +121,8 @@ def place_columns(columns: Sequence[Column], width: int) -> tuple[PlacedColumn, 
 class RowFilter:
     """Matches rows that contain all of its words and none of its `-words`, ignoring case."""
 
-    wanted: tuple[str, ...] = ()
-    unwanted: tuple[str, ...] = ()
+    included: tuple[str, ...] = ()
+    excluded: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, text: str) -> RowFilter:
@@ -135,10 +135,10 @@ class RowFilter:
 
     def lets_through(self, row: Row) -> bool:
         """Whether the row is shown."""
-        if not self.wanted and not self.unwanted:
+        if not self.included and not self.excluded:
             return True
         text = (row.search_text or "\n".join([cell.text for cell in row.cells])).casefold()
-        return all(word in text for word in self.wanted) and not any(word in text for word in self.unwanted)
+        return all(word in text for word in self.included) and not any(word in text for word in self.excluded)
 
 
 def sorted_rows(rows: Iterable[Row], column: int, *, descending: bool) -> list[Row]:

@@ -22,7 +22,7 @@ from textual.scroll_view import ScrollView
 from textual.strip import Strip
 from textual.widgets import Input, Static
 
-from tidegate_tui import units
+from tidegate_admin import units
 from tidegate_tui.export import Export
 from tidegate_tui.symbols import Symbols, Tone
 from tidegate_tui.text import fitted
@@ -367,8 +367,8 @@ class LiveTable(ScrollView, can_focus=True):
     def action_sort_next(self) -> None:
         """Sort by the next column that is shown."""
         indexes = [placed.column for placed in self._placed]
-        place = indexes.index(self.sort_index) if self.sort_index in indexes else -1
-        index = indexes[(place + 1) % len(indexes)]
+        position = indexes.index(self.sort_index) if self.sort_index in indexes else -1
+        index = indexes[(position + 1) % len(indexes)]
         self.sort_by(index, descending=self.columns[index].descending)
 
     def action_sort_reverse(self) -> None:

@@ -19,7 +19,8 @@ from textual.message import Message
 from textual.strip import Strip
 from textual.widgets import Input, Static
 
-from tidegate_tui import units
+from tidegate_admin import units
+from tidegate_admin.state.model import Health
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.difference import difference, difference_lines
 from tidegate_tui.events.event_text import Column, columns_for, event_lines, header_line, row_line
@@ -28,7 +29,6 @@ from tidegate_tui.events.payload import payload_text
 from tidegate_tui.events.plot import plot_lines
 from tidegate_tui.events.series import SensorSeries
 from tidegate_tui.events.tail_state import EventBuffer, Row
-from tidegate_tui.model import Health
 from tidegate_tui.symbols import Symbols, Tone, tone_style
 from tidegate_tui.text import Line, Piece, TextRole, safe_text
 from tidegate_tui.widgets.text_view import LinesView, StyledTextView
@@ -92,7 +92,8 @@ class EventList(StyledTextView):
         self.scroll_to(y=self._top, animate=False, immediate=True)
         self._rows, self._following = rows, False
         self._cursor = next(
-            (place for place in range(len(rows) - 1, -1, -1) if rows[place].number == number), max(0, len(rows) - 1)
+            (position for position in range(len(rows) - 1, -1, -1) if rows[position].number == number),
+            max(0, len(rows) - 1),
         )
         self._lay_out()
 
@@ -114,20 +115,20 @@ class EventList(StyledTextView):
         if y == 0:
             header = base + self.ground("event-list--header")
             return Strip(self.ink_segments(header_line(self._columns), header)).adjust_cell_length(width, header)
-        place = self._top + y - 1
-        if place >= len(self._rows):
+        position = self._top + y - 1
+        if position >= len(self._rows):
             return Strip.blank(width, base)
-        row = self._rows[place]
+        row = self._rows[position]
         return self._strip(row, width, base, selected=row is self.selected)
 
     async def on_click(self, event: Click) -> None:
         """Select the row under the mouse."""
-        place = self._top + event.y - 1
-        if event.y > 0 and place < len(self._rows):
+        position = self._top + event.y - 1
+        if event.y > 0 and position < len(self._rows):
             if self._following:
-                self.post_message(self.Away(place - len(self._rows) + 1))
+                self.post_message(self.Away(position - len(self._rows) + 1))
             else:
-                self.move(place - self._cursor)
+                self.move(position - self._cursor)
 
     def on_mouse_scroll_up(self, event: MouseScrollUp) -> None:
         """Scrolling back stops following."""
@@ -177,9 +178,9 @@ class EventList(StyledTextView):
         """Scroll as little as needed for the selected row to be seen."""
         height = max(1, self.size.height - 1)
         top = self.scroll_offset.y
-        wanted = max(self._cursor - height + 1, min(top, self._cursor))
-        if wanted != top:
-            self.scroll_to(y=wanted, animate=False, immediate=True)
+        requested = max(self._cursor - height + 1, min(top, self._cursor))
+        if requested != top:
+            self.scroll_to(y=requested, animate=False, immediate=True)
         self.refresh()
 
     def _strip(self, row: Row, width: int, base: Style, *, selected: bool) -> Strip:
@@ -230,14 +231,14 @@ class EventDetail(Vertical):
         """Draw an event; the same one again costs nothing."""
         if row is self._row and row is not None:
             return
-        keep_place = row is not None and self._row is not None and row.event.device == self._row.event.device
+        keep_scroll = row is not None and self._row is not None and row.event.device == self._row.event.device
         self._row = row
-        self._draw(keep_place=keep_place)
+        self._draw(keep_scroll=keep_scroll)
 
     def next_view(self) -> None:
         """Show the next of the three."""
         self.view = _ORDER[(_ORDER.index(self.view) + 1) % len(_ORDER)]
-        self._draw(keep_place=False)
+        self._draw(keep_scroll=False)
 
     @property
     def lines(self) -> Sequence[Line]:
@@ -247,15 +248,15 @@ class EventDetail(Vertical):
     def on_resize(self, event: events.Resize) -> None:
         """A hex dump has other columns in another width."""
         del event
-        self._draw(keep_place=True)
+        self._draw(keep_scroll=True)
 
     def on_click(self, event: events.Click) -> None:
         """A click on the title shows the next view."""
         if event.y == 0:
             self.next_view()
 
-    def _draw(self, *, keep_place: bool) -> None:
-        self.query_one(LinesView).show(self._content(), keep_place=keep_place)
+    def _draw(self, *, keep_scroll: bool) -> None:
+        self.query_one(LinesView).show(self._content(), keep_scroll=keep_scroll)
         self.query_one(".detail--title", Static).update(self._title(), layout=False)
 
     def _content(self) -> Sequence[Line]:
@@ -334,9 +335,9 @@ class FilterLine(Vertical):
     class Changed(Message):
         """Posted when a filter is set or cleared."""
 
-        def __init__(self, wanted: EventFilter) -> None:
+        def __init__(self, requested: EventFilter) -> None:
             super().__init__()
-            self.wanted = wanted
+            self.requested = requested
 
     class Left(Message):
         """Posted when the user cancels the editing."""
@@ -388,11 +389,11 @@ class FilterLine(Vertical):
         Raises:
             FilterError: the filter is not valid.
         """
-        wanted = EventFilter(text)
+        requested = EventFilter(text)
         self._set = text
         self.query_one(Input).value = text
         self._close()
-        self.post_message(self.Changed(wanted))
+        self.post_message(self.Changed(requested))
 
     def _close(self) -> None:
         self.remove_class("-open", "-wrong")
@@ -447,7 +448,7 @@ class PlotView(Vertical):
         self._drawn = now
         points = series.points()
         lines = plot_lines([points], self.size.width - 2, self.size.height - 1, ascii_only=self._symbols.ascii_only)
-        self.query_one(LinesView).show(lines, keep_place=True)
+        self.query_one(LinesView).show(lines, keep_scroll=True)
         facts = [f"{series.values:,} values"]
         if points:
             facts.insert(0, f"last {points[-1].last:,.6g}")

@@ -94,13 +94,13 @@ class LinesView(StyledTextView):
         self._lines: Sequence[Line] = ()
         self._rows: list[Line] = []
 
-    def show(self, lines: Sequence[Line], *, keep_place: bool = False) -> None:
+    def show(self, lines: Sequence[Line], *, keep_scroll: bool = False) -> None:
         """Draw these lines, from their beginning or where the view stands."""
-        if lines == self._lines and keep_place:
+        if lines == self._lines and keep_scroll:
             return
         self._lines = lines
         self._wrap()
-        if not keep_place:
+        if not keep_scroll:
             self.scroll_to(y=0, animate=False)
 
     @property
@@ -115,12 +115,12 @@ class LinesView(StyledTextView):
 
     def render_line(self, y: int) -> Strip:
         """One row of the view."""
-        place = self.scroll_offset.y + y
+        position = self.scroll_offset.y + y
         width = self.size.width
         base = self.base_style
-        if place >= len(self._rows):
+        if position >= len(self._rows):
             return Strip.blank(width, base)
-        return Strip(self.ink_segments(self._rows[place], base)).adjust_cell_length(width, base)
+        return Strip(self.ink_segments(self._rows[position], base)).adjust_cell_length(width, base)
 
     def _wrap(self) -> None:
         width = self.scrollable_content_region.width
@@ -153,8 +153,8 @@ def _chars_in(text: str, width: int) -> int:
     """How many characters fit into `width` cells."""
     if text.isascii():
         return min(width, len(text))
-    for place, char in enumerate(text):
+    for position, char in enumerate(text):
         width -= cell_len(char)
         if width < 0:
-            return place
+            return position
     return len(text)

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import io
 import struct
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import cache
 from typing import Any, Final, TypeVar, cast
 
@@ -18,6 +19,7 @@ from kio.index import load_request_schema, load_response_schema
 from kio.schema.errors import ErrorCode
 from kio.serial import entity_reader, entity_writer
 from kio.serial.errors import SerialError
+from kio.static.primitive import i32Timedelta
 from kio.static.protocol import RequestPayload, ResponsePayload
 
 from tidegate_wire.kafka.lengths import over_tags, skipper
@@ -32,6 +34,8 @@ __all__ = [
     "decode_response",
     "encode_request",
     "encode_response",
+    "milliseconds",
+    "only_result",
     "request_type",
     "response_type",
 ]
@@ -199,3 +203,15 @@ def decode_message(schema: Any, frame: bytes | memoryview, offset: int) -> Any:
     except (SerialError, LookupError, ValueError, OverflowError) as error:
         raise MessageError(f"not a {schema.__name__} of version {schema.__version__}: {error}") from error
     return message
+
+
+def milliseconds(value: int) -> i32Timedelta:
+    """Convert a timeout to the type that kio's requests take."""
+    return i32Timedelta.parse(timedelta(milliseconds=value))
+
+
+def only_result(items: Sequence[Any]) -> Any:
+    """Return the one topic or partition of a response to a request that named one, or raise `MessageError`."""
+    if len(items) != 1:
+        raise MessageError(f"the response describes {len(items)} topics or partitions, but the request named one")
+    return items[0]

@@ -52,6 +52,11 @@ def replace_records(header: BatchHeader, records: bytes) -> bytes:
     """Return the batch of `header` with other encoded records, which have the same count and timestamps."""
     assert header.compression in {Compression.NONE, Compression.ZSTD}, header.compression
     payload = compress_zstd(records) if header.compression is Compression.ZSTD else records
+    return replace_payload(header, payload)
+
+
+def replace_payload(header: BatchHeader, payload: bytes) -> bytes:
+    """Return the batch of `header` with these bytes after the header, and with their length and CRC."""
     header = header._replace(batch_length=HEADER_BYTES - LENGTH_PREFIX_BYTES + len(payload))
     crc = crc32c(payload, crc32c(HEADER.pack(*header)[CRC_START:]))
     return HEADER.pack(*header._replace(crc=crc)) + payload

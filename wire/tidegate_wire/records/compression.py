@@ -14,6 +14,7 @@ from typing import Final
 
 import zstandard
 
+from tidegate_wire.extras import install_command
 from tidegate_wire.records.errors import CodecMissing, MalformedRecords, RecordsTooLarge
 from tidegate_wire.records.header import Buffer, Compression
 
@@ -22,6 +23,11 @@ ZSTD_LEVEL_DEFAULT: Final = 3
 
 _ZSTD_WINDOW_BYTES_MAX: Final = 8 * 1024 * 1024
 """What RFC 8878 asks every decoder to support; a frame that wants more memory than this is refused."""
+_ZSTD_BLOCK_HEAD_BYTES: Final = 3
+_ZSTD_BLOCK_RLE: Final = 1
+_ZSTD_BLOCK_COMPRESSED: Final = 2
+_SNAPPY_RATIO_MAX: Final = 22
+"""Three bytes of snappy stand for at most 64."""
 _CHUNK_BYTES: Final = 256 * 1024
 _GZIP_WBITS: Final = 31
 _GZIP_MEMBERS_MAX: Final = 16
@@ -44,11 +50,20 @@ _LZ4_FLAG_CONTENT_CHECKSUM: Final = 0x04
 _LZ4_FLAG_DICTIONARY: Final = 0x01
 _LZ4_BLOCK_BYTES_MAX: Final = {4: 64 * 1024, 5: 256 * 1024, 6: 1024 * 1024, 7: 4 * 1024 * 1024}
 
+_spare_decompressors: Final[list[zstandard.ZstdDecompressor]] = []
+"""Creating a decompressor takes longer than decompressing a small batch, and threads must not share one."""
+
 
 def compress_zstd(data: bytes, level: int = ZSTD_LEVEL_DEFAULT) -> bytes:
     """`data` as one zstd frame with its content size."""
     # A compressor for each call: sharing one between threads is not safe, and making one takes 10 us a batch.
     return zstandard.ZstdCompressor(level=level).compress(data)
+
+
+def pad_zstd(frame: Buffer, extra_bytes: int) -> bytes:
+    """Lengthen a zstd frame by up to `extra_bytes` of empty blocks, whose headers are all zeros (RFC 8878, 3.1.1.2)."""
+    start = zstandard.frame_header_size(frame)
+    return b"".join((frame[:start], bytes(extra_bytes - extra_bytes % _ZSTD_BLOCK_HEAD_BYTES), frame[start:]))
 
 
 def decompress(codec: Compression, data: Buffer, bytes_max: int) -> Buffer:
@@ -62,12 +77,46 @@ def decompress(codec: Compression, data: Buffer, bytes_max: int) -> Buffer:
     return _DECOMPRESSORS[codec](data, bytes_max)
 
 
+def decompressed_bytes_max(codec: int, data: Buffer) -> int:
+    """Return the most bytes that a batch's records decompress to, without decompressing them.
+
+    This trusts the sizes that the data states, and expects one zstd frame or gzip member, as Kafka's producers write.
+    Data that is malformed counts with its own size, because no reader decompresses it.
+    """
+    try:
+        if codec == Compression.ZSTD:
+            stated: int = zstandard.frame_content_size(data)
+            return stated if stated >= 0 else _zstd_output_bytes_max(data)
+        if codec == Compression.LZ4:
+            return _lz4_output_bytes_max(memoryview(data))
+    except (zstandard.ZstdError, MalformedRecords):
+        return len(data)
+    if codec == Compression.GZIP:
+        return int.from_bytes(data[-4:], "little")
+    return len(data) * (_SNAPPY_RATIO_MAX if codec == Compression.SNAPPY else 1)
+
+
+def _zstd_output_bytes_max(data: Buffer) -> int:
+    """Return the most bytes that a zstd frame can hold, from its block headers (RFC 8878, section 3.1.1.2)."""
+    total, position, is_last = 0, zstandard.frame_header_size(data), False
+    while position < len(data) and not is_last:
+        head = int.from_bytes(data[position : position + _ZSTD_BLOCK_HEAD_BYTES], "little")
+        is_last, kind, size_bytes = bool(head & 1), head >> 1 & 3, head >> 3
+        total += zstandard.BLOCKSIZE_MAX if kind == _ZSTD_BLOCK_COMPRESSED else size_bytes
+        position += _ZSTD_BLOCK_HEAD_BYTES + (1 if kind == _ZSTD_BLOCK_RLE else size_bytes)
+    return total
+
+
 def portable_zstd_bytes(data: Buffer) -> int:
     """Return the decompressed size of a zstd frame, without decompressing it.
 
     Raises:
         MalformedRecords: the frame does not state its size, or needs more memory than every decoder has.
     """
+    return _portable_frame(data).content_size
+
+
+def _portable_frame(data: Buffer) -> zstandard.FrameParameters:
     try:
         frame = zstandard.get_frame_parameters(data)
     except zstandard.ZstdError as error:
@@ -76,7 +125,7 @@ def portable_zstd_bytes(data: Buffer) -> int:
         raise MalformedRecords("zstd: the records are not in a frame that states its size")
     if frame.window_size > _ZSTD_WINDOW_BYTES_MAX:
         raise MalformedRecords(f"zstd: a window of {frame.window_size} bytes; the limit is {_ZSTD_WINDOW_BYTES_MAX}")
-    return frame.content_size
+    return frame
 
 
 def decompress_portable_zstd(data: Buffer) -> bytes:
@@ -85,9 +134,9 @@ def decompress_portable_zstd(data: Buffer) -> bytes:
     Raises:
         MalformedRecords: it is damaged, or bytes follow it.
     """
-    size_bytes = portable_zstd_bytes(data)
-    records = _unzstd(data, size_bytes)
-    if size_bytes > zstandard.get_frame_parameters(data).window_size:
+    frame = _portable_frame(data)
+    records = _unzstd(data, frame.content_size)
+    if frame.content_size > frame.window_size:
         # Java decompresses as a stream, which fails where a match reaches further back than the window.
         try:
             streamed = zstandard.ZstdDecompressor().decompressobj().decompress(data)
@@ -123,19 +172,29 @@ def _gunzip(data: Buffer, bytes_max: int) -> bytes:
 
 
 def _unzstd(data: Buffer, bytes_max: int) -> bytes:
-    decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES_MAX)
     try:
         content_bytes = zstandard.frame_content_size(data)  # -1 where the frame does not say
         if content_bytes > bytes_max:
             raise _too_large(bytes_max)
         if content_bytes > 0:
-            return decompressor.decompress(data, max_output_size=bytes_max, allow_extra_data=False)
-        return _unzstd_stream(decompressor, data, bytes_max)
+            return _unzstd_frame(data, bytes_max)
+        return _unzstd_stream(data, bytes_max)
     except zstandard.ZstdError as error:
         raise MalformedRecords(f"zstd: {error}") from error
 
 
-def _unzstd_stream(decompressor: zstandard.ZstdDecompressor, data: Buffer, bytes_max: int) -> bytes:
+def _unzstd_frame(data: Buffer, bytes_max: int) -> bytes:
+    try:
+        decompressor = _spare_decompressors.pop()
+    except IndexError:
+        decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES_MAX)
+    records = decompressor.decompress(data, max_output_size=bytes_max, allow_extra_data=False)
+    _spare_decompressors.append(decompressor)
+    return records
+
+
+def _unzstd_stream(data: Buffer, bytes_max: int) -> bytes:
+    decompressor = zstandard.ZstdDecompressor(max_window_size=_ZSTD_WINDOW_BYTES_MAX)  # it keeps its window's memory
     pieces: list[bytes] = []
     room = bytes_max
     with decompressor.stream_reader(data, read_across_frames=True) as stream:
@@ -219,7 +278,7 @@ def _cramjam(codec: str) -> ModuleType:
         import cramjam  # noqa: PLC0415  # an edge runs without it
     except ImportError as error:
         raise CodecMissing(
-            f"the batch is compressed with {codec}, which needs cramjam: pip install 'tidegate[core]'"
+            f"the batch is compressed with {codec}, which needs cramjam: {install_command('core')}"
         ) from error
     return cramjam
 

@@ -59,6 +59,9 @@ class Compression(IntEnum):
     ZSTD = 4
 
 
+_CODECS: Final = tuple(Compression)
+
+
 class BatchHeader(NamedTuple):
     """A batch's header, field by field as on the wire. A tuple, because the core makes one for every batch it moves."""
 
@@ -96,8 +99,8 @@ class BatchHeader(NamedTuple):
             BatchError: the attributes name a codec that does not exist.
         """
         try:
-            return Compression(self.attributes & ATTRIBUTE_COMPRESSION)
-        except ValueError as error:
+            return _CODECS[self.attributes & ATTRIBUTE_COMPRESSION]
+        except IndexError as error:
             raise BatchError(f"compression codec {self.attributes & ATTRIBUTE_COMPRESSION} does not exist") from error
 
     @property

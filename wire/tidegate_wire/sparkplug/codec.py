@@ -9,7 +9,6 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from tidegate_wire.sparkplug.message import (
-    BD_SEQ,
     DATATYPES,
     Context,
     Declared,
@@ -17,6 +16,7 @@ from tidegate_wire.sparkplug.message import (
     Message,
     Metric,
     SparkplugError,
+    is_bd_seq,
 )
 from tidegate_wire.sparkplug.schema import Envelope, Payload
 from tidegate_wire.sparkplug.topics import SparkplugTopic
@@ -80,7 +80,7 @@ def read_definitions(payload: bytes) -> Definitions | None:
     by_name: dict[str, Declared] = {}
     by_alias: dict[int, Declared] = {}
     ambiguous: set[int] = set()
-    bd_seq = None
+    candidates: list[Metric] = []
     try:
         for metric in _Metrics(None).read(_parse(Payload, payload).metrics, Metric("", "Template", None)):
             if metric.name is None:
@@ -88,12 +88,31 @@ def read_definitions(payload: bytes) -> Definitions | None:
             declared = by_name[metric.name] = Declared(metric.name, metric.type, metric.unit)
             if metric.alias is not None and by_alias.setdefault(metric.alias, declared).name != metric.name:
                 ambiguous.add(metric.alias)
-            if metric.name == BD_SEQ and isinstance(metric.value, int):
-                bd_seq = metric.value
+            if is_bd_seq(metric.name):
+                candidates.append(metric)
     except SparkplugError:
         return None
     by_alias = {alias: declared for alias, declared in by_alias.items() if alias not in ambiguous}
-    return Definitions(by_name, by_alias, bd_seq) if payload else None
+    return Definitions(by_name, by_alias, _bd_seq(candidates)) if payload else None
+
+
+def read_death_bd_seq(payload: bytes, birth: Definitions) -> int | None:
+    """Return the `bdSeq` of an NDEATH, which may give it by name, by the birth's alias, or as its only metric."""
+    try:
+        metrics = list(_Metrics(birth).read(_parse(Payload, payload).metrics, Metric("", "Template", None)))
+    except SparkplugError:
+        return None
+    if len(metrics) == 1 and metrics[0].name is None:
+        return _bd_seq(metrics)
+    return _bd_seq([metric for metric in metrics if is_bd_seq(metric.label)])
+
+
+def _bd_seq(candidates: list[Metric]) -> int | None:
+    """A metric outside any folder comes first, because a node may pass on the `bdSeq` of other nodes."""
+    value = min(candidates, key=lambda metric: metric.label.count("/")).value if candidates else None
+    if isinstance(value, str):
+        return int(value) if value.isdecimal() and len(value) <= 20 else None
+    return int(value) if isinstance(value, int) or (isinstance(value, float) and value.is_integer()) else None
 
 
 def encode(metrics: Iterable[Metric], *, time_ms: int | None = None, seq: int | None = None) -> bytes:

@@ -7,7 +7,7 @@ import json
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 DATATYPES: Final = (
     "Unknown", "Int8", "Int16", "Int32", "Int64", "UInt8", "UInt16", "UInt32", "UInt64", "Float", "Double", "Boolean",
@@ -20,6 +20,26 @@ DATATYPES: Final = (
 BD_SEQ: Final = "bdSeq"
 """The metric that ties an NDEATH to its NBIRTH."""
 REBIRTH: Final = "Node Control/Rebirth"
+
+Quality = Literal["good", "uncertain", "bad", "stale"]
+_QUALITIES: Final[tuple[Quality, ...]] = ("good", "uncertain", "bad", "stale")
+_QUALITY_CODES: Final[dict[int, Quality]] = {
+    **dict.fromkeys(range(192, 256), "good"),
+    **dict.fromkeys(range(64, 128), "uncertain"),
+    500: "stale",
+}
+"""Sparkplug defines 0, 192 and 500. The ranges are those of OPC DA, where these codes come from."""
+
+
+def quality_named(text: str) -> Quality | None:
+    """Return the quality that a text such as `Good` or `BadSensorFailure` starts with."""
+    start = text[:16].lower()
+    return next((quality for quality in _QUALITIES if start.startswith(quality)), None)
+
+
+def is_bd_seq(name: str) -> bool:
+    """Whether a metric is `BD_SEQ`. Some nodes write it in another case, or put it into a folder."""
+    return name.rpartition("/")[2].lower().replace("_", "") == "bdseq"
 
 
 class SparkplugError(ValueError):
@@ -54,6 +74,18 @@ class Metric:
         """The name, or `alias N` if the name is unknown."""
         return f"alias {self.alias}" if self.name is None else self.name
 
+    @property
+    def quality(self) -> Quality:
+        """What the property `Quality` says. A code that is not known to be good is bad, as is an unreadable value."""
+        if self.error:
+            return "bad"
+        stated = self.properties.get("Quality", self.properties.get("quality"))
+        if isinstance(stated, bool):
+            return "good" if stated else "bad"
+        if isinstance(stated, int):
+            return _QUALITY_CODES.get(stated, "bad")
+        return (quality_named(stated) if isinstance(stated, str) else None) or "good"
+
     def to_json(self) -> dict[str, Any]:
         """Return the metric as strict JSON values. Fields that have their default are left out."""
         optional = {
@@ -62,6 +94,7 @@ class Metric:
             "unit": self.unit,
             "properties": _json_value(self.properties),
             "error": self.error,
+            "quality": self.quality != "good" and self.quality,
         }
         fields = {"name": self.name, "type": self.type, "value": _json_value(self.value), "time_ms": self.time_ms}
         if self.alias is not None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from tidegate_wire.sparkplug.births import Published
-from tidegate_wire.sparkplug.codec import read_definitions, read_seq
+from tidegate_wire.sparkplug.codec import read_death_bd_seq, read_definitions, read_seq
 from tidegate_wire.sparkplug.message import Context, Definitions
 
 SESSIONS_BYTES_MAX: Final = 256 * 1024 * 1024
@@ -145,8 +145,7 @@ def _stale(session: _Session, message: Published) -> dict[str, tuple[str, ...]] 
         return {topic.device: birth.names if (birth := session.births.get(topic.device)) else ()}
     if topic.type != "NDEATH":
         return None
-    birth, death = session.births.get(""), read_definitions(message.payload)
-    bd_seq = birth.definitions.bd_seq if birth and birth.definitions else None
-    if bd_seq is not None and (death is None or death.bd_seq != bd_seq):
-        return None
+    born = birth.definitions if (birth := session.births.get("")) else None
+    if born and born.bd_seq is not None and read_death_bd_seq(message.payload, born) not in (born.bd_seq, None):
+        return None  # only another bdSeq shows that the death belongs to an earlier connection
     return {"": ()} | {device: one.names for device, one in session.births.items()}

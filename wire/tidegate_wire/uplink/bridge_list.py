@@ -22,6 +22,12 @@ class BridgeAddresses:
     uplink: str
     join: str = ""
     """Its `join_listen`, or empty if it has none."""
+    shared: str = ""
+    """Its `shared_listen`, which serves as both of the others, or empty if it has none."""
+
+    def to_fields(self) -> dict[str, str]:
+        """Return the JSON object."""
+        return {name: value for name, value in asdict(self).items() if value or name != "shared"}
 
     @classmethod
     def from_fields(cls, fields: Any) -> Self:
@@ -30,7 +36,9 @@ class BridgeAddresses:
         Raises:
             UplinkMessageError: a field is missing or has the wrong type.
         """
-        return cls(uplink=get(fields, "uplink", str), join=get(fields, "join", str, ""))
+        return cls(
+            uplink=get(fields, "uplink", str), join=get(fields, "join", str, ""), shared=get(fields, "shared", str, "")
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,10 +46,13 @@ class BridgeList:
     """All bridges of a gateway. Each list replaces the one before."""
 
     bridges: tuple[BridgeAddresses, ...]
+    rotation_step: int = 0
+    """The newest step of a CA rotation that the bridge knows. It only prompts an edge to fetch the signed steps."""
 
     def encode(self) -> bytes:
         """Return the JSON payload."""
-        return to_json(asdict(self))
+        step = {"rotation_step": self.rotation_step} if self.rotation_step else {}
+        return to_json({"bridges": [bridge.to_fields() for bridge in self.bridges], **step})
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self | None:
@@ -50,5 +61,7 @@ class BridgeList:
         Raises:
             UplinkMessageError: it can't be read.
         """
-        bridges = get_optional(from_json(payload, "bridge list"), "bridges", list)
-        return None if bridges is None else cls(tuple(map(BridgeAddresses.from_fields, bridges[:BRIDGES_MAX])))
+        fields = from_json(payload, "bridge list")
+        if (bridges := get_optional(fields, "bridges", list)) is None:
+            return None
+        return cls(tuple(map(BridgeAddresses.from_fields, bridges[:BRIDGES_MAX])), get(fields, "rotation_step", int, 0))

@@ -174,7 +174,7 @@ class Applied(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class DeviceStandings:
+class DeviceResults:
     """The devices of an edge's document, grouped by what each has reported about its current version."""
 
     applied: Sequence[str]

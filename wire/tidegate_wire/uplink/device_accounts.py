@@ -7,21 +7,27 @@ answers with a digest of all its accounts. A command without a payload only asks
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict, dataclass, field
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
+from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import PAGE_BYTES
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
 
 ACCOUNTS_HANDLER: Final = "accounts"
 """The `topic` of such a command."""
 ACCOUNTS_MAX: Final = 20_000
-"""The most accounts of one site. An edge keeps as many sessions by default."""
+"""The most accounts of one site."""
 ACCOUNT_BYTES_MAX: Final = PAGE_BYTES
 """The largest account, which leaves room for a few hundred topic filters."""
+SITE_BYTES_MAX: Final = 16 * 1024 * 1024 - 64
+"""The JSON of all accounts of one site. With its other fields, an edge's file then has about 16 MiB."""
 
 _FILTER_LISTS: Final = ("publish", "subscribe", "deny")
+_FIELDS: Final = ("password_hash", *_FILTER_LISTS, "shared")
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,7 +44,7 @@ class Account:
 
     def to_fields(self) -> dict[str, Any]:
         """Return the fields that are not empty, for JSON."""
-        return {name: value for name, value in asdict(self).items() if value}
+        return {name: value for name in _FIELDS if (value := getattr(self, name))}
 
     @classmethod
     def from_fields(cls, given: Any) -> Self:
@@ -48,7 +54,7 @@ class Account:
             UplinkMessageError: the fields are not those of an account.
         """
         password_hash = get(given, "password_hash", str, "")
-        _refuse_unknown(given, ("password_hash", *_FILTER_LISTS, "shared"))
+        _refuse_unknown(given, _FIELDS)
         filters = {name: tuple(strings(get(given, name, list, []), name)) for name in _FILTER_LISTS}
         return cls(password_hash=password_hash, shared=get(given, "shared", bool, False), **filters)
 
@@ -69,7 +75,25 @@ def accounts_from_fields(given: Mapping[str, Any]) -> dict[str, Account]:
 
 def digest_of(accounts: Mapping[str, Account]) -> str:
     """Return a short text that is equal for equal accounts."""
-    return hashlib.sha256(to_json(accounts_to_fields(accounts))).hexdigest()[:32]
+    return digest_of_json(to_json(accounts_to_fields(accounts)))
+
+
+def digest_of_json(accounts_json: bytes) -> str:
+    """Return the digest of accounts that are already encoded."""
+    return hashlib.sha256(accounts_json).hexdigest()[:32]
+
+
+def encode_entry(name: str, account: Account) -> bytes:
+    """Return `"name":{...}`, which is one account's part of the JSON of all accounts."""
+    return to_json({name: account.to_fields()})[1:-1]
+
+
+def check_site_limits(site: str, entries: Collection[bytes]) -> None:
+    """Raise `ConfigError` if a site can't have all these accounts, which `encode_entry` has encoded."""
+    if len(entries) > ACCOUNTS_MAX:
+        raise ConfigError(f"{site} would have more than {ACCOUNTS_MAX:,} accounts", hint="divide them among more sites")
+    if sum(map(len, entries)) + len(entries) > SITE_BYTES_MAX:
+        raise ConfigError(f"the accounts of {site} would have more than 16 MiB", hint="use wildcards in topic filters")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,13 +124,15 @@ class AccountUpdate:
 
     def applied_to(self, accounts: Mapping[str, Account]) -> dict[str, Account]:
         """Return the accounts after this update."""
-        removed = set(self.remove)
-        kept = {name: one for name, one in accounts.items() if name not in removed and not self._covers(name)}
-        return kept | dict(self.accounts)
+        return self.without_removed(accounts) | dict(self.accounts)
 
-    def _covers(self, name: str) -> bool:
-        first, before = self.complete_from, self.complete_before
-        return first is not None and first <= name and (before is None or name < before)
+    def without_removed(self, accounts: Mapping[str, T]) -> dict[str, T]:
+        """Return a copy without the accounts that this update removes."""
+        kept, first, before = dict(accounts), self.complete_from, self.complete_before
+        covered = [] if first is None else [one for one in kept if first <= one and (before is None or one < before)]
+        for name in (*self.remove, *covered):
+            kept.pop(name, None)
+        return kept
 
     def encode(self) -> bytes:
         """Return the JSON payload."""

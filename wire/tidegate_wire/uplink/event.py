@@ -1,6 +1,6 @@
 """How an event is laid out as a Kafka record. The edge writes it, the SDK reads it, everyone else moves bytes.
 
-key        the device (its MQTT client id, or what the stream's `device_topic` finds), UTF-8
+key        the device (its MQTT client id, or what the stream's settings find), UTF-8
 value      the MQTT payload, untouched
 timestamp  event time, ms since the Unix epoch
 headers    `edge` the edge's id, `topic` the MQTT topic, `sequence` the edge's number for the event in its stream,
@@ -31,7 +31,7 @@ CLOCK_OFFSET_MS_MAX: Final = 10_000
 HEADER_CORRECTED: Final = "edge-clock-corrected"
 """Replaces `edge-clock` once the edge has corrected `received`: the ms that it added."""
 HEADER_CLIENT: Final = "mqtt-client"
-"""The publisher's client id, if the key was taken from the topic."""
+"""The publisher's client id, if the key was taken from the topic or the payload."""
 HEADER_RETAIN: Final = "mqtt-retain"
 HEADER_WILL: Final = "mqtt-will"
 HEADER_EXPIRY: Final = "mqtt-expiry-s"

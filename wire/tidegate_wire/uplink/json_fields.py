@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 import reprlib
+from collections.abc import Mapping
 from typing import Any, Final
 
 DEPTH_MAX: Final = 200
@@ -151,3 +152,27 @@ def _check_unicode(text: str, key: str) -> None:
         text.encode()
     except UnicodeEncodeError as error:
         raise UplinkMessageError(f"{key!r} is not valid Unicode") from error
+
+
+# For reports of which a reader shows as much as it can.
+
+
+def lenient_fields(payload: bytes) -> Mapping[str, Any]:
+    """Return the fields of a JSON object. Any other payload has none."""
+    try:
+        fields = json.loads(payload)
+    except (ValueError, RecursionError):
+        return {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def text_in(fields: Mapping[str, Any], key: str, length_max: int = 256) -> str:
+    """Return the beginning of a string, or an empty one."""
+    value = fields.get(key)
+    return value[:length_max] if isinstance(value, str) else ""
+
+
+def number_in(fields: Mapping[str, Any], key: str, default: Any = None) -> Any:
+    """Return a non-negative integer, or the default. JSON's true does not count as a number."""
+    value = fields.get(key)
+    return value if type(value) is int and 0 <= value < 2**63 else default

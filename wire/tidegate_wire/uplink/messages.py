@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
+from json.encoder import encode_basestring
 from typing import Final, Self
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
@@ -16,10 +17,20 @@ from tidegate_wire.uplink.resumption import Behind, StreamLog, read_behind, read
 
 PROTOCOL_VERSION: Final = 1
 
-TWIN_MS: Final = 300_000
+DUPLICATE_ID_MS: Final = 300_000
 """A duplicate edge id is reported for this long after the two edges last disconnected each other."""
 
-__all__ = ["TWIN_MS", "Ack", "AckError", "Batch", "Feature", "Hello", "StreamInfo", "UplinkMessageError", "Welcome"]
+__all__ = [
+    "DUPLICATE_ID_MS",
+    "Ack",
+    "AckError",
+    "Batch",
+    "Feature",
+    "Hello",
+    "StreamInfo",
+    "UplinkMessageError",
+    "Welcome",
+]
 
 PARTITION_BATCHES_MAX: Final = 5
 """How many batches of a producer a running Kafka log recognises when they are sent again."""
@@ -167,7 +178,7 @@ class Welcome:
         )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # a frozen one takes several times as long to make
 class Batch:
     """A record batch in transit: the bytes that the core will store, and their destination."""
 
@@ -219,7 +230,7 @@ class AckError:
     """True: send the same bytes again. False: this batch will never be taken."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # not frozen, for the same reason as `Batch`
 class Ack:
     """A bridge's answer to one batch, which it identifies by fields of the batch's header."""
 
@@ -233,10 +244,20 @@ class Ack:
     error: AckError | None = None
     records: int | None = None
     """The number of records in the batch. An older bridge does not report it."""
+    may_be_duplicate: bool = False
+    """The batch is stored, but the bridge could not find out whether an earlier transmission was stored too."""
 
     def encode(self) -> bytes:
-        """The JSON payload."""
-        return to_json(_fields_of(self) | {"error": self.error and asdict(self.error)})
+        """The JSON payload. It is formatted directly, which is faster than a JSON encoder."""
+        error = "null" if self.error is None else to_json(asdict(self.error)).decode()
+        # The field is rarely true, and acks are a large part of a metered link's traffic.
+        doubt = ',"may_be_duplicate":true' if self.may_be_duplicate else ""
+        return (
+            f'{{"stream":{encode_basestring(self.stream)},"partition":{self.partition},'
+            f'"producer_id":{self.producer_id},"producer_epoch":{self.producer_epoch},'
+            f'"base_sequence":{self.base_sequence},"offset":{"null" if self.offset is None else self.offset},'
+            f'"error":{error},"records":{"null" if self.records is None else self.records}{doubt}}}'
+        ).encode()
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self:
@@ -255,6 +276,7 @@ class Ack:
             base_sequence=get(fields, "base_sequence", int),
             offset=get_optional(fields, "offset", int),
             records=get_optional(fields, "records", int),
+            may_be_duplicate=get(fields, "may_be_duplicate", bool, False),
             error=None
             if error is None
             else AckError(
@@ -265,6 +287,6 @@ class Ack:
         )
 
 
-def _fields_of(message: Welcome | StreamInfo | Ack) -> dict[str, object]:
+def _fields_of(message: Welcome | StreamInfo) -> dict[str, object]:
     """Return a message's fields without copying their values. `asdict` takes five times as long."""
     return {name: getattr(message, name) for name in message.__slots__}

@@ -62,6 +62,8 @@ class Reach(NamedTuple):
     """The marks by partition."""
     topic_id: str = ""
     """The topic id, which changes when a stream is recreated. It is empty if the core reports none."""
+    floors: tuple[int, ...] = ()
+    """By partition, an offset that was reached before the producer id was issued. It is empty if that is unknown."""
 
 
 class Delivered(NamedTuple):

@@ -15,12 +15,13 @@ crashed soon ends.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from typing import Any, Final, Self
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
+from tidegate_wire.uplink.upgrade import UpgradeReport
 
-PRESENCE_BYTES_MAX: Final = 32 * 1024
+STATUS_REPORT_BYTES_MAX: Final = 32 * 1024
 """The largest report, which holds 200 devices with ids of about 60 bytes, and a dozen streams.
 
 A larger one leaves devices out.
@@ -43,6 +44,15 @@ class StreamStatus:
     """If events wait: every event of this stream that was received before this time has left the log."""
     filtered: int = 0
     """Events that report by exception has left out since the log was made. They have no sequence."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StuckBatch:
+    """A batch that does not get through. The edge sends it ever more rarely, and its stream waits for it."""
+
+    stream: str
+    first_sequence: int
+    size_bytes: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,6 +93,8 @@ class StatusReport:
     """The PUBLISH packets received from devices."""
     repeats: int = 0
     """How many of those were recognised as retransmissions, and were not stored again."""
+    possible_duplicates: int = 0
+    """Events that the edge sent again without knowing whether the core had them. They may be stored twice."""
     connects: int = 0
     """Connections that the uplink made."""
     backlog_bytes_max: int | None = None
@@ -102,6 +114,8 @@ class StatusReport:
     """The setting `uplink_linger_ms`: events that wait no longer than this are no backlog to worry about."""
     hears_bridge: bool | None = None
     """False if the edge is connected, but its handshakes or batches get no answer."""
+    stuck_batches: tuple[StuckBatch, ...] = ()
+    """The oldest stuck batch of each stream that has one."""
     link_sent_bytes_day: int | None = None
     """Bytes a day that its uplink sends, by the last 24 hours, TLS and TCP/IP included."""
     link_received_bytes_day: int | None = None
@@ -122,19 +136,34 @@ class StatusReport:
     """The version of the desired configuration in use, or 0 for none."""
     settings_trouble: str = ""
     """Why the edge did not keep the last desired configuration that it received."""
+    upgrade: UpgradeReport | None = None
+    """Its last upgrade over the uplink. None means that it is too old for those."""
+    policy_trouble: str = ""
+    """Which stream settings do not fit the events: fields and patterns that never match, and times that are off."""
+    policy_note: str = ""
+    """Which settings for rare events, such as an alarm's topic, have not matched yet. It is only information."""
+    accounts: str = ""
+    """Whether it has central device accounts: `present`, `none` or `damaged`. It is empty if it takes none."""
+    accounts_digest: str = ""
+    """The digest of those accounts. It is empty if it takes none, or is too old to report it."""
     complete_ms: int | None = None
     """Every event received before this time has left the log, except in streams with an earlier `complete_ms`."""
     streams: tuple[StreamStatus, ...] = ()
     devices: tuple[DeviceStatus, ...] = ()
     """The most recently seen devices first, as many as fit."""
 
-    def encode(self, bytes_max: int = PRESENCE_BYTES_MAX) -> bytes:
+    def lacks_accounts(self, *, had_accounts: bool) -> bool:
+        """Return whether the edge should have device accounts, and has none."""
+        return self.accounts == "damaged" or (had_accounts and self.accounts == "none")
+
+    def encode(self, bytes_max: int = STATUS_REPORT_BYTES_MAX) -> bytes:
         """The JSON payload, of at most `bytes_max`: it names as many devices as fit."""
-        payload = to_json(asdict(self))
-        devices = self.devices
-        while len(payload) > bytes_max and devices:
-            devices = devices[: len(devices) // 2]
-            payload = to_json(asdict(replace(self, devices=devices)))
+        fields = asdict(self)
+        for name in ("policy_trouble", "policy_note"):
+            if not fields[name]:
+                del fields[name]
+        while len(payload := to_json(fields)) > bytes_max and (devices := fields["devices"]):
+            fields["devices"] = devices[: len(devices) // 2]
         return payload
 
     @classmethod
@@ -168,6 +197,7 @@ class StatusReport:
             software=get(fields, "software", str, ""),
             received_events=get(fields, "received_events", int, 0),
             repeats=get(fields, "repeats", int, 0),
+            possible_duplicates=get(fields, "possible_duplicates", int, 0),
             connects=get(fields, "connects", int, 0),
             backlog_bytes_max=get_optional(fields, "backlog_bytes_max", int),
             disk_free_bytes=get_optional(fields, "disk_free_bytes", int),
@@ -178,6 +208,7 @@ class StatusReport:
             metered=get(fields, "metered", bool, False),
             linger_ms=get_optional(fields, "linger_ms", int),
             hears_bridge=get_optional(fields, "hears_bridge", bool),
+            stuck_batches=tuple(_stuck_batch(batch) for batch in _list(fields, "stuck_batches")),
             link_sent_bytes_day=get_optional(fields, "link_sent_bytes_day", int),
             link_received_bytes_day=get_optional(fields, "link_received_bytes_day", int),
             disk_written_bytes_day=get_optional(fields, "disk_written_bytes_day", int),
@@ -188,6 +219,11 @@ class StatusReport:
             twin_address=get(fields, "twin_address", str, ""),
             settings_version=get(fields, "settings_version", int, 0),
             settings_trouble=get(fields, "settings_trouble", str, ""),
+            upgrade=UpgradeReport.from_fields(fields["upgrade"]) if fields.get("upgrade") else None,
+            policy_trouble=get(fields, "policy_trouble", str, ""),
+            policy_note=get(fields, "policy_note", str, ""),
+            accounts=get(fields, "accounts", str, ""),
+            accounts_digest=get(fields, "accounts_digest", str, ""),
             complete_ms=get_optional(fields, "complete_ms", int),
             streams=tuple(_stream(stream) for stream in _list(fields, "streams")),
             devices=tuple(_device(device) for device in _list(fields, "devices")) if with_devices else (),
@@ -197,6 +233,14 @@ class StatusReport:
 def _list(fields: dict[str, Any], key: str) -> Sequence[Any]:
     values: list[Any] = get(fields, key, list, [])
     return values
+
+
+def _stuck_batch(fields: Any) -> StuckBatch:
+    return StuckBatch(
+        stream=get(fields, "stream", str),
+        first_sequence=get(fields, "first_sequence", int),
+        size_bytes=get(fields, "size_bytes", int),
+    )
 
 
 def _stream(fields: Any) -> StreamStatus:
@@ -229,7 +273,7 @@ def check_devices(fields: dict[str, Any]) -> None:
 
 __all__ = [
     "DEVICES_MAX",
-    "PRESENCE_BYTES_MAX",
+    "STATUS_REPORT_BYTES_MAX",
     "DeviceStatus",
     "StatusReport",
     "StreamStatus",

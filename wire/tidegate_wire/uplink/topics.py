@@ -31,14 +31,17 @@ class UplinkKind(StrEnum):
     WELCOME = "welcome"
     BATCH = "batch"
     ACK = "ack"
-    PRESENCE = "presence"
+    STATUS_REPORT = "presence"
     CONFIG = "config"
     COMMAND = "command"
     POLL = "poll"
 
 
-FROM_EDGE: Final = (UplinkKind.HELLO, UplinkKind.BATCH, UplinkKind.PRESENCE, UplinkKind.POLL)
+FROM_EDGE: Final = (UplinkKind.HELLO, UplinkKind.BATCH, UplinkKind.STATUS_REPORT, UplinkKind.POLL)
 TO_EDGE: Final = (UplinkKind.WELCOME, UplinkKind.ACK, UplinkKind.CONFIG, UplinkKind.COMMAND)
+
+_KINDS: Final = {kind.value: kind for kind in UplinkKind}
+_TOPIC: Final = re.compile(f"{PREFIX}/({_EDGE_ID.pattern})/({'|'.join(_KINDS)})")
 
 
 def is_edge_id(text: str) -> bool:
@@ -49,7 +52,7 @@ def is_edge_id(text: str) -> bool:
 def topic(edge: str, kind: UplinkKind) -> str:
     """The topic on which `edge` and its bridge exchange `kind`."""
     assert is_edge_id(edge), edge
-    return f"{PREFIX}/{edge}/{kind.value}"
+    return f"{PREFIX}/{edge}/" + kind
 
 
 def filter_for(kind: UplinkKind) -> str:
@@ -59,13 +62,8 @@ def filter_for(kind: UplinkKind) -> str:
 
 def parse_topic(text: str) -> tuple[str, UplinkKind] | None:
     """The edge and kind an uplink topic names; None if it is not an uplink topic."""
-    levels = text.split("/")
-    if len(levels) != 4 or f"{levels[0]}/{levels[1]}" != PREFIX or not is_edge_id(levels[2]):
-        return None
-    try:
-        return levels[2], UplinkKind(levels[3])
-    except ValueError:
-        return None
+    match = _TOPIC.fullmatch(text)
+    return None if match is None else (match[1], _KINDS[match[2]])
 
 
 def client_id(edge: str) -> str:

@@ -24,6 +24,7 @@ from tidegate_core.errors import PartitionError
 from tidegate_core.log.identity import id_of_old_topic
 from tidegate_core.partition.partition import Partition
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
+from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import BatchError
@@ -57,7 +58,7 @@ class GroupService:
         self._tasks: dict[asyncio.Task[None], None] = {}
         """All short-lived background tasks."""
         self._creation: asyncio.Task[None] | None = None
-        self._expiry = asyncio.create_task(self._expire_offsets(), name="offsets-expiry")
+        self._expiry = spawn(self._expire_offsets(), name="offsets-expiry")
 
     async def close(self) -> None:
         """Stop all tasks and unload all shards. No committed data is lost."""
@@ -114,15 +115,10 @@ class GroupService:
             _log.info("groups_unloaded", partition=index, groups=len(shard.coordinator.groups))
 
     def _spawn(self, job: Coroutine[None, None, None], name: str) -> asyncio.Task[None]:
-        task = asyncio.create_task(job, name=name)
+        task = spawn(job, name=name)
         self._tasks[task] = None
-        task.add_done_callback(self._done)
+        task.add_done_callback(self._tasks.pop)
         return task
-
-    def _done(self, task: asyncio.Task[None]) -> None:
-        del self._tasks[task]
-        if not task.cancelled() and task.exception() is not None:
-            _log.error("groups_task_failed", task=task.get_name(), exc_info=task.exception())
 
     def new_member_id(self, prefix: str) -> str:
         """Return a unique member id, for a client that does not create its own."""
@@ -183,7 +179,7 @@ class GroupService:
         if self._topic.partition_count:
             return
         if self._creation is None:
-            self._creation = asyncio.create_task(self._topic.create(), name="groups-create-topic")
+            self._creation = spawn_awaited(self._topic.create(), name="groups-create-topic")
             self._tasks[self._creation] = None
             self._creation.add_done_callback(self._created)
         try:

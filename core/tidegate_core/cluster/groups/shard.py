@@ -37,6 +37,7 @@ from tidegate_core.cluster.groups.records import CommittedOffset, encode_group, 
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.readers import replay
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder
@@ -87,7 +88,7 @@ class GroupShard:
         self._timer: asyncio.TimerHandle | None = None
         self._writes: deque[tuple[Offset, Callable[[Exception | None], None]]] = deque()
         self._has_writes = asyncio.Event()
-        self._committer = asyncio.create_task(self._follow_commits(), name=f"groups-{partition.index}")
+        self._committer = spawn(self._follow_commits(), name=f"groups-{partition.index}")
         self._joins: dict[asyncio.Future[JoinResult], JoinRequest] = {}
         self._syncs: dict[asyncio.Future[SyncResult], SyncRequest] = {}
         self._heartbeats: dict[asyncio.Future[HeartbeatResult], None] = {}

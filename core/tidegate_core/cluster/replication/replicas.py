@@ -49,6 +49,7 @@ from tidegate_core.partition.partition import Partition
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, Role, Standing, Timing, VoteState
 from tidegate_core.raft.replica import Replica
 from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -209,7 +210,7 @@ class ReplicaManager:
             hosted.stands_in = partition.identity.stands_in
             hosted.sealed = NOTHING_COMMITTED if is_shorter else sealed
         self._watch.start()
-        self._reading = asyncio.create_task(self._read_news(), name="news of partitions")
+        self._reading = spawn(self._read_news(), name="news of partitions")
         self._sealer.start()
 
     async def close(self) -> None:

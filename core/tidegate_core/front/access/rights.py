@@ -18,6 +18,7 @@ from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import CLUSTER, NAME_CHARS_MAX, OPERATIONS, AclBook, Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.uplink.event import PRODUCERS_STREAM
 
 READ, WRITE, CREATE, DELETE = Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DELETE
 ALTER, DESCRIBE = Operation.ALTER, Operation.DESCRIBE
@@ -142,6 +143,8 @@ def _bridges_may(operation: Operation, resource: ResourceType, name: str | None)
         return (operation, resource) == (Operation.DESCRIBE_CONFIGS, ResourceType.CLUSTER)
     if operation is READ:
         return name is None or name.startswith("tidegate.")
+    if operation is Operation.ALTER_CONFIGS:  # to raise the retention that an earlier version has chosen
+        return name == PRODUCERS_STREAM
     return operation in (WRITE, CREATE, DESCRIBE, Operation.DESCRIBE_CONFIGS)
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
+from dataclasses import asdict
 from enum import IntEnum
 from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
@@ -15,7 +17,9 @@ from tidegate_core.partition.data_dir import restored_ms
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_runtime.enrolment.erasure import ERASED, ERASES
+from tidegate_runtime.tls.identity import certificate_expiries
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.uplink import certificate_expiry
 
 if TYPE_CHECKING:
     from kio.schema.alter_configs.v2.request import AlterConfigsRequest
@@ -185,6 +189,7 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "tidegate.restored.ms": (str(restored_ms(settings.data_dir)), _Type.LONG),
         ERASES: ("true", _Type.BOOLEAN),
         "tidegate.damage": (node.logs.describe_damage(), _Type.STRING),
+        certificate_expiry.NODE_SETTING: (json.dumps([*map(asdict, certificate_expiries())]), _Type.STRING),
     }
     return [
         {

@@ -17,6 +17,7 @@ from tidegate_core.protocol.versions import Api
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.acls import ResourceType
 from tidegate_wire.kafka.messages import ErrorCode, RequestHeader
+from tidegate_wire.records.expansion import leading_batches
 
 if TYPE_CHECKING:
     from kio.schema.fetch.v12.request import FetchRequest
@@ -26,6 +27,13 @@ _NEEDED: Final = NEEDS[Api.FETCH].topic
 
 _WHOLE: Final = -1
 """The session epoch of a full fetch without a session (KIP-227)."""
+
+_DECOMPRESSED_BYTES_MAX: Final = 16 * 1024 * 1024
+"""A response ends when it takes this much memory in the client, or the client's `max_bytes` if that is more.
+
+Clients decompress a whole response at once, and their own limits count compressed bytes. Any device can send payloads
+that compress several thousandfold.
+"""
 
 
 class _Wanted(NamedTuple):
@@ -41,6 +49,8 @@ class _Fetched(NamedTuple):
     size_bytes: int
     is_final: bool
     """Whether a partition has an error, so that the response must not wait."""
+    is_full: bool
+    """Whether the decompressed size has reached its limit, so that waiting would add nothing."""
 
 
 async def fetch(node: Node, header: RequestHeader, request: FetchRequest, rights: Rights | None) -> list[bytes]:
@@ -65,15 +75,16 @@ async def fetch(node: Node, header: RequestHeader, request: FetchRequest, rights
     ]
     bytes_max = min(request.max_bytes, node.settings.fetch_bytes_max)
     bytes_min = min(request.min_bytes, bytes_max)
-    fetched = _read(node, wanted, bytes_max, rights)
+    decompressed_bytes_max = max(request.max_bytes, _DECOMPRESSED_BYTES_MAX)
+    fetched = _read(node, wanted, bytes_max, decompressed_bytes_max, rights)
     wait_ms = min(milliseconds(request.max_wait), node.settings.fetch_wait_ms_max)
     if wanted and wait_ms > 0:
         deadline = asyncio.get_running_loop().time() + wait_ms / 1000
-        while fetched.size_bytes < bytes_min and not fetched.is_final:
+        while fetched.size_bytes < bytes_min and not (fetched.is_final or fetched.is_full):
             is_over = not await _more(node, wanted, deadline)
             if is_over and (rights is None or not fetched.size_bytes):
                 break
-            fetched = _read(node, wanted, bytes_max, rights)
+            fetched = _read(node, wanted, bytes_max, decompressed_bytes_max, rights)
             if is_over:
                 break
     if fetched.is_final:
@@ -82,7 +93,7 @@ async def fetch(node: Node, header: RequestHeader, request: FetchRequest, rights
     return encode_fetch(header.correlation_id, header.api_version, fetched.topics)
 
 
-def _read(node: Node, wanted: list[_Wanted], bytes_max: int, rights: Rights | None) -> _Fetched:
+def _read(node: Node, wanted: list[_Wanted], bytes_max: int, decompressed_room: int, rights: Rights | None) -> _Fetched:
     topics: list[tuple[str, list[FetchedPartition]]] = []
     room, is_final = bytes_max, False
     for topic, index, offset, partition_bytes_max, leader_epoch in wanted:
@@ -90,11 +101,16 @@ def _read(node: Node, wanted: list[_Wanted], bytes_max: int, rights: Rights | No
             if rights is not None:
                 rights.check(_NEEDED, ResourceType.TOPIC, topic)
             partition = node.partition(topic, index, leader_epoch)
-            if room > 0:
+            if room > 0 and decompressed_room > 0:
                 result = read_for_client(partition, offset, min(partition_bytes_max, room))
-                room -= result.size_bytes
+                buffers = []
+                for buffer in result.buffers:
+                    batches, decompressed_room = leading_batches(buffer, decompressed_room)
+                    buffers.append(batches)
+                size_bytes = sum(map(len, buffers))
+                room -= size_bytes
                 fetched = FetchedPartition(
-                    index, 0, result.high_watermark, result.log_start_offset, result.buffers, result.size_bytes
+                    index, 0, result.high_watermark, result.log_start_offset, tuple(buffers), size_bytes
                 )
             else:  # the client asks again, with this partition before those that filled the answer
                 start, end = partition.client_span
@@ -106,7 +122,7 @@ def _read(node: Node, wanted: list[_Wanted], bytes_max: int, rights: Rights | No
             topics[-1][1].append(fetched)
         else:
             topics.append((topic, [fetched]))
-    return _Fetched(topics, bytes_max - room, is_final)
+    return _Fetched(topics, bytes_max - room, is_final, decompressed_room <= 0)
 
 
 async def _more(node: Node, wanted: list[_Wanted], deadline: float) -> bool:

@@ -16,6 +16,7 @@ from tidegate_core.cluster.replication.transport.messages import Channel, Leader
 from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork, PeerRefused, PeerUnreachable
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 IDLE_S: Final = 1.0
@@ -163,7 +164,7 @@ class Announcer:
         for node in sorted(wanted - self._tasks.keys()):
             self._news[node] = {}
             self._has_news[node] = asyncio.Event()
-            self._tasks[node] = asyncio.create_task(self._run(node), name=f"announce to {node}")
+            self._tasks[node] = spawn(self._run(node), name=f"announce to {node}")
         for node in sorted(self._tasks.keys() - wanted):
             self._tasks.pop(node).cancel()
             self._down.discard(node)

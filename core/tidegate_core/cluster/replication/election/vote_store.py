@@ -26,6 +26,7 @@ from crc32c import crc32c
 from tidegate_core.errors import PartitionClosed, StorageError, StorageFailed
 from tidegate_core.log.files import replace_file, storage_error, write_all
 from tidegate_core.raft.messages import ReplicaKey, VoteState
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 SLOT_BYTES: Final = 64
@@ -127,7 +128,7 @@ class VoteStore:
     def _enqueue(self, changes: Sequence[Change], saved: asyncio.Future[None] | None) -> None:
         self._pending.append((changes, saved))
         if self._writer is None:
-            self._writer = asyncio.create_task(self._write(), name="votes")
+            self._writer = spawn(self._write(), name="votes")
 
     async def _write(self) -> None:
         loop = asyncio.get_running_loop()

@@ -24,6 +24,7 @@ from tidegate_core.cluster.replication.transport.messages import (
 from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork
 from tidegate_core.errors import DiskFull, StorageError
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, Ready, ReplicaKey, VoteRequest, VoteResponse, VoteState
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import NodeId
 
 RETRY_DISK_FULL_S: Final = 1.0
@@ -117,7 +118,7 @@ class Elections:
             self._spawn(self._tell_end(voter, EndEpochs(list(ended.items()))))
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.get_running_loop().create_task(work)
+        task = spawn(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -29,6 +29,7 @@ from tidegate_core.cluster.replication.wakeup import Wakeup
 from tidegate_core.errors import DiskFull, PartitionClosed, PartitionError, StorageFailed
 from tidegate_core.log.snapshots import PartitionSnapshot
 from tidegate_core.raft.messages import BeginEpoch, ReplicaKey
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -112,7 +113,7 @@ class LeaderFetcher:
         self._session = 0
         self._number = 0
         self._has_work = asyncio.Event()
-        self._task = asyncio.create_task(self._run(), name=f"fetch from {leader}")
+        self._task = spawn(self._run(), name=f"fetch from {leader}")
 
     def follow(self, hosted: HostedReplica) -> None:
         """Fetch a partition from this leader from now on."""
@@ -339,7 +340,7 @@ class LeaderFetcher:
 
     def _begin_snapshot(self, hosted: HostedReplica, offset: Offset) -> None:
         if hosted.key not in self._snapshots:
-            task = asyncio.create_task(self._fetch_snapshot(hosted, offset), name=f"snapshot of {hosted.key}")
+            task = spawn(self._fetch_snapshot(hosted, offset), name=f"snapshot of {hosted.key}")
             self._snapshots[hosted.key] = task
 
     async def _fetch_snapshot(self, hosted: HostedReplica, offset: Offset) -> None:

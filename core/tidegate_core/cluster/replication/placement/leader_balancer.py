@@ -22,6 +22,7 @@ from tidegate_core.cluster.replication.transport.messages import METADATA_KEY, C
 from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork, PeerRefused
 from tidegate_core.errors import DiskFull, PartitionDamaged, PartitionError
 from tidegate_core.raft.messages import ReplicaKey, is_unsure
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -67,7 +68,7 @@ class LeaderBalancer:
         self._network = network
         self._target = target
         self._moved = moved
-        self._task = asyncio.create_task(self._run(), name="balancer")
+        self._task = spawn(self._run(), name="balancer")
         self._handing_over: dict[ReplicaKey, asyncio.Task[None]] = {}
 
     async def close(self) -> None:
@@ -211,7 +212,7 @@ class LeaderBalancer:
             finally:
                 del self._handing_over[hosted.key]
 
-        self._handing_over[hosted.key] = asyncio.create_task(run(), name=f"hand over {hosted.key}")
+        self._handing_over[hosted.key] = spawn(run(), name=f"hand over {hosted.key}")
 
 
 async def hand_over(replicas: ReplicaManager, hosted: HostedReplica, to: NodeId | None, timeout_s: float) -> bool:
@@ -256,7 +257,7 @@ async def hand_over_all(replicas: ReplicaManager, timeout_s: float) -> None:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     handing = asyncio.gather(*(hand_over(replicas, hosted, None, timeout_s / 2) for hosted in led))
-    lonely = asyncio.create_task(_nobody_left(replicas, led), name="nobody left")
+    lonely = spawn(_nobody_left(replicas, led), name="nobody left")
     ends: set[asyncio.Future[Any]] = {handing, lonely}
     try:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)

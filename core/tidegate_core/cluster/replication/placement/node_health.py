@@ -21,6 +21,7 @@ from tidegate_core.cluster.replication.fetch.leader import FollowerSessions
 from tidegate_core.cluster.replication.hosted_replica import HostedReplica
 from tidegate_core.cluster.replication.transport.messages import METADATA_KEY
 from tidegate_core.raft.messages import ReplicaKey, Timing
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import NodeId, Offset
 
 SWEEP_S: Final = 0.1
@@ -86,7 +87,7 @@ class HealthMonitor:
 
     def start(self) -> None:
         """Start the periodic checks."""
-        self._task = asyncio.create_task(self._run(), name="watch")
+        self._task = spawn(self._run(), name="watch")
 
     async def close(self) -> None:
         """Stop the periodic checks."""

@@ -29,6 +29,7 @@ from tidegate_core.cluster.replication.transport.messages import FEATURE_LEVEL
 from tidegate_core.errors import StorageError
 from tidegate_core.log.files import replace_file, sync_directory
 from tidegate_core.raft.messages import ReplicaKey
+from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
 FORMAT_VERSION: Final = 1
@@ -108,7 +109,7 @@ class RollbackMarkerWriter:
 
     def start(self) -> None:
         """Start the updates. All replicas on disk must be hosted first."""
-        self._task = asyncio.create_task(self._run(), name="seal")
+        self._task = spawn(self._run(), name="seal")
 
     async def close(self) -> None:
         """Write the file one last time."""

@@ -1,0 +1,1 @@
+"""Manages the accounts of the devices at each site."""

@@ -1,0 +1,1 @@
+"""Keeps the CA's folder. No other code knows the files in it."""

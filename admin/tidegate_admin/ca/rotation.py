@@ -1,0 +1,175 @@
+"""Takes the CA's folder through the two steps of a rotation.
+
+A step counts from the moment that it is in the file of steps. Every other file follows from that file and from the new
+keys, so `update_files` completes whatever an interrupted command has left undone.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from enum import StrEnum
+from pathlib import Path
+
+from cryptography import x509
+
+from tidegate_admin.ca import authority as pki
+from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
+from tidegate_runtime.enrolment.signing import SITE_CA_NAME, Signer, Statement, has_issued, pem, read_pem, to_der
+from tidegate_runtime.enrolment.site_list import SERVERS, SiteRecord, StoredSiteList
+from tidegate_runtime.files import replace_file
+from tidegate_runtime.tls.certificates import CA_NAME, ROTATION_STEP, SERVER_CERTIFICATE, pem_block
+from tidegate_runtime.tls.identity import read_certificate
+from tidegate_runtime.tls.rotations import Authorities, Step, encode_steps, read_steps, trusted_after
+from tidegate_wire.errors import ConfigError, RefusedError
+
+_STOLEN = "stolen"
+
+
+class State(StrEnum):
+    """Where a rotation stands."""
+
+    NONE = "none"
+    """No rotation is under way."""
+    OVERLAP = "overlap"
+    """Both CAs are trusted."""
+    RETIRING = "retiring"
+    """The old CA is retired in the folder, and the cluster has yet to follow."""
+
+
+class FolderRotation:
+    """The rotations of one CA's folder. All methods raise `ConfigError` or `OSError`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._folder = directory, CaFolder(directory)
+
+    @property
+    def steps(self) -> Sequence[Step]:
+        """The steps of all rotations so far."""
+        return read_steps(self._folder.rotations)
+
+    @property
+    def state(self) -> State:
+        """Where the newest rotation stands."""
+        if not (steps := self.steps):
+            return State.NONE
+        if not steps[-1].retires:
+            return State.OVERLAP
+        file = self._folder.next_ca
+        return State.RETIRING if file.exists() and to_der(read_pem(file)[0]) == steps[-1].new.main else State.NONE
+
+    def begin(self) -> None:
+        """Create a new CA and site CA, and have the old CA sign the step that introduces them."""
+        old, now = pki.read_authority(self._directory), datetime.now(UTC)
+        old_sites = Signer.read_all(pki.site_authority(self._directory))[0]
+        number, ends = len(self.steps) + 1, now + timedelta(days=pki.AUTHORITY_DAYS)
+        new, new_sites = (
+            Signer.new(f"{name} {number // 2 + 2}", starts=now - pki.CLOCK_SLACK, ends=ends)
+            for name in (CA_NAME, SITE_CA_NAME)
+        )
+        replace_file(self._folder.next_ca, _with_keys([new, new_sites]), mode=0o600)
+        before = self.steps[-1].new if self.steps else _generation(old, old_sites)
+        self._add_step(old, before, _generation(new, new_sites))
+
+    def retire(self, *, is_stolen: bool) -> None:
+        """Have the new CA sign the step that retires the old one. If that `is_stolen`, the folder's keys change too."""
+        last = self.steps[-1]
+        self._add_step(self._new_signers()[0], last.old, last.new, _STOLEN * is_stolen)
+
+    def finish(self) -> None:
+        """Record that the cluster has followed the retirement."""
+        self._folder.next_ca.unlink()
+
+    def update_files(self) -> None:
+        """Bring the folder in line with the newest step."""
+        folder, step, (new, new_sites) = self._folder, self.steps[-1], self._new_signers()
+        held = [] if step.retires else Signer.read_all(folder.site_ca.key)
+        sites = [new_sites, *(one for one in held if to_der(one.certificate) == step.old.sites)]
+        self._write_site_ca(sites)  # the renewals of new certificates are sealed with it
+        if step.retires:
+            self._carry_over(new)
+            replace_file(folder.ca.key.resolve(), pem(new.key), mode=0o600)
+        trusted = trusted_after(map(to_der, read_pem(folder.ca.certificate)), [step])
+        signing = step.new.main if step.retires else step.old.main
+        trusted.sort(key=lambda one: one != signing)  # the first certificate is that of the key
+        bundle = b"".join(pem_block(one, "CERTIFICATE") for one in trusted)
+        replace_file(folder.ca.certificate, bundle, mode=0o644)
+        self._reissue(new, step)
+        self._write_site_ca(sites)
+        self._write_handout(bundle)
+
+    def valid_names(self) -> list[str]:
+        """Return the names in the folder whose certificates are not revoked."""
+        revoked, folder = StoredSiteList(self._folder.site_list).revoked, self._folder
+        starts = {name: read_certificate(folder.issued(name).certificate).starts for name in folder.issued_names()}
+        return [name for name, start in starts.items() if not revoked.has(name, start.timestamp())]
+
+    def _new_signers(self) -> list[Signer]:
+        file = self._folder.next_ca
+        if not file.exists():
+            raise ConfigError(
+                f"this command needs the new CA's key, and {file} is not there",
+                hint="if you moved the CA's key off this machine, mount its drive or copy both files back",
+            )
+        signers = Signer.read_all(file)
+        if [to_der(one.certificate) for one in signers] != list(self.steps[-1].new[:2]):
+            raise ConfigError(f"{file} is not from this rotation", hint="restore the CA's folder from one backup")
+        return signers
+
+    def _add_step(self, signer: Signer, old: Authorities, new: Authorities, reason: str = "") -> None:
+        before, after = ([base64.b64encode(der).decode() for der in one] for one in (old, new))
+        statement = Statement(kind="rotate", expires_s=1, name=reason, step=len(self.steps) + 1, old=before, new=after)
+        steps = [*self.steps, Step.unverified(signer.state(statement))]
+        replace_file(self._folder.rotations, encode_steps(steps), mode=0o644)
+
+    def _carry_over(self, new: Signer) -> None:
+        """Sign every join and revocation again, because nobody accepts the old CA's signature any more."""
+        listed = StoredSiteList(self._folder.site_list)
+        for value in list(listed.records.values()):
+            try:
+                SiteRecord.decode(value, [new.certificate])
+            except RefusedError:
+                record = SiteRecord.decode(value, None)
+                listed.replace_signature(record._replace(signed=new.state(record.statement)))
+        listed.save()
+
+    def _reissue(self, new: Signer, step: Step) -> None:
+        """Clients get their new certificates at once. Servers keep theirs for as long as a client may lack the CA."""
+        old, is_stolen = x509.load_der_x509_certificate(step.old.main), Statement.unverified(step.signed).name
+        for name in self.valid_names():
+            files = self._folder.issued(name)
+            facts, certificate = pki.read_certificates(files.certificate)[0], read_pem(files.certificate)[0]
+            if not has_issued(old, certificate):
+                continue
+            if is_stolen and files.key.exists():
+                pki.issue(self._directory, name, days=pki.renewal_days(facts), renew=True)
+            elif step.retires or not pki.is_server(facts.hosts, facts.role):
+                pki.sign_again(new, self._directory, name)
+
+    def _write_site_ca(self, sites: Sequence[Signer]) -> None:
+        folder, steps = self._folder, self.steps
+        servers = [name for name in self.valid_names() if folder.role_of(name) in SERVERS] if steps[1:] else []
+        blocks = [pem_block(step.signed.encode(), ROTATION_STEP) for step in steps]
+        blocks += [pem_block(folder.issued(name).certificate.read_bytes(), SERVER_CERTIFICATE) for name in servers]
+        replace_file(folder.site_ca.key, _with_keys(sites) + b"".join(blocks), mode=0o600)
+        replace_file(folder.site_ca.certificate, b"".join(pem(one.certificate) for one in sites), mode=0o644)
+
+    def _write_handout(self, bundle: bytes) -> None:
+        """Write the files that replace those of `tidegate reader add`, under the same names."""
+        folder = self._folder
+        folder.handout.mkdir(mode=0o700, exist_ok=True)
+        replace_file(folder.handout / CA_CERTIFICATE, bundle, mode=0o644)
+        for name in folder.readers():
+            replace_file(folder.handout / f"{name}-ca.crt", bundle, mode=0o644)
+            if all(map(Path.exists, files := folder.issued(name))):
+                identity = files.key.read_bytes() + files.certificate.read_bytes()
+                replace_file(folder.handout / f"{name}-key.pem", identity, mode=0o600)
+
+
+def _generation(main: Signer, sites: Signer) -> Authorities:
+    return Authorities(*(to_der(one.certificate) for one in (main, sites, sites.for_devices())))
+
+
+def _with_keys(signers: Sequence[Signer]) -> bytes:
+    return b"".join(pem(one.certificate) + pem(one.key) for one in signers)

@@ -1,0 +1,68 @@
+"""Backs up and restores this machine's core node. Without a data directory, it reads the node's settings file."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from tidegate_admin.settings.loading import read_toml
+from tidegate_core.cluster import backup
+from tidegate_wire.errors import ConfigError, IntegrityError
+
+_BUILT_IN_ONLY: Final = "backup and restore are for the built-in core only"
+
+
+def back_up_node(folder: Path, data_dir: Path | None, config: Path) -> backup.NodeCopy:
+    """Copy the node's data into the backup folder."""
+    return backup.back_up(_find_node(data_dir, config)[0], folder)
+
+
+class Backup:
+    """A backup folder, which holds one copy per node."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._copies = backup.read_copies(folder)
+        self.description, self._is_complete = backup.describe(self._copies)
+
+    def check(self) -> None:
+        """Raise IntegrityError if a copy is damaged, or a partition is missing from every copy."""
+        for copy in self._copies:
+            backup.check(self._folder, copy)
+        if not self._is_complete:
+            hint = "put the copies of all nodes into that folder"
+            raise IntegrityError(f"{self._folder} lacks whole partitions", hint=hint)
+
+    def restore_node(
+        self, node_id: int | None, data_dir: Path | None, config: Path, *, replace: bool
+    ) -> tuple[int, Path]:
+        """Restore a node, and return its id and data directory. With `replace`, existing data is moved aside."""
+        directory, settings = _find_node(data_dir, config)
+        known_ids = (node_id, settings.get("node_id"), backup.node_of(directory))
+        node = next((one for one in known_ids if one is not None), None)
+        fitting = [copy for copy in self._copies if node is None or str(node) == str(copy.node_id)]  # "1" is 1
+        if len(fitting) != 1:
+            what = "can't tell which node to restore:" if fitting else f"there is no copy of node {node}:"
+            names = ", ".join(copy.name for copy in self._copies)
+            raise ConfigError(f"{what} {self._folder} has {names}", hint="give --node-id")
+        backup.restore(self._folder, fitting[0], directory, replace=replace)
+        return fitting[0].node_id, directory
+
+
+def _find_node(data_dir: Path | None, config: Path) -> tuple[Path, Mapping[str, object]]:
+    """Return the data directory, and the node's settings if they had to be read to find it."""
+    settings: Mapping[str, object] = {}
+    if data_dir is None:
+        settings = read_toml(config).values if config.exists() else {}
+        if not isinstance(configured := settings.get("data_dir"), str):
+            raise ConfigError(
+                f"{config} does not exist, or does not set data_dir",
+                hint=f"give the core's --config or --data-dir; {_BUILT_IN_ONLY}",
+            )
+        data_dir = Path(configured)
+    # A restore would move a log directory of Apache Kafka aside.
+    if os.path.exists(data_dir / "meta.properties"):  # noqa: PTH110 # `Path.exists` raises if access is denied
+        raise ConfigError(f"{data_dir} is a log directory of Apache Kafka", hint=_BUILT_IN_ONLY)
+    return data_dir, settings

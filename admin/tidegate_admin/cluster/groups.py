@@ -1,0 +1,176 @@
+"""Checks whether consumer groups may be reset or deleted, and works out the offsets of a reset."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Final, Literal, NamedTuple, TypeAlias
+
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin import KafkaAdmin, groups
+from tidegate.kafka_admin.groups import GroupReport
+from tidegate.kafka_admin.streams import find_stream, read_bounds
+from tidegate_admin.units import parse_time
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_wire.errors import ConfigError, UnreachableError
+
+Target: TypeAlias = Literal["start", "end"] | int | datetime
+
+_ENDS: Final[dict[str, Target]] = {"start": "start", "earliest": "start", "end": "end", "latest": "end"}
+_NAME_BYTES_MAX: Final = 32_767
+_OWN_OFFSETS: Final = ("tidegate-sink-postgres", "tidegate-sink-parquet")
+
+
+class Move(NamedTuple):
+    """The change of a group's offset in one partition."""
+
+    stream: str
+    partition: int
+    old_offset: int | None
+    new_offset: int
+    stored: range
+    """The offsets that the partition holds."""
+
+    @property
+    def lag(self) -> int:
+        """How many events the group has to read afterwards."""
+        return max(0, self.stored.stop - self.new_offset)
+
+    @property
+    def read_again(self) -> int:
+        """How many events the group has read, and will read again."""
+        return max(0, min(self.old_offset or 0, self.stored.stop) - self.new_offset)
+
+    @property
+    def skipped(self) -> int:
+        """How many stored events the group will never read."""
+        return max(0, self.new_offset - max(self.old_offset or 0, self.stored.start))
+
+
+def check_names(*names: str) -> None:
+    """Raise ConfigError if no Kafka cluster can have a group of one of these names."""
+    for name in names:
+        encoded = name.encode(errors="replace")
+        if not 0 < len(encoded) <= _NAME_BYTES_MAX or encoded.decode() != name:
+            raise ConfigError(f"a group's name must be 1 to {_NAME_BYTES_MAX:,} bytes of UTF-8")
+
+
+def keeps_own_offsets(name: str) -> bool:
+    """Whether the group is a sink that stores its offsets with its data, so that a reset does not move it."""
+    return name.startswith(_OWN_OFFSETS)
+
+
+async def find_deletable(admin: KafkaAdmin, names: Sequence[str]) -> list[GroupReport]:
+    """Return the groups, or raise if one of them does not exist or has members."""
+    found = [await groups.find_group(admin, name) for name in dict.fromkeys(names)]
+    for group in found:
+        groups.require_no_members(group, "it can't be deleted")
+    return found
+
+
+async def find_resettable(admin: KafkaAdmin, name: str, *, may_be_new: bool, only_plan: bool) -> GroupReport:
+    """Return the group, or raise if it has members and is about to be reset."""
+    group = await (groups.describe_group if may_be_new else groups.find_group)(admin, name)
+    if not only_plan:
+        groups.require_no_members(group, "its offsets can't be reset")
+    return group
+
+
+async def reset(admin: KafkaAdmin, name: str, moves: Sequence[Move]) -> None:
+    """Commit the offsets that `plan` has worked out."""
+    offsets = {StreamPartition(one.stream, one.partition): one.new_offset for one in moves}
+    await groups.commit_offsets(admin, name, offsets)
+
+
+def parse_target(text: str, now: datetime) -> Target:
+    """Parse the value of --to.
+
+    Raises:
+        ConfigError: it is not `start`, `end`, an offset or a time.
+    """
+    if re.fullmatch(r"[0-9]{1,19}", text.strip()):
+        return int(text)
+    if (target := _ENDS.get(text.strip().lower()) or parse_time(text, now)) is None:
+        raise ConfigError(
+            f"--to: {text!r} is not start, end, an offset or a time",
+            hint="a time is written as 2026-05-01T06:00, or as 2h for two hours ago",
+        )
+    return target
+
+
+async def partitions_of(
+    admin: KafkaAdmin, group: GroupReport, streams: Sequence[str], partitions: Sequence[int]
+) -> list[StreamPartition]:
+    """Return the chosen partitions. The defaults are the streams that the group has read, and all their partitions.
+
+    Raises:
+        ConfigError: the options choose nothing, or a partition that does not exist.
+        UnknownStreamError: a stream does not exist.
+    """
+    names = list(dict.fromkeys(streams)) or group.streams
+    if not names:
+        raise ConfigError(f"group {group.name!r} has no offsets yet", hint="name the stream with --stream")
+    if partitions and len(names) > 1:
+        raise ConfigError("--partition needs one stream", hint=f"choose one of {', '.join(names)} with --stream")
+    stream_partitions: list[StreamPartition] = []
+    for name in names:
+        count = len((await find_stream(admin, name)).partitions)
+        if partitions and max(partitions) >= count:
+            raise ConfigError(f"stream {name} has no partition {max(partitions)}", hint=f"it has 0 to {count - 1}")
+        stream_partitions += [StreamPartition(name, index) for index in sorted(set(partitions)) or range(count)]
+    return stream_partitions
+
+
+async def plan(
+    admin: KafkaAdmin,
+    group: GroupReport,
+    partitions: Sequence[StreamPartition],
+    target: Target,
+    *,
+    core: str,
+    login: Login,
+) -> list[Move]:
+    """Return the move in each partition.
+
+    Raises:
+        UnreachableError: a partition has no leader.
+        ConfigError: the target is an offset that a partition does not hold.
+    """
+    at_time = await _offsets_since(partitions, target, core, login) if isinstance(target, datetime) else {}
+    starts, ends = await read_bounds(admin, partitions)
+    old = {StreamPartition(one.stream, one.partition): one.committed_offset for one in group.positions}
+    moves = []
+    for partition in partitions:
+        name = f"{partition.stream}[{partition.partition}]"
+        if partition not in starts or partition not in ends:
+            raise UnreachableError(f"{name} has no leader, so nothing was changed", hint="try again when it has one")
+        start, end = starts[partition], ends[partition]
+        if isinstance(target, datetime):
+            offset = max(start, at_time[partition])
+        elif isinstance(target, str):
+            offset = start if target == "start" else end
+        elif start <= target <= end:
+            offset = target
+        else:
+            raise ConfigError(
+                f"--to: {name} has the offsets {start} to {end}, and not {target}, so nothing was changed",
+                hint="each partition has its own offsets; choose one with --partition",
+            )
+        moves.append(Move(*partition, old.get(partition), offset, range(start, end)))
+    return moves
+
+
+async def _offsets_since(
+    partitions: Sequence[StreamPartition], time: datetime, core: str, login: Login
+) -> dict[StreamPartition, int]:
+    """Search as the SDK does for a consumer's `start`, which a device with a wrong clock does not mislead."""
+    from tidegate.offset_lookup import offsets_at_time  # noqa: PLC0415 # only a time needs the extra `sdk`
+
+    stop = threading.Event()
+    try:
+        return await asyncio.to_thread(offsets_at_time, partitions, time, core=core, login=login, stop=stop)
+    finally:
+        stop.set()

@@ -1,0 +1,136 @@
+"""Carries out `tidegate stream fix`, and words what it and `tidegate doctor` say about the settings of Apache Kafka."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Final
+
+from tidegate.kafka_admin import KafkaAdmin, nodes, stream_safety, streams
+from tidegate.kafka_admin.requests import check
+from tidegate.kafka_admin.values import TopicInfo
+from tidegate_admin.units import format_duration
+from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.rights import Right
+from tidegate_runtime.kafka_client.topic_settings import PRODUCER_EXPIRATION, REPLICAS, REPLICATION, RETENTION, Problem
+from tidegate_wire.kafka.messages import ErrorCode
+
+MORE_NODES: Final = (
+    "run three nodes; `tidegate stream fix` then sets the replication factor to 3 and min.insync.replicas to 2"
+)
+
+_POLL_S: Final = 0.1
+
+
+def expiration_remedy(core: str) -> str:
+    """Return the command that makes a cluster remember producers for as long as it can."""
+    return (
+        f"kafka-configs --bootstrap-server {shlex.quote(core)} --alter --entity-type brokers "
+        f"--entity-default --add-config {PRODUCER_EXPIRATION}={topic_settings.PRODUCER_EXPIRATION_MS_MAX}"
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """A setting that was changed, or would be."""
+
+    stream: str
+    setting: str
+    value: str
+
+
+@dataclass(frozen=True, slots=True)
+class Left:
+    """A problem that the command can't correct."""
+
+    streams: tuple[str, ...]
+    """It is empty for a setting of the cluster."""
+    setting: str
+    problem: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
+class FixReport:
+    """What `tidegate stream fix` did."""
+
+    checked: list[str]
+    changes: list[Change]
+    left: list[Left]
+
+    def to_fields(self) -> dict[str, Any]:
+        """Return the report as a JSON object."""
+        return asdict(self)
+
+
+async def fix_streams(
+    admin: KafkaAdmin, names: Sequence[str], *, core: str, dry_run: bool, progress: Callable[[str], None]
+) -> FixReport | None:
+    """Correct the named streams, or all streams of the gateway. Return None on the built-in core.
+
+    Raises:
+        CoreUnreachable, RequestRefused: the cluster does not answer, or the client lacks a permission.
+    """
+    topics = [await streams.find_stream(admin, name) for name in dict.fromkeys(names)]
+    if await admin.is_built_in_core():
+        return None
+    topics = topics or await stream_safety.gateway_streams(admin)
+    report = FixReport([topic.name for topic in topics], [], [])
+    plan = await stream_safety.plan_replicas(admin, topics)
+    grown = sorted({partition.stream for partition in plan})
+    # The settings come first, because copying replicas can take hours, during which Kafka would still delete events.
+    few = [name for name in await _correct(admin, topics, report, dry_run=dry_run) if name not in grown]
+    report.changes.extend(Change(name, REPLICATION, str(REPLICAS)) for name in grown)
+    if plan and dry_run:
+        report.changes.extend(Change(name, topic_settings.MIN_IN_SYNC, "at least 2") for name in grown)
+    elif plan:
+        async for line in nodes.move(admin, plan):
+            progress(line)
+        await _correct(admin, await _with_replicas(admin, grown), report, dry_run=False)
+    if few:
+        text = f"the {REPLICATION} is below {REPLICAS}, so the loss of one disk can lose acknowledged events"
+        report.left.append(Left(tuple(few), REPLICATION, text, MORE_NODES))
+    expiration_ms = topic_settings.number(await streams.read_defaults(admin), PRODUCER_EXPIRATION)
+    if problem := topic_settings.expiration_problem(expiration_ms):
+        report.left.append(Left((), problem.setting, problem.text, expiration_remedy(core)))
+    return report
+
+
+async def _correct(admin: KafkaAdmin, topics: Sequence[TopicInfo], report: FixReport, *, dry_run: bool) -> list[str]:
+    """Correct what topic settings can, and return the streams that have too few replicas."""
+    problems = await streams.read_problems(admin, topics)
+    if hidden := tuple(topic.name for topic in topics if topic.name not in problems):
+        needs = Right("describe-configs,alter-configs", hidden)
+        check(ErrorCode.topic_authorization_failed, "the settings can't be read", needs=needs)
+    for name, found in problems.items():
+        for problem in (one for one in found if one.setting == RETENTION and not one.fix):
+            remedy = f"tidegate stream alter {name} --retention DURATION"
+            report.left.append(Left((name,), RETENTION, problem.text, remedy))
+        for problem in (one for one in found if one.fix):
+            if refusal := await stream_safety.correct(admin, name, problem, only_check=dry_run):
+                left = Left((name,), problem.setting, problem.text, f"ask the cluster's operator, because {refusal}")
+                report.left.extend([left] * (left not in report.left))
+            else:
+                report.changes.extend(_changes(name, problem))
+    return [name for name, found in problems.items() if REPLICATION in {one.setting for one in found}]
+
+
+def _changes(stream: str, problem: Problem) -> list[Change]:
+    values = dict(problem.fix)
+    if RETENTION in values and topic_settings.has_event_times(stream):
+        values[RETENTION] = f"{format_duration(int(values[RETENTION]))} after arrival"
+    return [Change(stream, setting, value) for setting, value in values.items()]
+
+
+async def _with_replicas(admin: KafkaAdmin, names: Sequence[str]) -> list[TopicInfo]:
+    """Return the topics once the metadata shows their new replicas, or after a few seconds."""
+    found: list[TopicInfo] = []
+    for _ in range(round(streams.VISIBLE_S / _POLL_S)):
+        topics = (await admin.describe_cluster()).topics
+        found = [topics[name] for name in names if name in topics]
+        if all(len(part.in_sync) >= REPLICAS for topic in found for part in topic.partitions):
+            break
+        await asyncio.sleep(_POLL_S)
+    return found

@@ -1,0 +1,112 @@
+"""Lists, creates, changes, moves and deletes streams. A change is planned first, so that its risks can be confirmed."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin import KafkaAdmin, nodes, streams
+from tidegate.kafka_admin.groups import describe_all_groups
+from tidegate.kafka_admin.streams import StreamReport
+from tidegate_admin.cluster import stream_changes
+from tidegate_admin.sites.events import with_side_streams
+from tidegate_admin.units import number_of
+from tidegate_wire.errors import ConfigError, RefusedError
+
+
+async def list_streams(admin: KafkaAdmin, *, with_internal: bool) -> list[StreamReport]:
+    """Describe the streams in the order of their names."""
+    topics = sorted((await admin.describe_cluster()).topics.items())
+    shown = [topic for name, topic in topics if with_internal or not stream_changes.is_internal(name)]
+    return await streams.describe_streams(admin, shown)
+
+
+async def describe(admin: KafkaAdmin, name: str) -> StreamReport:
+    """Describe a stream, or raise UnknownStreamError."""
+    return (await streams.describe_streams(admin, [await streams.find_stream(admin, name)]))[0]
+
+
+async def read_lags(admin: KafkaAdmin, stream: str) -> dict[str, int | None]:
+    """Return the lag in this stream of each group that reads it."""
+    return {
+        group.name: dataclasses.replace(group, positions=positions).lag
+        for group in await describe_all_groups(admin)
+        if (positions := tuple(one for one in group.positions if one.stream == stream))
+    }
+
+
+async def create(
+    admin: KafkaAdmin, name: str, *, partitions: int | None, replicas: int | None, settings: Mapping[str, str | None]
+) -> list[str] | None:
+    """Create a stream, and describe the settings that the cluster has altered. Return None if the stream exists."""
+    if name in (await admin.describe_cluster()).topics:
+        return None
+    count = partitions or (1 if stream_changes.is_internal(name) else stream_changes.PARTITIONS)
+    given = {key: value for key, value in settings.items() if value is not None}
+    return await streams.create_stream(admin, name, partitions=count, replicas=replicas, settings=given)
+
+
+@dataclass(frozen=True, slots=True)
+class Alteration:
+    """A change of a stream that the cluster would accept."""
+
+    name: str
+    partitions: int | None
+    """The new number of partitions, or None if it stays."""
+    settings: Mapping[str, str | None]
+    risks: Sequence[str]
+    """A sentence for each part of the change that may delete events or can't be undone."""
+
+    async def apply(self, admin: KafkaAdmin, *, only_check: bool = False) -> list[str]:
+        """Make the change, and describe the settings for which the cluster has stored another value."""
+        if self.partitions is not None:
+            await streams.add_partitions(admin, self.name, self.partitions, only_check=only_check)
+        if not self.settings:
+            return []
+        return await streams.alter_settings(admin, self.name, self.settings, only_check=only_check)
+
+
+async def plan_alteration(
+    admin: KafkaAdmin, name: str, partitions: int | None, settings: Mapping[str, str | None]
+) -> Alteration:
+    """Let the cluster check the whole change, so that a refusal leaves no half of it."""
+    before = await describe(admin, name)
+    if partitions is not None and partitions < len(before.partitions):
+        raise RefusedError(
+            f"stream {name} has {len(before.partitions)} partitions, and partitions can't be removed",
+            hint="create a new stream with fewer partitions, and send the events there",
+        )
+    risks = stream_changes.risks({key: setting.value for key, setting in before.settings.items()}, settings)
+    if partitions == len(before.partitions):
+        partitions = None
+    if partitions is not None:
+        risks.append("Partitions can't be removed again, and a device's new events may be read before older ones.")
+    alteration = Alteration(name, partitions, settings, risks)
+    await alteration.apply(admin, only_check=True)
+    return alteration
+
+
+async def risks_of_move(admin: KafkaAdmin, name: str, targets: Mapping[int, tuple[int, ...]]) -> list[str]:
+    """Check that the partitions exist, and warn if some would lose replicas."""
+    before = (await describe(admin, name)).partitions
+    if unknown := [index for index in targets if index >= len(before)]:
+        raise ConfigError(f"stream {name} has no partition {unknown[0]}", hint=f"it has 0 to {len(before) - 1}")
+    fewer = [index for index, ids in targets.items() if len(ids) < len(before[index].replicas)]
+    return [f"{number_of(len(fewer), 'partitions')} will have fewer replicas than now."] if fewer else []
+
+
+async def move(admin: KafkaAdmin, name: str, targets: Mapping[int, tuple[int, ...]]) -> AsyncIterator[str]:
+    """Move partitions to their nodes, and yield lines of progress. Without targets, cancel the unfinished moves."""
+    if not targets:
+        yield f"{number_of(await nodes.cancel_moves(admin, name), 'moves')} cancelled"
+        return
+    async for line in nodes.move(admin, {StreamPartition(name, index): ids for index, ids in targets.items()}):
+        yield line
+
+
+async def plan_deletion(admin: KafkaAdmin, names: Sequence[str]) -> list[StreamReport]:
+    """Describe the streams, and the side streams that are deleted with them."""
+    topics = [await streams.find_stream(admin, name) for name in await with_side_streams(admin, names)]
+    return await streams.describe_streams(admin, topics)

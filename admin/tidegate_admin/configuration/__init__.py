@@ -1,0 +1,1 @@
+"""Compares sites with their desired configuration, and rolls out the changes."""

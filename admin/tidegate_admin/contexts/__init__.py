@@ -1,0 +1,1 @@
+"""Finds the cluster that a command addresses, and the operator's login to it."""

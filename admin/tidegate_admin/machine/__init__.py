@@ -1,0 +1,1 @@
+"""Installs components on this machine as systemd services, and checks the machine."""

@@ -1,0 +1,1 @@
+"""Backs up a whole server, and restores it on another machine."""

@@ -1,0 +1,200 @@
+"""Reads and writes the folder of one server backup.
+
+FOLDER/HOST-TIME/server-backup.json   the manifest, which is written last
+FOLDER/HOST-TIME/files.tar            settings, certificates, the CA's folder, and what the services have learned
+FOLDER/HOST-TIME/node-N/              the core node's data, as `tidegate cluster backup` writes it
+FOLDER/HOST-TIME/later-*              what was added afterwards (see `last.py`)
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import os
+import tarfile
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, fields
+from pathlib import Path, PurePosixPath
+from typing import TYPE_CHECKING, Final, NamedTuple, Self
+
+from tidegate_admin.units import utc
+from tidegate_runtime.files import replace_file
+from tidegate_wire.errors import ConfigError, IntegrityError
+
+if TYPE_CHECKING:
+    from tidegate_core.cluster.backup import NodeCopy
+
+FORMAT_VERSION: Final = 1
+MANIFEST_NAME: Final = "server-backup.json"
+PARTIAL_SUFFIX: Final = ".partial"
+_FILES_NAME: Final = "files.tar"
+_OLDER: Final = "give the folder of an older backup"
+
+
+class Entry(NamedTuple):
+    """A file, a directory or a symbolic link."""
+
+    name: str
+    """Its path below the machine's root."""
+    mode: int
+    content: bytes | None = None
+    """None for a directory or a link."""
+    link: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Manifest:
+    """What a backup holds."""
+
+    host: str
+    time_ms: int
+    """When copying began."""
+    software: str
+    root: str
+    """The machine's root directory, which the paths in the settings start with."""
+    services: Sequence[str]
+    """The installed components."""
+    has_ca_key: bool
+    files_sha256: str
+
+    @property
+    def name(self) -> str:
+        """The name of the backup's folder."""
+        return f"{self.host.replace(':', '_')}-{utc(self.time_ms, '%Y%m%dT%H%M%SZ')}"
+
+    @property
+    def moment(self) -> str:
+        """`time_ms` as readable text, rounded down."""
+        return utc(self.time_ms, "%Y-%m-%d %H:%M:%S UTC")
+
+
+@dataclass(frozen=True, slots=True)
+class ServerBackup:
+    """One backup. Its methods raise `IntegrityError` if it is damaged, and `OSError` if it can't be read."""
+
+    path: Path
+    manifest: Manifest
+
+    @classmethod
+    def open(cls, path: Path) -> Self:
+        """Read the manifest. Raises `ConfigError` if a later version has written it."""
+        try:
+            values = json.loads((path / MANIFEST_NAME).read_bytes())
+            if (version := values["format_version"]) != FORMAT_VERSION:
+                raise ConfigError(
+                    f"{path} has format {version}, but this version reads format {FORMAT_VERSION}",
+                    hint=f"install Tidegate {values.get('software')} or later",
+                )
+            if values.pop("sha256") == _digest_of(values):
+                return cls(path, Manifest(**{one.name: values[one.name] for one in fields(Manifest)}))
+        except (ValueError, KeyError, TypeError, FileNotFoundError):
+            pass
+        raise IntegrityError(f"{path / MANIFEST_NAME} is missing or damaged", hint=_OLDER)
+
+    def entries(self) -> list[Entry]:
+        """Verify and return the files."""
+        file = self.path / _FILES_NAME
+        content = file.read_bytes() if file.exists() else b""
+        if hashlib.sha256(content).hexdigest() != self.manifest.files_sha256:
+            raise IntegrityError(f"{file} is missing or damaged", hint=_OLDER)
+        with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+            entries = [_entry(archive, member) for member in archive]
+        for entry in entries:
+            if entry.name.startswith("/") or ".." in PurePosixPath(entry.name).parts:
+                raise IntegrityError(f"{file} names {entry.name!r}, which is outside of the machine's root")
+        return entries
+
+    def node_copy(self) -> NodeCopy | None:
+        """Return the manifest of the core node's data, if the server had a node."""
+        if "core" not in self.manifest.services:
+            return None
+        from tidegate_core.cluster.backup import read_copies  # noqa: PLC0415 # a bridge needs no core
+
+        try:
+            return read_copies(self.path)[0]
+        except (ConfigError, IntegrityError) as error:
+            raise IntegrityError(str(error), hint=_OLDER) from error
+
+    def with_newer(self) -> list[Path]:
+        """Return the folder of this backup, and those of the server's newer ones."""
+        others = backups_of(self.path.parent, self.manifest.host)
+        return [self.path, *(one.path for one in others if one.manifest.time_ms > self.manifest.time_ms)]
+
+    def check(self) -> None:
+        """Verify every file."""
+        self.entries()
+        if copy := self.node_copy():
+            from tidegate_core.cluster.backup import check  # noqa: PLC0415 # as above
+
+            try:
+                check(self.path, copy)
+            except IntegrityError as error:
+                raise IntegrityError(str(error), hint=_OLDER) from error
+
+
+def _entry(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Entry:
+    file = archive.extractfile(member) if member.isfile() else None
+    return Entry(member.name, member.mode, None if file is None else file.read(), member.linkname)
+
+
+def write_files(path: Path, entries: Iterable[Entry]) -> str:
+    """Write the files of a new backup, and return their checksum."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as archive:
+        for entry in entries:
+            member = tarfile.TarInfo(entry.name)
+            member.mode, member.size, member.linkname = entry.mode, len(entry.content or b""), entry.link
+            if entry.content is None:
+                member.type = tarfile.SYMTYPE if entry.link else tarfile.DIRTYPE
+            archive.addfile(member, io.BytesIO(entry.content or b""))
+    replace_file(path / _FILES_NAME, buffer.getvalue(), mode=0o600)
+    return hashlib.sha256(buffer.getbuffer()).hexdigest()
+
+
+def write_manifest(path: Path, manifest: Manifest) -> None:
+    """Complete a new backup."""
+    values = {"format_version": FORMAT_VERSION, **asdict(manifest)}
+    replace_file(path / MANIFEST_NAME, json.dumps(values | {"sha256": _digest_of(values)}).encode(), mode=0o600)
+
+
+def _digest_of(values: object) -> str:
+    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
+
+
+def _complete(folder: Path) -> list[Path]:
+    """Return the finished backups in a folder, readable or not. Those of one server are ordered by time."""
+    paths = sorted(folder.glob("*-" + "[0-9]" * 8 + "T" + "[0-9]" * 6 + "Z"))
+    return [path for path in paths if path.is_dir()]
+
+
+def backups_of(folder: Path, host: str) -> list[ServerBackup]:
+    """Return one server's backups whose manifest this version can read, oldest first."""
+    found = []
+    for path in _complete(folder):
+        with suppress(ConfigError, IntegrityError):
+            found.append(ServerBackup.open(path))
+    return [one for one in found if one.manifest.host == host]
+
+
+def find_backup(path: Path) -> ServerBackup:
+    """Return the backup at this path, or the newest one in this folder. A damaged one is never passed over.
+
+    Raises:
+        ConfigError: there is none, or the folder has those of several servers.
+        IntegrityError: its manifest is damaged.
+    """
+    if not os.access(path, os.R_OK | os.X_OK):
+        raise ConfigError(f"{path} is not a folder that you may read", hint="mount the backup's disk, and use sudo")
+    if path.suffix != PARTIAL_SUFFIX and ((path / MANIFEST_NAME).exists() or (path / _FILES_NAME).exists()):
+        return ServerBackup.open(path)
+    newest = {one.name.rpartition("-")[0]: one for one in _complete(path)}
+    if not newest:
+        is_of_nodes = any(path.glob("node-*/backup.json")) and path.suffix != PARTIAL_SUFFIX
+        hint = "this is for `tidegate cluster restore`" if is_of_nodes else "is the backup's disk mounted?"
+        raise ConfigError(f"{path} holds no finished backup of a server", hint=hint)
+    if len(newest) > 1:
+        choices = " or ".join(map(str, newest.values()))
+        raise ConfigError(f"{path} holds the backups of {len(newest)} servers", hint=f"give {choices}")
+    return ServerBackup.open(*newest.values())

@@ -1,0 +1,266 @@
+"""Implements `tidegate server backup`. A backup gets its name only once it is complete and has been read back."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import stat
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final
+
+from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.machine.backup.folder import (
+    PARTIAL_SUFFIX,
+    Entry,
+    Manifest,
+    ServerBackup,
+    backups_of,
+    write_files,
+    write_manifest,
+)
+from tidegate_admin.machine.backup.last import LastBackup, ca_digest
+from tidegate_admin.machine.backup.schedule import Schedule
+from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
+from tidegate_admin.notices import Notice
+from tidegate_admin.units import size
+from tidegate_runtime.address import Address
+from tidegate_runtime.files import TEXT_BYTES_MAX, read_text
+from tidegate_runtime.kafka_client.client_files import ClientProperties
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
+
+_RESERVE_BYTES: Final = 1024**3
+"""What a backup leaves free on a disk that it shares with the core's data, or a twentieth of a small disk."""
+_NO_INPUTS: Final = frozenset({"data_dir", "ready_file"})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MadeBackup:
+    """A new backup."""
+
+    backup: ServerBackup
+    size_bytes: int
+    deleted: Sequence[Path]
+    """The oldest backups, which `keep` did not allow."""
+    notices: Sequence[Notice]
+
+
+def back_up_server(
+    layout: ServerLayout, folder: Path, *, keep: int, with_ca_key: bool, daily: bool = False
+) -> MadeBackup:
+    """Write a new backup into `folder`, and then delete all but this server's newest `keep`.
+
+    With `daily`, a timer then repeats this.
+
+    Raises:
+        TidegateError, OSError: no backup was made, and the earlier ones are unchanged.
+    """
+    if not (layout.has_service("core") or layout.has_service("bridge")):
+        raise ConfigError(
+            f"this machine has no core node and no bridge: nothing is installed in {layout.etc}",
+            hint="run this on a gateway's server; for an edge, use `tidegate edge backup`",
+        )
+    schedule = Schedule(layout.root)
+    unit = read_text(schedule.service) if schedule.timer.exists() else ""
+    unit = schedule.service_text(folder, keep=keep, with_ca_key=with_ca_key) if daily else unit
+    of_timer = [Entry(str(schedule.service.relative_to(layout.root)), 0o644, unit.encode())] * bool(unit)
+    is_daily = schedule.writes_to(unit, folder)
+    try:
+        if is_daily and not daily:
+            _check_mounted(LastBackup.read(layout.etc).daily_mount, folder)
+        with _locked(folder), ExitStack() as cleanup:
+            made = _back_up(layout, folder, of_timer, cleanup, keep=keep, with_ca_key=with_ca_key, is_daily=is_daily)
+    except (TidegateError, OSError) as error:
+        with suppress(OSError):
+            replace(LastBackup.read(layout.etc), failure=str(error)).write(layout.etc)
+        if isinstance(error, TidegateError):
+            raise
+        raise ConfigError(
+            f"no backup was made: {error}", hint=f"check that {folder} is mounted and has room"
+        ) from error
+    if daily:
+        schedule.install(unit)
+    return made
+
+
+def _check_mounted(mount: str, folder: Path) -> None:
+    """A unit waits only for a disk that is in /etc/fstab. Without its disk, a backup would go to the disk below."""
+    if mount and not Path(mount).is_mount():
+        raise RefusedError(
+            f"no backup was made, because the disk of the daily backups is not mounted at {mount}",
+            hint=f"mount it, and add it to /etc/fstab; to use {folder} as it is now, add --daily",
+        )
+
+
+@contextmanager
+def _locked(folder: Path) -> Iterator[None]:
+    """Wait for other backups into this folder. The parent has to exist, because it may be a disk that is missing."""
+    folder.mkdir(mode=0o700, exist_ok=True)
+    with open(folder / ".tidegate-lock", "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+def _back_up(
+    layout: ServerLayout,
+    folder: Path,
+    further: list[Entry],
+    cleanup: ExitStack,
+    *,
+    keep: int,
+    with_ca_key: bool,
+    is_daily: bool,
+) -> MadeBackup:
+    services = layout.installed()
+    settings = {name: dict(layout.installation(name).settings()) for name in services}
+    host, data_dir = _host(settings), settings.get("core", {}).get("data_dir")
+    for own in (layout.etc, layout.root / "var/lib/tidegate", *filter(None, [data_dir])):
+        if folder.resolve().is_relative_to(own.resolve()):
+            raise ConfigError(f"{folder} is inside {own}, which is backed up", hint="keep a backup on another disk")
+    staging = folder / f"{host.replace(':', '_')}{PARTIAL_SUFFIX}"
+    shutil.rmtree(staging, ignore_errors=True)  # an interrupted backup has left it
+    cleanup.callback(shutil.rmtree, staging, ignore_errors=True)
+    staging.mkdir(mode=0o700)
+    if staging.stat().st_mode & 0o077:
+        raise ConfigError(
+            f"other users could read a backup in {folder}, because its file system ignores permissions",
+            hint="mount it with umask=077 (FAT, exFAT, NTFS) or dir_mode=0700,file_mode=0600 (SMB)",
+        )
+    shares_disk = (data_dir or layout.etc).stat().st_dev == folder.stat().st_dev
+    _check_room(folder, _size_of(data_dir) if data_dir else 0, shares_disk=shares_disk)
+
+    if any(one.manifest.time_ms // 1000 == int(time.time()) for one in backups_of(folder, host)):
+        time.sleep(1)  # the name has whole seconds
+    time_ms, ca_sha256 = time.time_ns() // 1_000_000, ca_digest(layout.etc)
+    entries, notices = _collect(layout, settings, with_ca_key=with_ca_key)
+    ca_key = str(CaFolder(layout.pki).ca.key.relative_to(layout.root))
+    manifest = Manifest(
+        host=host,
+        time_ms=time_ms,
+        software=metadata.version("tidegate"),
+        root=str(layout.root),
+        services=services,
+        has_ca_key=any(entry.name == ca_key and entry.content for entry in entries),
+        files_sha256=write_files(staging, entries + further),
+    )
+    if data_dir:
+        from tidegate_admin.cluster.backup import back_up_node  # noqa: PLC0415 # a bridge needs no core
+
+        back_up_node(staging, data_dir, layout.installation("core").config)
+    write_manifest(staging, manifest)
+    _drop_from_cache(staging)
+    ServerBackup.open(staging).check()
+    made = ServerBackup(staging.rename(folder / manifest.name), manifest)
+    _sync(folder)
+    last = LastBackup.read(layout.etc) if further else LastBackup()  # without a timer, no backup is the daily one
+    last.followed_by(made.path, time_ms, ca_sha256, is_daily=is_daily).write(layout.etc)
+
+    older = [one.path for one in backups_of(folder, host) if one.path != made.path]
+    deleted = older[: max(0, len(older) - keep + 1)]
+    for path in deleted:  # a half-deleted backup must not look like a complete one
+        shutil.rmtree(path.rename(staging))
+    if shares_disk:
+        notices.append(Notice("warning", f"{folder} is on the server's own disk; copy the backup to another machine"))
+    return MadeBackup(backup=made, size_bytes=_size_of(made.path), deleted=deleted, notices=notices)
+
+
+def _host(settings: Mapping[str, Mapping[str, Any]]) -> str:
+    """The name at which other machines reach this server."""
+    own = settings.get("bridge") or settings["core"]
+    host = Address.parse(own["advertise"]).host if own["advertise"] else ""
+    return host or os.uname().nodename
+
+
+def _size_of(folder: Path) -> int:
+    total = 0
+    for path in (*folder.glob("*"), *folder.glob("*/*"), *folder.glob("node-*/*/*")):
+        with suppress(FileNotFoundError):  # the running node deletes files
+            total += path.stat().st_size if path.is_file() else 0
+    return total
+
+
+def _check_room(folder: Path, needed_bytes: int, *, shares_disk: bool) -> None:
+    disk = shutil.disk_usage(folder)
+    needed_bytes += min(_RESERVE_BYTES, disk.total // 20) if shares_disk else 0
+    if needed_bytes > disk.free:
+        raise RefusedError(
+            f"no backup was made: it needs {size(needed_bytes)} in {folder}, and {size(disk.free)} is free",
+            hint="delete the oldest backups there and lower --keep, or use a larger disk",
+        )
+
+
+def _collect(
+    layout: ServerLayout, settings: Mapping[str, Mapping[str, Any]], *, with_ca_key: bool
+) -> tuple[list[Entry], list[Notice]]:
+    """Read everything except the core's data."""
+    ca, units = CaFolder(layout.pki), Schedule(layout.root).service.parent
+    secrets = {ca.ca.key, ca.next_ca, layout.pki.resolve().joinpath(ca.next_ca.name)}
+    left_out = {LastBackup.file(layout.etc), *(() if with_ca_key else (one for one in secrets if not one.is_symlink()))}
+    tops = [layout.etc, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)]
+    tops += units.glob("tidegate-*.d")
+    named = [path for one in settings.values() for path in _named_files(one)]
+    outside = [path for path in named if not path.is_relative_to(layout.root)]
+    tops += [path for path in named if path not in outside and not any(map(path.is_relative_to, tops))]
+    with ExitStack() as stack:
+        if layout.pki.is_dir():
+            stack.enter_context(Inventory(layout.pki).locked())
+        entries = {one.name: one for top in tops for one in _read(layout.root, top, left_out, kept_links=secrets)}
+
+    warnings = [f"{path} is outside of {layout.root}, and is not in the backup" for path in outside]
+    if layout.record.exists() and not ca.has_ca:
+        warnings.append(f"the CA's folder is not at {layout.pki}, so it is not in the backup; back it up where it is")
+    if layout.has_service("edge"):
+        warnings.append("the edge on this machine is not in the backup; use `tidegate edge backup` for it")
+    if (archive := settings.get("sink-parquet", {}).get("to", "")).startswith("/"):
+        warnings.append(f"the Parquet files in {archive} are not in the backup")
+    return list(entries.values()), [Notice("warning", text) for text in warnings]
+
+
+def _named_files(settings: Mapping[str, Any]) -> Iterator[Path]:
+    """Yield the files that a component's settings refer to, wherever they are."""
+    for name, value in settings.items():
+        if isinstance(value, Path) and name not in _NO_INPUTS and value.is_file():
+            yield value
+            if name == "client_properties":
+                properties = ClientProperties.read(value)
+                files = (file for one in properties.file_names() for file in properties.files(one))
+                yield from (Path(os.path.normpath(file)) for file in files if file.is_file())
+
+
+def _read(root: Path, path: Path, left_out: set[Path], *, kept_links: set[Path]) -> Iterator[Entry]:
+    """Yield a path and all below it. Links are followed, except to the CA's key, which was moved away on purpose."""
+    name = str(path.relative_to(root))
+    if path in left_out or path.resolve() in left_out:
+        return
+    with suppress(FileNotFoundError):  # the path does not exist, or was a temporary file
+        if path.is_symlink() and (path in kept_links or not path.exists()):
+            yield Entry(name, 0o777, link=str(path.readlink()))
+        elif stat.S_ISDIR((status := path.stat()).st_mode):
+            yield Entry(name, stat.S_IMODE(status.st_mode))
+            for child in sorted(path.iterdir()):
+                yield from _read(root, child, left_out, kept_links=kept_links)
+        elif stat.S_ISREG(status.st_mode) and path.suffix != ".new":
+            if status.st_size > TEXT_BYTES_MAX:
+                raise ConfigError(f"{path} is too large for a file of settings", hint="move it to another folder")
+            yield Entry(name, stat.S_IMODE(status.st_mode), path.read_bytes())
+
+
+def _drop_from_cache(folder: Path) -> None:
+    """Make the next read come from the disk. All files have been synced."""
+    for path in filter(Path.is_file, folder.rglob("*")):
+        with path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _sync(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,88 @@
+"""Decides whether a restored core node gets the backup's data or copies that of the other nodes, and restores it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, Final
+
+from tidegate.kafka_admin import ClusterInfo, KafkaAdmin
+from tidegate_admin.cluster.backup import Backup
+from tidegate_admin.machine.backup.folder import ServerBackup
+from tidegate_admin.machine.backup.last import LATER_NODES, read_later
+from tidegate_admin.machine.installation import Installation
+from tidegate_admin.machine.rollback import Rollback
+from tidegate_core.cluster.backup import NodeCopy
+from tidegate_runtime.learned_addresses import LearnedAddresses
+from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.errors import RefusedError, UnreachableError
+
+_QUORUM_NODES: Final = 3
+"""With fewer nodes, the first one is the only voter."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoredNode:
+    """Where a restored node's data comes from."""
+
+    is_replicated: bool = False
+    """Whether the other nodes kept working, and have newer data than the backup."""
+    waits_for: frozenset[int] = frozenset()
+    """The other nodes, if they don't answer."""
+    only_here: tuple[str, ...] = ()
+    """With `is_replicated`, the streams with a partition that no other node has."""
+    is_empty: bool = False
+    """Whether the backup's data was left out."""
+
+
+def restore_node(
+    node: Installation, backup: ServerBackup, copy: NodeCopy, rollback: Rollback, *, replace: bool
+) -> RestoredNode:
+    """Restore the data of an installed node that is not running. Raises `TidegateError` or `OSError`."""
+    settings = dict(node.settings())
+    knew = {one for _, replicas in copy.placement.values() for one in replicas} | {copy.node_id}
+    later = sorted(read_later(LATER_NODES, backup.with_newer()))
+    cluster = _surviving_cluster(settings, later)
+    if cluster is None:
+        if len(knew) < _QUORUM_NODES <= len(knew) + len(later):
+            raise RefusedError(
+                f"this backup is from before {' and '.join(later)} joined, and those nodes don't answer; restored "
+                "alone, this node would become a second cluster",
+                hint=f"start them; if they are lost too, delete the files {LATER_NODES} in {backup.path.parent}/*",
+            )
+        result = RestoredNode(waits_for=frozenset(knew - {copy.node_id}))
+    else:
+        partitions = ((topic.name, part) for topic in cluster.topics.values() for part in topic.partitions)
+        only_here = tuple(sorted({name for name, part in partitions if part.replicas == (copy.node_id,)}))
+        is_empty = not only_here or len(knew) < _QUORUM_NODES
+        result = RestoredNode(is_replicated=True, only_here=only_here, is_empty=is_empty)
+        voters = {**cluster.nodes, copy.node_id: settings["advertise"] or settings["listen"]}
+        listed = ",".join(f"{one}@{address}" for one, address in sorted(voters.items()))
+        rollback.install(node, node.settings_with({"voters": listed}, {}))
+    if not result.is_empty:
+        Backup(backup.path).restore_node(copy.node_id, settings["data_dir"], node.config, replace=replace)
+    elif any(settings["data_dir"].glob("meta.json")):
+        raise RefusedError(
+            f"the other nodes have newer data than the backup, and {settings['data_dir']} is not empty",
+            hint="a node that still has its data needs no restore; otherwise move that folder's content away",
+        )
+    return result
+
+
+def _surviving_cluster(settings: dict[str, Any], later: Iterable[str]) -> ClusterInfo | None:
+    """Return the cluster, if the other nodes have elected a controller among themselves."""
+    learned = LearnedAddresses(settings["voters_file"], ",".join(settings["voters"])).entries
+    addresses = {str(voter).rpartition("@")[2] for voter in (*settings["voters"], *learned, *later)}
+    addresses -= {settings["advertise"], settings["listen"]}
+    identity = TlsIdentity.of(settings["tls_certificate"], settings["tls_key"], settings["tls_authorities"])
+
+    async def describe() -> ClusterInfo:
+        async with KafkaAdmin(",".join(sorted(addresses)), tls=identity) as admin:
+            return await admin.describe_cluster()
+
+    with suppress(UnreachableError):
+        if addresses and (cluster := asyncio.run(describe())).controller not in (None, settings["node_id"]):
+            return cluster
+    return None

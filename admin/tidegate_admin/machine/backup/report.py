@@ -1,0 +1,66 @@
+"""Describes the backups of the server on which `tidegate status` runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tidegate_admin.contexts.store import Context, ContextFile
+from tidegate_admin.machine.backup.last import LastBackup, ca_digest
+from tidegate_admin.state.model import Alert, Health
+from tidegate_admin.units import age
+
+OVERDUE_MS: Final = 2 * 86_400_000
+"""A daily backup is overdue when it has missed a night."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackupReport:
+    """The last backup, and whether it needs attention."""
+
+    last: LastBackup
+    is_daily: bool
+    has_other_ca: bool
+
+    def summary(self, now_ms: int) -> str:
+        """Return the line for the status screen."""
+        if not self.last.path:
+            return "none yet; run `sudo tidegate server backup FOLDER --daily`"
+        last = self.last
+        text = f"{age(last.time_ms, now_ms)} ago, in {Path(last.path).parent}"
+        if self.is_daily and last.daily_path not in ("", last.path):
+            return f"{text}; the daily one {age(last.daily_time_ms, now_ms)} ago, in {Path(last.daily_path).parent}"
+        return text + ", daily" * self.is_daily
+
+    def alerts(self, now_ms: int) -> list[Alert]:
+        """Report a backup that has failed or predates a CA rotation, or a daily one that has not run."""
+        daily_ms = self.last.daily_time_ms or self.last.time_ms
+        hint = "Run `sudo tidegate server backup FOLDER`."
+        if self.is_daily:
+            hint = "See `journalctl -u tidegate-backup`, then run `sudo systemctl start tidegate-backup`."
+        if self.last.failure:
+            kind, text = "failed", f"The last backup failed: {self.last.failure}"
+        elif self.has_other_ca:
+            kind, text = (
+                "outdated",
+                "The last backup is from before the CA changed, so sites would not accept its restore",
+            )
+            hint = "Run `sudo tidegate server backup FOLDER`."
+        elif self.is_daily and now_ms - daily_ms > OVERDUE_MS:
+            kind, text = "overdue", f"The daily backup has not run for {age(daily_ms, now_ms)}"
+        else:
+            return []
+        return [Alert(health=Health.WARNING, subject="backup", kind=kind, text=text, hint=hint, since_ms=now_ms)]
+
+
+def backup_report(context: Context | None) -> BackupReport | None:
+    """Return None unless the context is this server's own, and the server has the CA or has ever been backed up."""
+    own = ContextFile.of_machine().path
+    if context is None or context.source != own:
+        return None
+    last = LastBackup.read(own.parent)
+    if context.ca_dir is None and last == LastBackup():
+        return None
+    is_daily = (own.parents[1] / "systemd/system/tidegate-backup.timer").exists()
+    return BackupReport(last=last, is_daily=is_daily, has_other_ca=last.ca_sha256 not in ("", ca_digest(own.parent)))

@@ -1,0 +1,217 @@
+"""Implements `tidegate server restore`. If anything fails before the services start, the machine is left as it was."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from tidegate_admin.ca.authority import read_authority
+from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.machine import systemd
+from tidegate_admin.machine.backup import unpacking
+from tidegate_admin.machine.backup.folder import Entry, ServerBackup
+from tidegate_admin.machine.backup.last import LastBackup, ca_digest
+from tidegate_admin.machine.backup.schedule import Schedule
+from tidegate_admin.machine.installation import Installation
+from tidegate_admin.machine.preflight import UNCHANGED, check_host, check_ports, listen_addresses
+from tidegate_admin.machine.rollback import Rollback
+from tidegate_admin.machine.server.certificates import renew_expired
+from tidegate_admin.machine.server.install import admit_sites
+from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.server.progress import OnProgress, ServiceStarted
+from tidegate_admin.machine.server.settings import public_address
+from tidegate_admin.notices import Notice
+from tidegate_runtime.enrolment import LOST_ROTATION
+from tidegate_runtime.files import read_text
+from tidegate_runtime.tls.certificates import pem_blocks
+from tidegate_runtime.tls.rotations import Step, read_steps
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
+
+if TYPE_CHECKING:
+    from tidegate_admin.machine.backup.node import RestoredNode
+
+
+@dataclass(slots=True, kw_only=True)
+class Restored:
+    """A restored server."""
+
+    services: Sequence[Installation]
+    missing: list[str] = field(default_factory=list)
+    """What the gateway had and no longer has. If it is empty, no event is missing."""
+    notices: list[Notice] = field(default_factory=list)
+    failures: list[TidegateError] = field(default_factory=list)
+    """Why restored services don't work."""
+
+
+def restore_server(
+    layout: ServerLayout, backup: ServerBackup, *, ca_key: Path | None, replace: bool, on_progress: OnProgress
+) -> Restored:
+    """Restore a server, and start its services if systemd is running.
+
+    With `replace`, the machine's settings and data are set aside. `ca_key` is linked into the CA's folder.
+
+    Raises:
+        TidegateError, OSError: nothing was restored.
+    """
+    manifest = backup.manifest
+    is_used = any((layout.etc / f"{name}.toml").exists() for name in ("core", "bridge")) or layout.pki.exists()
+    if is_used and not replace:
+        raise RefusedError(
+            f"this machine already has a gateway's files in {layout.etc}, perhaps newer than the backup; {UNCHANGED}",
+            hint="--replace stops the services, and sets their settings and data aside",
+        )
+    backup.check()
+    entries = [unpacking.relocated(one, Path(manifest.root), layout.root) for one in backup.entries()]
+    _check_ca(layout, entries)
+    schedule = Schedule(layout.root)
+    daily = next((one for one in entries if layout.root / one.name == schedule.service), None)
+    restored = Restored(services=[layout.installation(name) for name in manifest.services])
+    unit = "" if daily is None else (daily.content or b"").decode()
+    with Rollback() as rollback:
+        if replace:
+            for name in reversed(layout.installed()):
+                rollback.stop(layout.installation(name))
+                if name not in manifest.services:
+                    text = f"tidegate-{name} is stopped, because the backup does not have it; run "
+                    text += f"`sudo tidegate {name.replace('-', ' ')} install`, or `uninstall`"
+                    restored.notices.append(Notice("warning", text))
+        files = [one for one in entries if one is not daily]
+        restored.notices += _restore_files(layout, backup, files, ca_key, rollback)
+        _install(layout, manifest.host, restored, rollback)
+        node = None
+        if copy := backup.node_copy():
+            from tidegate_admin.machine.backup.node import restore_node  # noqa: PLC0415 # a bridge needs no core
+
+            unpacking.state_directory(layout.root, "core", rollback)
+            node = restore_node(layout.installation("core"), backup, copy, rollback, replace=replace)
+    is_daily = schedule.writes_to(unit, backup.path.parent)
+    LastBackup().followed_by(backup.path, manifest.time_ms, ca_digest(layout.etc), is_daily=is_daily).write(layout.etc)
+    restored.missing = _missing(layout, manifest.moment, node)
+    if systemd.is_booted(layout.root):
+        _start(layout, manifest.host, node, restored, on_progress)
+    if daily is not None:
+        try:
+            schedule.install(unit)
+        except TidegateError as error:
+            restored.failures.append(error)
+    return restored
+
+
+def _rotation_steps(layout: ServerLayout) -> Sequence[Step]:
+    try:
+        return read_steps(CaFolder(layout.pki).rotations)
+    except ConfigError:  # a damaged file must not prevent a restore
+        return ()
+
+
+def _check_ca(layout: ServerLayout, entries: Sequence[Entry]) -> None:
+    """Refuse to go back to a CA that this machine has replaced. Sites have left it, and it may have been stolen."""
+    folder, steps = CaFolder(layout.pki), _rotation_steps(layout)
+    contents = {layout.root / one.name: one.content for one in entries}
+    trusted = pem_blocks(contents.get(folder.ca.certificate) or b"")
+    if any(step.old.main in trusted for step in steps) and steps[-1].new.main not in trusted:
+        raise RefusedError(
+            "the backup is from before this gateway's CA was replaced, so a restore would trust the old CA again "
+            f"and lock out every site that has the new one; {UNCHANGED}",
+            hint=f"restore a newer backup; to give up the new CA, move {folder.rotations} away first",
+        )
+
+
+def _restore_files(
+    layout: ServerLayout,
+    backup: ServerBackup,
+    entries: Sequence[Entry],
+    ca_key: Path | None,
+    rollback: Rollback,
+) -> list[Notice]:
+    notices = []
+    later, own_key = unpacking.later_records(layout, backup), CaFolder(layout.pki).ca.key
+    if layout.etc.is_dir() and any(layout.etc.iterdir()):
+        aside = unpacking.set_aside(layout, entries, rollback)
+        notices.append(Notice("note", f"the files that were in {layout.etc} are now in {aside}"))
+    unpacking.unpack(layout.root, entries, rollback)
+    if ca_key is not None and not own_key.exists():
+        if not (ca_key.is_file() and layout.pki.is_dir()):
+            raise ConfigError(f"--ca-key: {ca_key} does not exist, or the backup has no CA's folder; {UNCHANGED}")
+        own_key.unlink(missing_ok=True)
+        rollback.protect(own_key)
+        own_key.symlink_to(ca_key.absolute())
+        read_authority(layout.pki)
+    unpacking.add_records(layout, later)
+    unpacking.add_sites(layout, backup)
+    if lost := unpacking.lost_revocations(layout, later):
+        text = f"a CA that this backup lacks has revoked {', '.join(sorted(lost))}; they can connect until you run "
+        notices.append(Notice("warning", text + "`sudo tidegate site revoke NAME` for each"))
+    if (steps := _rotation_steps(layout)) and not steps[-1].retires:
+        text = "the backup is from the middle of a CA rotation, so both CAs are trusted; if you had retired the old "
+        notices.append(Notice("warning", text + "one, run `sudo tidegate pki rotate --retire` again"))
+    return notices
+
+
+def _install(layout: ServerLayout, host: str, restored: Restored, rollback: Rollback) -> None:
+    """Write the units, after checking that this machine can take the server's place."""
+    restored.notices += renew_expired(layout, rollback)
+    for service in restored.services:
+        text = read_text(service.config)
+        check_ports(service, text)
+        if listen := listen_addresses(service, text).get("listen"):
+            try:
+                check_host(host, listen.port)
+            except ConfigError as error:
+                error.hint = f"sites know the server as {host}, so give this machine that name or address; {error.hint}"
+                raise
+        rollback.install(service, text)
+
+
+def _missing(layout: ServerLayout, moment: str, node: RestoredNode | None) -> list[str]:
+    period = f"between {moment} and the loss of the server"
+    lines = []
+    if node is not None and _is_gateways_cluster(layout):
+        if not node.is_replicated:
+            unless = f", unless node {_listed(node.waits_for)} still has them" * bool(node.waits_for)
+            lines.append(f"the events that the core acknowledged {period}{unless}")
+            lines.append("the changes to streams, readers, rights and consumer offsets in that period")
+        elif node.only_here:
+            since = "" if node.is_empty else f" {period}"
+            lines.append(f"the events that only this node stored{since}, in {', '.join(node.only_here)}")
+    return lines
+
+
+def _is_gateways_cluster(layout: ServerLayout) -> bool:
+    """Whether the server's node holds the events. It does not if the bridge writes to Apache Kafka."""
+    return not (layout.has_service("bridge") and dict(layout.installation("bridge").settings())["client_properties"])
+
+
+def _listed(nodes: frozenset[int]) -> str:
+    return " or ".join(map(str, sorted(nodes)))
+
+
+def _start(
+    layout: ServerLayout, host: str, node: RestoredNode | None, restored: Restored, on_progress: OnProgress
+) -> None:
+    """Start every service, even if an earlier one does not work: systemd keeps retrying it."""
+    for service in restored.services:
+        try:
+            service.start()
+            if service.component == "bridge" and (listen := dict(service.settings())["join_listen"]):
+                join = public_address(host, listen, "join_listen")
+                if obstacle := admit_sites(layout, join, restored.notices, is_restored=True):
+                    hint = "" if LOST_ROTATION in obstacle else _admission_hint(layout, node)
+                    raise UnreachableError(f"the bridge admits no edge: {obstacle}", hint=hint)
+            elif warnings := service.confirm_work():
+                restored.notices += warnings
+                continue
+            on_progress(ServiceStarted(service.unit.stem))
+        except TidegateError as error:
+            restored.failures.append(error)
+
+
+def _admission_hint(layout: ServerLayout, node: RestoredNode | None) -> str:
+    if node is not None and node.waits_for:
+        return f"restore or start the other nodes ({_listed(node.waits_for)}), and then run `sudo tidegate site sync`"
+    if not os.access(key := CaFolder(layout.pki).ca.key, os.F_OK):
+        return f"put the CA's key at {key}, and run `sudo tidegate site sync`"
+    return "journalctl -u tidegate-bridge -u tidegate-core -n 40"

@@ -1,0 +1,66 @@
+"""Installs and removes the systemd timer that backs up a server every day."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tidegate_admin.machine import systemd
+from tidegate_admin.machine.installation import service_program, shipped
+from tidegate_runtime.files import replace_file
+
+NAME: Final = "tidegate-backup"
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """The timer of a machine, under its root directory. Its methods raise `TidegateError` or `OSError`."""
+
+    root: Path
+
+    @property
+    def timer(self) -> Path:
+        """The timer's unit, which exists if backups are daily."""
+        return self.root / f"etc/systemd/system/{NAME}.timer"
+
+    @property
+    def service(self) -> Path:
+        """The unit that the timer starts."""
+        return self.timer.with_suffix(".service")
+
+    @staticmethod
+    def service_text(folder: Path, *, keep: int, with_ca_key: bool) -> str:
+        """Return the unit that makes such a backup."""
+        arguments = f"{systemd.unit_argument(folder)} --keep {keep}" + " --without-ca-key" * (not with_ca_key)
+        values = {"=": systemd.unit_word(folder), " ": arguments}
+        text = (shipped("systemd") / f"{NAME}.service").read_text(encoding="utf-8")
+        return re.sub(r"(?m)([= ])/mnt/backup$", lambda found: found[1] + values[found[1]], text)
+
+    @staticmethod
+    def writes_to(service_text: str, folder: Path) -> bool:
+        """Return whether a unit from `service_text` makes its backups in this folder."""
+        return f" server backup {systemd.unit_argument(folder)} " in service_text
+
+    def install(self, service_text: str) -> None:
+        """Write the units for this installation of Tidegate, and start the timer."""
+        program = systemd.unit_program(service_program(self.root))
+        text = re.sub(
+            r"(?m)^ExecStart=.*? server backup ", lambda _: f"ExecStart={program} server backup ", service_text
+        )
+        self.timer.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(self.service, text.encode(), mode=0o644)
+        replace_file(self.timer, (shipped("systemd") / self.timer.name).read_bytes(), mode=0o644)
+        if systemd.is_booted(self.root):
+            systemd.systemctl("daemon-reload")
+            systemd.systemctl("enable", "--now", self.timer.name)
+
+    def uninstall(self) -> None:
+        """Stop the timer, and remove the units."""
+        if is_booted := systemd.is_booted(self.root):
+            systemd.systemctl("disable", "--now", self.timer.name)
+        for unit in (self.timer, self.service):
+            unit.unlink(missing_ok=True)
+        if is_booted:
+            systemd.systemctl("daemon-reload")

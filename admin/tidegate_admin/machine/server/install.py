@@ -1,0 +1,422 @@
+"""Implements `tidegate server install`: it checks first, then writes and starts everything, or else undoes it all."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+from tidegate_admin.ca import authority as pki
+from tidegate_admin.ca.bridge_addresses import BridgeAddresses
+from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.contexts.store import Context, ContextFile
+from tidegate_admin.machine.installation import Installation
+from tidegate_admin.machine.preflight import (
+    UNCHANGED,
+    all_interfaces,
+    check_host,
+    check_ports,
+    check_resolves,
+    listen_addresses,
+)
+from tidegate_admin.machine.rollback import Rollback
+from tidegate_admin.machine.server.certificates import renew_expired
+from tidegate_admin.machine.server.kafka import check_kafka, copy_properties
+from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.server.progress import CaCreated, OnProgress, ServiceStarted
+from tidegate_admin.machine.server.settings import bridge_settings, node_settings, public_address
+from tidegate_admin.machine.server.switch import check_has_moved
+from tidegate_admin.notices import Notice
+from tidegate_admin.settings.loading import read_toml
+from tidegate_admin.sites.bridge_client import BridgeClient
+from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.enrolment import LOST_ROTATION, SYNC_HINT
+from tidegate_runtime.enrolment.site_list import StoredSiteList
+from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
+
+NODE, BRIDGE, ADMIN = "core-1", "bridge-1", "admin"
+CORE_CONTEXT: Final = "core"
+"""The context of the server's own node while the bridge uses Kafka."""
+_CLUSTER_SETTINGS: Final = ("core", "core_nodes_file", "client_properties")
+"""The bridge's settings that name its cluster."""
+_SITE_LISTENERS: Final = frozenset({"listen", "join_listen", "shared_listen"})
+_SERVICE_DAYS: Final = 365
+"""A node and a bridge renew their certificates. The operator's can't be renewed, so it lasts as long as the CA."""
+_READY_TIMEOUT_S: Final = 90.0
+
+Settings = Mapping[str, Mapping[str, Any]]
+"""Settings by component."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerRecord:
+    """The choices that are kept when the server is installed again."""
+
+    hosts: list[str]
+    """The names in the certificates. Sites and readers connect to the first."""
+    uses_kafka: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Server:
+    """An installed server."""
+
+    host: str
+    services: Sequence[Installation]
+    public_ports: Mapping[str, Sequence[int]]
+    """The ports that other machines connect to, by component."""
+    shared_port: int | None
+    """The one port that new sites use, if there is one."""
+    is_new: bool
+    uses_kafka: bool
+    notices: Sequence[Notice]
+
+
+def install_server(
+    layout: ServerLayout,
+    *,
+    hosts: Sequence[str],
+    client_properties: Path | None,
+    given: Settings,
+    on_progress: OnProgress,
+    with_core: bool = False,
+    use_core: bool = False,
+    port: int | None = None,
+) -> Server:
+    """Install a server, or update and restart an installed one. The CA, the data and the settings are kept.
+
+    `with_core` adds a core node to a server that uses Kafka. After a move, `use_core` switches the bridge to that node,
+    and `client_properties` switches it to Kafka. `port` is one port for all that sites need, and 0 removes it.
+
+    Raises:
+        TidegateError, OSError: the installation failed, and the machine is as it was before. Only an update whose
+            services run, but admit no edge, is kept.
+    """
+    if use_core and client_properties is not None:
+        raise ConfigError("--use-core and --client-properties name different clusters; give one of them")
+    before, is_new = _record(layout, hosts, client_properties), not layout.record.exists()
+    given = _with_known_ports(layout, given)
+    record = replace(before, uses_kafka=client_properties is not None or (before.uses_kafka and not use_core))
+    switches = record != before
+    host = record.hosts[0]
+    check_resolves(host)
+    given = _with_shared_port(given, host, port)
+    has_node = with_core or not record.uses_kafka or layout.has_service("core")
+    services = {name: layout.installation(name) for name in ("core", "bridge")[not has_node :]}
+    if unknown := given.keys() - services.keys():
+        raise ConfigError(f"--set: this server has no {min(unknown)}, only {' and '.join(services)}; {UNCHANGED}")
+    if client_properties is not None:
+        check_kafka(client_properties)
+    if switches:
+        check_has_moved(_node_login(layout) if client_properties is None else Login.from_properties(client_properties))
+
+    with Rollback() as rollback:
+        if client_properties is not None:  # the bridge's settings can't be checked without the copy
+            copy_properties(client_properties, layout.client_properties, rollback)
+        texts = _settings_texts(layout, record, services, given, switches=switches)
+        lacks_data = has_node and _check_empty_node(layout, dict(services["core"].parse(texts["core"])))
+        ports = _check_addresses(host, services, texts)
+        bridge = dict(services["bridge"].parse(texts["bridge"]))
+        join, uplink = (public_address(host, bridge[setting], setting) for setting in ("join_listen", "listen"))
+        shared = bridge["shared_listen"] and public_address(host, bridge["shared_listen"], "shared_listen")
+
+        rollback.protect(layout.record)
+        layout.record.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(layout.record, json.dumps(asdict(record)).encode(), mode=0o644)
+        _provide_certificates(layout, record, rollback, on_progress, has_node=has_node)
+        notices = renew_expired(layout, rollback)
+        is_moving = not services["bridge"].config.exists() or _SITE_LISTENERS & given.get("bridge", {}).keys()
+        if is_moving and not _knows_addresses(layout, join, uplink, shared):
+            rollback.protect(CaFolder(layout.pki).bridge_addresses)
+            SiteRegistry(layout.pki).open(join=str(join), uplink=f"mqtts://{uplink}", shared=shared)
+        for name, service in services.items():
+            rollback.install(service, texts[name])
+        has_moved = is_new or switches or client_properties is not None or "listen" in given.get("core", {})
+        _save_context(layout, record, ",".join(bridge["core"]), rollback, replaces=has_moved)
+        if has_node and record.uses_kafka:
+            _save_node_context(layout, rollback)
+        is_restored = (is_new or lacks_data) and bool(CaFolder(layout.pki).sites_with_tokens())
+        obstacle = ""
+        if _start(services, rollback, on_progress):
+            obstacle = admit_sites(layout, join, notices, is_restored=is_restored)
+        if obstacle and is_new:
+            raise _not_admitting(obstacle)
+    if obstacle:  # undoing an update would not bring back another machine
+        raise _not_admitting(obstacle)
+    return Server(
+        host=host,
+        services=list(services.values()),
+        public_ports=ports,
+        shared_port=shared.port if shared else None,
+        is_new=is_new,
+        uses_kafka=record.uses_kafka,
+        notices=notices,
+    )
+
+
+def _start(services: Mapping[str, Installation], rollback: Rollback, on_progress: OnProgress) -> bool:
+    """Start the services, and return True, if systemd is running."""
+    if not services["bridge"].has_systemd:
+        return False
+    for service in services.values():
+        rollback.start(service)
+        on_progress(ServiceStarted(service.unit.stem))
+    return True
+
+
+def _not_admitting(obstacle: str) -> UnreachableError:
+    hint = "journalctl -u tidegate-bridge -u tidegate-core -n 40"
+    return UnreachableError(f"the bridge admits no edge: {obstacle}", hint=hint)
+
+
+def _record(layout: ServerLayout, hosts: Sequence[str], client_properties: Path | None) -> ServerRecord:
+    """Return what this server is, after checking that the options don't contradict what is installed."""
+    hosts = list(dict.fromkeys(host.strip().strip("[]").removesuffix(".").lower() for host in hosts))
+    if not layout.record.exists():
+        hosts = _check_no_other_gateway(layout, hosts)
+        if not hosts:
+            raise ConfigError(
+                "--host is missing: give the DNS name or IP address at which sites reach this server",
+                hint="for example `sudo tidegate server install --host gw.example.com`",
+            )
+        return ServerRecord(hosts, uses_kafka=client_properties is not None)
+    try:
+        record = ServerRecord(**json.loads(read_text(layout.record)))
+    except (ValueError, TypeError) as error:
+        example = '{"hosts": ["gw.example.com"], "uses_kafka": false}'
+        raise ConfigError(f"{layout.record} is damaged", hint=f"write it again, like this: {example}") from error
+    if not set(hosts) <= set(record.hosts):
+        raise ConfigError(
+            f"this server is installed as {', '.join(record.hosts)}, and its certificates and sites depend on that "
+            f"name; {UNCHANGED}",
+            hint="leave out --host; to start again with another name, see docs/reference/server.md",
+        )
+    return record
+
+
+def _node_login(layout: ServerLayout) -> Login:
+    """Return the operator's login to the server's own core node."""
+    if not layout.has_service("core"):
+        raise ConfigError(
+            f"this server has no core node; {UNCHANGED}",
+            hint="add one with --with-core, and move the gateway there; see docs/how-to/move-cluster.md",
+        )
+    certificate, key, authorities = map(Path, layout.tls_settings(ADMIN).values())
+    identity = TlsIdentity(certificate, key, authorities)
+    return Login(identity=identity, core=str(dict(layout.installation("core").settings())["advertise"]))
+
+
+def _check_no_other_gateway(layout: ServerLayout, hosts: list[str]) -> list[str]:
+    """Return the server's names, which a restored CA's folder knows. A second CA would lock out every site."""
+    folder = CaFolder(layout.pki)
+    bridge = folder.issued(BRIDGE)
+    is_restored = folder.bridge_addresses.exists() and all(file.exists() for file in bridge)
+    signs = [layout.etc / "core.toml", layout.etc / "bridge.toml", layout.authorities]
+    for file in (*signs, *[folder.bridge_addresses] * (not is_restored)):
+        if file.exists():
+            raise RefusedError(
+                f"this machine already belongs to a gateway that `server install` did not create: it has {file}; "
+                + UNCHANGED,
+                hint="that gateway keeps working, and docs/how-to/upgrade.md shows how it uses the other commands; "
+                "if the file is a leftover, move it away",
+            )
+    known = list(pki.read_certificates(bridge.certificate)[0].hosts) if is_restored else hosts
+    if not set(hosts) <= set(known):
+        raise ConfigError(
+            f"the CA's folder {layout.pki} is that of the server {', '.join(known)}, and its sites connect to that "
+            f"name; {UNCHANGED}",
+            hint="leave out --host, and give this machine that name; for a new gateway, move the folder away",
+        )
+    first = BridgeAddresses.read(layout.pki).joins[0].host if is_restored else None
+    return sorted(known, key=lambda host: host != first)
+
+
+def _with_known_ports(layout: ServerLayout, given: Settings) -> Settings:
+    """Over a restored CA's folder, listen where its sites connect."""
+    if layout.record.exists() or not CaFolder(layout.pki).bridge_addresses.exists():
+        return given
+    known = BridgeAddresses.read(layout.pki)
+    addresses = {"listen": MqttUrl.parse(known.uplink).address, "join_listen": known.joins[0]}
+    addresses |= {"shared_listen": known.shared} if known.shared else {}
+    listens = {name: str(Address(all_interfaces(one.host), one.port)) for name, one in addresses.items()}
+    return {**given, "bridge": {**listens, **given.get("bridge", {})}}
+
+
+def _with_shared_port(given: Settings, host: str, port: int | None) -> Settings:
+    if port is None:
+        return given
+    listen = str(Address(all_interfaces(host), port)) if port else ""
+    return {**given, "bridge": {**given.get("bridge", {}), "shared_listen": listen}}
+
+
+def _knows_addresses(layout: ServerLayout, join: Address, uplink: Address, shared: Address | None) -> bool:
+    with suppress(ConfigError):
+        known = BridgeAddresses.read(layout.pki)
+        return (known.joins[0], known.uplink, known.shared) == (join, f"mqtts://{uplink}", shared)
+    return False
+
+
+def _check_empty_node(layout: ServerLayout, settings: Mapping[str, Any]) -> bool:
+    """Return whether the node has no data. Then it must not create a second cluster beside the nodes that joined."""
+    if (settings["data_dir"] / "meta.json").exists():
+        return False
+    folder, voters_file = CaFolder(layout.pki), settings["voters_file"]
+    revoked = StoredSiteList(folder.site_list).revoked.until_s
+    others = [name for name in folder.issued_names() if name not in (NODE, *revoked) and folder.role_of(name) == "node"]
+    if others and not settings["voters"] and not (voters_file and voters_file.exists()):
+        raise RefusedError(
+            f"this gateway also has the nodes {', '.join(others)}, and an empty node 1 would create a second cluster; "
+            + UNCHANGED,
+            hint="use `tidegate server restore`, or list all nodes with --set core.voters=1@HOST:9092,2@HOST:9092,...",
+        )
+    return True
+
+
+def _settings_texts(
+    layout: ServerLayout, record: ServerRecord, services: Mapping[str, Installation], given: Settings, *, switches: bool
+) -> dict[str, str]:
+    """Existing settings are kept, except the addresses that follow a port which `given` changes, or a switch."""
+    existing = {name: read_toml(one.config).values if one.config.exists() else {} for name, one in services.items()}
+    before = _defaults(layout, record, existing)
+    after = _defaults(layout, record, {name: {**existing[name], **given.get(name, {})} for name in services})
+    texts = {}
+    for name, service in services.items():
+        following: dict[str, str | None] = {
+            setting: value for setting, value in after[name].items() if value != before[name][setting]
+        }
+        if switches and name == "bridge":
+            following |= {setting: after[name].get(setting) for setting in _CLUSTER_SETTINGS}
+        texts[name] = service.settings_with({**following, **given.get(name, {})}, after[name])
+    return texts
+
+
+def _defaults(layout: ServerLayout, record: ServerRecord, chosen: Settings) -> dict[str, dict[str, str]]:
+    host = record.hosts[0]
+    bridge = bridge_settings(layout, BRIDGE, host, core=None, given=chosen["bridge"])
+    if "core" not in chosen:
+        return {"bridge": bridge}
+    join = public_address(host, chosen["bridge"].get("join_listen", bridge["join_listen"]), "join_listen")
+    node = node_settings(layout, NODE, host, node_id=1, join=str(join), given=chosen["core"])
+    if not record.uses_kafka:
+        bridge = bridge_settings(layout, BRIDGE, host, core=node["advertise"], given=chosen["bridge"])
+    return {"core": node, "bridge": bridge}
+
+
+def _check_addresses(host: str, services: Mapping[str, Installation], texts: Mapping[str, str]) -> dict[str, list[int]]:
+    """Check the ports and the host, and return each component's public ports."""
+    listens = {name: listen_addresses(service, texts[name]) for name, service in services.items()}
+    users: dict[int, str] = {}
+    for name, service in services.items():
+        check_ports(service, texts[name], prefix=f"{name}.")
+        for setting, address in listens[name].items():
+            if address.port and (other := users.setdefault(address.port, f"{name}.{setting}")) != f"{name}.{setting}":
+                raise ConfigError(f"{other} and {name}.{setting} both use port {address.port}; {UNCHANGED}")
+    used_by_this_machine = [
+        listens["bridge"]["join_listen"],
+        *([listens["core"]["listen"]] if "core" in listens else []),
+    ]
+    check_host(host, *(address.port for address in used_by_this_machine))
+    return {
+        name: [
+            address.port for setting, address in addresses.items() if setting not in ("metrics_listen", "shared_listen")
+        ]
+        for name, addresses in listens.items()
+    }
+
+
+def _provide_certificates(
+    layout: ServerLayout, record: ServerRecord, rollback: Rollback, on_progress: OnProgress, *, has_node: bool
+) -> None:
+    """Create what is missing in the TLS folder. If nothing is missing, the CA's folder is not needed."""
+    folder = CaFolder(layout.pki)
+    rollback.protect(layout.pki, layout.tls)
+    if not layout.authorities.exists() and not folder.ca.certificate.exists():
+        if (layout.record.parent / "bridge.toml").exists():
+            raise ConfigError(
+                f"{layout.authorities} is missing, and so is the CA's folder {layout.pki}",
+                hint="restore one of them; a new CA would lock out every site",
+            )
+        pki.make_authority(layout.pki)
+        on_progress(CaCreated(layout.pki))
+    originals = {layout.authorities: folder.ca.certificate, layout.site_authority: folder.site_ca.key}
+    if not layout.site_authority.exists():
+        rollback.protect(*folder.site_ca)
+        pki.site_authority(layout.pki)
+    roles = {NODE: "node", BRIDGE: "bridge", ADMIN: "admin"} if has_node else {BRIDGE: "bridge"}
+    for name, role in roles.items():
+        issued, own = folder.issued(name), layout.key_pair(name)
+        originals |= {own.key: issued.key, own.certificate: issued.certificate}
+        if not any(all(file.exists() for file in pair) for pair in (own, issued)):
+            rollback.protect(*own, *issued)
+            for file in (*own, *issued):  # half a pair is of no use
+                file.unlink(missing_ok=True)
+            hosts, days = ((), pki.AUTHORITY_DAYS) if role == "admin" else (record.hosts, _SERVICE_DAYS)
+            pki.issue(layout.pki, name, hosts=hosts, days=days, role=role)
+    layout.tls.mkdir(parents=True, exist_ok=True)
+    for copy, original in originals.items():
+        if not copy.exists():
+            rollback.protect(copy)
+            replace_file(copy, original.read_bytes(), mode=0o644 if copy.suffix == ".crt" else 0o600)
+
+
+def _save_context(layout: ServerLayout, record: ServerRecord, core: str, rollback: Rollback, *, replaces: bool) -> None:
+    file, name = ContextFile.of_machine(layout.root), record.hosts[0]
+    if replaces or name not in file.read().contexts:
+        login = (
+            {"client_properties": str(layout.client_properties)} if record.uses_kafka else layout.tls_settings(ADMIN)
+        )
+        rollback.protect(file.path)
+        file.save(Context(name=name, core=core, login=login, ca_dir=layout.pki), use=True)
+
+
+def _save_node_context(layout: ServerLayout, rollback: Rollback) -> None:
+    file, core = ContextFile.of_machine(layout.root), _node_login(layout).core
+    rollback.protect(file.path)
+    file.save(Context(name=CORE_CONTEXT, core=core, login=layout.tls_settings(ADMIN), ca_dir=layout.pki), use=False)
+
+
+def obstacle_to_edges(layout: ServerLayout, join: Address, prepare: Callable[[], None] = lambda: None) -> str:
+    """Wait for a bridge to admit edges. Return an empty text once it does, or else the reason why it does not.
+
+    A bridge admits edges once it has read the site list, which shows that it reaches the core and may use it.
+    `prepare` is called before each check, and may raise `TidegateError` while the core is starting.
+    """
+    bridge = BridgeClient([join], TlsTrust(layout.authorities).client_context(), pauses_s=())
+    deadline_s = time.monotonic() + _READY_TIMEOUT_S
+    while True:
+        try:
+            prepare()
+            obstacle = str(bridge.ask({"ask": "status"})["closed"])
+        except TidegateError as error:
+            obstacle = str(error)
+        needs_operator = SYNC_HINT in obstacle or LOST_ROTATION in obstacle
+        if not obstacle or needs_operator or time.monotonic() > deadline_s:
+            return obstacle
+        time.sleep(0.2)
+
+
+def admit_sites(layout: ServerLayout, join: Address, notices: list[Notice], *, is_restored: bool) -> str:
+    """Return `obstacle_to_edges`. With `is_restored`, first sync the cluster's site list with the CA's folder."""
+    folder = CaFolder(layout.pki)
+    if not (is_restored and folder.has_ca):
+        return obstacle_to_edges(layout, join)
+    if not folder.ca.key.exists():
+        text = "without the CA's key, the site list can't be synced; if a site has joined since the backup, the bridge "
+        text += f"admits no site until you put the key at {folder.ca.key} and run `sudo tidegate site sync`"
+        notices.append(Notice("warning", text))
+        return obstacle_to_edges(layout, join)
+
+    @cache
+    def sync_once() -> None:
+        SiteRegistry(layout.pki, bridges=[str(join)], pauses_s=()).sync(is_restored=True)
+
+    return obstacle_to_edges(layout, join, sync_once)

@@ -1,0 +1,91 @@
+"""Says where `tidegate server` keeps its files.
+
+/etc/tidegate/pki/          the CA's folder, as `pki init` and `site init` create it; no service reads it
+/etc/tidegate/tls/          the certificates and keys of this machine's services, and the operator's
+/etc/tidegate/kafka/        a copy of --client-properties, and of the files that it refers to
+/etc/tidegate/server.json   the host names, and whether the bridge uses Kafka
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tidegate_admin.ca.folder import CA_CERTIFICATE, SITE_CA, KeyPair
+from tidegate_admin.components import COMPONENTS, ComponentName, component_named
+from tidegate_admin.machine.installation import Installation
+from tidegate_admin.settings.models import settings_model
+
+LEARNED_STATE: Final = ("core-tls", "bridge-tls", "bridge")
+"""The folders in /var/lib/tidegate with renewed certificates, learned addresses and the bridge's site list."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServerLayout:
+    """The files of a server, under a root directory."""
+
+    root: Path
+
+    @property
+    def etc(self) -> Path:
+        """The folder of all settings."""
+        return self.root / "etc/tidegate"
+
+    @property
+    def pki(self) -> Path:
+        """The CA's folder."""
+        return self.root / "etc/tidegate/pki"
+
+    @property
+    def tls(self) -> Path:
+        """The folder with the certificates and keys that this machine uses."""
+        return self.root / "etc/tidegate/tls"
+
+    @property
+    def authorities(self) -> Path:
+        """This machine's copy of the CA's certificate."""
+        return self.tls / CA_CERTIFICATE
+
+    @property
+    def site_authority(self) -> Path:
+        """The bridge's copy of the site CA."""
+        return self.tls / SITE_CA
+
+    @property
+    def client_properties(self) -> Path:
+        """The login to an existing Kafka cluster."""
+        return self.root / "etc/tidegate/kafka/client.properties"
+
+    @property
+    def record(self) -> Path:
+        """The file that marks the machine on which `server install` created the gateway."""
+        return self.root / "etc/tidegate/server.json"
+
+    def renewed(self, component: str) -> Path:
+        """`Installation.renewed`, without the component's extra."""
+        return self.root / f"var/lib/tidegate/{component}-tls/certificate.crt"
+
+    def key_pair(self, name: str) -> KeyPair:
+        """This machine's files of the certificate with this name."""
+        return KeyPair(self.tls / f"{name}.crt", self.tls / f"{name}.key")
+
+    def tls_settings(self, name: str) -> dict[str, str]:
+        """The three TLS settings for the certificate with this name."""
+        return self.key_pair(name).tls_settings(self.authorities)
+
+    def has_service(self, component: str) -> bool:
+        """Whether a component is installed. This does not need the component's extra."""
+        return (self.root / "etc/systemd/system" / f"tidegate-{component}.service").exists()
+
+    def installed(self) -> list[str]:
+        """The server's installed components, in the order in which they start. An edge is not one of them."""
+        return [
+            name
+            for name in ("core", "bridge", *(one.name for one in COMPONENTS if one.is_sink))
+            if self.has_service(name)
+        ]
+
+    def installation(self, component: str) -> Installation:
+        """The installation of a component. Raises `ConfigError` if the component's extra is not installed."""
+        return Installation(component, settings_model(component_named(ComponentName(component))), self.root)

@@ -1,0 +1,33 @@
+"""Defines the events with which an installation reports its progress."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeAlias
+
+
+@dataclass(frozen=True, slots=True)
+class CaCreated:
+    """The gateway has a new CA."""
+
+    directory: Path
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceStarted:
+    """A service is running, and starts at every boot."""
+
+    unit: str
+
+
+@dataclass(frozen=True, slots=True)
+class NodeGrowing:
+    """A new node is getting its vote or its replicas."""
+
+    step: str
+
+
+Progress: TypeAlias = CaCreated | ServiceStarted | NodeGrowing
+OnProgress: TypeAlias = Callable[[Progress], None]

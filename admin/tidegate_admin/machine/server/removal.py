@@ -1,0 +1,26 @@
+"""Implements `tidegate server uninstall`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tidegate_admin.machine.backup.schedule import Schedule
+from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_wire.errors import ConfigError
+
+
+def uninstall_server(layout: ServerLayout) -> Iterator[str]:
+    """Remove the backup's timer, the sinks, the bridge and the core node, and yield each unit. All files stay.
+
+    Raises:
+        TidegateError: nothing is installed, or systemctl failed. The command can be repeated.
+    """
+    schedule, installed = Schedule(layout.root), layout.installed()
+    if not installed and not schedule.timer.exists():
+        raise ConfigError(f"nothing is installed: {schedule.timer.parent} has no core node, bridge or sink")
+    if schedule.timer.exists():
+        schedule.uninstall()
+        yield schedule.timer.name
+    for service in map(layout.installation, reversed(installed)):
+        service.uninstall()
+        yield service.unit.stem

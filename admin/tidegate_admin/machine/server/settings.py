@@ -1,0 +1,81 @@
+"""Builds the default settings of a gateway's core nodes and bridges.
+
+`given` holds settings that the operator chose. The addresses that others connect to follow the ports in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+from typing import Any, Final
+
+from tidegate_admin.machine.preflight import all_interfaces
+from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_runtime.address import Address, AddressError
+from tidegate_wire.errors import ConfigError
+
+READERS_LISTENER: Final = "readers"
+"""The name of the core's listener at which readers log in with a password."""
+
+PORTS: Final = {"core": 9092, READERS_LISTENER: 9094, "uplink": 8883, "join": 8884}
+_NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
+
+
+def node_settings(
+    layout: ServerLayout, name: str, host: str, *, node_id: int, join: str, given: Mapping[str, Any] = _NOTHING
+) -> dict[str, str]:
+    """The settings of a core node that others reach at `host`, and that renews its certificate at `join`."""
+    everywhere = all_interfaces(host)
+    listen = Address(everywhere, PORTS["core"])
+    listeners = f"{READERS_LISTENER}=sasl_ssl://{Address(everywhere, PORTS[READERS_LISTENER])}"
+    chosen = given.get("listeners", listeners)
+    entries = [entry.strip() for entry in (chosen.split(",") if isinstance(chosen, str) else chosen) if entry.strip()]
+    advertised = (
+        f"{listener}={public_address(host, address.rpartition('/')[2], 'listeners')}"
+        for listener, _, address in (entry.partition("=") for entry in entries)
+    )
+    return {
+        "node_id": str(node_id),
+        "listen": str(listen),
+        "advertise": str(public_address(host, given.get("listen", listen), "listen")),
+        "listeners": listeners,
+        "advertised_listeners": ",".join(advertised),
+        "join": join,
+        "voters_file": str(layout.root / "var/lib/tidegate/core-tls/voters.json"),
+        "metrics_listen": "127.0.0.1:9103",
+        **layout.tls_settings(name),
+    }
+
+
+def bridge_settings(
+    layout: ServerLayout, name: str, host: str, *, core: str | None, given: Mapping[str, Any] = _NOTHING
+) -> dict[str, str]:
+    """The settings of a bridge that sites reach at `host`. Without `core`, it uses the saved client properties."""
+    everywhere = all_interfaces(host)
+    listen = Address(everywhere, PORTS["uplink"])
+    nodes = {"core": str(core), "core_nodes_file": str(layout.root / "var/lib/tidegate/bridge/core-nodes.json")}
+    return {
+        "bridge_id": name,
+        "listen": str(listen),
+        "advertise": str(public_address(host, given.get("listen", listen), "listen")),
+        "join_listen": str(Address(everywhere, PORTS["join"])),
+        **(nodes if core else {"client_properties": str(layout.client_properties)}),
+        "site_authority": str(layout.site_authority),
+        "metrics_listen": "127.0.0.1:9102",
+        **layout.tls_settings(name),
+    }
+
+
+def public_address(host: str, listen: object, setting: str) -> Address:
+    """The address at which other machines reach a listener.
+
+    Raises:
+        ConfigError: `listen` is not HOST:PORT with a fixed port.
+    """
+    try:
+        port = Address.parse(str(listen)).port
+    except AddressError as error:
+        raise ConfigError(f"{setting}: {error}") from error
+    if not port:
+        raise ConfigError(f"{setting}: a server needs a fixed port, not 0")
+    return Address(host, port)

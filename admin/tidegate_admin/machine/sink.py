@@ -1,0 +1,148 @@
+"""Completes the settings of a sink that is installed as a service, above all with a login of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import socket
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.contexts import store
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
+from tidegate_admin.machine.installation import Installation
+from tidegate_admin.machine.rollback import Rollback
+from tidegate_admin.machine.server.kafka import copy_properties
+from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.notices import Notice
+from tidegate_admin.readers.properties import companion_paths
+from tidegate_admin.readers.registry import ReaderRegistry
+from tidegate_admin.readers.rights import reader_acls
+from tidegate_admin.settings.loading import read_toml
+from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.files import replace_file
+from tidegate_runtime.kafka_client.client_files import read_bytes
+from tidegate_wire.errors import TidegateError
+
+_PERSONAL_FOLDERS: Final = ("home", "root", "tmp", "var/tmp")
+"""Files there disappear with a user or at a reboot, and a service can't see them."""
+_LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
+
+
+def install_sink(sink: Installation, given: Mapping[str, str]) -> list[Notice]:
+    """Write a sink's settings and unit. Without a login, it gets one as a reader of the current context's cluster.
+
+    Raises:
+        TidegateError, OSError: nothing was installed.
+    """
+    with Rollback() as rollback:
+        values, notices = _with_copies(sink, given, rollback), []
+        before = read_toml(sink.config).values if sink.config.exists() else {}
+        chosen = {name: value for name, value in {**before, **values}.items() if value != ""}
+        if context := _context_for(sink, chosen):
+            settings = dict(sink.parse(sink.settings_with(values | _cluster(context.core), {})))
+            login = LoginOptions(context.completed({}))
+            if login.given:
+                notices = asyncio.run(_provide_login(sink, settings, context, login))
+                values |= {"core": "", "client_properties": str(_own_login(sink))}
+            else:
+                values |= _cluster(context.core)
+        rollback.install(sink, sink.settings_with(values, {}))
+    return notices
+
+
+def _cluster(core: str) -> dict[str, str]:
+    return {"core": core, "client_properties": ""}
+
+
+def _own_login(sink: Installation) -> Path:
+    return sink.config.with_suffix(".properties")
+
+
+def _with_copies(sink: Installation, given: Mapping[str, str], rollback: Rollback) -> dict[str, str]:
+    """Copy the files that the settings name in a home or temporary folder to /etc/tidegate/SINK/."""
+    values, folder = dict(given), sink.config.with_suffix("")
+    for name, value in given.items():
+        source = Path(value)
+        is_personal = any(source.is_relative_to(sink.root / top) for top in _PERSONAL_FOLDERS)
+        if not is_personal or not source.is_file() or name not in sink.model.model_fields:
+            continue
+        if name == "client_properties":
+            copy_properties(source, copy := folder / "client.properties", rollback)
+        else:
+            rollback.protect(copy := folder.with_name(f"{sink.component}.{name}"))
+            content = read_bytes(source)
+            is_public = b"-BEGIN CERTIFICATE-" in content and b"PRIVATE KEY" not in content
+            replace_file(copy, content, mode=0o644 if is_public else 0o600)
+        values[name] = str(copy)
+    return values
+
+
+def _context_for(sink: Installation, chosen: Mapping[str, Any]) -> store.Context | None:
+    """Return the context that the sink is to read from, or None if its settings name another cluster or login."""
+    login = {name: chosen[name] for name in LOGIN_OPTIONS if name in chosen}
+    if login and login != {"client_properties": str(_own_login(sink))}:
+        return None
+    context = store.find()
+    if context is None or context.name == store.DEV:
+        return None
+    core = chosen.get("core", ())
+    try:
+        addresses = Address.parse_list(core if isinstance(core, str) else ",".join(map(str, core))) if core else []
+    except (AddressError, TypeError):  # the check of the settings reports it
+        return None
+    known = Address.parse_list(context.core)
+    is_server = ServerLayout(sink.root).has_service("core") and context.source == store.ContextFile.of_machine().path
+    is_covered = all(
+        context.covers(str(one)) or (is_server and one.host in _LOOPBACK and one.port == known[0].port)
+        for one in addresses
+    )
+    return context if is_covered else None
+
+
+def _reader_name(sink: Installation) -> str:
+    """A sink on another machine has another name, because a new password would lock out the first."""
+    if ServerLayout(sink.root).record.exists():
+        return sink.component
+    return f"{sink.component}.{re.sub(r'[^A-Za-z0-9._]', '_', socket.gethostname())}"[:64]
+
+
+async def _provide_login(
+    sink: Installation, settings: Mapping[str, Any], context: store.Context, options: LoginOptions
+) -> list[Notice]:
+    """Add the reader, or extend its rights to the sink's streams. It keeps a password that this machine has."""
+    name, file, operator = _reader_name(sink), _own_login(sink), options.resolve()
+    groups = [settings["group"]] if settings["group"] else []
+    acls = reader_acls(name, settings["stream"], groups, completeness=sink.component == "sink-postgres")
+    file.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        async with KafkaAdmin(context.core, login=operator) as admin:
+            ca_dirs = [context.ca_dir] if context.ca_dir else []
+            registry = ReaderRegistry(admin, operator, core=context.core, ca_dirs=ca_dirs)
+            is_known = name in {reader.name for reader in await registry.readers()}
+            written = await registry.add(name, acls, file, renew=not (is_known and file.exists()))
+    except TidegateError as error:
+        error.args = (f"the sink's login could not be created in the context {context.name}: {error}",)
+        error.hint = "; ".join(filter(None, [error.hint, "--set client_properties=FILE gives the sink another login"]))
+        raise
+    for path in written:  # they belong to the service, and not to the user who called sudo
+        os.chown(path, os.geteuid(), os.getegid())
+    _trust_as_the_server(ServerLayout(sink.root).authorities, file)
+    made = [Notice("note", f"the sink logs in as the reader {name}, with {file}")] if written else []
+    return [*registry.notices, *made]
+
+
+def _trust_as_the_server(authorities: Path, file: Path) -> None:
+    """Use the server's own file of CAs instead of a copy, so that the sink also learns of a new CA."""
+    copy = companion_paths(file)[0]
+    if (
+        authorities.exists()
+        and copy.exists()
+        and set(copy.read_bytes().split()) == set(authorities.read_bytes().split())
+    ):
+        replace_file(file, file.read_bytes().replace(bytes(copy), bytes(authorities)), mode=0o600)
+        copy.unlink()

@@ -1,0 +1,1 @@
+"""Sends requests to sites, and waits for their outcomes."""

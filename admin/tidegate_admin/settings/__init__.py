@@ -1,0 +1,1 @@
+"""Loads and describes the settings of components."""

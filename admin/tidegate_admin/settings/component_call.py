@@ -1,0 +1,82 @@
+"""Collects the settings of a component: its options, environment and file, a context, and its desired configuration."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from pydantic import BaseModel
+
+from tidegate_admin.components import Component
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
+from tidegate_admin.notices import Notice
+from tidegate_admin.settings.loading import GatheredSettings, Origin, Provenance, gather_settings, variable_for
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ComponentCall:
+    """A component, with the settings and the settings file that were given on the command line."""
+
+    component: Component
+    model: type[BaseModel]
+    flags: Mapping[str, Any]
+    file: Path | None
+    context_name: str | None = None
+    """The value of a sink's --context."""
+
+    def gather(self) -> GatheredSettings[BaseModel]:
+        """Collect the settings that the component starts with, and every mistake in them.
+
+        Raises:
+            ConfigError: the file can't be read.
+        """
+        notices: list[Notice] = []
+        gathered = gather_settings(
+            self.model,
+            component=self.component.name,
+            flags=self.flags,
+            environment=os.environ,
+            file=self.file,
+            from_context=partial(self._from_context, notices) if self.component.is_sink else None,
+        )
+        return replace(gathered, notices=notices)
+
+    def effective(self) -> GatheredSettings[BaseModel]:
+        """As `gather`, but an edge's stored desired configuration overrides its local settings."""
+        gathered: GatheredSettings[Any] = self.gather()
+        if self.component.name != "edge" or gathered.settings is None:
+            return gathered
+        from tidegate_edge.configuration.desired import TODAYS_NAMES, DesiredConfiguration  # noqa: PLC0415 # only edges have its extra
+
+        found = DesiredConfiguration(gathered.settings)
+        if found.unusable:
+            return replace(gathered, notices=[Notice("warning", found.unusable)])
+        source = Provenance(Origin.DESIRED, f"version {found.stored.kept.version}, in {found.path}")
+        provenance = {**gathered.provenance, **{TODAYS_NAMES[name]: source for name in found.stored.kept.settings}}
+        return replace(gathered, settings=found.settings, provenance=provenance)
+
+    def _from_context(self, notices: list[Notice], values: Mapping[str, Any]) -> tuple[str, Mapping[str, str]]:
+        """Return the context's name, and the address and login that it adds to a sink's settings."""
+        from tidegate_admin.contexts.lookup import find_cluster  # noqa: PLC0415 # other components start without contexts
+
+        given = {name: str(values[name]) for name in LOGIN_OPTIONS if name in values}
+        core = values.get("core")
+        if "client_properties" in given or not isinstance(core, list | None):
+            return "", {}
+        found = find_cluster(None if core is None else ",".join(map(str, core)), LoginOptions(given, self.context_name))
+        notices += found.notices
+        if (context := found.login.context) is None:
+            return "", {}
+        saved = {"core": context.core, **found.login.given}
+        return context.name, {name: value for name, value in saved.items() if name not in values}
+
+
+def config_file_from_environment(component: Component) -> Path | None:
+    """Return the file that `TIDEGATE_<COMPONENT>_CONFIG` names, if any."""
+    path = os.environ.get(variable_for(component.name, "config"))
+    return Path(path) if path else None

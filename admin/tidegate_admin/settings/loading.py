@@ -1,0 +1,459 @@
+"""Loads a component's settings from options, the environment and a file, and records where each value came from.
+
+A component describes its settings as one pydantic model; this module knows no particular component. A value comes from
+the option `--kebab-case`, else the variable `TIDEGATE_<COMPONENT>_<FIELD>`, else the TOML file, else the model's
+default. A list of plain values may be comma-separated text. Tables can come only from the file. The old name of a
+renamed setting works in all three places, but is never suggested.
+
+Mistakes raise one `ConfigError` with a line for each wrong setting: where it was given, its name, what is wrong and
+what is allowed.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+import tomllib
+import unicodedata
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+from pathlib import Path
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from pydantic import BaseModel, ValidationError
+from pydantic_core import ErrorDetails
+
+from tidegate_admin.notices import Notice
+from tidegate_admin.settings.shapes import SettingKind, SettingShape, former_names, nested_model, shape_of
+from tidegate_runtime.address import hide_password
+from tidegate_runtime.files import read_text
+from tidegate_wire.errors import ConfigError
+
+# Finds the line of each key in a TOML file, so that errors can point to it. The text must already have been parsed by
+# `tomllib`: invalid TOML is not detected here.
+
+
+KeyPath: TypeAlias = tuple[str | int, ...]
+"""The path to a key, with an index for each list of tables: ("streams", 0, "name")."""
+
+_KEY_PART: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|\'([^\']*)\'|([A-Za-z0-9_-]+)')
+_TOKEN: Final = re.compile(r'"""|\'\'\'|"(?:[^"\\]|\\.)*"|\'[^\']*\'|[\[\]{}#]')
+
+
+def key_lines(text: str) -> dict[KeyPath, int]:
+    """Return the line number, from 1, of each key and table header. Keys inside inline values are not listed."""
+    lines: dict[KeyPath, int] = {}
+    tables: dict[KeyPath, int] = {}
+    """How many tables each list of tables has so far."""
+    table: KeyPath = ()
+    value = _Value()
+    for number, line in enumerate(text.split("\n"), start=1):
+        statement = line.strip()
+        if value.open:
+            value.read(line)
+        elif statement.startswith("["):
+            table = _table_path(statement, tables)
+            lines.setdefault(table, number)
+        elif statement and not statement.startswith("#"):
+            keys, length = _keys(statement)
+            lines[table + keys] = number
+            value.read(statement[length:])
+    return lines
+
+
+def line_of(path: Sequence[str | int], lines: Mapping[KeyPath, int]) -> int | None:
+    """Return the line of the key at `path`, or of its nearest listed parent."""
+    for length in range(len(path), 0, -1):
+        line = lines.get(tuple(path[:length]))
+        if line is not None:
+            return line
+    return None
+
+
+class _Value:
+    """Tracks a value that may span several lines: its bracket depth, and any open multi-line string."""
+
+    def __init__(self) -> None:
+        self._depth = 0
+        self._quote = ""
+
+    @property
+    def open(self) -> bool:
+        return self._depth > 0 or bool(self._quote)
+
+    def read(self, text: str) -> None:
+        position = 0
+        while position < len(text):
+            if self._quote:
+                end = _end_of_string(text, position, self._quote)
+                if end is None:
+                    return
+                position, self._quote = end, ""
+                continue
+            token = _TOKEN.search(text, position)
+            if token is None or token.group() == "#":
+                return
+            position = token.end()
+            if token.group() in {'"""', "'''"}:
+                self._quote = token.group()
+            elif token.group() in "[{":
+                self._depth += 1
+            elif token.group() in "]}":
+                self._depth -= 1
+
+
+def _end_of_string(text: str, begin: int, quote: str) -> int | None:
+    position = begin
+    while position < len(text):
+        if quote == '"""' and text[position] == "\\":
+            position += 2
+        elif text.startswith(quote, position):
+            return position + len(quote)
+        else:
+            position += 1
+    return None
+
+
+def _keys(statement: str) -> tuple[KeyPath, int]:
+    """Return the keys of `a.b = ...`, and the position where they end."""
+    keys: list[str | int] = []
+    position = 0
+    while (key := _KEY_PART.match(statement, position)) is not None:
+        keys.append(next(group for group in key.groups() if group is not None))
+        position = key.end()
+        rest = statement[position:].lstrip()
+        if not rest.startswith("."):
+            break
+        position += len(statement[position:]) - len(rest.removeprefix(".").lstrip())
+    return tuple(keys), position
+
+
+def _table_path(header: str, tables: dict[KeyPath, int]) -> KeyPath:
+    """Return the path of the table `[a.b]` or `[[a.b]]`, counting the tables of each list in `tables`."""
+    is_list = header.startswith("[[")
+    keys, _ = _keys(header.lstrip("[").lstrip())
+    path: KeyPath = ()
+    for number, key in enumerate(keys, start=1):
+        path = (*path, key)
+        if number == len(keys) and is_list:
+            tables[path] = tables.get(path, 0) + 1
+        if path in tables:
+            path = (*path, tables[path] - 1)
+    return path
+
+
+ENVIRONMENT_PREFIX: Final = "TIDEGATE"
+
+_CONFIG_FILE_BYTES_MAX: Final = 1024 * 1024
+"""A thousand streams fit in a tenth of this, so a larger file must be the wrong one."""
+
+_SHOWN_VALUE_LENGTH_MAX: Final = 60
+_TYPO_SIMILARITY: Final = 0.8
+_SUGGESTION_SIMILARITY: Final = 0.6
+
+_TOML_PLACE: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
+
+Settings = TypeVar("Settings", bound=BaseModel)
+
+
+class Origin(Enum):
+    """Where a setting's value came from; the first one that has it wins."""
+
+    DESIRED = "wanted"
+    FLAG = "flag"
+    ENVIRONMENT = "environment"
+    FILE = "file"
+    CONTEXT = "context"
+    DEFAULT = "default"
+
+
+@dataclass(frozen=True, slots=True)
+class Provenance:
+    """Where one setting's value came from."""
+
+    origin: Origin
+    name: str
+    """The flag, the variable, or `FILE:LINE: key`; empty for a default."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LoadedSettings(Generic[Settings]):
+    """Checked settings, and for each field where its value came from."""
+
+    settings: Settings
+    provenance: Mapping[str, Provenance]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GatheredSettings(Generic[Settings]):
+    """Settings as they were given, whether valid or not."""
+
+    settings: Settings | None
+    """None if there is any mistake."""
+    values: Mapping[str, Any]
+    """The raw values by field. Settings that were not given are absent."""
+    provenance: Mapping[str, Provenance]
+    mistakes: Sequence[str]
+    """One line for each mistake."""
+    notices: Sequence[Notice] = ()
+
+    def valid(self) -> Settings:
+        """Return the settings. Raises `ConfigError` with every mistake if there is one."""
+        if self.settings is None:
+            raise ConfigError("\n".join(self.mistakes))
+        return self.settings
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConfigFile:
+    """A TOML file that was read."""
+
+    path: Path
+    values: Mapping[str, Any]
+    lines: Mapping[KeyPath, int] = field(default_factory=dict)
+
+    def place(self, keys: Sequence[str | int]) -> str:
+        """Describe where a key is, as `FILE:LINE: key`."""
+        line = line_of(keys, self.lines)
+        dotted = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys).removeprefix(".")
+        return f"{self.path}:{line}: {dotted}" if line else f"{self.path}: {dotted}"
+
+
+def flag_for(field: str) -> str:
+    """Return the command-line option of a field: `node_id` becomes `--node-id`.
+
+    `as_json` becomes `--json`. The field can't be called `json`, because pydantic models have a method of that name.
+    """
+    return "--json" if field == "as_json" else "--" + field.replace("_", "-")
+
+
+def variable_for(component: str, field: str) -> str:
+    """Return the environment variable of a component's field, such as `TIDEGATE_CORE_NODE_ID`."""
+    return f"{ENVIRONMENT_PREFIX}_{component}_{field}".upper().replace("-", "_")
+
+
+def load_settings(
+    model: type[Settings],
+    *,
+    component: str,
+    flags: Mapping[str, Any],
+    environment: Mapping[str, str],
+    file: Path | None,
+) -> LoadedSettings[Settings]:
+    """Merge a component's settings from all sources and validate them.
+
+    Args:
+        model: The component's pydantic model.
+        component: The component's name, as in `tidegate core`.
+        flags: The command-line options, by field name; a flag that was not given is absent or None.
+        environment: The environment variables; those of other programs are ignored.
+        file: A TOML file whose top-level keys are the model's fields.
+
+    Raises:
+        ConfigError: a value is wrong, missing or unknown, or the file can't be read.
+    """
+    gathered = gather_settings(model, component=component, flags=flags, environment=environment, file=file)
+    return LoadedSettings(settings=gathered.valid(), provenance=gathered.provenance)
+
+
+def gather_settings(
+    model: type[Settings],
+    *,
+    component: str,
+    flags: Mapping[str, Any],
+    environment: Mapping[str, str],
+    file: Path | None,
+    from_context: Callable[[Mapping[str, Any]], tuple[str, Mapping[str, str]]] | None = None,
+) -> GatheredSettings[Settings]:
+    """Like `load_settings`, but return the mistakes with the values instead of raising them.
+
+    `from_context` receives the values that were given, and returns a context's name and the values that it adds.
+
+    Raises:
+        ConfigError: the file can't be read.
+    """
+    shapes = {name: shape_of(info) for name, info in model.model_fields.items()}
+    values: dict[str, Any] = {}
+    provenance = dict.fromkeys(model.model_fields, Provenance(Origin.DEFAULT, ""))
+
+    former = former_names(model)
+    mistakes: list[str] = []
+
+    def take(given: str, value: Any, source: Provenance) -> None:
+        name = former.get(given, given)
+        if provenance[name].origin is source.origin and values[name] != value:
+            mistakes.append(f"{source.name} and {provenance[name].name} are the same setting, {name}: give only one")
+        values[name] = _split_list(value, shapes[name])
+        provenance[name] = source
+
+    config = None if file is None else read_toml(file)
+    if config is not None:
+        for key, value in config.values.items():
+            if key in shapes or key in former:
+                take(key, value, Provenance(Origin.FILE, config.place((key,))))
+            else:
+                mistakes.append(f"{config.place((key,))} is not a setting of {component}{_suggestion(key, shapes)}")
+    for name, variable, value in _from_environment(component, shapes, former, environment, mistakes):
+        take(name, value, Provenance(Origin.ENVIRONMENT, variable))
+    for name, value in flags.items():
+        if value is not None:
+            take(name, value, Provenance(Origin.FLAG, flag_for(name)))
+    if from_context is not None:
+        context, added = from_context(values)
+        for name, value in added.items():
+            take(name, value, Provenance(Origin.CONTEXT, f"context {context}"))
+
+    settings = None
+    try:
+        settings = model.model_validate(values)
+    except ValidationError as error:
+        words = _ErrorFormatter(model=model, component=component, shapes=shapes, provenance=provenance, config=config)
+        details = [
+            detail for detail in error.errors(include_url=False) if not _is_misspelt(detail, component, mistakes)
+        ]
+        mistakes += dict.fromkeys(map(words.describe, details))
+    return GatheredSettings(
+        settings=None if mistakes else settings, values=values, provenance=provenance, mistakes=mistakes
+    )
+
+
+def read_toml(file: Path) -> ConfigFile:
+    """Parse a TOML file, and record the line of each key.
+
+    Raises:
+        ConfigError: it can't be read, is too large, or is not TOML.
+    """
+    text = read_text(file, bytes_max=_CONFIG_FILE_BYTES_MAX)
+    try:
+        return ConfigFile(path=file, values=tomllib.loads(text), lines=key_lines(text))
+    except tomllib.TOMLDecodeError as error:
+        place = _TOML_PLACE.search(str(error))
+        if place is None:
+            raise ConfigError(f"{file}: is not TOML: {error}") from error
+        reason = str(error)[: place.start()]
+        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
+        if not found.isascii():  # word processors and web pages insert look-alike characters
+            reason = f"{unicodedata.name(found, 'a strange character').lower()} instead of a plain one"
+        raise ConfigError(f"{file}:{place[1]}: is not TOML: {reason} in column {place[2]}") from error
+    except RecursionError as error:
+        raise ConfigError(f"{file}: a value has too many levels of lists or tables") from error
+    except ValueError as error:  # Python's limit on the digits of an integer
+        raise ConfigError(f"{file}: a number has too many digits") from error
+
+
+def _from_environment(
+    component: str,
+    shapes: Mapping[str, SettingShape],
+    former: Mapping[str, str],
+    environment: Mapping[str, str],
+    mistakes: list[str],
+) -> list[tuple[str, str, str]]:
+    """Return the component's variables as (field, variable, text). Empty ones count as unset, for Compose files.
+
+    An unknown variable is a mistake only if it looks like a typo, because Kubernetes sets TIDEGATE_CORE_PORT and the
+    like in every container when a service is called tidegate-core.
+    """
+    found: list[tuple[str, str, str]] = []
+    by_variable = {variable_for(component, field): field for field in (*shapes, *former)}
+    prefix = variable_for(component, "")
+    for variable in sorted(environment):
+        if not variable.startswith(prefix) or not environment[variable]:
+            continue
+        field = by_variable.get(variable)
+        if field is None:
+            near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
+            if near:
+                mistakes.append(f"{variable} is not a setting of {component}; did you mean {prefix}{near[0]}?")
+        elif shapes[former.get(field, field)].kind is SettingKind.TABLES:
+            mistakes.append(f"{variable}: {field} holds tables, so it can be set only in a --config file")
+        else:
+            found.append((field, variable, environment[variable]))
+    return found
+
+
+def _is_misspelt(detail: ErrorDetails, component: str, mistakes: Sequence[str]) -> bool:
+    """Whether a setting is missing because of a typo that has already been reported."""
+    if detail["type"] != "missing" or len(detail["loc"]) != 1:
+        return False
+    name = str(detail["loc"][0])
+    return any(mistake.endswith((f" {name}?", f" {variable_for(component, name)}?")) for mistake in mistakes)
+
+
+def _split_list(value: Any, shape: SettingShape) -> Any:
+    if shape.kind is SettingKind.LIST and isinstance(value, str):
+        return [item.strip() for item in value.split(",")]
+    return value
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _ErrorFormatter:
+    """Turns pydantic's validation errors into one-line messages."""
+
+    model: type[BaseModel]
+    component: str
+    shapes: Mapping[str, SettingShape]
+    provenance: Mapping[str, Provenance]
+    config: ConfigFile | None
+
+    def describe(self, detail: ErrorDetails) -> str:
+        """Return the message for one validation error."""
+        location = detail["loc"]
+        if not location:  # a rule that involves several fields
+            return f"{self.component}: {_own_message(detail)}"
+        name = str(location[0])
+        if self.provenance[name].origin is Origin.DEFAULT and detail["type"] == "missing":
+            return self._missing(name)
+        keys: list[str | int] = [name]
+        owner = self.model.model_fields[name]
+        shape = self.shapes[name]
+        for step in location[1:]:
+            if isinstance(step, int):
+                keys.append(step)
+                shape = shape.item or shape
+                continue
+            table = nested_model(owner)
+            if table is None:  # a step in pydantic's own schema (a union branch), not a settings key
+                continue
+            keys.append(step)
+            if detail["type"] == "extra_forbidden":
+                return f"{self._place(keys)} is unknown{_suggestion(str(step), table.model_fields)}"
+            owner = table.model_fields[str(step)]
+            shape = shape_of(owner)
+        where = self._place(keys)
+        if detail["type"] == "missing":
+            return f"{where} is missing: {shape.allowed}"
+        if detail["type"] in {"value_error", "assertion_error"}:
+            return f"{where}: {_own_message(detail)}"
+        return f"{where}: {_shown(detail['input'])} is not {shape.allowed}"
+
+    def _missing(self, name: str) -> str:
+        what = self.model.model_fields[name].description or self.shapes[name].allowed
+        how = f"{flag_for(name)}, {variable_for(self.component, name)}, or {name} in a --config file"
+        if self.shapes[name].kind is SettingKind.TABLES:
+            how = f"[[{name}]] in a --config file"
+        return f"{self.component}: {name} is missing: {what.rstrip('.')}; give {how}"
+
+    def _place(self, keys: Sequence[str | int]) -> str:
+        """Where the value at `keys` was given."""
+        source = self.provenance[str(keys[0])]
+        if source.origin is Origin.FILE and self.config is not None:
+            return self.config.place(keys)
+        inside = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys[1:])
+        return (source.name or f"{self.component}: {keys[0]}") + inside
+
+
+def _own_message(detail: ErrorDetails) -> str:
+    """Return the message of a model's own validator on one line, without pydantic's prefix."""
+    raised = detail.get("ctx", {}).get("error")
+    return " ".join(str(raised if raised is not None else detail["msg"]).split())
+
+
+def _shown(value: Any) -> str:
+    text = hide_password(" ".join(repr(value).split()))
+    return text if len(text) <= _SHOWN_VALUE_LENGTH_MAX else text[: _SHOWN_VALUE_LENGTH_MAX - 3] + "..."
+
+
+def _suggestion(key: str, known: Mapping[str, object]) -> str:
+    near = difflib.get_close_matches(key.replace("-", "_").lower(), list(known), 1, _SUGGESTION_SIMILARITY)
+    return f"; did you mean {near[0]}?" if near else f"; the settings are {', '.join(known)}"

@@ -1,0 +1,357 @@
+"""Adds, lists and revokes sites and their devices, in the CA's folder and in the cluster's site list."""
+
+from __future__ import annotations
+
+import secrets
+import shlex
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from tidegate_admin.ca.authority import check_name, issue_for_device, read_authority, site_authority
+from tidegate_admin.ca.bridge_addresses import BridgeAddresses
+from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
+from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.machine.backup.last import LATER_SITES, add_later, add_site_list
+from tidegate_admin.notices import Notice
+from tidegate_admin.sites.adoption import unreserved_names
+from tidegate_admin.sites.bridge_client import PAUSES_S, BridgeClient, join_address
+from tidegate_admin.sites.labels import Labels, Selector, nearest
+from tidegate_admin.sites.lists import ListedSite, read_devices, read_sites
+from tidegate_admin.sites.sync import BridgeTooOldError, Difference, SiteListSync, starts_now_s
+from tidegate_runtime.address import Address, AddressError, MqttUrl
+from tidegate_runtime.enrolment import EST_PATH, LOST_ROTATION, SITES_STREAM, SYNC_HINT
+from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, read_pem
+from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
+from tidegate_runtime.enrolment.tokens import GATEWAY_NAME, REQUIRES_LOGIN, REVOKED_TOKEN
+from tidegate_runtime.files import replace_file
+from tidegate_runtime.tls.certificates import Revocations
+from tidegate_runtime.tls.identity import TlsTrust, read_certificate
+from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
+
+_TOKEN_CHARS_MAX: Final = 6_000
+"""A token and a public key have to fit in one request to a bridge."""
+
+
+class SiteEntry(NamedTuple):
+    """A name in the site list."""
+
+    state: str
+    """One of added, waiting, joined, revoked and removed."""
+    labels: Labels
+
+
+class SiteRegistry:
+    """Manages the sites in a CA's folder. All methods raise `TidegateError` with a hint, or `OSError`."""
+
+    def __init__(self, directory: Path, *, bridges: Sequence[str] = (), pauses_s: Sequence[float] = PAUSES_S) -> None:
+        """With `bridges`, ask only these join listeners."""
+        self.notices: list[Notice] = []
+        """The problems that have not stopped a method."""
+        self._directory, self._folder = directory, CaFolder(directory)
+        self._signer = read_authority(directory)
+        self._inventory = Inventory(directory)
+        self._given_bridges, self._pauses_s = [*map(join_address, bridges)], pauses_s
+
+    def open(self, *, join: str, uplink: str, shared: Address | None = None) -> Path:
+        """Add a bridge, at which new sites join from now on. Create the site CA if needed, and return its file."""
+        try:
+            url = MqttUrl.parse(uplink)
+        except AddressError as error:
+            raise ConfigError(str(error)) from error
+        if not url.is_tls or url.password is not None:
+            raise ConfigError(
+                "--uplink must be mqtts://HOST:PORT without a password, because sites authenticate with certificates"
+            )
+        host_name(url.address.host)
+        bridges = [join_address(join)]
+        with suppress(ConfigError):
+            bridges += BridgeAddresses.read(self._directory).joins
+        BridgeAddresses(bridges, uplink.strip(), shared).write(self._directory)
+        return site_authority(self._directory)
+
+    def token(self, name: str, *, hosts: Sequence[str], hours: float, labels: Mapping[str, str] | None = None) -> str:
+        """Create a token with which one machine can join as `name`, and set its labels. No bridge is contacted."""
+        self._check_site(self._taken_names(), name, hosts)
+        return self._add({name: ListedSite(hosts, labels or {})}, [name], hours)[name]
+
+    def add_listed(
+        self, file: Path, *, hosts: Sequence[str], hours: float, labels: Mapping[str, str], renew: bool
+    ) -> dict[str, str | None]:
+        """Add the sites of a CSV file, and return their tokens. A mistake adds none.
+
+        A site that exists gets its labels, but a token only with `renew`. `labels` win over those in the file.
+        """
+        known = self._taken_names()
+        rows, notices = read_sites(file, partial(self._check_site, known))
+        self.notices += notices
+        sites = {name: ListedSite([*row.hosts, *hosts], {**row.labels, **labels}) for name, row in rows.items()}
+        new = [name for name in sites if renew or name.casefold() not in known]
+        return dict[str, str | None](dict.fromkeys(sites)) | self._add(sites, new, hours)
+
+    def _check_site(self, known: Mapping[str, str], name: str, hosts: Sequence[str]) -> None:
+        check_name(name)
+        other = known.get(name.casefold(), name)
+        if owner := self._other_owner(other):
+            raise ConfigError(
+                f"a site can't be named {name}, because rights and revocations would mix it up with {owner}"
+            )
+        if other != name:
+            raise ConfigError(f"the site {other} already exists, and names must differ in more than letter case")
+        for host in hosts:
+            host_name(host)
+
+    def _other_owner(self, name: str) -> str:
+        """Return who else has this name, or may get it. A site that already has it keeps it, unless both exist."""
+        folder, certificate = self._folder, self._folder.issued(name).certificate
+        role = read_certificate(certificate).role if certificate.exists() else None
+        if role not in (None, "edge"):
+            return f"the gateway's {role} certificate"
+        if name in folder.invitations():
+            return "a server of the gateway"
+        if folder.has_reader(name):
+            return "a reader"
+        is_site = role == "edge" or folder.has_site(name)
+        return "the gateway's own certificates or logins" if GATEWAY_NAME.fullmatch(name) and not is_site else ""
+
+    def _add(self, sites: Mapping[str, ListedSite], new: Sequence[str], hours: float) -> dict[str, str]:
+        tokens = {name: self._join_token(name, sites[name].hosts, hours) for name in new}
+        with self._inventory.locked():
+            self._inventory.change_labels({name: site.labels for name, site in sites.items()})
+        for name in tokens:
+            self._folder.add_site(name)
+        add_later(self._directory, LATER_SITES, tokens)
+        if with_accounts := sorted(tokens.keys() & self._inventory.sites_with_accounts()):
+            command = "tidegate device sync" + f" {with_accounts[0]}" * (len(with_accounts) == 1)
+            self._warn(f"a new edge has no device accounts; after it has joined, run `{command}`")
+        return tokens
+
+    def _join_token(self, name: str, hosts: Sequence[str], hours: float) -> str:
+        token = Statement(
+            kind="join",
+            name=name,
+            starts_s=starts_now_s(),
+            expires_s=int(time.time() + hours * 3_600),
+            hosts=[str(host_name(host).value) for host in hosts],
+            nonce=secrets.token_hex(8) + REQUIRES_LOGIN * self._inventory.requires_login(name),
+        )
+        if len(signed := self._signer.state(self.addressed(token))) > _TOKEN_CHARS_MAX:
+            raise ConfigError(f"{len(hosts)} hosts don't fit in a token", hint="give fewer --host options")
+        return signed
+
+    def addressed(self, token: Statement) -> Statement:
+        """Return a site's token with the addresses of the gateway, and the fingerprint of its CA."""
+        bridges, authority = BridgeAddresses.read(self._directory), fingerprint(self._signer.certificate)
+        return replace(token, join=str(bridges.site_join), uplink=bridges.site_uplink, authority=authority)
+
+    def open_replacement(self, name: str, *, hosts: Sequence[str], hours: float) -> str:
+        """Revoke a site's edge, let one machine with a reusable token take its place, and return a one-time token.
+
+        Whichever of the two is used first counts. The site's devices keep their certificates, and `hosts` default to
+        those of the old edge.
+        """
+        self._check_site(self._taken_names(), name, hosts)
+        self.compare()
+        listed = self.site_list.remembered
+        if name not in (*self._inventory.sites(), *listed.waiting(), *listed.revoked.until_s):
+            raise ConfigError(
+                f"{name!r} is not a known site{nearest(name, self._inventory.sites())}",
+                hint="`tidegate site list` shows the sites, and `tidegate site add SITE` adds one",
+            )
+        before = listed.joins.get((name, listed.joined.get(name, 0)))
+        self.lock_out(name, remove=False)
+        signed = self._join_token(name, hosts or (before.statement.hosts if before else ()), hours)
+        self._folder.add_site(name)
+        if self.site_list.ask("list", "list").get("has_tokens"):
+            self.site_list.record(replace(Statement.unverified(signed), kind="replace"))
+            self.sync()
+        return signed
+
+    def require_logins(self, sites: Sequence[str]) -> None:
+        """Have the bridges tell any new edge of these sites to admit no anonymous device."""
+        statement = Statement(kind="reserve", nonce=REQUIRES_LOGIN, starts_s=starts_now_s(), expires_s=1)
+        self.site_list.deliver([replace(statement, name=site) for site in sites])
+        add_site_list(self._directory)
+
+    def device_line(self, name: str, *, hours: float) -> str:
+        """Return the command with which a device gets its own key certified as `SITE/DEVICE`.
+
+        No bridge is contacted.
+        """
+        asked, _, device = name.partition("/")
+        check_name(device)
+        site = self._taken_names().get(asked.casefold())
+        if site is None or not self._folder.has_site(site):
+            raise ConfigError(
+                f"{asked!r} is not a site that was added with a token", hint="add it with `tidegate site add SITE`"
+            )
+        token = Statement(
+            kind="enrol",
+            name=f"{site}/{device}",
+            starts_s=starts_now_s(),
+            expires_s=int(time.time() + hours * 3_600),
+            nonce=secrets.token_hex(8),
+        )
+        self._folder.add_device(site, device)
+        url = f"https://{BridgeAddresses.read(self._directory).site_join}{EST_PATH}simpleenroll"
+        files = ["--cacert", CA_CERTIFICATE, "--data-binary", f"@{device}.csr", "-o", f"{device}.crt"]
+        login = f"{device}:{self._signer.state(token)}"
+        return shlex.join(["curl", "-sS", "--fail-with-body", "--retry", "5", *files, url, "-u", login])
+
+    def revoke(self, name: str, *, remove: bool, force: bool) -> None:
+        """Revoke every certificate and token issued for `name` so far, and sync the cluster with this folder.
+
+        With `remove`, also revoke the site's devices and delete their files from the folder.
+        """
+        if remove and "/" in name:
+            raise ConfigError(f"{name} is a device", hint=f"tidegate site revoke {name}")
+        for part in name.split("/", 1):
+            check_name(part)
+        if not (force or self._folder.has_record_of(name) or name in self.site_list.remembered.waiting()):
+            raise ConfigError(
+                f"the CA in {self._directory} has no record of {name}",
+                hint="`tidegate site list` shows the sites; write a device as SITE/DEVICE; --force accepts any name",
+            )
+        by_hand = self._folder.issued(name).certificate
+        if remove and by_hand.exists() and (role := read_certificate(by_hand).role) not in (None, "edge"):
+            raise ConfigError(f"{name} is not a site: its role is {role}", hint=f"tidegate site revoke {name}")
+        self.lock_out(name, remove=remove)
+        if remove:
+            self._folder.remove_site(name)
+            with self._inventory.locked():
+                self._inventory.forget(name)
+
+    def lock_out(self, name: str, *, remove: bool) -> None:
+        """Record and deliver the revocation of any name, without the checks of `revoke`."""
+        try:
+            self.site_list.revoke(name, remove=remove)
+        except UnreachableError as error:
+            raise UnreachableError(
+                f"{name} is not locked out yet, because no bridge has answered:\n{error}",
+                hint=f"the revocation is saved in {self._directory}; when a bridge and the core run, "
+                "`tidegate site sync` delivers it (--bridge HOST:PORT names another bridge)",
+            ) from error
+        finally:
+            if problem := add_site_list(self._directory):
+                self._warn(f"{problem}; make a new backup now, or a restore would let {name} back in")
+        try:
+            if (difference := self.sync()).needs_sync:
+                self._warn(f"the cluster's site list was out of date; {difference.describe_repair()}")
+        except BridgeTooOldError:
+            pass
+        except TidegateError as error:
+            self._warn(f"the rest of the site list was not compared: {error}; {SYNC_HINT}")
+
+    def entries(self, labels: Sequence[str] = ()) -> dict[str, SiteEntry]:
+        """Return every name of `states` with its labels. `labels`, as `KEY=VALUE`, select sites."""
+        sites = self._inventory.sites()
+        chosen = set(Selector.parse(labels).select(sites) if labels else sites)
+        states = self.states().items()
+        return {name: SiteEntry(state, sites.get(name, {})) for name, state in states if not labels or name in chosen}
+
+    def states(self) -> dict[str, str]:
+        """Return each name's state: added, waiting, joined, revoked or removed.
+
+        Warn if the cluster lacks a record of this folder.
+        """
+        with suppress(BridgeTooOldError):
+            if (difference := self.compare()).closed_because == LOST_ROTATION:
+                self._warn(f"the bridge admits no edge: {LOST_ROTATION}")
+            elif difference.needs_sync:
+                self._warn(f"{difference.describe()}; run `tidegate site sync`")
+        listed, remembered = self.site_list.ask("list", "list"), self.site_list.remembered
+        revoked = Revocations()
+        revoked.add(listed["revoked"])
+        revoked.add(remembered.revoked.until_s)
+        states = dict.fromkeys(self._inventory.sites(), "added")
+        states |= dict.fromkeys(remembered.waiting(), "waiting")
+        states |= dict.fromkeys(revoked.until_s, "revoked")
+        states |= dict.fromkeys([*listed["removed"], *remembered.removed], "removed")
+        joins = [*listed["joined"].items(), *remembered.joined.items()]
+        states |= {name: "joined" for name, at_s in joins if not revoked.has(name, at_s)}
+        names = (name for name in sorted(states) if not name.endswith("/") and not name.startswith(REVOKED_TOKEN))
+        return {name: states[name] for name in names}
+
+    def compare(self) -> Difference:
+        """Remember the cluster's joins and revocations in this folder, and return what the cluster lacks."""
+        difference, remembered = self.site_list.compare(), self.site_list.remembered
+        try:
+            remembered.save()
+            self._save_list_order()
+        except OSError as error:
+            self._warn(f"{remembered.path} can't be written, so this folder learns no joins: {error.strerror}")
+        if difference.unreadable:
+            self._warn(f"{difference.unreadable} records of {SITES_STREAM} can't be read, and are skipped")
+        return difference
+
+    def rotation_progress(self) -> tuple[int, dict[str, int]]:
+        """Return the bridge's step of a CA rotation, and the step that each component has followed."""
+        self.compare()
+        listed = self.site_list.ask("list", "list")
+        return listed.get("step", 0), listed.get("steps", {})
+
+    def cluster_records(self) -> list[str]:
+        """Return the joins and revocations of this folder and of the cluster, without saving any."""
+        self.site_list.compare()
+        return list(self.site_list.remembered.records.values())
+
+    def sync(self, *, is_restored: bool = False) -> Difference:
+        """Bring the cluster in line with this folder, and return what the cluster lacked.
+
+        With `is_restored`, the folder itself may be out of date, and the bridges watch for evidence of that.
+        """
+        remembered = self.site_list.remembered
+        for name in unreserved_names(self._directory, remembered):
+            self.site_list.record(Statement(kind="reserve", name=name, expires_s=1))
+        difference = self.site_list.sync(is_restored=is_restored)
+        self._save_list_order()
+        add_site_list(self._directory)
+        if not remembered.records and self._folder.sites_with_tokens():
+            self._warn(
+                "neither this folder nor the cluster lists a join; if sites were revoked before, revoke them again"
+            )
+        return difference
+
+    def issue_devices(self, file: Path, *, days: int, renew: bool) -> dict[Path, bool]:
+        """Issue certificates for a CSV list of devices, and return whether each one is new. A mistake issues none."""
+        issued = {}
+        sites = self._inventory.possible_sites()
+        devices, _ = read_devices(
+            file, sites, lambda name, _: check_name(name), hint="nothing was issued", rights=False
+        )
+        for site, device in devices:
+            path = self._folder.device(site, device).certificate
+            issued[path] = renew or not path.exists()
+            if issued[path]:
+                issue_for_device(self._signer, self._directory, site, device, days=days)
+        return issued
+
+    def _save_list_order(self) -> None:
+        if self.site_list.remembered.tokens:
+            order = Statement(kind="list", expires_s=int(self._signer.certificate.not_valid_after_utc.timestamp()))
+            replace_file(self._folder.list_order, self._signer.state(order).encode(), mode=0o600)
+
+    def _taken_names(self) -> dict[str, str]:
+        """Return the names that have a certificate or a token, by their case-folded form."""
+        return {name.casefold(): name for name in (*self._folder.issued_names(), *self._folder.sites_with_tokens())}
+
+    def _warn(self, text: str) -> None:
+        self.notices.append(Notice("warning", text))
+
+    @cached_property
+    def site_list(self) -> SiteListSync:
+        """The folder's site list, and the way to the cluster's."""
+        remembered = StoredSiteList(self._folder.site_list)
+        if remembered.damaged_lines:
+            self._warn(f"{remembered.damaged_lines} lines of {remembered.path} are damaged, and are skipped")
+        bridges = self._given_bridges
+        if not bridges:  # an older sites.json has only the last bridge, but each token names the one where it was used
+            in_tokens = {SiteRecord.decode(value, None).statement.join for value in remembered.records.values()}
+            bridges = [*BridgeAddresses.read(self._directory).joins, *map(Address.parse, sorted(in_tokens - {""}))]
+        authorities = self._folder.ca.certificate
+        client = BridgeClient(bridges, TlsTrust(authorities).client_context(), self._pauses_s)
+        return SiteListSync(remembered, self._signer, read_pem(authorities), client)

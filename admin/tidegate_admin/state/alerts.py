@@ -1,0 +1,103 @@
+"""Turns the findings of `causes.py` into the one list of alerts, which `status` and the monitor show.
+
+An alert is identified by its subject and its kind. It lasts while its condition holds, and keeps the time at which it
+first appeared.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from tidegate_admin.state.causes import CAUSES, Finding, has_no_bridge, integrity, of_edge
+from tidegate_admin.state.model import (
+    Alert,
+    EdgeView,
+    Health,
+    LinkState,
+    Snapshot,
+    worst_edges,
+)
+from tidegate_admin.units import count
+
+ALERTS_MAX: Final = 200
+"""The most alerts that are listed. The others are only counted."""
+
+
+class AlertTracker:
+    """Builds the current alerts, and remembers when each one began."""
+
+    def __init__(self) -> None:
+        self._since: dict[tuple[str, str], int] = {}
+
+    def look(self, snapshot: Snapshot) -> tuple[Alert, ...]:
+        """Return the current alerts.
+
+        Components that are down come first and groups last. Otherwise the oldest alert comes first.
+        """
+        since: dict[tuple[str, str], int] = {}
+        alerts: list[Alert] = []
+        listed, unlisted = _edges_to_list(snapshot)
+        for finding in _findings(snapshot, listed):
+            key = (finding.subject, finding.kind)
+            began_ms = self._since.get(key, snapshot.now_ms) if finding.since_ms is None else finding.since_ms
+            since[key] = began_ms
+            alerts.append(
+                Alert(
+                    health=finding.health,
+                    text=finding.text,
+                    subject=finding.subject,
+                    since_ms=began_ms,
+                    kind=finding.kind,
+                    hint=finding.hint,
+                )
+            )
+        self._since = since
+        alerts.sort(
+            key=lambda alert: (
+                alert.health is not Health.DOWN,
+                not alert.subject.startswith(("status:", "bridge:")),  # these explain other alerts
+                alert.subject.startswith("group:"),
+                alert.since_ms,
+                alert.subject,
+                alert.text,
+            )
+        )
+        if len(alerts) + unlisted > ALERTS_MAX:
+            more = len(alerts) + unlisted - (ALERTS_MAX - 1)
+            alerts[ALERTS_MAX - 1 :] = [
+                Alert(
+                    health=Health.WARNING,
+                    text=f"{count(more)} more alerts are not listed.",
+                    subject="",
+                    since_ms=alerts[-1].since_ms,
+                )
+            ]
+        return tuple(alerts)
+
+
+def _edges_to_list(snapshot: Snapshot) -> tuple[list[EdgeView], int]:
+    """Return the worst edges that have alerts of their own, and how many alerts the other edges have."""
+    if snapshot.link.state is LinkState.LOST:
+        return [], 0
+    no_bridge = has_no_bridge(snapshot)
+    edges = [edge for edge in snapshot.edges if edge.health is not Health.OK and not (no_bridge and edge.silent)]
+    listed = worst_edges(edges, ALERTS_MAX)
+    return listed, _alert_count(edges) - _alert_count(listed)
+
+
+def _alert_count(edges: Iterable[EdgeView]) -> int:
+    return sum(len(edge.troubles) + (edge.silent or not edge.online) for edge in edges)
+
+
+def _findings(snapshot: Snapshot, edges: Iterable[EdgeView]) -> Iterator[Finding]:
+    link = snapshot.link
+    yield from integrity(snapshot)
+    if link.state is LinkState.LOST:
+        text = link.reason or f"the core at {link.core} can't be reached"
+        yield Finding(Health.DOWN, "core", "unreachable", text, "Run `tidegate doctor`.", link.since_ms)
+        return  # all other data is stale
+    for edge in edges:
+        yield from of_edge(edge, snapshot.now_ms, snapshot.ca_folder.revoked_ms.get(edge.name))
+    for cause in CAUSES:
+        yield from cause(snapshot)

@@ -1,0 +1,398 @@
+"""Lists everything that keeps events from arriving, or soon will. It does no I/O.
+
+A cause is a function from a snapshot to findings. To add one, write the function and put it into `CAUSES`. Then give it
+a rule in docs/prometheus/alerts.yml and a row in tests/observability/test_alert_causes.py. The problems in one edge's
+own report are derived in `edges.py`, because the table of edges shows them too.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from shlex import quote
+from typing import Final, NamedTuple
+
+from tidegate import sink_report
+from tidegate_admin.ca.revocations import REVOCATION_MS
+from tidegate_admin.state.cluster import DISK_NEARLY_FULL
+from tidegate_admin.state.edges import CERTIFICATE_URGENT_MS, CERTIFICATE_WARNING_MS
+from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
+from tidegate_admin.units import age, count, number_of, size, span, when
+from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
+from tidegate_wire.uplink.device_accounts import digest_of
+from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
+from tidegate_wire.uplink.upgrade import UpgradeState
+
+CA_WARNING_MS: Final = 365 * 86_400_000
+"""Time enough for seasonal sites, readers and devices to follow a rotation."""
+RECENT_MS: Final = 3_600_000
+"""For how long a loss, or an event that a sink has set aside, stays an alert."""
+SINK_SILENT_MS: Final = 4 * sink_report.INTERVAL_MS
+DOUBTFUL_LAG_S: Final = 3_600
+"""From this lag on, it needs attention that a group's retention or a sink's progress is not known."""
+
+NEEDED: Final = {
+    Source.STREAMS: "",
+    Source.EDGES: EDGES_STREAM,
+    Source.BRIDGES: BRIDGES_STREAM,
+    Source.GROUPS: "",
+    Source.LOSSES: LOSS_STREAM,
+}
+"""The sources without which nobody can say that all is well, each with the stream that it is read from."""
+
+_YEAR_MS: Final = 365 * 86_400_000
+_NO_ACCOUNTS: Final = digest_of({})
+_GRANT: Final = "`tidegate acl add NAME --role monitor` grants the rights."
+_RESTARTS_THE_EDGE: Final = (UpgradeState.INSTALLING, UpgradeState.ON_TRIAL, UpgradeState.ROLLING_BACK)
+_AT_SITE: Final = "At the site, run `sudo tidegate doctor edge`."
+_AT_BRIDGE: Final = "On its machine, run `sudo tidegate doctor bridge`."
+
+
+class Finding(NamedTuple):
+    """Describes one thing that needs attention."""
+
+    health: Health
+    subject: str
+    kind: str
+    text: str
+    hint: str
+    """The command that helps, in a sentence."""
+    since_ms: int | None = None
+    """When the problem began, if that is known better than from when it was first seen."""
+
+
+def _some(names: Sequence[str]) -> str:
+    return ", ".join(names[:3]) + f" and {count(len(names) - 3)} more" * (len(names) > 3)
+
+
+def unreadable_sources(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report what could not be read, because any other cause may hide there."""
+    link = snapshot.link
+    for source, stream in NEEDED.items():
+        freshness = snapshot.freshness.get(source)
+        if freshness is not None and freshness.error and stream not in link.missing_streams:
+            text = f"The state of {source.value} is not known: {freshness.error}."
+            hint = f"Run `tidegate doctor`. {_GRANT}"
+            yield Finding(Health.WARNING, f"status:{source.value}", "unreadable", text, hint)
+    if link.cannot_ask and any(edge.quiet for edge in snapshot.edges):
+        text = f"Edge status may be hours old, because {link.cannot_ask}"
+        yield Finding(Health.WARNING, "monitor", "unasked", text, _GRANT)
+    for name, skipped in snapshot.skipped_records.items():
+        text = f"The monitor skipped {number_of(skipped, 'unreadable records')} in stream {name}."
+        yield Finding(Health.WARNING, f"stream:{name}", "unreadable", text, f"`tidegate tail {name}` shows where.")
+
+
+# Sites.
+
+
+def has_no_bridge(snapshot: Snapshot) -> bool:
+    """Return whether bridges are known, and none of them runs."""
+    return bool(snapshot.bridges) and all(bridge.health is Health.DOWN for bridge in snapshot.bridges)
+
+
+def of_edge(edge: EdgeView, now_ms: int, revoked_ms: int | None = None) -> Iterator[Finding]:
+    """Report a site that is not online, and the problems in its report."""
+    subject, since_ms = f"edge:{edge.name}", edge.offline_since_ms or edge.reported_at_ms
+    if not edge.online:
+        reason = edge.reason and f": {edge.reason}"
+        text = f"Edge {edge.name} has been offline since {when(since_ms, now_ms)}{reason}.{_outlook(edge, now_ms)}"
+        hint = f"{_AT_SITE} If the site is gone for good, run `tidegate site remove {edge.name}`."
+        if (upgrade := edge.upgrade) and upgrade.state in _RESTARTS_THE_EDGE:
+            text += f" It was upgrading to {upgrade.version}."
+            hint = f"If that version fails, the site rolls back by itself, by default after 10 minutes. {_AT_SITE}"
+        if revoked_ms is not None and since_ms <= revoked_ms + REVOCATION_MS:
+            text = f"Edge {edge.name} is revoked, and {text.removeprefix(f'Edge {edge.name} ')}"
+            hint = f"Run `tidegate site remove {edge.name}`, or admit it again with `tidegate site add {edge.name}`."
+        yield Finding(Health.DOWN, subject, "offline", text, hint, since_ms)
+    elif edge.silent:
+        text = f"Edge {edge.name} is silent: {edge.reason}.{_outlook(edge, now_ms)}"
+        yield Finding(Health.WARNING, subject, "silent", text, _AT_SITE, None if edge.quiet else since_ms)
+    ask = f"Run `tidegate site doctor {edge.name}`." if edge.online and not edge.silent else _AT_SITE
+    for trouble in edge.troubles:
+        yield Finding(trouble.health, subject, trouble.kind, f"Edge {edge.name}: {trouble.text}", trouble.hint or ask)
+
+
+def _outlook(edge: EdgeView, now_ms: int) -> str:
+    events, full_ms = edge.held_events, edge.estimated_full_ms
+    text = f" It holds about {number_of(round(events, 2 - len(str(events))), 'events')}." if events else ""
+    if full_ms is None:
+        return text
+    if full_ms <= now_ms:
+        return f"{text} Its disk may be full by now."
+    until = "for more than a year" if full_ms - now_ms > _YEAR_MS else f"until about {when(full_ms, now_ms)}"
+    return f"{text} Its disk has room {until}."
+
+
+def unreported_sites(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the sites that have joined, and whose edge has never reported."""
+    if names := snapshot.unreported_sites:
+        text = f"These sites have joined, and have never reported: {_some(names)}."
+        hint = f"{_AT_SITE} If a site is not needed, run `tidegate site remove {names[0]}`."
+        yield Finding(Health.WARNING, "edge:", "never reported", text, hint)
+
+
+def waiting_machines(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the machines that have a reusable token, and can't join without the operator."""
+    if names := snapshot.waiting_sites:
+        hint = f"Run `tidegate site approve {names[0]}`, or reject it with `tidegate site revoke {names[0]}`."
+        yield Finding(Health.WARNING, "edge:", "waiting", f"These sites wait for approval: {_some(names)}.", hint)
+    if names := snapshot.contested_names:
+        text = f"New machines can't join, because these names belong to other sites: {_some(names)}."
+        hint = f"If it is a replacement, run `tidegate site replace {names[0]}`. Otherwise change its host name."
+        yield Finding(Health.WARNING, "edge:", "name taken", text, hint)
+
+
+def unsynced_accounts(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the online sites whose accounts are not those in the CA's folder. Others may have a change queued."""
+    folder = snapshot.ca_folder
+    if folder.error:
+        text = f"The sites can't be compared with the CA's folder: {folder.error}."
+        yield Finding(Health.WARNING, "status:ca", "unreadable", text, "Correct the file, or restore it from a backup.")
+    differing = [
+        edge
+        for edge in snapshot.edges
+        if edge.accounts_digest not in ("", folder.account_digests.get(edge.name, edge.accounts_digest))
+        and edge.online
+        and not (edge.silent or edge.has_trouble("no accounts"))
+    ]
+    without = [edge.name for edge in differing if edge.accounts_digest == _NO_ACCOUNTS]
+    others = [edge.name for edge in differing if edge.accounts_digest != _NO_ACCOUNTS]
+    for names, health, kind, text in (
+        (without, Health.DOWN, "no accounts", "These sites should have device accounts, and have none"),
+        (others, Health.WARNING, "accounts differ", "The device accounts of these sites differ from the CA's folder"),
+    ):
+        if names:
+            site = names[0] if len(names) == 1 else ""
+            hint = f"Run `tidegate device sync{site and f' {site}'}`."
+            yield Finding(health, f"edge:{site}", kind, f"{text}: {_some(names)}.", hint)
+
+
+def losses(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the events that edges have dropped lately."""
+    recent: dict[tuple[str, str], tuple[int, LossView]] = {}
+    for loss in snapshot.losses:
+        if snapshot.now_ms - loss.at_ms < RECENT_MS:
+            known, _ = recent.get((loss.edge, loss.stream), (0, loss))
+            recent[loss.edge, loss.stream] = (known + loss.count, loss)
+    for (edge, stream), (lost, newest) in recent.items():
+        reason = f": {newest.reason}" if newest.reason else ""
+        text = f"Edge {edge} lost {number_of(lost, 'events')} of stream {stream} in the last hour{reason}"
+        hint = f"`tidegate tail {LOSS_STREAM} --from earliest` shows which."
+        yield Finding(Health.WARNING, f"edge:{edge}", f"losses of {stream}", text, hint, newest.at_ms)
+
+
+def integrity(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report what the monitor's audit has found."""
+    for row in snapshot.integrity:
+        found = ((row.gaps, "missing"), (row.doubles, "duplicated"), (row.out_of_order, "out of order"))
+        if row.health is Health.DOWN and (wrong := [f"{count(number)} {what}" for number, what in found if number]):
+            text = f"Events of edge {row.edge} in stream {row.stream}: {', '.join(wrong)}."
+            hint = f"Run `tidegate site logs {row.edge}`."
+            yield Finding(Health.DOWN, f"edge:{row.edge}", f"integrity of {row.stream}", text, hint)
+
+
+# Bridges.
+
+
+def gone_bridges(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the bridges that have stopped, or can't reach the core."""
+    if has_no_bridge(snapshot) and (unheard := sum(edge.silent for edge in snapshot.edges)):  # one cause, one line
+        text = f"No bridge is running, so {number_of(unheard, 'edges')} can't deliver events. Start a bridge."
+        yield Finding(Health.DOWN, "bridge:", "none", text, "On its machine, run `systemctl start tidegate-bridge`.")
+    for bridge in snapshot.bridges:
+        if bridge.health is Health.DOWN:
+            text = f"Bridge {bridge.name} has been offline for {age(bridge.reported_at_ms, snapshot.now_ms)}."
+            hint = f"{_AT_BRIDGE} If it was removed, run `tidegate bridge forget {quote(bridge.name)}`."
+            yield Finding(Health.WARNING, f"bridge:{bridge.name}", "gone", text, hint, bridge.reported_at_ms)
+
+
+def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the bridges that admit no site, and the sites whose connection or events a bridge refuses."""
+    for bridge in snapshot.bridges:
+        subject = f"bridge:{bridge.name}"
+        if bridge.closed_because:
+            text = f"Bridge {bridge.name} refuses every site: {bridge.closed_because}."
+            yield Finding(Health.DOWN, subject, "closed", text, "" if "`" in bridge.closed_because else _AT_BRIDGE)
+        elif bridge.is_admission_unknown and not bridge.edges_online and not snapshot.edges:
+            text = f"No site is online at bridge {bridge.name}, which is too old to report whether it refuses them."
+            yield Finding(Health.WARNING, subject, "unknown", text, _AT_BRIDGE)
+        if refused := bridge.refusals:
+            more = f" and {count(bridge.refused_edges - 1)} more" * (bridge.refused_edges > 1)
+            text = f"Bridge {bridge.name} refuses edge {refused[0].edge}{more}: {refused[0].reason}."
+            hint = "On its machine, `journalctl -u tidegate-bridge` has each refusal."
+            yield Finding(Health.DOWN, subject, "refuses", text, hint)
+
+
+def bridge_warnings(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the warnings of bridges, which usually all have the same."""
+    for text, name in {text: bridge.name for bridge in snapshot.bridges for text in bridge.warnings}.items():
+        hint = "" if "`" in text else _AT_BRIDGE
+        yield Finding(Health.WARNING, f"bridge:{name}", "retention", f"Bridge {name}: {text}.", hint)
+
+
+# The core.
+
+
+def streams(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report partitions without a leader, and lagging replicas."""
+    lagging: list[Finding] = []
+    for stream in snapshot.streams:
+        subject, hint = f"stream:{stream.name}", f"Run `tidegate stream describe {stream.name}`."
+        if leaderless := [part.partition for part in stream.partitions if part.leader is None]:
+            text = f"Stream {stream.name} has no leader for {_partitions(leaderless)}."
+            yield Finding(Health.DOWN, subject, "leaderless", text, hint)
+        led = (part for part in stream.partitions if part.leader is not None)
+        if behind := [part.partition for part in led if len(part.in_sync) < len(part.replicas)]:
+            text = f"Stream {stream.name} has lagging replicas in {_partitions(behind)}."
+            lagging.append(Finding(Health.WARNING, subject, "behind", text, hint))
+    if len(lagging) > 1:  # one slow node makes every stream lag, and a line for each would hide the other alerts
+        text = f"These streams have lagging replicas: {_some([one.subject.partition(':')[2] for one in lagging])}."
+        lagging = [Finding(Health.WARNING, "stream:", "behind", text, "Run `tidegate stream describe` to see where.")]
+    yield from lagging
+
+
+def _partitions(numbers: Sequence[int]) -> str:
+    if len(numbers) == 1:
+        return f"partition {numbers[0]}"
+    listed = ", ".join(map(str, numbers[:8]))
+    return f"partitions {listed}" if len(numbers) <= 8 else f"{count(len(numbers))} partitions"
+
+
+def nodes(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report nodes that are gone, damaged or nearly full."""
+    for node in snapshot.nodes:
+        subject = f"node:{node.node_id}"
+        for damage in node.damage:
+            health = Health.DOWN if damage.is_loss else Health.WARNING
+            yield Finding(
+                health, subject, str(damage), f"{damage}; see docs/how-to/damage.md", "Run `tidegate doctor`."
+            )
+        if node.health is Health.DOWN and not node.reachable:
+            text = f"Node {node.node_id}{node.address and f' at {node.address}'} can't be reached."
+            hint = "On its machine, run `systemctl status tidegate-core`, or check the Kafka broker."
+            yield Finding(Health.DOWN, subject, "unreachable", text, hint)
+        elif (
+            (total := node.disk_total_bytes)
+            and (free := node.disk_free_bytes) is not None
+            and 1 - free / total > DISK_NEARLY_FULL
+        ):
+            text = f"Node {node.node_id}: its disk is {100 * (1 - free / total):.0f} % full, with {size(free)} free."
+            yield Finding(Health.WARNING, subject, "disk", text, "`tidegate stream list` shows the streams' sizes.")
+
+
+def certificates(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the certificates and CAs of nodes, bridges and sinks that are about to expire, each once."""
+    users = [(f"node:{node.node_id}", node.certificates) for node in snapshot.nodes]
+    users += [(f"bridge:{bridge.name}", bridge.certificates) for bridge in snapshot.bridges]
+    users += [(f"group:{group.name}", one.certificates) for group in snapshot.groups for one in group.sink_reports]
+    subjects: defaultdict[CertificateExpiry, list[str]] = defaultdict(list)
+    for subject, used in users:
+        for one in used:
+            if one.expires_ms - snapshot.now_ms < (CA_WARNING_MS if one.is_ca else CERTIFICATE_WARNING_MS):
+                subjects[one].append(subject)
+    for one, of in subjects.items():
+        left_ms, where = one.expires_ms - snapshot.now_ms, _some([subject.replace(":", " ", 1) for subject in of])
+        what = f"The CA {one.name}" if one.is_ca else f"The certificate of {one.name}"
+        text = f"{what} {'expires' if left_ms > 0 else 'expired'} {when(one.expires_ms, snapshot.now_ms)} ({where})."
+        hint = f"Run `tidegate pki issue {quote(one.name)} --renew`, and copy the new files to the machine."
+        if one.is_ca:
+            hint = "Replace it with `tidegate pki rotate`; see docs/how-to/replace-certificate.md."
+        elif of[0].startswith("group:"):
+            hint = f"Run `tidegate reader add {quote(one.name)}` again, and give the sink the new login."
+        health = Health.DOWN if left_ms < CERTIFICATE_URGENT_MS else Health.WARNING
+        yield Finding(health, of[0], f"expiry of {one.name}", text, hint)
+
+
+# Consumer groups, which include sinks.
+
+
+def _lag(group: GroupView) -> str:
+    events = number_of(group.lag_events or 0, "events")
+    return events if group.lag_s is None else f"{events} ({span(group.lag_s)})"
+
+
+def _if_unused(group: GroupView) -> str:
+    return f"If it is no longer needed, run `tidegate group delete {quote(group.name)}`."
+
+
+def _is_stopped_sink(group: GroupView) -> bool:
+    """A sink with `until_end` exits by itself. One that does not report may be such a sink, so only its lag counts."""
+    return group.state == "Empty" and bool(group.sink_reports) and not group.sink_reports[0].until_end
+
+
+def sinks(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report sinks that are stopped, are stuck, or have set events aside."""
+    now_ms = snapshot.now_ms
+    for group in snapshot.groups:
+        subject, reports = f"group:{group.name}", group.sink_reports
+        if not reports:
+            if (group.lag_s or 0) > DOUBTFUL_LAG_S and any(m.client_id == sink_report.CLIENT_ID for m in group.members):
+                text = f"The sink of group {group.name} lags by {_lag(group)}, and does not report whether it is stuck."
+                yield Finding(
+                    Health.WARNING, subject, "unknown", text, "On its machine, run `tidegate doctor sink-KIND`."
+                )
+            continue
+        sink = f"The {reports[0].sink} sink of group {group.name}"
+        hint = f"On its machine, run `journalctl -u {quote(f'tidegate-sink-{reports[0].sink}')}`."
+        if _is_stopped_sink(group):
+            text = f"{sink} is stopped, or can't start. It lags by {_lag(group)}."
+            yield Finding(Health.DOWN, subject, "sink stopped", text, f"{hint} {_if_unused(group)}")
+        elif group.members and (stuck := next((one for one in reports if one.stuck_since_ms), None)):
+            text = f"{sink} is stuck: {stuck.problem}."
+            yield Finding(Health.DOWN, subject, "sink stuck", text, hint, stuck.stuck_since_ms)
+        elif group.members and group.lag_events and now_ms - reports[0].time_ms > SINK_SILENT_MS:
+            text = f"{sink} has not reported for {age(reports[0].time_ms, now_ms)}, and lags by {_lag(group)}."
+            yield Finding(Health.DOWN, subject, "sink stuck", text, hint)
+        if recent := [one for one in reports if one.set_aside_ms and now_ms - one.set_aside_ms < RECENT_MS]:
+            events = number_of(max(one.set_aside for one in recent), "events")
+            text = f"{sink} has set {events} aside, the last one {when(recent[0].set_aside_ms or 0, now_ms)}."
+            yield Finding(Health.WARNING, subject, "sink rejects", text, hint)
+
+
+def groups(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report groups that lose events to retention or soon will, that have no members, or that fall behind."""
+    for group in snapshot.groups:
+        subject, name = f"group:{group.name}", group.name
+        describe = f"Run `tidegate group describe {quote(name)}`."
+        if group.health is Health.UNKNOWN and group.state != "Dead":
+            yield Finding(Health.WARNING, subject, "unknown", f"The state of group {name} is not known.", describe)
+        if not group.lag_events:
+            continue
+        subscribed = {stream for member in group.members for stream, _ in member.partitions}
+        lagging = [one for one in group.partitions if one.lag_events and (not subscribed or one.stream in subscribed)]
+        if at_risk := [one for one in lagging if one.expired_events or one.expiring_events]:
+            stream, expired = at_risk[0].stream, sum(one.expired_events for one in at_risk)
+            soon = number_of(sum(one.expiring_events for one in at_risk), "events")
+            text = f"Group {name} will soon lose {soon} of stream {stream} to retention."
+            if expired:
+                text = f"Group {name} has lost {number_of(expired, 'events')} of stream {stream} to retention."
+            hint = f"Let it catch up, or raise the retention with `tidegate stream alter {stream}`. {_if_unused(group)}"
+            yield Finding(Health.DOWN, subject, "retention", text, hint)
+        elif (group.lag_s or 0) > DOUBTFUL_LAG_S and any(one.expiring_below is None for one in lagging):
+            text = f"Group {name} lags by {_lag(group)}, and the retention of its streams is not known."
+            yield Finding(Health.WARNING, subject, "retention unknown", text, _GRANT)
+        elif group.state == "Empty" and not _is_stopped_sink(group):
+            text = f"Group {name} has no members, and lags by {_lag(group)}."
+            yield Finding(Health.WARNING, subject, "no members", text, f"Start its consumer. {_if_unused(group)}")
+        elif group.state != "Empty" and group.health is Health.WARNING:
+            yield Finding(
+                Health.WARNING, subject, "growing", f"Group {name} lags by {_lag(group)}, and rising.", describe
+            )
+
+
+CAUSES: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
+    unreadable_sources,
+    unreported_sites,
+    waiting_machines,
+    unsynced_accounts,
+    losses,
+    gone_bridges,
+    refusing_bridges,
+    bridge_warnings,
+    streams,
+    nodes,
+    certificates,
+    sinks,
+    groups,
+)
+"""The causes to check while the core answers. `alerts.py` adds `integrity`, and `of_edge` for the worst edges."""

@@ -1,0 +1,73 @@
+"""Holds a bridge's site CAs, and records which components have learned a CA rotation."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import structlog
+from cryptography import x509
+
+from tidegate_runtime.enrolment.signing import Signer
+from tidegate_runtime.tls.certificates import ROTATION_STEP, SERVER_CERTIFICATE, pem_blocks
+from tidegate_wire.errors import ConfigError
+
+_log = structlog.get_logger()
+
+
+class SiteAuthorityFile(NamedTuple):
+    """What `tidegate site init` and `tidegate pki rotate` put into the file `site_authority`."""
+
+    sites: list[Signer]
+    """The site CA. During a rotation, the new one and then the old one."""
+    devices: list[Signer]
+    """The device CA of each. Edges trust it instead of the site CA, so a site's certificate opens no other site."""
+    steps: list[str]
+    server_certificates: list[bytes]
+    """The certificate files of nodes and bridges, which fetch them when the old CA is retired."""
+
+    @classmethod
+    def read(cls, file: Path) -> SiteAuthorityFile:
+        """Read the file. Raises `ConfigError` if it has no key, or is damaged."""
+        sites, content = Signer.read_all(file), file.read_bytes()
+        try:
+            steps = [block.decode() for block in pem_blocks(content, ROTATION_STEP)]
+            return cls(sites, [one.for_devices() for one in sites], steps, pem_blocks(content, SERVER_CERTIFICATE))
+        except ValueError as error:
+            raise ConfigError(f"site_authority: {file} is damaged: {error}", hint="copy it again") from error
+
+    def server_certificate(self, old: x509.Certificate) -> bytes | None:
+        """Return the certificate file for the name and key of a node's or bridge's earlier certificate."""
+        for content in self.server_certificates:
+            new = x509.load_pem_x509_certificate(content)
+            if (new.subject, new.public_key()) == (old.subject, old.public_key()):
+                return content
+        return None
+
+
+class Progress:
+    """The newest step that each site, device, node and bridge has followed, in an append-only file.
+
+    A lost line only makes `tidegate pki rotate` list a component until its next report, so the file is not synced.
+    """
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+        self.steps: dict[str, int] = {}
+        with suppress(OSError):
+            for line in file.read_text(encoding="utf-8", errors="replace").splitlines():
+                with suppress(ValueError):
+                    step, name = line.split(" ", 1)
+                    self.steps[name] = int(step)
+
+    def note(self, name: str, step: int) -> None:
+        """Record a component's step."""
+        if self.steps.get(name, 0) == step or not name.isprintable():
+            return
+        self.steps[name] = step
+        try:
+            with self._file.open("a", encoding="utf-8") as file:
+                file.write(f"{step} {name}\n")
+        except OSError as error:
+            _log.warning("rotation_progress_not_saved", file=str(self._file), reason=error.strerror)

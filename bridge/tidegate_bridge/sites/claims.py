@@ -1,0 +1,99 @@
+"""Decides what a machine gets that asks for a site's name with a reusable token. No I/O.
+
+A bridge writes the record that `claim` returns, reads the site list again, and asks again. The stream gives all bridges
+one order, so they agree on which machine got a name, or a token's last use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Final
+
+from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord
+from tidegate_runtime.enrolment.tokens import is_claimable, nonce_of, token_id
+from tidegate_wire.errors import RefusedError
+
+CONTESTED_S: Final = 600.0
+"""A refused machine asks again within five minutes."""
+
+_NEW_TOKEN: Final = "make a new one with `tidegate site token`, and put it on this machine"
+
+
+class NameTakenError(RefusedError):
+    """The name belongs to a site that exists, or that was revoked."""
+
+
+class ContestedNames:
+    """The taken names that machines have asked for lately. Nobody at such a machine may see the refusal."""
+
+    def __init__(self) -> None:
+        self._asked_s: dict[str, float] = {}
+
+    def note(self, name: str, now_s: float) -> None:
+        """Record a refusal. The names are those of sites, which bounds their number."""
+        self._asked_s[name] = now_s
+
+    def settle(self, name: str) -> None:
+        """Forget a name, because a machine has got it."""
+        self._asked_s.pop(name.casefold(), None)
+
+    def current(self, now_s: float) -> list[str]:
+        """Return the names whose machines still ask."""
+        return [name for name, asked_s in self._asked_s.items() if now_s - asked_s < CONTESTED_S]
+
+
+def claim(
+    listed: SiteList, secret: str, site: str, key: str, *, now_s: float, has_reported: Callable[[str], bool]
+) -> SiteRecord:
+    """Return the record that gives this key a site. It is in the list already if the machine has asked before.
+
+    Raises:
+        RefusedError: the token can't be used, or not for this name.
+    """
+    token = listed.tokens.get(nonce_of(secret))
+    if token is None:
+        raise RefusedError(
+            "the site list has no such token", hint=f"run `tidegate site sync`; if that does not help, {_NEW_TOKEN}"
+        )
+    if earlier := listed.claims.get(key):  # the answer was lost, or the machine waits for approval
+        if listed.revoked.has(earlier.name, earlier.statement.starts_s):
+            raise RefusedError(
+                f"this machine was revoked as {earlier.name}",
+                hint=f"give it a fresh image or the token that `tidegate site replace {earlier.name}` prints",
+            )
+        return earlier
+    what = f"the token {token_id(token.statement)}"
+    if listed.is_token_revoked(token.statement):
+        raise RefusedError(f"{what} is revoked", hint=_NEW_TOKEN)
+    if token.statement.expires_s < now_s:
+        expired = datetime.fromtimestamp(token.statement.expires_s, UTC)
+        raise RefusedError(f"{what} expired at {expired:%Y-%m-%d %H:%M} UTC", hint=_NEW_TOKEN)
+    if replacement := listed.open_replacement(site, now_s):
+        return replacement._replace(key=key)
+    if not is_claimable(site):
+        raise RefusedError(f"a site can't be named {site[:80]!r}", hint="give this machine another host name")
+    if listed.has_name(site) or has_reported(site):
+        raise NameTakenError(
+            f"the name {site} belongs to a site that exists or was revoked, or to a reader",
+            hint=f"if this machine replaces that site, run `tidegate site replace {site}` on the server; "
+            "otherwise give this machine another host name",
+        )
+    if listed.uses[token.statement.nonce] >= token.statement.uses:
+        raise RefusedError(f"{what} is used up: {token.statement.uses:,} machines have used it", hint=_NEW_TOKEN)
+    return token._replace(key=key, site=site)
+
+
+def lost_claim(listed: SiteList, site: str, starts_s: float) -> SiteRecord | None:
+    """Return the record, without its key, of a site that has a certificate, if a restored site list lacks it.
+
+    The certificate has the start time of the reusable token, or of the replacement, with which the site has joined.
+    """
+    if (replacement := listed.open_replacement(site, 0)) and replacement.statement.starts_s == starts_s:
+        return replacement
+    if site.casefold() in listed.claimed or not is_claimable(site):
+        return None
+    for token in listed.valid_tokens(0):
+        if token.starts_s == starts_s and listed.uses[token.nonce] < token.uses:
+            return listed.tokens[token.nonce]._replace(site=site)
+    return None

@@ -1,0 +1,35 @@
+"""Implements `tidegate bridge forget`."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.terminal import printable
+from tidegate_cli.commands.tls_options import Core, ask_core, with_login
+
+HELP = """\b
+Examples:
+  tidegate bridge forget old-server-0.0.0.0:8883
+
+Record that a stopped bridge will not come back. `tidegate status` and the monitor stop reporting it, and edges no
+longer fail over to it. If the bridge runs again, it is listed again.
+"""
+
+
+@with_login
+def forget(
+    names: Annotated[list[str], typer.Argument(help="The bridges' ids, as `tidegate status` prints them.")],
+    *,
+    core: Core,
+    login: LoginOptions,
+) -> None:
+    """Forget bridges that were taken out of service."""
+    from tidegate_admin.state.forget import forget_bridges  # noqa: PLC0415 # `tidegate --help` must not load a client
+
+    ask_core(core, login, partial(forget_bridges, names=names, core=core, login=login.resolve()))
+    say(f"forgotten: {printable(', '.join(names))}")

@@ -1,0 +1,178 @@
+"""Gives every command what all of them share: `-h`, `--debug`, the layout of the help, and the report of errors.
+
+Typer does not export the types of Click's contexts, formatters and parameters, so they are `Any` here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
+from typing import Annotated, Any, Final
+
+import typer
+from typer.core import TyperCommand, TyperGroup
+
+from tidegate_admin.extras import extra_required
+from tidegate_cli.commands.failures import failures_reported
+
+HELP_FLAGS: Final = ("-h", "--help")
+
+LOGIN_SECTION: Final = "Login options"
+"""The `rich_help_panel` of the options that the help lists after the command's own."""
+
+HEADINGS: Final = {
+    "Try it": ("demo", "dev", "sim", "verify"),
+    "Run a component": ("server", "edge", "bridge", "core", "sink", "init"),
+    "Read events and send commands": ("tail", "tui", "command", "stream", "group"),
+    "Operate": (
+        "status",
+        "doctor",
+        "config",
+        "site",
+        "cluster",
+        "node",
+        "quorum",
+        "monitoring",
+        "version",
+        "completion",
+    ),
+    "Control access": ("reader", "context", "pki", "device", "passwd", "user", "acl"),
+}
+"""The commands under each heading of `tidegate --help`, in the order in which they are shown."""
+
+EXTRAS: Final = {
+    **dict.fromkeys(("acl", "cluster", "group", "node", "quorum", "stream", "user"), "admin"),
+    **dict.fromkeys(("cluster move", "cluster reopen", "reader"), "admin,pki"),
+    **dict.fromkeys(("cluster backup", "cluster restore"), "core"),
+    **dict.fromkeys(("command", "device", "site doctor", "site logs", "status", "tail"), "sdk"),
+    **dict.fromkeys(("config apply", "config diff"), "sdk,edge"),
+    **dict.fromkeys(("edge backup", "edge import", "edge join", "edge restore"), "edge"),
+    **dict.fromkeys(("server add", "server install", "server join"), "server"),
+    **dict.fromkeys(("pki", "site"), "pki"),
+    **dict.fromkeys(("demo", "dev"), "all"),
+    "sink postgres": "sink-postgres",
+    "tui": "tui",
+    "verify": "sdk",
+    "version": "sdk",
+}
+"""The extras that a command needs, by its first words. A command imports their packages only when it runs."""
+
+_DEBUG: Final = "tidegate.debug"
+
+
+def _note_debug(context: typer.Context, is_given: bool) -> None:
+    if is_given:
+        context.meta[_DEBUG] = True
+
+
+_Debug = Annotated[
+    bool, typer.Option("--debug", help="Show the traceback of an error.", callback=_note_debug, expose_value=False)
+]
+
+
+@cache
+def _debug_option() -> Any:
+    """Let Typer build the option, because the constructor of its options differs between versions."""
+
+    def command(debug: _Debug = False) -> None:
+        pass
+
+    app = typer.Typer(add_completion=False)
+    app.command()(command)
+    return typer.main.get_command(app).params[0]
+
+
+def _extra_named(context: Any) -> AbstractContextManager[None]:
+    words: list[str] = []
+    while context.parent is not None:
+        words.insert(0, context.info_name)
+        context = context.parent
+    name = next((name for name in (" ".join(words[:2]), " ".join(words[:1])) if name in EXTRAS), None)
+    return nullcontext() if name is None else extra_required(name, EXTRAS[name])
+
+
+@contextmanager
+def _reported(context: Any) -> Iterator[None]:
+    with failures_reported(is_debug=lambda: _DEBUG in context.meta), _extra_named(context):
+        yield
+
+
+def _write_parameters(parameters: list[Any], context: Any, formatter: Any) -> None:
+    sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": [], LOGIN_SECTION: []}
+    for parameter in parameters:
+        if row := parameter.get_help_record(context):
+            usual = "Arguments" if parameter.param_type_name == "argument" else "Options"
+            sections[getattr(parameter, "rich_help_panel", None) or usual].append(row)
+    for heading, rows in sections.items():
+        if rows:
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+
+
+class Command(TyperCommand):
+    """A command that does something."""
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        self.params.append(_debug_option())
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the command, and report its errors."""
+        with _reported(ctx):
+            return super().invoke(ctx)
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the arguments, the command's own options, and then the login options."""
+        _write_parameters(self.get_params(ctx), ctx, formatter)
+
+
+class Group(TyperGroup):
+    """A command with subcommands. Some groups, such as `tidegate edge`, also do something by themselves."""
+
+    def __init__(self, *arguments: Any, **keywords: Any) -> None:
+        super().__init__(*arguments, **keywords)
+        if self.invoke_without_command:
+            self.params.append(_debug_option())
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the group or its subcommand, and report its errors. They include those of the subcommand's options."""
+        with _reported(ctx):
+            return super().invoke(ctx)
+
+    def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the subcommands before the options."""
+        self.format_commands(ctx, formatter)
+        _write_parameters(self.get_params(ctx), ctx, formatter)
+
+
+class CommandsByHeading(Group):
+    """The top-level command group. Long summaries wrap instead of being truncated."""
+
+    def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002 # TyperGroup's signature
+        """Write one section per heading."""
+        width = max(map(len, self.commands))
+        for heading, names in HEADINGS.items():
+            commands = {name: self.commands[name] for name in names if name in self.commands}
+            if commands:
+                with formatter.section(heading):
+                    formatter.write_dl([(name.ljust(width), one.short_help) for name, one in commands.items()])
+
+
+class _App(typer.Typer):
+    def command(self, *arguments: Any, **keywords: Any) -> Callable[[Any], Any]:
+        keywords["context_settings"] = {"help_option_names": list(HELP_FLAGS), **keywords.get("context_settings", {})}
+        return super().command(*arguments, **{"cls": Command, **keywords})
+
+
+def command_group(words: str | None = None) -> typer.Typer:
+    """Create an empty command group with plain-text help. If `words` is given, a call without a subcommand shows it."""
+    return _App(
+        cls=Group,
+        add_completion=False,
+        rich_markup_mode=None,
+        pretty_exceptions_enable=False,
+        no_args_is_help=words is not None,
+        help=words,
+        context_settings={"help_option_names": list(HELP_FLAGS)},
+    )

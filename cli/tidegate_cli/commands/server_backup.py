@@ -1,0 +1,125 @@
+"""Implements `tidegate server backup` and `tidegate server restore`."""
+
+# ruff: noqa: PLC0415 # `tidegate --help` loads this file, and must not load a component
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tidegate_admin.notices import Notice
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.machine import SYSTEM, Root, prepare_root
+from tidegate_cli.commands.notices import show_notices
+from tidegate_cli.commands.server_growth import show_progress
+
+if TYPE_CHECKING:
+    from tidegate_admin.machine.backup.restoring import Restored
+
+BACKUP_HELP = """\b
+Examples:
+  sudo tidegate server backup /mnt/backup --daily
+  sudo tidegate server backup /mnt/backup --keep 3 --without-ca-key
+
+Copy everything that this server needs into a new folder inside FOLDER: the settings, the CA's folder, the current
+certificates, the sinks' logins, and the core node's data. The services keep running. The backup is read back and
+verified, and only root can read it. Older backups are deleted only after that.
+"""
+
+RESTORE_HELP = """\b
+Examples:
+  sudo tidegate server restore /mnt/backup
+  sudo tidegate server restore /mnt/backup --check
+  sudo tidegate server restore /mnt/backup --ca-key /mnt/usb/authority.key
+
+Make this machine the server that was backed up, from the newest backup in FOLDER or from the one that you name. The
+machine needs the old server's DNS name or IP address, and the old server must stay off. The command starts the
+services, and prints which events are missing. Sites, readers and sinks reconnect by themselves.
+"""
+
+
+def back_up(
+    context: typer.Context,
+    folder: Annotated[Path, typer.Argument(help="The folder for the backups, on another disk.", show_default=False)],
+    *,
+    daily: Annotated[bool, typer.Option("--daily", help="Also install a timer that repeats this every night.")] = False,
+    keep: Annotated[int, typer.Option(min=1, help="How many backups of this server to keep in the folder.")] = 7,
+    without_ca_key: Annotated[bool, typer.Option("--without-ca-key", help="Leave out the CA's key.")] = False,
+    root: Root = SYSTEM,
+) -> None:
+    """Back up this server."""
+    from tidegate_admin.machine import systemd
+    from tidegate_admin.machine.backup.making import back_up_server
+    from tidegate_admin.machine.backup.schedule import Schedule
+    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.units import size
+
+    layout, folder = ServerLayout(prepare_root(context, root)), folder.absolute()
+    made = back_up_server(layout, folder, keep=keep, with_ca_key=not without_ca_key, daily=daily)
+    show_notices(made.notices)
+    key = "with the CA's key" if made.backup.manifest.has_ca_key else "without the CA's key"
+    say(f"{made.backup.path}: {size(made.size_bytes)}, verified, {key}")
+    for path in made.deleted:
+        say(f"deleted {path}, because --keep is {keep}")
+    if daily:
+        schedule = Schedule(layout.root)
+        if systemd.is_booted(layout.root):
+            say(f"{schedule.timer.name} repeats this every night, and keeps {keep} backups")
+        else:
+            say(f"systemd is not running here, so {schedule.timer} is written but not started; use cron instead")
+
+
+def restore(
+    context: typer.Context,
+    folder: Annotated[Path, typer.Argument(help="The folder of the backups, or one of them.", show_default=False)],
+    *,
+    check: Annotated[bool, typer.Option("--check", help="Verify the backup, and change nothing.")] = False,
+    replace: Annotated[
+        bool, typer.Option("--replace", help="Stop this machine's services, and set their settings and data aside.")
+    ] = False,
+    ca_key: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="The CA's key, if the backup lacks it. It is linked, not copied."),
+    ] = None,
+    root: Root = SYSTEM,
+) -> None:
+    """Restore a server."""
+    from tidegate_admin.machine.backup.folder import find_backup
+    from tidegate_admin.machine.backup.restoring import restore_server
+    from tidegate_admin.machine.server.layout import ServerLayout
+
+    layout = None if check else ServerLayout(prepare_root(context, root))
+    backup = find_backup(folder.absolute())
+    manifest = backup.manifest
+    say(f"{backup.path}: {manifest.host} at {manifest.moment}, with {', '.join(manifest.services)}")
+    if layout is None:
+        backup.check()
+        say("every file is intact" + ("" if manifest.has_ca_key else "; the CA's key is not in this backup"))
+        return
+    restored = restore_server(layout, backup, ca_key=ca_key, replace=replace, on_progress=show_progress)
+    show_notices(restored.notices)
+    for line in restored.missing:
+        say(f"missing: {line}")
+    if not restored.missing:
+        say("no event is missing, because the cluster on the other machines has them")
+    if layout.pki.is_dir():
+        say(f"missing: the changes to settings, labels and device accounts after {manifest.moment}")
+        show_notices(
+            [Notice("note", "`sudo tidegate site list` shows who is revoked; check it for recent revocations")]
+        )
+    _conclude(manifest.host, restored)
+
+
+def _conclude(host: str, restored: Restored) -> None:
+    if restored.failures:
+        first, *others = restored.failures
+        first.args = ("\n".join([f"{host} is restored, but not everything works yet", str(first), *map(str, others)]),)
+        raise first
+    if restored.services[0].has_systemd:
+        say(f"{host} is restored; sites and readers reconnect by themselves")
+        return
+    say(f"{host} is restored; systemd is not running here, so start these, and then run `tidegate site sync`:")
+    for service in restored.services:
+        say(f"  {shlex.join(service.command)}")

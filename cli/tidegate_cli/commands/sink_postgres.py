@@ -1,0 +1,127 @@
+"""The commands of `tidegate sink postgres` that prepare and repair its tables."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from tidegate_admin.components import Component
+from tidegate_cli.commands.components import add_component_command
+from tidegate_cli.commands.notices import show_notices
+from tidegate_wire.errors import ConfigError, RefusedError
+
+if TYPE_CHECKING:
+    from tidegate_admin.settings.component_call import ComponentCall
+    from tidegate_sinks.postgres.settings import PostgresSettings
+
+SCHEMA_HELP: Final = """\b
+Examples:
+  tidegate sink postgres schema --writer tidegate --reader grafana | psql -v ON_ERROR_STOP=1 sensors
+
+Print the SQL that creates or upgrades the sink's tables, and grants the privileges. Use it when the sink's role may not
+create tables. The SQL keeps existing rows, and may run more than once. This command connects to nothing.
+"""
+
+RELOAD_HELP: Final = """\b
+Examples:
+  tidegate sink postgres reload --config /etc/tidegate/sink-postgres.toml
+
+Read the streams again from their start, add every event and value that the tables lack, and exit. No row is deleted,
+and nothing is counted twice. Give it the sink's settings. A sink that is running takes over part of the work.
+"""
+
+RETRY_HELP: Final = """\b
+Examples:
+  tidegate sink postgres retry --config /etc/tidegate/sink-postgres.toml
+
+Try again to store the events that the sink has set aside. Give it the sink's settings. An event that is rejected again
+stays set aside, with the new reason, and the exit code is then 4.
+"""
+
+
+def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> None:
+    """Add the commands. With `at_once`, build the options that come from the sink's settings now."""
+    group.command("schema", help=SCHEMA_HELP, short_help="Print the SQL for the tables and their grants.")(schema)
+    for name, summary, make in (
+        ("reload", "Load the tables again from the streams.", _make_reload),
+        ("retry", "Retry the events that were set aside.", _make_retry),
+    ):
+        prefix, completed = "tidegate sink postgres", [component.name] if at_once else []
+        add_component_command(group, component, summary, make, prefix=prefix, completed=completed, name=name)
+
+
+def schema(
+    *,
+    table: Annotated[str, typer.Option(help="TABLE or SCHEMA.TABLE, as the sink's setting.")] = "readings",
+    writer: Annotated[
+        str | None, typer.Option(metavar="ROLE", help="The sink's role, which gets the privileges it needs.")
+    ] = None,
+    readers: Annotated[
+        list[str] | None, typer.Option("--reader", metavar="ROLE", help="A role that may query. Repeat it for more.")
+    ] = None,
+    events_retention: Annotated[
+        bool, typer.Option("--events-retention", help="Let the writer delete raw events, for events_retention_days.")
+    ] = False,
+) -> None:
+    """Print the SQL."""
+    from tidegate_sinks.postgres.schema import Schema  # noqa: PLC0415 # psycopg is optional
+    from tidegate_sinks.postgres.settings import checked_table  # noqa: PLC0415
+
+    try:
+        named = Schema(checked_table(table))
+    except ValueError as error:
+        raise ConfigError(f"--table: {error}") from error
+    typer.echo(named.script(writer=writer, readers=readers or (), deletes_events=events_retention))
+
+
+def _make_reload(component: Component) -> Callable[..., None]:
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither
+
+    words = "Load nothing again. Record the events that an emptied table has lost as a gap, and continue after them."
+    option = Annotated[bool, typer.Option("--accept-loss", help=words)]
+    own = {"--accept-loss": component_command.keyword("accepts_loss", option, False)}
+    return component_command.make_function(component, _reload, help_text=RELOAD_HELP, own=own)
+
+
+def _make_retry(component: Component) -> Callable[..., None]:
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
+
+    return component_command.make_function(component, _retry, help_text=RETRY_HELP)
+
+
+def _settings(call: ComponentCall) -> PostgresSettings:
+    from tidegate_runtime.observability.logs import LogSettings, configure_logs  # noqa: PLC0415 # as above
+    from tidegate_sinks.postgres.settings import PostgresSettings  # noqa: PLC0415
+
+    gathered = call.gather()
+    show_notices(gathered.notices)
+    # The service's file and port belong to the service, which may be running.
+    settings = gathered.valid().model_copy(update={"until_end": True, "ready_file": None, "metrics_listen": None})
+    assert isinstance(settings, LogSettings)
+    configure_logs(settings)
+    assert isinstance(settings, PostgresSettings)
+    return settings
+
+
+def _reload(call: ComponentCall, *, accepts_loss: bool) -> None:
+    from tidegate_sinks.postgres import service  # noqa: PLC0415 # as above
+
+    counts = asyncio.run(service.reload(_settings(call), accepts_loss=accepts_loss))
+    typer.echo(
+        f"Events added: {counts.written:,}. Already stored: {counts.duplicates:,}. Set aside: {counts.rejected:,}."
+    )
+
+
+def _retry(call: ComponentCall) -> None:
+    from tidegate_sinks.postgres import service  # noqa: PLC0415 # as above
+
+    settings = _settings(call)
+    counts = asyncio.run(service.retry(settings))
+    typer.echo(f"Events stored: {counts.written + counts.duplicates:,}. Still set aside: {counts.rejected:,}.")
+    if counts.rejected:
+        raise RefusedError(
+            "the table still rejects some events", hint=f"the column reason of {settings.table}_rejected says why"
+        )

@@ -1,0 +1,212 @@
+"""Implements `tidegate site token`, `approve` and `replace`, with which many machines join from one image."""
+
+# ruff: noqa: PLC0415 # `tidegate --help` must not load cryptography
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.sites.labels import format_labels, parse_labels
+from tidegate_admin.units import format_duration, parse_duration_ms
+from tidegate_cli.commands.failures import USAGE_ERROR, say
+from tidegate_cli.commands.notices import show_notices
+from tidegate_cli.commands.rollouts import Channel, cluster_of, finished
+from tidegate_cli.commands.terminal import table
+from tidegate_cli.commands.tls_options import Core, with_ca_dir, with_login
+from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate_admin.sites.tokens import ReusableTokens, TokenEntry
+
+TOKEN_HELP = """\b
+Examples:
+  tidegate site token --uses 200 --expires 30d --label region=north > tidegate-token
+  tidegate site token --approve
+  tidegate site token list
+  tidegate site token revoke 5f3a9c1e
+
+Print a reusable token, with which many machines join as new sites. Put it into their image as the file `tidegate-token`
+on the boot partition. Each machine takes its host name as its site's name, and can't take the name of a site that
+exists or was revoked. Keep the token secret. It is printed only once.
+
+Revoking a token stops further machines from joining. The sites that have joined with it keep working.
+"""
+
+APPROVE_HELP = """\b
+Examples:
+  tidegate site approve plant-7 plant-8
+  tidegate site approve --all
+
+Admit the machines that have used a token with --approve. `tidegate site list` shows them as waiting. To reject one, run
+`tidegate site revoke`.
+"""
+
+REPLACE_HELP = """\b
+Examples:
+  tidegate site replace plant-7
+
+Prepare a site for a new SD card or machine. The old edge is revoked, and the events that it has not sent stay on its
+card. The site keeps its labels, and its device accounts and desired configuration are queued for the new edge.
+
+The next machine that asks for this name with a valid reusable token becomes the site. That needs no approval, and does
+not count as a use. For any other machine, the command prints a one-time token. Whichever is used first counts.
+"""
+
+
+class Action(StrEnum):
+    """What `site token` does."""
+
+    CREATE = "create"
+    LIST = "list"
+    REVOKE = "revoke"
+
+
+class NameSource(StrEnum):
+    """Where a machine takes its site's name from."""
+
+    HOSTNAME = "hostname"
+    SERIAL = "serial"
+
+
+@with_ca_dir
+def token(  # one parameter per option
+    action: Annotated[Action, typer.Argument(help="What to do.")] = Action.CREATE,
+    given: Annotated[
+        str | None, typer.Argument(metavar="[ID]", help="The token to revoke.", show_default=False)
+    ] = None,
+    *,
+    uses: Annotated[int, typer.Option(min=1, max=25_000, help="How many machines may join with it.")] = 100,
+    expires: Annotated[str, typer.Option(metavar="DURATION", help="How long it is valid, up to 10y.")] = "30d",
+    labels: Annotated[
+        list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="A label for its sites; may be repeated.")
+    ] = None,
+    approve: Annotated[bool, typer.Option("--approve", help="A new site waits for `tidegate site approve`.")] = False,
+    name_from: Annotated[
+        NameSource, typer.Option(help="With `serial`, the serial number is appended to the host name.")
+    ] = NameSource.HOSTNAME,
+    as_json: Annotated[bool, typer.Option("--json", help="With list: print JSON, with each token's sites.")] = False,
+    directory: Path,
+) -> None:
+    """Make, list or revoke reusable tokens."""
+    from tidegate_runtime.enrolment.tokens import SiteToken, token_id
+
+    if (given is None) == (action is Action.REVOKE):
+        raise USAGE_ERROR("`revoke` needs a token's id, and nothing else takes one")
+    valid_s = _validity_s(expires, days_max=3_650)
+    with _tokens(directory) as tokens:
+        if given is not None:
+            revoked = tokens.revoke(given)
+            say(f"the token {revoked.id} is revoked; the sites that have joined with it ({revoked.used}) keep working")
+        elif action is Action.LIST:
+            _print(tokens.entries(), as_json=as_json)
+        else:
+            by_serial = name_from is NameSource.SERIAL
+            text = tokens.make(
+                uses=uses, valid_s=valid_s, labels=parse_labels(labels or ()), approve=approve, by_serial=by_serial
+            )
+            typer.echo(text)
+            made = SiteToken.parse(text).statement
+            say(f"the token {token_id(made)} admits up to {uses:,} machines until {_time(made.expires_s)}")
+
+
+@with_ca_dir
+def approve(
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[SITE]...", help="The sites.", show_default=False)
+    ] = None,
+    *,
+    everyone: Annotated[bool, typer.Option("--all", help="Approve every machine that waits.")] = False,
+    directory: Path,
+) -> None:
+    """Admit waiting machines."""
+    if bool(names) == everyone:
+        raise USAGE_ERROR("give either the names of sites or --all")
+    with _tokens(directory) as tokens:
+        approved = tokens.approve(names or None)
+    say("\n".join(f"{name} is approved, and joins within a minute" for name in approved) or "no machine is waiting")
+
+
+@with_login
+@with_ca_dir
+def replace(  # one parameter per option
+    name: Annotated[str, typer.Argument(help="The site's name.", show_default=False)],
+    *,
+    expires: Annotated[str, typer.Option(metavar="DURATION", help="How long the new edge has to join.")] = "14d",
+    host: Annotated[
+        list[str] | None, typer.Option(help="As for `site add`; by default, the hosts of the old edge.")
+    ] = None,
+    core: Core,
+    channel: Channel = "",
+    directory: Path,
+    login: LoginOptions,
+) -> None:
+    """Prepare a site for a new edge."""
+    from tidegate_admin.sites.registry import SiteRegistry
+    from tidegate_admin.sites.replacement import replace_site
+
+    hours, registry = _validity_s(expires, days_max=29) / 3_600, SiteRegistry(directory)  # commands wait for 30 days
+    try:
+        job = replace_site(registry, cluster_of(core, login, channel), directory, name, hosts=host or (), hours=hours)
+        done = finished(job, if_interrupted="run the command again")
+    finally:
+        show_notices(registry.notices)
+    say(f"the old edge of {name} is revoked")
+    say(f"device accounts queued for the new edge: {done.accounts:,}")
+    if done.configuration_version is None:
+        say(f"no desired configuration of {name} is known; if it had one, run `tidegate config apply` again")
+    else:
+        say(f"configuration queued for the new edge: version {done.configuration_version}")
+    with_image = f"boot a fresh card whose machine takes the name {name}, or " * done.takes_image
+    say(f"within {expires}, {with_image}save this line as tidegate-token on a fresh card's boot partition:")
+    typer.echo(f"sudo tidegate edge join {done.token}")
+
+
+def _validity_s(text: str, *, days_max: int) -> float:
+    """Parse the value of --expires. Raises `ConfigError` if it is no duration, or too long."""
+    if not 0 < (valid_ms := parse_duration_ms(text, "--expires")) <= (most_ms := days_max * 86_400_000):
+        raise ConfigError(f"--expires can be at most {format_duration(most_ms)}")
+    return valid_ms / 1000
+
+
+@contextmanager
+def _tokens(directory: Path) -> Iterator[ReusableTokens]:
+    from tidegate_admin.sites.registry import SiteRegistry
+    from tidegate_admin.sites.tokens import ReusableTokens
+
+    registry = SiteRegistry(directory)
+    try:
+        yield ReusableTokens(registry, directory)
+    finally:
+        show_notices(registry.notices)
+
+
+def _print(entries: list[TokenEntry], *, as_json: bool) -> None:
+    rows = [
+        (
+            one.id,
+            one.state,
+            f"{one.used} of {one.uses}",
+            _time(one.expires_s),
+            "yes" if one.approve else "no",
+            format_labels(one.labels),
+        )
+        for one in entries
+    ]
+    if as_json:
+        typer.echo(json.dumps([one._asdict() for one in entries]))
+    elif rows:
+        typer.echo(table(("ID", "STATE", "USED", "EXPIRES", "APPROVAL", "LABELS"), rows))
+    else:
+        say("there is no reusable token; `tidegate site token` makes one")
+
+
+def _time(time_s: int) -> str:
+    return f"{datetime.fromtimestamp(time_s, UTC):%Y-%m-%d %H:%M} UTC"

@@ -1,0 +1,1 @@
+"""Runs a whole gateway on one machine, for development, demonstrations, tests and benchmarks."""

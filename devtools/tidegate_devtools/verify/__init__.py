@@ -1,0 +1,1 @@
+"""Checks that every event of a simulator's ledger arrived exactly once and in order."""

@@ -1,0 +1,1 @@
+"""Upgrades and restarts that an operator requests over the uplink."""

@@ -1,0 +1,259 @@
+"""Decides an upgrade's next step at the edge, and what to report. No I/O: callers pass in the time in seconds.
+
+The edge knows what the operator wants and whether the uplink works. The installer, which is root, does the work.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from tidegate_edge.upgrade.installer import Phase, State
+from tidegate_wire.uplink.upgrade import UpgradeReport, UpgradeRequest, UpgradeState
+
+STEADY_S: Final = 10.0
+"""How long the uplink must have worked before an installation. A site that returns gets a cancellation in that time."""
+START_S_MAX: Final = 10.0
+"""A download that has not started after this long is reported as waiting."""
+HOLD_S_MAX: Final = 60.0
+"""How long a new version must work without a break. It is at most a fifth of the trial."""
+RECONNECT_S: Final = 60.0
+"""How long the previous version may take to connect after a rollback. If it takes longer, the link is down."""
+INSTALLS_MAX: Final = 3
+"""How often a version is installed, if power cuts, outages or sleeping devices keep its trial from showing anything."""
+ROOM_BYTES: Final = 250_000_000
+"""An upgrade with new libraries takes up to this much disk space while it runs."""
+RETRIES_MAX: Final = 100
+RETRY_FIRST_S: Final = 10.0
+RETRY_MAX_S: Final = 3_600.0
+
+_REPORTED: Final[dict[str, UpgradeState]] = {
+    Phase.INSTALLING: UpgradeState.INSTALLING,
+    Phase.TRIAL: UpgradeState.ON_TRIAL,
+    Phase.FINISHING: UpgradeState.ON_TRIAL,
+    Phase.ROLLING_BACK: UpgradeState.ROLLING_BACK,
+    Phase.ROLLED_BACK: UpgradeState.ROLLING_BACK,
+    Phase.WAITING: UpgradeState.WAITING,
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record:
+    """What the edge keeps on disk. The previous and the next version read it too, so fields may only be added."""
+
+    rollout: str = ""
+    version: str = ""
+    asked: str = ""
+    """The last step that the installer was asked for."""
+    installs: int = 0
+    is_cancelled: bool = False
+    """A cancellation came too late for an installation, but still prevents the next one."""
+    outcome: str = ""
+    """The final `UpgradeState`, or empty while the upgrade goes on."""
+    reason: str = ""
+    had_devices: bool = False
+    faults: list[str] = field(default_factory=list)
+    formats: dict[str, int] = field(default_factory=dict)
+    """These three describe the previous version, as of the installation."""
+    obstacle: str = ""
+    """What kept the new version from passing its trial."""
+    is_link_obstacle: bool = False
+    is_device_obstacle: bool = False
+
+    @property
+    def is_active(self) -> bool:
+        """Whether an upgrade is wanted, and has no outcome yet."""
+        return bool(self.version) and not self.outcome
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EdgeHealth:
+    """What the running edge knows about itself."""
+
+    link_trouble: str = ""
+    """Why events do not reach the core, or empty while they do."""
+    connection: int = 0
+    has_devices: bool = False
+    has_admitted: bool = False
+    """Whether a device has connected since the edge started, even if it has disconnected again."""
+    faults: tuple[str, ...] = ()
+    """The stored files that the edge can't use."""
+    room_bytes: int = ROOM_BYTES
+    """What may be written to the installer's disk before the edge stops accepting events."""
+    is_busy: bool = False
+    """Whether a desired configuration is on trial."""
+
+    @property
+    def serves_devices(self) -> bool:
+        """Whether devices are known to be able to connect."""
+        return self.has_devices or self.has_admitted
+
+
+class Progress:
+    """One edge's upgrade. The caller saves `record` before it passes a step on to the installer."""
+
+    def __init__(self, own_version: str, formats: dict[str, int], record: Record) -> None:
+        self.record = record
+        self._own, self._formats = own_version, formats
+        self._connection = 0
+        self._link_since_s = self._works_since_s = self._rolled_back_s = self._retry_at_s = math.inf
+        self._retries = 0
+        self._requested_s, self._is_late = math.inf, False
+
+    def request(self, request: UpgradeRequest, *, is_installing: bool) -> None:
+        """Take an operator's request. While `is_installing`, that is a cancellation or the same version again."""
+        record = self.record
+        if not request.version and is_installing:
+            self.record = replace(record, is_cancelled=True)
+        elif not request.version:
+            is_settled = not record.version or record.outcome == UpgradeState.UPGRADED
+            self.record = record if is_settled else replace(record, outcome=UpgradeState.CANCELLED, reason="")
+        elif request.version == record.version and (record.is_active or request.rollout == record.rollout):
+            self.record = replace(record, rollout=request.rollout, is_cancelled=False)
+        else:
+            self.record = Record(rollout=request.rollout, version=request.version)
+        self._retries, self._retry_at_s = 0, math.inf
+        self._requested_s, self._is_late = math.inf, False
+
+    def step(self, now_s: float, installer: State, health: EdgeHealth, *, is_pending: bool) -> str:
+        """Return the step to ask the installer for, if any. `is_pending` means that it has not taken the last one."""
+        if health.link_trouble or health.connection != self._connection:
+            self._link_since_s = self._works_since_s = math.inf
+            if self._retry_at_s < math.inf:  # the outage explains the failed download
+                self._retries, self._retry_at_s = 0, now_s
+        self._connection, self._requested_s = health.connection, min(self._requested_s, now_s)
+        self._is_late = now_s - self._requested_s >= START_S_MAX
+        if not health.link_trouble:
+            self._link_since_s = min(self._link_since_s, now_s)
+        if installer.phase != Phase.ROLLED_BACK:
+            self._rolled_back_s = math.inf
+        if is_pending:
+            return ""
+        if installer.is_open:
+            is_on_trial = installer.phase == Phase.TRIAL and installer.version == self._own
+            return "keep" if is_on_trial and self._has_passed(now_s, installer, health) else ""
+        if self.record.version == self._own:
+            is_untested = self.record.is_active and self.record.installs > 0 and not health.serves_devices
+            if self.record.outcome != UpgradeState.UPGRADED:
+                self._end(UpgradeState.UPGRADED, "no device has connected to it yet" * is_untested)
+        elif self.record.is_active and self.record.is_cancelled and installer.phase != Phase.ROLLED_BACK:
+            self._end(UpgradeState.CANCELLED, "")
+        if not self.record.is_active:
+            return "cancel" if installer.phase == Phase.DOWNLOADING else ""
+        step = self._advance(now_s, installer, health)
+        self.record = replace(self.record, asked=step or self.record.asked)
+        return step
+
+    def report(self, installer: State) -> UpgradeReport:
+        """Return the upgrade's part of the status report."""
+        record = self.record
+        state, reason = record.outcome, record.reason
+        if record.is_active and record.asked and installer.version == record.version:
+            state = _REPORTED.get(installer.phase, UpgradeState.DOWNLOADING)
+            if record.asked == "install" and installer.phase in (Phase.DOWNLOADED, Phase.UPGRADED):
+                state = UpgradeState.INSTALLING if installer.phase == Phase.DOWNLOADED else UpgradeState.ON_TRIAL
+            is_held_up = installer.phase == Phase.TRIAL and self._works_since_s == math.inf
+            reason = installer.reason or (record.obstacle if is_held_up else "")
+        elif record.is_active:
+            reason = reason or "tidegate-upgrade.service has not started the download yet" * self._is_late
+            state = UpgradeState.WAITING if reason else UpgradeState.DOWNLOADING
+        return UpgradeReport(
+            state=state or UpgradeState.IDLE, version=record.version, reason=reason, rollout=record.rollout
+        )
+
+    def _advance(self, now_s: float, installer: State, health: EdgeHealth) -> str:
+        record, is_steady = self.record, now_s - self._link_since_s >= STEADY_S
+        is_new = not record.asked or installer.version != record.version
+        if (is_new or installer.phase == Phase.DOWNLOADED) and health.room_bytes < ROOM_BYTES:
+            room = f"{max(0, health.room_bytes) // 10**6} MB free above disk_free_bytes_min"
+            self._end(UpgradeState.FAILED, f"the disk has {room}, and an upgrade needs {ROOM_BYTES // 10**6} MB")
+            return ""
+        if is_new:
+            self._retry_at_s = math.inf
+            return "" if health.link_trouble else "download"
+        if installer.phase == Phase.DOWNLOADED and is_steady and not health.is_busy:
+            self.record = replace(
+                record,
+                installs=record.installs + 1,
+                had_devices=health.has_devices,
+                faults=list(health.faults),
+                formats=self._formats,
+                obstacle="",
+                is_link_obstacle=False,
+                is_device_obstacle=False,
+            )
+            return "install"
+        if installer.phase == Phase.WAITING:
+            return self._retry(now_s, installer, is_steady=is_steady)
+        if installer.phase == Phase.FAILED:
+            self._end(UpgradeState.FAILED, installer.reason)
+        elif installer.phase == Phase.UPGRADED:
+            self._end(UpgradeState.FAILED, f"it was installed, but the edge runs {self._own}")
+        elif installer.phase == Phase.ROLLED_BACK:
+            self._judge_rollback(now_s, installer, health)
+        return ""
+
+    def _retry(self, now_s: float, installer: State, *, is_steady: bool) -> str:
+        if self._retries >= RETRIES_MAX:
+            self._end(UpgradeState.FAILED, f"the site gave up after {RETRIES_MAX} attempts: {installer.reason}")
+        elif self._retry_at_s == math.inf:
+            self._retry_at_s = now_s + min(RETRY_MAX_S, RETRY_FIRST_S * 2**self._retries)
+            if self.record.asked == "install":  # nothing was installed
+                self.record = replace(self.record, asked="download", installs=self.record.installs - 1)
+        elif is_steady and now_s >= self._retry_at_s:
+            self._retries, self._retry_at_s = self._retries + 1, math.inf
+            return "download"
+        return ""
+
+    def _has_passed(self, now_s: float, installer: State, health: EdgeHealth) -> bool:
+        record = self.record
+        own_faults = [fault for fault in health.faults if fault not in record.faults]
+        lacks_only_devices = record.had_devices and not (health.serves_devices or own_faults)
+        record = replace(record, is_device_obstacle=lacks_only_devices)
+        if lacks_only_devices:
+            own_faults.append("no device has connected, although devices were connected before")
+        if own_faults or health.link_trouble:
+            self._works_since_s = math.inf
+            obstacle = own_faults[0] if own_faults else f"it did not reach the core: {health.link_trouble}"
+            self.record = replace(record, obstacle=obstacle, is_link_obstacle=not own_faults)
+            return False
+        if self._works_since_s == math.inf:
+            self._works_since_s = now_s
+            obstacle = f"it has not stayed connected for {_hold_s(installer):g} s"
+            self.record = replace(record, obstacle=obstacle, is_link_obstacle=True)
+        return now_s - self._works_since_s >= _hold_s(installer)
+
+    def _judge_rollback(self, now_s: float, installer: State, health: EdgeHealth) -> None:
+        """A version that lacked the core or the devices is blamed only if the previous version has them now."""
+        record, reason, is_unproven = self.record, installer.reason, installer.cause == "interrupted"
+        self._rolled_back_s = min(self._rolled_back_s, now_s)
+        if installer.cause == "timeout" and record.obstacle:
+            reason = f"{reason}: {record.obstacle}"
+        if installer.cause == "timeout" and record.is_link_obstacle:
+            if now_s - self._link_since_s >= _hold_s(installer):
+                reason += f"; {self._own} connected right afterwards, so the new version is the likely cause"
+            elif now_s - self._rolled_back_s >= RECONNECT_S + _hold_s(installer):
+                reason += f"; {self._own} could not connect either, so the new version may be fine"
+                is_unproven = True
+            else:
+                return
+        if installer.cause == "timeout" and record.is_device_obstacle:
+            if health.serves_devices:
+                reason += f"; a device connected to {self._own} afterwards, so the new version is the likely cause"
+            elif now_s - self._rolled_back_s >= max(RECONNECT_S, installer.trial_s / 2):
+                reason += f"; none connected to {self._own} either, so they may be asleep"
+                is_unproven = True
+            else:
+                return
+        if is_unproven and record.installs < INSTALLS_MAX and not record.is_cancelled:
+            self.record = replace(record, asked="", reason=f"trying again, because {reason}")
+        else:
+            self._end(UpgradeState.ROLLED_BACK, reason)
+
+    def _end(self, outcome: UpgradeState, reason: str) -> None:
+        self.record = replace(self.record, outcome=outcome, reason=reason)
+
+
+def _hold_s(installer: State) -> float:
+    return min(HOLD_S_MAX, installer.trial_s / 5)

@@ -1,0 +1,60 @@
+"""Adds packages to a signed apt repository, which is a folder of static files."""
+
+from __future__ import annotations
+
+import filecmp
+import gzip
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+
+from deb import MACHINES, BuildError, run, write
+
+
+def export_key(key: str) -> str:
+    """Return the public half of a signing key. Raises `BuildError` if GnuPG does not have the private half."""
+    try:
+        run("gpg", "--batch", "--list-secret-keys", "--", key)
+    except BuildError as error:
+        raise BuildError(f"{error}\n`gpg --list-secret-keys` shows the keys that can sign") from error
+    return run("gpg", "--batch", "--armor", "--export", "--", key)
+
+
+def publish(repository: Path, files: Mapping[str, list[Path]], key: str) -> None:
+    """Add the files of each suite, and sign its index. Earlier versions stay, so that a machine can go back."""
+    for suite, packages in files.items():
+        pool = repository / "pool" / suite
+        pool.mkdir(parents=True, exist_ok=True)
+        for package in packages:
+            _add(package, pool / package.name)
+        _index(repository, suite, key)
+    write(repository / "tidegate.asc", export_key(key))
+
+
+def _add(package: Path, published: Path) -> None:
+    """A published file never changes, because machines and proxies may have cached it."""
+    if not published.exists():
+        shutil.copyfile(package, published.with_suffix(".part")).replace(published)
+    elif "-deps-" not in package.name and not filecmp.cmp(package, published, shallow=False):
+        raise BuildError(f"{published} exists with other contents; commit your changes to get a new version")
+
+
+def _index(repository: Path, suite: str, key: str) -> None:
+    folder = repository / "dists" / suite
+    stanzas = run("apt-ftparchive", "packages", f"pool/{suite}", cwd=repository).split("\n\n")
+    for architecture in MACHINES:
+        index = folder / f"main/binary-{architecture}/Packages"
+        write(index, "".join(f"{one}\n\n" for one in sorted(stanzas) if f"\nArchitecture: {architecture}\n" in one))
+        index.with_suffix(".gz").write_bytes(gzip.compress(index.read_bytes(), mtime=0))
+    fields = {
+        "Origin": "Tidegate",
+        "Label": "Tidegate",
+        "Suite": suite,
+        "Codename": suite,
+        "Components": "main",
+        "Architectures": " ".join(MACHINES),
+    }
+    options = [f"-oAPT::FTPArchive::Release::{name}={value}" for name, value in fields.items()]
+    release = run("apt-ftparchive", *options, "release", folder)
+    signed = run("gpg", "--local-user", key, "--digest-algo=SHA512", "--clearsign", stdin=release)
+    write(folder / "InRelease", signed)

@@ -1,0 +1,76 @@
+"""Reads and writes the records of `tidegate.retention`, which hold the streams' retention on Apache Kafka."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Final
+
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin.client import KafkaAdmin, try_again
+from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.requests import check
+from tidegate.kafka_admin.values import EARLIEST, LATEST
+from tidegate_runtime.kafka_client.retention import RetentionRecords
+from tidegate_runtime.kafka_client.rights import Right
+from tidegate_wire.identifiers import Offset
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.retention_records import RETENTION_STREAM, RetentionKey, encode_retention
+from tidegate_wire.records import RecordBatchBuilder, read_fetched_records
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+
+NEEDS: Final = Right("read,write,create", (RETENTION_STREAM,))
+"""What a client needs to set a retention, besides its permission on the stream."""
+
+_PARTITION: Final = StreamPartition(RETENTION_STREAM, 0)
+_FETCH_BYTES_MAX: Final = 1024 * 1024
+
+
+async def read_records(admin: KafkaAdmin) -> RetentionRecords:
+    """Read all records.
+
+    Raises:
+        CoreUnreachable, RequestRefused: they are unknown, because their leader is down or an ACL is missing.
+    """
+    records, needs = RetentionRecords(), Right("read", (RETENTION_STREAM,))
+    what = "the retention of streams can't be read"
+    if RETENTION_STREAM not in (await admin.describe_cluster()).topics:
+        if (await admin.allowed([RETENTION_STREAM])).topics.get(RETENTION_STREAM) == frozenset():
+            check(ErrorCode.topic_authorization_failed, what, needs=needs)
+        return records
+    bounds = []
+    for which in (EARLIEST, LATEST):
+        if (found := (await admin.list_offsets([_PARTITION], which)).get(_PARTITION)) is None:
+            raise CoreUnreachable(f"{what}: {RETENTION_STREAM} has no leader")
+        check(found.error_code, what, needs=needs)
+        bounds.append(Offset(found.offset))
+    offset, end = bounds
+    while offset < end:
+        read = read_fetched_records(await admin.fetch_batches(_PARTITION, offset, _FETCH_BYTES_MAX), offset)
+        if read.next_offset <= offset:
+            raise CoreUnreachable(f"{what}: {RETENTION_STREAM} has a new leader")
+        for record in read.records:
+            with suppress(UplinkMessageError):  # the bridges log it
+                records.learn(record)
+        offset = read.next_offset
+    return records
+
+
+async def write_record(admin: KafkaAdmin, stream: str, retention_ms: int) -> None:
+    """Record a stream's retention. Both the stream and `tidegate.retention` must exist."""
+    what = f"the retention of {stream} can't be recorded"
+
+    async def write() -> None:
+        await admin.describe_cluster()  # the leader may have changed since the last attempt
+        if (topic_id := (await admin.topic_ids([stream])).get(stream)) is None:
+            raise CoreUnreachable(f"{what}: the cluster does not list the stream")
+        batch, key = RecordBatchBuilder(), RetentionKey(stream, topic_id, "operator")
+        batch.append(time.time_ns() // 1_000_000, key.encode(), encode_retention(retention_ms))
+        try:
+            await admin.produce_batch(_PARTITION, batch.build(), timeout_ms=admin.request_timeout_ms * 4 // 5)
+        except RequestRefused as error:
+            if error.code.retriable:
+                raise CoreUnreachable(f"{what}: {error}") from error
+            raise
+
+    await try_again(write)

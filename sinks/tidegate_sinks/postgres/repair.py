@@ -1,0 +1,65 @@
+"""Prepares the tables for `tidegate sink postgres reload`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate_sinks.postgres.completeness import withdraw_times
+from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.schema import Schema
+from tidegate_sinks.postgres.upkeep import RESTART_SCAN, UPKEEP_LOCK, series_pages
+
+_RECORD_DELETION: Final = """
+    INSERT INTO {losses} (id, stream, to_time, cause, reason)
+    SELECT DISTINCT concat_ws('/', 'deleted', stream, now()), stream, now(), 'deleted',
+        'deleted: the table was dropped, emptied or replaced'
+    FROM {offsets} WHERE next_offset > 0
+"""
+_FORGET_GAPS: Final = """
+    DELETE FROM {losses} WHERE cause IN ('expired', 'unreadable', 'deleted');
+    DELETE FROM {seen};
+    UPDATE {state} SET offsets_before_reload = '{{}}'
+"""
+_REMEMBER_OFFSETS: Final = """
+    UPDATE {state} SET offsets_before_reload = offsets_before_reload || coalesce((
+        SELECT jsonb_object_agg(key, greatest(next_offset, (offsets_before_reload->>key)::bigint))
+        FROM {offsets}, concat_ws('/', stream, cluster_id, stream_id, partition) AS key
+    ), '{{}}')
+"""
+_REBUILD_HOURS: Final = """
+    INSERT INTO {hours} AS old (series, hour, count, minimum, maximum, sum, first_received, last_received)
+    SELECT series, date_trunc('hour', event_time, 'UTC'), count(*), min(value), max(value), sum(value::text::numeric),
+        min(coalesce(receive_time, event_time)), max(coalesce(receive_time, event_time))
+    FROM {values} WHERE series = $1::bigint AND value IS NOT NULL GROUP BY 1, 2 ORDER BY 1, 2
+    ON CONFLICT (series, hour) DO UPDATE SET (count, minimum, maximum, sum, first_received, last_received) = (
+        excluded.count, excluded.minimum, excluded.maximum, excluded.sum,
+        excluded.first_received, excluded.last_received
+    ) WHERE excluded.count > old.count
+"""
+
+
+async def rewind(connection: Connection, schema: Schema) -> None:
+    """Make every sink of the table read its streams from the start. No row is deleted."""
+    async for page in series_pages(connection, schema):  # in case the summaries were emptied, and the values were not
+        for series in page:
+            async with transaction(connection):
+                await connection.execute(schema.statement(_REBUILD_HOURS), [series])
+    async with transaction(connection):
+        await connection.execute(schema.statement(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})"))
+        await connection.execute(schema.statement("SELECT FROM {offsets} ORDER BY stream, partition FOR UPDATE"))
+        was_deleted = await fetch(connection, schema.statement("SELECT 1 FROM {losses} WHERE cause = 'deleted'"))
+        is_lost = was_deleted or await Marker(schema).is_lost(connection)
+        await withdraw_times(connection, schema)
+        remembering = _FORGET_GAPS if is_lost else _REMEMBER_OFFSETS
+        for template in (remembering, "UPDATE {offsets} SET next_offset = 0", CHOOSE_ANOTHER, RESTART_SCAN):
+            await connection.execute(schema.statement(template))
+
+
+async def accept_loss(connection: Connection, schema: Schema) -> bool:
+    """If the table has lost its rows, record that as a gap, so that the sink continues. Return whether it had."""
+    async with transaction(connection):
+        if is_lost := await Marker(schema).is_lost(connection):
+            await connection.execute(schema.statement(_RECORD_DELETION))
+            await connection.execute(schema.statement(CHOOSE_ANOTHER))
+    return is_lost

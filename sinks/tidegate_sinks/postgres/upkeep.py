@@ -1,0 +1,280 @@
+"""The work beside the writing of events: the upgrade of earlier tables, values of others' rows, and retention.
+
+Each step is a short transaction that stores its own progress, so ingestion continues, and a crash loses nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from typing import Any, Final
+
+import structlog
+
+from tidegate.errors import TidegateError
+from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.definitions import TRIGGER, TRIGGER_NAME, VIEWS
+from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.schema import SET_REPLICA_IDENTITIES, Schema
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
+from tidegate_sinks.postgres.value_writer import ValueWriter
+
+INTERVAL_S: Final = 2.0
+SLOW_INTERVAL_S: Final = 60.0
+"""The least time between two rounds of retention, and between two attempts to change a table that is in use."""
+PAGE_EVENTS: Final = 2_000
+PAGE_SERIES: Final = 100
+_PAGE_BYTES: Final = 8 * 1024 * 1024
+
+RESTART_SCAN: Final = """
+    UPDATE {state} SET scan_time = '-infinity', scan_id = '' WHERE EXISTS (SELECT FROM {events})
+"""
+UPKEEP_LOCK: Final = "hashtext('tidegate sink: upkeep'), hashtext({events_name})"
+SERIES_LOCK: Final = "hashtext('tidegate sink: series'), hashtext({events_name})"
+"""Writers share this lock, so that no series is deleted while it gets a value."""
+
+_PAGE: Final = f"""
+    SELECT {STORED_COLUMNS}, to_json(event_time) #>> '{{{{}}}}' FROM (
+        SELECT *, sum(octet_length(payload)) OVER (ORDER BY event_time, id) - octet_length(payload) AS earlier_bytes
+        FROM (SOURCE ORDER BY event_time, id LIMIT $1::integer) AS page
+    ) AS sized WHERE earlier_bytes < {_PAGE_BYTES} ORDER BY event_time, id
+"""
+_SCANNED_PAGE: Final = _PAGE.replace(
+    "SOURCE",
+    """SELECT {columns} FROM {events}
+    WHERE event_time >= $2::text::timestamptz AND (event_time, id) > ($2::text::timestamptz, $3::text)""",
+)
+_PENDING_PAGE: Final = _PAGE.replace(
+    "SOURCE",
+    """SELECT e.* FROM {pending} AS p,
+    LATERAL (SELECT {columns} FROM {events} WHERE event_time = p.event_time AND id = p.id LIMIT 1) AS e""",
+).replace("AS e ORDER BY event_time, id", "AS e ORDER BY p.event_time, p.id")
+_READ_SCAN: Final = "SELECT to_json(scan_time) #>> '{{}}', scan_id FROM {state} WHERE scan_time IS NOT NULL"
+_STORE_SCAN: Final = "UPDATE {state} SET scan_time = $1::text::timestamptz, scan_id = $2::text"
+_DEQUEUE: Final = """
+    DELETE FROM {pending} WHERE (event_time, id) IN (SELECT * FROM unnest($1::text[]::timestamptz[], $2::text[]))
+"""
+_DEQUEUE_DELETED: Final = """
+    DELETE FROM {pending} AS p WHERE NOT EXISTS (SELECT FROM {events} WHERE event_time = p.event_time AND id = p.id)
+"""
+_HAS_TRIGGER: Final = "SELECT 1 FROM pg_trigger WHERE tgrelid = {events_name}::regclass AND tgname = $1::name"
+# A view follows a table that is renamed, so after a replacement it would still read the former table.
+_IS_VIEW_CURRENT: Final = """
+    SELECT 1 FROM pg_rewrite AS r JOIN pg_depend AS d ON d.objid = r.oid AND d.classid = 'pg_rewrite'::regclass
+    JOIN pg_attribute AS a ON a.attrelid = r.ev_class AND a.attname = $3::name
+    WHERE r.ev_class = $1::text::regclass AND d.refobjid = $2::text::regclass
+"""
+_VIEW_SIGNS: Final = {"fields": ("values", "quality"), "metrics": ("events", "quality"), "gaps": ("events", "cause")}
+"""A table that the current form of a view reads, and a column that it has."""
+_IS_BEHIND: Final = "SELECT 1 FROM {state} WHERE scan_time IS NOT NULL OR EXISTS (SELECT FROM {pending})"
+
+# A row is deleted when both its own time and its receive time have passed, so a wrong clock deletes nothing early.
+# The second range of times is the far future, which would never pass.
+_CUTOFF: Final = "now() - $1::interval"
+_RANGES: Final = (f"TIME < {_CUTOFF}", "TIME > now() + interval '1 day'")
+_EVENT_IS_DUE: Final = f"RANGE AND coalesce(receive_time, event_time) < {_CUTOFF}"
+_DELETE_EVENTS: Final = f"""
+    DELETE FROM {{events}} WHERE {_EVENT_IS_DUE} AND event_time <= (SELECT max(event_time) FROM (
+        SELECT event_time FROM {{events}} WHERE {_EVENT_IS_DUE} ORDER BY 1 LIMIT 10000
+    ) AS oldest)
+"""
+_DELETE_TIMES: Final = _DELETE_EVENTS.replace("{events}", "{times}")
+_DELETE_BY_SERIES: Final = """
+    DELETE FROM TABLE WHERE series = ANY($2::bigint[]) AND DUE AND TIME <= (
+        SELECT coalesce(min(up_to), 'infinity') FROM unnest($2::bigint[]) AS wanted,
+        LATERAL (SELECT TIME AS up_to FROM TABLE WHERE series = wanted AND DUE ORDER BY 1 OFFSET 500 LIMIT 1) AS oldest
+    )
+"""
+_DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace("DUE", _EVENT_IS_DUE)
+_DELETE_HOURS: Final = _DELETE_BY_SERIES.replace("TABLE", "{hours}").replace(
+    "DUE", f"RANGE AND (hour < {_CUTOFF} - interval '1 hour' OR hour > now()) AND last_received < {_CUTOFF}"
+)
+_DELETE_SERIES: Final = """
+    DELETE FROM {series} AS s WHERE id = ANY($1::bigint[])
+    AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
+    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL
+"""
+_DELETE_LOSSES: Final = f"DELETE FROM {{losses}} WHERE to_time < {_CUTOFF}"
+_NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer"
+
+_log = structlog.get_logger()
+
+
+async def series_pages(connection: Connection, schema: Schema) -> AsyncIterator[list[int]]:
+    """Yield the ids of all series, a few at a time, outside any transaction."""
+    page = [-1]
+    while page:
+        async with transaction(connection):
+            page = [row[0] for row in await fetch(connection, schema.statement(_NEXT_SERIES), page[-1], PAGE_SERIES)]
+        if page:
+            yield page
+
+
+class Upkeep:
+    """Runs beside the runner, on a connection of its own. A failure is logged, and never holds up the events."""
+
+    def __init__(self, settings: PostgresSettings) -> None:
+        self._settings = settings
+        self._database = Database(settings)
+        self._schema = Schema(settings.table)
+        self._statement = self._schema.statement
+        self._values = ValueWriter(self._schema, settings)
+        self._logged_reasons: dict[str, str] = {}
+
+    async def keep_running(self) -> None:
+        """Work until cancelled. Retention takes at most a tenth of the time."""
+        full_round_s = 0.0
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            if (began_s := time.monotonic()) < full_round_s:
+                await self._attempt(self._add_values)
+            elif await self.run_once():
+                ended_s = time.monotonic()
+                full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
+
+    async def run_once(self) -> bool:
+        """Do all that is due. Return False if the tables can't be used yet."""
+        if await self._attempt(self._add_trigger) is None:
+            return False
+        for step in (self._set_replica_identities, self._add_values, self._replace_views, self._apply_retention):
+            await self._attempt(step)
+        return True
+
+    async def aclose(self) -> None:
+        """Release the connection."""
+        await self._database.close()
+
+    async def _attempt(self, step: Callable[[Connection], Awaitable[None]]) -> bool | None:
+        """Return whether a step succeeded, or None if it could not begin. The runner logs the reason for that."""
+        name, has_begun = step.__name__.strip("_"), False
+        try:
+            async with self._database.connection() as connection:
+                async with transaction(connection):
+                    has_begun = await self._schema.is_current(connection)
+                if has_begun:
+                    await step(connection)
+        except TidegateError as error:
+            if has_begun and self._logged_reasons.get(name) != str(error):
+                self._logged_reasons[name] = str(error)
+                _log.warning("sink_upkeep_failed", step=name, reason=str(error), hint=error.hint)
+            return False if has_begun else None
+        self._logged_reasons.pop(name, None)
+        return has_begun or None
+
+    @asynccontextmanager
+    async def _turn(self, connection: Connection) -> AsyncIterator[None]:
+        """A transaction that no other sink's upkeep overlaps. Whoever queues after it for a lock waits only briefly."""
+        async with transaction(connection):
+            await connection.execute(self._statement(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})"))
+            await connection.execute("SET LOCAL lock_timeout = '2s'")
+            yield
+
+    # --- the upgrade
+
+    async def _add_trigger(self, connection: Connection) -> None:
+        """The trigger reports every later row, and the scan finds every earlier one."""
+        async with transaction(connection):
+            await Marker(self._schema).initialize(connection, is_table_new=False)
+        async with self._turn(connection):
+            if not await fetch(connection, self._statement(_HAS_TRIGGER), TRIGGER_NAME):
+                await connection.execute(self._statement(TRIGGER))
+                await connection.execute(self._statement(RESTART_SCAN))
+
+    async def _replace_views(self, connection: Connection) -> None:
+        """An earlier view stays until the values are complete. Replacing it keeps its grants and the views on it."""
+        quoted = self._schema.quoted
+        for view, (table, column) in _VIEW_SIGNS.items():
+            async with self._turn(connection):
+                is_current = await fetch(
+                    connection, self._statement(_IS_VIEW_CURRENT), quoted(view), quoted(table), column
+                )
+                if not is_current and not await fetch(connection, self._statement(_READ_SCAN)):
+                    await connection.execute(self._statement(VIEWS[view]))
+                    _log.info("sink_view_replaced", view=quoted(view))
+
+    async def _set_replica_identities(self, connection: Connection) -> None:
+        async with self._turn(connection):
+            await connection.execute(self._statement(SET_REPLICA_IDENTITIES))
+
+    async def _add_values(self, connection: Connection) -> None:
+        """Add the values of the rows that were stored without them."""
+        logged_s = 0.0
+        while reached := await self._scan_page(connection):
+            if time.monotonic() - logged_s > SLOW_INTERVAL_S:
+                logged_s = time.monotonic()
+                _log.info("sink_adding_values", reached_event_time=reached)
+        while await self._take_pending(connection):
+            pass
+
+    async def _scan_page(self, connection: Connection) -> str | None:
+        async with self._turn(connection):
+            if not (position := await fetch(connection, self._statement(_READ_SCAN))):
+                return None
+            rows = await self._write_page(connection, _SCANNED_PAGE, *position[0])
+            is_last = len(rows) < PAGE_EVENTS and sum(len(row[3]) for row in rows) < _PAGE_BYTES
+            reached, last_id = (None, "") if is_last else (rows[-1][-1], rows[-1][0])
+            await connection.execute(self._statement(_STORE_SCAN), [reached, last_id])
+        if is_last:
+            _log.info("sink_values_added")
+        return reached
+
+    async def _take_pending(self, connection: Connection) -> bool:
+        async with self._turn(connection):
+            if not await fetch(connection, self._statement("SELECT 1 FROM {pending} LIMIT 1")):
+                return False
+            if rows := await self._write_page(connection, _PENDING_PAGE):
+                await connection.execute(self._statement(_DEQUEUE), [[row[at] for row in rows] for at in (-1, 0)])
+            else:
+                await connection.execute(self._statement(_DEQUEUE_DELETED))
+        return bool(rows)
+
+    async def _write_page(self, connection: Connection, template: str, *position: str) -> list[tuple[Any, ...]]:
+        rows = await fetch(connection, self._statement(template), PAGE_EVENTS, *position)
+        await connection.execute("SET LOCAL lock_timeout = '30s'")  # a writer may hold an hour
+        await self._values.write(connection, map(StoredEvent.of, rows), expects_duplicates=True)
+        return rows
+
+    # --- retention
+
+    async def _apply_retention(self, connection: Connection) -> None:
+        settings = self._settings
+        all_days = (settings.events_retention_days, settings.values_retention_days, settings.hourly_retention_days)
+        events_age, values_age, hours_age = ages = [None if days is None else timedelta(days) for days in all_days]
+        if values_age or hours_age:
+            async for page in series_pages(connection, self._schema):
+                await self._delete(connection, _DELETE_VALUES, "event_time", values_age, page)
+                await self._delete(connection, _DELETE_HOURS, "hour", hours_age, page)
+                if values_age and hours_age:
+                    await self._delete_empty_series(connection, page)
+        await self._delete(connection, _DELETE_EVENTS, "event_time", events_age)
+        await self._delete(connection, _DELETE_TIMES, "event_time", events_age)
+        if all(ages):
+            async with self._turn(connection):
+                await connection.execute(self._statement(_DELETE_LOSSES), [max(filter(None, ages))])
+
+    async def _delete(
+        self, connection: Connection, template: str, column: str, age: timedelta | None, *parameters: object
+    ) -> None:
+        marker, is_of_events = Marker(self._schema), template is _DELETE_EVENTS
+        for times in _RANGES if age else ():
+            statement, count = self._statement(template.replace("RANGE", times).replace("TIME", column)), 1
+            while count:
+                async with self._turn(connection):
+                    is_behind = await fetch(connection, self._statement(_IS_BEHIND))  # some values are not stored yet
+                    if is_behind or (is_of_events and await marker.is_lost(connection)):
+                        return
+                    count = (await connection.execute(statement, [age, *parameters])).rowcount
+                    if count and is_of_events:
+                        await connection.execute(self._statement(CHOOSE_ANOTHER))
+
+    async def _delete_empty_series(self, connection: Connection, page: list[int]) -> None:
+        """Make room below the limits on series. If a sink is writing, the next round does it."""
+        async with self._turn(connection):
+            if await fetch(connection, self._statement(f"SELECT pg_try_advisory_xact_lock({SERIES_LOCK})")) == [
+                (True,)
+            ]:
+                await connection.execute(self._statement(_DELETE_SERIES), [page])

@@ -1,0 +1,37 @@
+"""Decides what a sink reports about itself, and when. It does no I/O but for reading its certificates."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import Final
+
+from tidegate.sink_report import INTERVAL_MS, PROBLEM_LENGTH_MAX, SinkReport
+from tidegate_runtime.tls.identity import certificate_expiries
+
+UNAVAILABLE_S: Final = 5.0
+"""A sink is stuck when its destination has refused a batch for this long."""
+UNANSWERED_S: Final = 120.0
+"""A sink is also stuck when one write takes this long."""
+
+
+class SinkStatus:
+    """Builds the reports of one sink process."""
+
+    def __init__(self, kind: str, *, until_end: bool) -> None:
+        self._report = SinkReport(sink=kind, time_ms=0, until_end=until_end)
+
+    def update(self, *, batch_age_s: float, problem: str | None, set_aside: int) -> SinkReport:
+        """Return the current report. Its time changes only when its content does, or when a report is due."""
+        before, now_ms = self._report, time.time_ns() // 1_000_000
+        is_stuck = batch_age_s > (UNAVAILABLE_S if problem else UNANSWERED_S)
+        report = replace(
+            before,
+            stuck_since_ms=(before.stuck_since_ms or now_ms - round(1000 * batch_age_s)) if is_stuck else None,
+            problem=(problem or "the destination does not answer")[:PROBLEM_LENGTH_MAX] if is_stuck else "",
+            set_aside=set_aside,
+            set_aside_ms=now_ms if set_aside > before.set_aside else before.set_aside_ms,
+        )
+        if report != before or not 0 <= now_ms - before.time_ms < INTERVAL_MS:
+            self._report = replace(report, time_ms=now_ms, certificates=certificate_expiries())
+        return self._report

@@ -1,0 +1,89 @@
+"""Tests what `status` and the monitor learn from the CA's folder."""
+
+import time
+
+import pytest
+
+from tests.admin.state.states import NOW_MS, NOW_S, last_will, report, status_report
+from tidegate_admin.ca.authority import make_authority, read_authority
+from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.sites.sync import starts_now_s
+from tidegate_admin.state.ca_folder import CaFolderReader
+from tidegate_admin.state.model import CaFolderView
+from tidegate_admin.state.tracker import FeedState
+from tidegate_runtime.enrolment.signing import Statement
+from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
+from tidegate_wire.uplink.device_accounts import Account, digest_of
+
+PUMP = {"pump": Account(deny=("#",))}
+BOTH = PUMP | {"boiler": Account()}
+
+
+def alerts(reader, *payloads):
+    state = FeedState("core:9092", NOW_MS)
+    state.connected("c", (), NOW_MS)
+    state.ca_folder = reader.read()
+    for payload in payloads:
+        report(state, payload, NOW_MS)
+    return [(alert.kind, alert.hint) for alert in state.snapshot(NOW_MS, NOW_S).alerts]
+
+
+def site(name, accounts):
+    return status_report(name, accounts="present" if accounts else "none", accounts_digest=digest_of(accounts))
+
+
+@pytest.mark.parametrize(
+    ("saved", "at_site", "kind"),
+    [(PUMP, {}, "no accounts"), (BOTH, PUMP, "accounts differ"), ({}, PUMP, "accounts differ")],
+)
+def test_a_site_needs_attention_until_it_has_the_accounts_of_the_folder(tmp_path, saved, at_site, kind):
+    inventory, reader = Inventory(tmp_path), CaFolderReader(tmp_path)
+    inventory.save_accounts("plant", saved)
+    assert alerts(reader, site("plant", at_site)) == [(kind, "Run `tidegate device sync plant`.")]
+    assert alerts(reader, site("plant", saved)) == []
+    inventory.save_accounts("plant", at_site)
+    assert alerts(reader, site("plant", at_site)) == []
+
+
+def test_many_sites_make_one_line(tmp_path):
+    for name in "ab":
+        Inventory(tmp_path).save_accounts(name, PUMP)
+    assert alerts(CaFolderReader(tmp_path), site("a", {}), site("b", {})) == [
+        ("no accounts", "Run `tidegate device sync`.")
+    ]
+
+
+def test_only_online_sites_of_the_folder_that_report_a_digest_are_compared(tmp_path):
+    for name in ("old", "offline"):
+        Inventory(tmp_path).save_accounts(name, PUMP)
+    payloads = status_report("old", accounts="present"), site("other", BOTH), site("offline", {}), last_will("offline")
+    assert [kind for kind, _ in alerts(CaFolderReader(tmp_path), *payloads)] == ["offline"]
+
+
+def test_a_damaged_file_is_reported_and_hides_no_other_site(tmp_path):
+    Inventory(tmp_path).save_accounts("b", PUMP)
+    (tmp_path / "accounts" / "a.json").write_text("{")
+    assert {kind for kind, _ in alerts(CaFolderReader(tmp_path), site("b", {}))} == {"unreadable", "no accounts"}
+    assert alerts(CaFolderReader(tmp_path / "elsewhere"), site("b", {})) == []
+
+
+@pytest.mark.parametrize(("revoked_ms", "is_revoked"), [(NOW_MS - 1_000, True), (NOW_MS - 3_600_000, False)])
+def test_an_offline_site_is_called_revoked_unless_it_has_been_online_since(revoked_ms, is_revoked):
+    state = FeedState("core:9092", NOW_MS)
+    state.connected("c", (), NOW_MS)
+    state.ca_folder = CaFolderView(revoked_ms={"plant": revoked_ms})
+    report(state, last_will("plant"), NOW_MS)
+    (alert,) = state.snapshot(NOW_MS, NOW_S).alerts
+    assert ("plant is revoked, and has been offline" in alert.text, "site add plant" in alert.hint) == (is_revoked,) * 2
+
+
+def test_the_time_of_a_revocation_is_read_from_the_site_list(tmp_path):
+    make_authority(tmp_path)
+    reader, began_s = CaFolderReader(tmp_path), int(time.time())
+    assert reader.read() == CaFolderView()
+    statement = Statement(kind="revoke", name="plant", starts_s=starts_now_s(), expires_s=began_s + 60)
+    site_list = StoredSiteList(CaFolder(tmp_path).site_list)
+    site_list.add(SiteRecord(statement, read_authority(tmp_path).state(statement)))
+    site_list.save()
+    assert began_s <= reader.read().revoked_ms["plant"] / 1000 <= time.time()

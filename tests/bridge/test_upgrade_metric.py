@@ -1,0 +1,15 @@
+"""Tests the metric on which the rule TidegateEdgeUpgradeFailed rests."""
+
+from tidegate_bridge.metrics import EDGE_UPGRADE_FAILED, _of_edges
+from tidegate_bridge.status.edge_roster import EdgeRoster
+from tidegate_wire.uplink.status_report import StatusReport
+from tidegate_wire.uplink.upgrade import UpgradeReport
+
+
+def test_only_a_failed_upgrade_counts_and_a_last_will_does_not_clear_it():
+    roster, states = EdgeRoster(), {"a": "rolled back", "b": "failed", "c": "on trial", "d": "cancelled", "e": ""}
+    for name, state in states.items():
+        upgrade = UpgradeReport(state=state, version="2.0") if state else None
+        roster.note(StatusReport(edge=name, online=True, time_ms=1, upgrade=upgrade), 0)
+    roster.note(StatusReport(edge="a", online=False), 1)
+    assert EDGE_UPGRADE_FAILED.by({name: name in "ab" for name in states}) in _of_edges(roster)

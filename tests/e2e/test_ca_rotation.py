@@ -1,0 +1,237 @@
+"""Tests `tidegate pki rotate` and expired certificates with real services: two rotations, a restore, and years off."""
+
+import asyncio
+import json
+import os
+import shutil
+import ssl
+import subprocess
+from contextlib import ExitStack
+from unittest.mock import Mock
+from urllib.request import Request, urlopen
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.serialization import Encoding
+from paho.mqtt import publish
+
+from tests.e2e.test_server_join import added, joined
+from tests.support.clock import JumpingClock
+from tests.support.commits import unpack
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S, Machine
+from tidegate import Consumer, Login
+from tidegate_admin.ca.authority import make_authority
+from tidegate_admin.machine.server.rotation import Rotation
+from tidegate_runtime.enrolment.signing import new_key, pem
+from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
+from tidegate_wire.errors import UnreachableError
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def systemctl(machine, verb, *components, env=None):
+    units = [f"tidegate-{one}" for one in components]
+    subprocess.run([machine.systemctl, verb, *units], env=os.environ | machine.env | (env or {}), check=True)
+
+
+def log_of(machine, component):
+    return (machine.root / f"tidegate-{component}.log").read_text()
+
+
+class Story:
+    def __init__(self, directory, stack):
+        self.directory, self.stack, self.sent = directory, stack, []
+        self.server = self.machine("server")
+        self.server.must(*self.server.server_install())
+        self.pki = self.server.etc / "pki"
+
+    def machine(self, name):
+        return self.stack.enter_context(Machine(self.directory / name))
+
+    def site(self, name, *options):
+        site = self.machine(name)
+        site.must(*site.edge_join(self.server.token(name, *options)))
+        return site
+
+    def send(self, site, *, arrives=True):
+        reading = f"reading-{len(self.sent)}-end" if arrives else "locked-out"
+        publish.single("meter", reading, qos=1, hostname="127.0.0.1", port=site.ports["devices"])
+        self.sent += [reading] * arrives
+
+    def wait_for_each_reading_once(self, reader=None):
+        tls, core = self.server.etc / "tls", f"localhost:{self.server.ports['core']}"
+        operator = Login(identity=TlsIdentity(tls / "admin.crt", tls / "admin.key", tls / "authority.crt"), core=core)
+        login = Login.from_properties(self.server.home / f"{reader}.properties") if reader else operator
+
+        async def consume():
+            async with Consumer("events", core=login.core, login=login, until_end=True) as consumer:
+                return [event.payload.decode() async for event in consumer]
+
+        def counts():
+            try:
+                read = asyncio.run(consume())
+            except UnreachableError:
+                return None
+            assert "locked-out" not in read
+            return {read.count(reading) for reading in self.sent}
+
+        wait_until(lambda: counts() == {1}, PATIENCE_S, "every reading has arrived once")
+
+    def rotate(self, *options):
+        return json.loads(self.server.must("pki", "rotate", "--json", *options).stdout)
+
+    def wait_for_dependents(self, *names):
+        def followed():
+            listed = self.rotate("--status")["dependents"]
+            return {one["name"] for one in listed if one["kind"] not in ("reader", "operator")} == set(names)
+
+        wait_until(followed, PATIENCE_S, f"only {names} depend on the old CA")
+
+    def est(self, path, *, token=None):
+        """Enrol or renew a device as its firmware would, and return the name of its CA."""
+        file, key = self.directory / "device.pem", new_key()
+        request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())
+        context = ssl.create_default_context(cafile=self.pki / "authority.crt")
+        if token is None:
+            context.load_cert_chain(file)
+        url = f"https://localhost:{self.server.ports['join']}/.well-known/est/{path}"
+        headers = {"Authorization": f"Bearer {token}"}
+        with urlopen(Request(url, request.public_bytes(Encoding.PEM), headers), context=context) as response:
+            file.write_bytes(response.read() + pem(key))
+        return issuer_of(file)
+
+
+def issuer_of(file):
+    return x509.load_pem_x509_certificate(file.read_bytes()).issuer.rfc4514_string().removeprefix("CN=Tidegate ")
+
+
+def site_certificate(site):
+    return site.root / "var/lib/tidegate/edge/tls/site.crt"
+
+
+@pytest.fixture
+def story(tmp_path):
+    with ExitStack() as stack:
+        yield Story(tmp_path, stack)
+
+
+def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypatch):
+    server = story.server
+    online, offline, revoked = story.site("online"), story.site("offline", "--host=edge.example"), story.site("gone")
+    server.must("reader", "add", "dashboards", "--stream", "events")
+    assert story.est("simpleenroll", token=server.token("online/pump").partition(":")[2]) == "devices"
+    server.must("site", "revoke", "gone")
+    wait_until(lambda: "revoked" in log_of(revoked, "edge"), PATIENCE_S, "the bridge has closed its uplink")
+    story.send(revoked, arrives=False)
+    story.send(offline)
+    systemctl(offline, "stop", "edge")
+    shutil.copy(server.etc / "tls/admin.crt", old_admin := story.directory / "old-admin.crt")
+
+    story.rotate()
+    story.send(online)
+    story.wait_for_dependents("offline", "online/pump")
+    wait_until(lambda: issuer_of(site_certificate(online)) == "sites 2", PATIENCE_S, "the site has renewed")
+    assert story.est("simplereenroll") == "devices 2"
+    story.wait_for_dependents("offline")
+    story.wait_for_each_reading_once("dashboards")
+    shutil.copy(story.pki / "handout/dashboards-ca.crt", server.home)
+    assert "needs confirmation" in server.run("pki", "rotate", "--retire").stderr
+    during = [(path, shutil.copytree(path, story.directory / f"backup-{path.name}")) for path in backed_up(server)]
+
+    with monkeypatch.context() as patched:  # it is interrupted when the services have only the new CA
+        patched.setattr(Rotation, "_sync", Mock(side_effect=UnreachableError("interrupted")))
+        assert server.run("pki", "rotate", "--retire", "--yes").returncode
+    story.send(online)
+    assert story.rotate("--status")["state"] == "retiring"
+    assert story.rotate()["state"] == "none"
+    story.wait_for_each_reading_once("dashboards")
+    old_login = ("--tls-certificate", old_admin, "--tls-key", server.etc / "tls/admin.key")
+    old_login += ("--tls-authorities", story.pki / "authority.crt", "--core", f"localhost:{server.ports['core']}")
+    assert "does not trust the CA" in server.run("stream", "list", *old_login).stderr
+
+    systemctl(server, "stop", "bridge", "core")
+    for path, backup in during:
+        shutil.rmtree(path)
+        shutil.copytree(backup, path)
+    systemctl(server, "start", "core", "bridge")
+    wait_until(lambda: "ca_rotation_lost" in log_of(server, "bridge"), PATIENCE_S, "the bridge detects the restore")
+    story.rotate("--retire", "--yes")
+
+    story.send(online)
+    assert story.rotate("--stolen", "--yes")["ca"] == "Tidegate authority 3"
+    systemctl(offline, "start", "edge")
+    for site in (online, offline):
+        story.send(site)
+    story.wait_for_each_reading_once()
+    assert [issuer_of(site_certificate(one)) for one in (online, offline, revoked)] == ["sites 3", "sites 3", "sites"]
+    assert "gone is refused: its certificate is revoked" in log_of(server, "bridge")
+    story.send(story.site("new"))
+    story.wait_for_each_reading_once()
+
+
+def backed_up(server):
+    state = server.root / "var/lib/tidegate"
+    return [server.etc, state / "bridge", state / "bridge-tls", state / "core-tls"]
+
+
+@pytest.mark.long
+def test_added_servers_follow_also_if_they_are_offline_at_the_retirement(story):
+    machines = {name: story.machine(name) for name in ("core-2", "core-3", "bridge-2")}
+    for name, machine in machines.items():
+        role = "node" if "core" in name else "bridge"
+        joined(machine, role, added(story.server, story.stack, role)[0])
+    site = story.site("plant")
+    systemctl(machines["core-3"], "stop", "core")
+    story.rotate()
+    story.wait_for_dependents("core-3")
+    story.send(site)
+    story.rotate("--retire", "--yes")
+    systemctl(machines["core-3"], "start", "core")
+    wait_until(lambda: story.server.run("cluster", "health").returncode == 0, PATIENCE_S, "the cluster is healthy")
+    assert "plant" in machines["core-2"].must("tail", "events", "--from=earliest", "--count=1").stdout
+    joined(
+        machines["core-2"], "bridge", added(story.server, story.stack, "bridge")[0], "--set=metrics_listen=127.0.0.1:0"
+    )
+    systemctl(story.server, "stop", "bridge")
+    story.send(site)
+    story.wait_for_each_reading_once()
+
+
+@pytest.mark.long
+def test_a_site_of_an_earlier_version_works_in_the_overlap_and_returns_when_it_is_upgraded(story):
+    (source := story.directory / "source").mkdir()
+    site, earlier = story.site("plant"), {"PYTHONPATH": unpack("8fcca39", source)}
+    systemctl(site, "restart", "edge", env=earlier)
+    assert {"kind": "site", "name": "plant"} in story.rotate()["dependents"]
+    story.send(site)
+    story.wait_for_each_reading_once()
+    story.rotate("--retire", "--yes")
+    story.send(site)
+    wait_until(lambda: "not signed by a CA" in log_of(site, "edge"), PATIENCE_S, "the site rejects the bridge")
+    assert "ca_rotation_learned" not in log_of(site, "edge")
+    systemctl(site, "restart", "edge")
+    story.wait_for_each_reading_once()
+
+
+@pytest.mark.peer("faketime")
+def test_a_gateway_comes_back_by_itself_after_nine_years(story):
+    server, site, clock = story.server, story.site("plant"), JumpingClock(story.directory / "clock")
+    systemctl(site, "stop", "edge")
+    systemctl(server, "stop", "bridge", "core")
+    clock.jump(9.5 * 365 * 86_400)
+    systemctl(server, "start", "core", "bridge", env=clock.env)
+    systemctl(site, "start", "edge", env=clock.env)
+    story.send(site)
+    story.wait_for_each_reading_once()
+    assert read_certificate(site_certificate(site)).ends == read_certificate(story.pki / "authority.crt").ends
+
+
+@pytest.mark.long
+def test_status_and_doctor_name_the_cas_expiry_a_year_ahead(tmp_path):
+    with Machine(tmp_path) as server:
+        make_authority(server.etc / "pki", days=360)
+        server.must(*server.server_install())
+        assert "tidegate pki rotate" in server.run("doctor", "bridge").stdout
+        wait_until(lambda: "tidegate pki rotate" in server.run("status").stdout, PATIENCE_S, "status names the CA")

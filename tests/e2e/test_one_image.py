@@ -1,0 +1,323 @@
+"""Tests that machines join from one image with a reusable token, and that a site's edge can be replaced."""
+
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from urllib.request import urlopen
+
+import pytest
+
+from tests.cli.commands.tidegate import in_process
+from tests.support.certificates import tls_options
+from tests.support.peers import require_peer
+from tests.support.processes import wait_until
+from tests.support.server import Machine
+from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard, wait_for
+from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.machine.first_boot import join_at_boot
+from tidegate_admin.machine.installation import Installation
+from tidegate_admin.sites.bridge_client import BridgeClient
+from tidegate_edge.configuration.accounts import StoredAccounts
+from tidegate_edge.configuration.desired import Stored
+from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.address import Address
+from tidegate_runtime.enrolment.signing import new_key, pem
+from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
+from tidegate_wire.errors import RefusedError
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+SETTINGS = "listen=127.0.0.1:0\nmetrics_listen = '127.0.0.1:0'\ndisk-free-bytes-min=0\nretain_available=true\n"
+BRIDGES = ("bridge-1", "bridge-2")
+
+
+class NotYetError(Exception):
+    """The machine would wait, and try again."""
+
+
+@pytest.fixture(scope="module")
+def gateway(tmp_path_factory):
+    with ExitStack() as stack:
+        yield Gateway(tmp_path_factory.mktemp("image"), stack, nodes=1)
+
+
+def operate(gateway, *words, exit_code=0, with_core=False):
+    core = ["--core", gateway.nodes[0], *tls_options(gateway.admin)] * with_core
+    done = in_process(*words, *core, *["--dir", str(gateway.pki)] * (words[0] != "status"))
+    assert done.exit_code == exit_code, done.stderr
+    return done
+
+
+def new_token(gateway, *options):
+    return operate(gateway, "site", "token", *options).stdout.strip()
+
+
+def states(gateway):
+    return json.loads(operate(gateway, "site", "list", "--json").stdout)
+
+
+def token_entry(gateway):
+    return json.loads(operate(gateway, "site", "token", "list", "--json").stdout)[-1]
+
+
+def needs_attention(gateway, words):
+    wait_until(lambda: words in operate(gateway, "status", "--json", with_core=True).stdout, PATIENCE_S, words)
+
+
+def card(root, token, host, serial=""):
+    """A fresh card, whose token file was saved on Windows."""
+    for folder in ("boot/firmware", "etc", "sys/firmware/devicetree/base"):
+        (root / folder).mkdir(parents=True)
+    (root / "boot/firmware/tidegate-token.txt").write_text(f"{token}\n{SETTINGS}", "utf-8-sig", newline="\r\n")
+    (root / "etc/hostname").write_text(f"{host}\n")
+    (root / "sys/firmware/devicetree/base/serial-number").write_text(f"{serial}\0")
+    return root
+
+
+def boot(root):
+    """Return the site's name, or the reason why the machine has to try again."""
+
+    def give_up(_pause_s):
+        raise NotYetError
+
+    try:
+        return join_at_boot(Installation("edge", EdgeSettings, root), lambda _notice: None, give_up)
+    except NotYetError:
+        return (root / "boot/firmware/tidegate-join.log").read_text()
+
+
+def is_admitted(gateway, root):
+    files = (root / "var/lib/tidegate/edge/tls" / name for name in ("site.crt", "site.key", "authority.crt"))
+    return heard(gateway.uplink, TlsIdentity(*files), CONNECT) == ACCEPTED
+
+
+def run_edge(gateway, root):
+    gateway.words[root.name] = ["edge", "--config", str(root / "etc/tidegate/edge.toml")]
+    return gateway.start(root.name)
+
+
+def test_copies_of_an_image_join_as_sites_that_the_folder_knows(gateway, tmp_path):
+    token = new_token(gateway, "--uses", "2", "--label", "region=north")
+    first, second, third = (card(tmp_path / one, token, "raspberrypi", f"00000000{one}") for one in ("a1", "b2", "c3"))
+    assert [boot(first), boot(second)] == ["raspberrypi-a1", "raspberrypi-b2"]
+    assert "is used up" in boot(third)
+    assert [file.name for file in (first / "boot/firmware").iterdir()] == ["tidegate-join.log"]
+    assert tomllib.loads((first / "etc/tidegate/edge.toml").read_text())["retain_available"] is True
+    assert is_admitted(gateway, first)
+
+    key = gateway.pki / "authority.key"
+    key.rename(tmp_path / "key")  # the folder learns of sites even while the CA's key is off the server
+    try:
+        operate(gateway, "device", "add", "meter", "--label", "region=north", with_core=True)
+    finally:
+        (tmp_path / "key").rename(key)
+    assert {"raspberrypi-a1", "raspberrypi-b2"} <= set(Inventory(gateway.pki).sites_with_accounts())
+    assert token.rpartition(".")[2] not in (gateway.pki / "site-list.jsonl").read_text()
+
+    operate(gateway, "site", "token", "revoke", token_entry(gateway)["id"])
+    assert (token_entry(gateway)["state"], token_entry(gateway)["used"]) == ("revoked", 2)
+    assert "is revoked" in boot(third)
+    assert is_admitted(gateway, first)
+
+
+@pytest.mark.parametrize("line", ["lisen=127.0.0.1:0", "proxy=127.0.0.1:1"])
+def test_a_wrong_setting_is_reported_for_the_token_file(gateway, tmp_path, line):
+    report = boot(card(tmp_path, f"{new_token(gateway)}\n{line}", "typo"))
+    assert f"tidegate-token.txt: {line.partition('=')[0]}" in report
+    assert "edge.toml" not in report
+
+
+def test_two_bridges_agree_on_names_and_uses(gateway):
+    secret = new_token(gateway, "--uses", "3").rpartition(".")[2]
+    bridges = [Address.parse(words[words.index("--join-listen") + 1]) for words in map(gateway.words.get, BRIDGES)]
+
+    def ask(number):
+        client = BridgeClient([bridges[number % 2]], TlsTrust(gateway.admin.authorities).client_context())
+        key = pem(new_key().public_key()).decode()
+        try:
+            return client.ask({"ask": "claim", "secret": secret, "site": f"race-{number // 2}", "key": key})["site"]
+        except RefusedError:
+            return None
+
+    with ThreadPoolExecutor(10) as pool:
+        admitted = list(filter(None, pool.map(ask, range(10))))
+    assert len(admitted) == len(set(admitted)) == 3
+
+
+def test_a_token_takes_over_no_site(gateway, tmp_path):
+    operate(gateway, "site", "add", "Before")
+    operate(gateway, "site", "revoke", "revoked", "--force")
+    token = new_token(gateway)
+    operate(gateway, "site", "add", "after")
+    operate(gateway, "pki", "issue", "by-hand", "--role", "edge")
+    assert boot(card(tmp_path / "first", token, "joined")) == "joined"
+    for name in ("before", "after", "revoked", "by-hand", "joined"):
+        assert "belongs to a site" in boot(card(tmp_path / name, token, name))
+    assert "can't be named" in boot(card(tmp_path / "core", token, "core-9"))
+    assert token_entry(gateway)["sites"] == ["joined"]
+    needs_attention(gateway, "these names belong to other sites")
+
+
+@pytest.mark.parametrize(
+    "step", ["tidegate_admin.sites.enrolment.steps_file", "tidegate_admin.machine.first_boot._erase"]
+)
+def test_an_interrupted_join_is_completed_at_the_next_boot(gateway, tmp_path, monkeypatch, step):
+    def cut_power(*_):
+        raise SystemExit
+
+    name = f"cut-{len(step)}"
+    root = card(tmp_path, new_token(gateway, "--uses", "1"), name)
+    with monkeypatch.context() as patch:
+        patch.setattr(step, cut_power)
+        with pytest.raises(SystemExit):
+            boot(root)
+    (root / "etc/hostname").write_text("renamed")
+    assert (boot(root), token_entry(gateway)["used"], boot(root)) == (name, 1, None)
+    assert is_admitted(gateway, root)
+
+
+@pytest.mark.peer("faketime")
+@pytest.mark.parametrize("year", [1970, 2060])
+def test_a_machine_joins_with_a_wrong_clock(gateway, tmp_path, year):
+    root = card(tmp_path, new_token(gateway), f"in-{year}")
+    command = [sys.executable, "-m", "tidegate", "edge", "join", "--first-boot", "--root", str(root)]
+    environment = os.environ | {"FAKETIME_DONT_FAKE_MONOTONIC": "1"}
+    subprocess.run([require_peer("faketime"), f"{year}-01-02", *command], check=True, env=environment, timeout=120)
+    assert is_admitted(gateway, root)
+
+
+def test_a_site_waits_for_approval(gateway, tmp_path):
+    token = new_token(gateway, "--approve", "--label", "batch=2")
+    good, bad = card(tmp_path / "good", token, "good"), card(tmp_path / "bad", token, "bad")
+    assert ("waits for approval" in boot(good), "waits for approval" in boot(bad)) == (True, True)
+    assert (states(gateway)["good"], "good" in Inventory(gateway.pki).sites()) == ("waiting", False)
+    needs_attention(gateway, "These sites wait for approval: bad, good.")
+    with urlopen(f"http://{gateway.ready['bridge-1']['metrics']}/metrics") as metrics:
+        assert b'tidegate_bridge_machines_waiting{reason="approval"} 2.0' in metrics.read()
+    operate(gateway, "site", "revoke", "bad")
+    operate(gateway, "site", "approve", "bad", exit_code=2)
+    operate(gateway, "site", "approve", "--all")
+    assert (boot(good), "was revoked" in boot(bad)) == ("good", True)
+    assert Inventory(gateway.pki).sites()["good"] == {"batch": "2"}
+
+
+def test_a_fresh_card_gets_everything_back_and_the_old_one_stays_out(gateway, tmp_path, monkeypatch):
+    token = new_token(gateway, "--uses", "1", "--label", "link=lte")
+    old, new = card(tmp_path / "old", token, "mill"), card(tmp_path / "new", token, "mill")
+    boot(old)
+    edge = run_edge(gateway, old)
+    operate(gateway, "device", "add", "mill/pump", with_core=True)
+    (fleet := tmp_path / "fleet.toml").write_text("[sites.mill.devices.pump]\nspeed = 3\n")
+    operate(gateway, "config", "apply", str(fleet), "--site", "mill", "--no-wait", with_core=True)
+    wait_for(edge, "settings.applied")
+    edge.kill()
+    assert "site replace mill" in boot(new)
+
+    async def after_a_month(*_):
+        return []
+
+    monkeypatch.setattr("tidegate.Gateway.history", after_a_month)
+    one_time = operate(gateway, "site", "replace", "mill", with_core=True).stdout
+    assert boot(new) == "mill"
+    data = new / "var/lib/tidegate/edge"
+    assert StoredAccounts.read(data).access.requires_login, "before the edge has ever run"
+    edge = run_edge(gateway, new)
+    wait_for(edge, "settings.applied")
+    edge.kill()
+    assert StoredAccounts.read(data).accounts == Inventory(gateway.pki).accounts("mill")
+    assert Stored.read(data / "wanted-settings.json").kept.devices == {"pump": {"speed": 3}}
+    assert (Inventory(gateway.pki).sites()["mill"], is_admitted(gateway, old)) == ({"link": "lte"}, False)
+    assert "another machine" in boot(card(tmp_path / "third", one_time, "other"))
+    assert "belongs to a site" in boot(card(tmp_path / "fourth", token, "mill"))
+
+
+@pytest.mark.parametrize("way", ["add", "replace"])
+def test_a_password_that_is_newer_than_the_token_keeps_anonymous_devices_out(gateway, tmp_path, way):
+    def requires_login(root, token):
+        assert boot(card(root, token, site)) == site
+        return StoredAccounts.read(root / "var/lib/tidegate/edge").access.requires_login
+
+    token = operate(gateway, "site", "add", site := f"late-{way}").stdout
+    if way == "replace":
+        assert not requires_login(tmp_path / "old", token)
+        operate(gateway, "site", "replace", site, with_core=True)
+        token = new_token(gateway)
+    done = operate(gateway, "device", "add", f"{site}/pump", "--wait", "0", with_core=True)
+    assert f"{site}: queued" in done.stderr
+    assert requires_login(tmp_path / "new", token)
+    operate(gateway, "site", "remove", site)
+    assert not requires_login(tmp_path / "unrelated", operate(gateway, "site", "add", site).stdout)
+
+
+def test_changes_for_a_revoked_site_are_not_called_queued(gateway, tmp_path):
+    operate(gateway, "site", "add", "gone")
+    operate(gateway, "site", "revoke", "gone")
+    assert "gone: revoked: " in operate(gateway, "device", "add", "gone/pump", with_core=True).stderr
+    (fleet := tmp_path / "fleet.toml").write_text("[sites.gone]\nmetered = true\n")
+    for _ in range(2):
+        done = operate(gateway, "config", "apply", str(fleet), "--site", "gone", with_core=True, exit_code=3)
+        assert "gone: revoked: " in done.stdout
+
+
+def test_a_mounted_card_gets_its_own_paths_and_an_image_gets_no_key(gateway, tmp_path):
+    def files_of(root):
+        return {str(path.relative_to(root)) for path in root.rglob("*") if path.is_file() or path.is_symlink()}
+
+    image, single, units = tmp_path / "image", tmp_path / "single", "etc/systemd/system"
+    (image / "boot").mkdir(parents=True)
+    shutil.copytree(image, single)
+    token = new_token(gateway)
+    assert in_process("edge", "join", token, "--root", str(image), "--set", "metered=true").exit_code == 0
+    join_unit = {f"{units}/tidegate-join.service", f"{units}/multi-user.target.wants/tidegate-join.service"}
+    assert files_of(image) == {"etc/tidegate/edge.toml", "etc/tidegate/tidegate-token", *join_unit}
+    one_time = gateway.registry.token("single", hosts=[], hours=1)
+    assert in_process("edge", "join", one_time, "--root", str(single)).exit_code == 0
+    link = single / units / "multi-user.target.wants/tidegate-edge.service"
+    assert link.readlink() == Path("/", units, link.name)
+    texts = [path.read_text() for root in (image, single) for path in root.glob("etc/**/*") if path.is_file()]
+    assert [text for text in texts if str(tmp_path) in text or sys.prefix in text] == []
+    assert is_admitted(gateway, single)
+    assert "all copies of it would share" in in_process("edge", "join", token, "--root", str(single)).stderr
+
+
+def test_a_reader_and_a_machine_never_share_a_name(tmp_path):
+    with Machine(tmp_path / "server") as server:
+        server.must(*server.server_install())
+        token = server.must("site", "token", "--approve").stdout.strip()
+        add_reader = ("reader", "add", "--stream", "events", "--output", tmp_path / "reader.properties")
+        assert "waits for approval" in boot(card(tmp_path / "first", token, "mill"))
+        assert "belongs to a site" in server.run(*add_reader, "mill").stderr
+        server.must(*add_reader, "grafana")
+        assert "or to a reader" in boot(card(tmp_path / "second", token, "grafana"))
+
+
+@pytest.mark.long
+def test_an_image_outlives_a_restore_and_a_ca_rotation_but_not_a_stolen_ca(tmp_path):
+    with Machine(tmp_path / "lost") as lost, Machine(tmp_path / "server") as server, Machine(tmp_path / "site") as site:
+        lost.must(*lost.server_install())
+        token = lost.must("site", "token", "--label", "batch=1").stdout.strip()
+        (backups := tmp_path / "backups").mkdir()
+        lost.must("server", "backup", backups)
+        site.etc.mkdir(parents=True)
+        (site.root / "etc/hostname").write_text("Mill.example.com\n")
+        site.must(*site.edge_join(token))
+        lost.kill()
+        lost.root.rename(tmp_path / "gone")
+        server.must("server", "restore", backups)
+        wait_until(
+            lambda: "mill  batch=1" in server.must("site", "list").stdout, PATIENCE_S, "the site is listed again"
+        )
+        assert "belongs to a site" in boot(card(tmp_path / "second", token, "mill"))
+
+        server.must("pki", "rotate")
+        server.must("pki", "rotate", "--retire", "--yes")
+        assert boot(card(tmp_path / "late", token, "late")) == "late"
+        server.must("pki", "rotate", "--stolen", "--yes")
+        assert "is revoked" in boot(card(tmp_path / "thief", token, "thief"))
+        wait_until(lambda: server.run("site", "logs", "mill", "--wait=5").returncode == 0, PATIENCE_S, "it is back")

@@ -1,0 +1,124 @@
+"""A server is lost and restored from its backup, with real services."""
+
+import json
+import shutil
+from contextlib import ExitStack
+
+import psycopg
+import pytest
+from paho.mqtt import publish
+
+from tests.e2e.test_server_join import Gateway, joined
+from tests.support.markdown import how_to
+from tests.support.postgres import Postgres
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S
+from tidegate_admin.sites.registry import SiteRegistry
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def lose(server):
+    """Kill the machine's services, and delete its disk."""
+    server.kill()
+    for top in ("etc", "var"):
+        shutil.rmtree(server.root / top)
+
+
+def send(plant, *payloads):
+    messages = [("pumps/1", payload, 1, False) for payload in payloads]
+    publish.multiple(messages, hostname="127.0.0.1", port=plant.ports["devices"])
+
+
+@pytest.mark.peer("postgres")
+def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay_out(tmp_path):
+    with ExitStack() as stack:
+        gateway, dsn = Gateway(tmp_path, stack), stack.enter_context(Postgres()).new_database()
+        server, (plant, stolen, late) = gateway.server, map(gateway.machine, ("plant", "stolen", "late"))
+        database = stack.enter_context(psycopg.connect(dsn, autocommit=True))
+
+        def wait_for_rows(*payloads):
+            def rows():
+                found = database.execute("SELECT payload FROM readings WHERE topic = 'pumps/1'").fetchall()
+                return sorted(payload.decode() for (payload,) in found)
+
+            wait_until(lambda: rows() == sorted(payloads), PATIENCE_S, "the table has each reading once")
+
+        plant.must(*plant.edge_join(server.token("plant")))
+        stolen.must(*stolen.edge_join(server.token("stolen")))
+        server.must("reader", "add", "dashboards", "--stream", "events")
+        server.must("sink", "postgres", "install", f"--set=dsn={dsn}")
+        assert "none yet" in server.must("status").stdout
+        send(plant, "before")
+        wait_for_rows("before")
+        making, _, restoring = how_to("backup").partition("## Restore")
+        server.follow(making)
+
+        server.must("site", "revoke", "stolen")
+        late.must(*late.edge_join(server.token("late")))
+        send(plant, "lost 1", "lost 2")
+        wait_for_rows("before", "lost 1", "lost 2")
+        lose(server)
+        waiting = [f"waited {number}" for number in range(5)]  # they take the offsets that the table has passed
+        send(plant, *waiting)
+        send(stolen, "forged")
+        server.follow(restoring)
+
+        assert server.services() == ["tidegate-bridge", "tidegate-core", "tidegate-sink-postgres"]
+        assert (server.root / "etc/systemd/system/tidegate-backup.timer").exists()
+        send(late, "late")
+        wait_for_rows("before", "lost 1", "lost 2", *waiting, "late")
+        assert json.loads(server.must("site", "list", "--json").stdout)["stolen"] == "revoked"
+        read = server.must(
+            "tail", "events", "--client-properties=dashboards.properties", "--from=earliest", "--count=9"
+        )
+        assert ["before" in read.stdout, "lost" in read.stdout, "forged" in read.stdout] == [True, False, False]
+        server.must("server", "uninstall")
+        assert server.services() == []
+
+
+@pytest.mark.long
+def test_a_site_that_has_seen_a_lost_revocation_closes_the_bridge_until_the_operator_syncs(tmp_path):
+    with ExitStack() as stack:
+        gateway = Gateway(tmp_path, stack)
+        server, plant = gateway.server, gateway.machine("plant")
+        plant.must(*plant.edge_join(server.token("plant")))
+        server.token("stolen")
+        server.must("server", "backup", tmp_path / "usb")
+        (tmp_path / "usb").rename(tmp_path / "unplugged")
+        assert "make a new backup now" in server.must("site", "revoke", "stolen").stderr
+        version = json.loads(gateway.pki.joinpath("site-list.jsonl").read_text().splitlines()[-1])["statement"]
+        plant.must("edge", "install")  # an edge asks at its start, and then daily
+
+        def has_seen():
+            return any(content == version.encode() for content in plant.installed().values())
+
+        wait_until(has_seen, PATIENCE_S, "the edge has the new version of the site list")
+        lose(server)
+        server.must("server", "restore", tmp_path / "unplugged")
+        plant.must("edge", "install")
+        wait_until(lambda: SiteRegistry(gateway.pki).compare().closed_because, PATIENCE_S, "the bridge closes")
+        server.must("site", "revoke", "stolen")
+        assert not SiteRegistry(gateway.pki).compare().closed_because
+
+
+@pytest.mark.long
+def test_the_first_server_rejoins_nodes_that_were_added_after_its_backup(tmp_path):
+    with ExitStack() as stack:
+        gateway = Gateway(tmp_path, stack)
+        server, bridge, second, third = gateway.server, *map(gateway.machine, ("bridge-2", "core-2", "core-3"))
+        server.must("server", "backup", tmp_path / "backups")
+        joined(bridge, "bridge", gateway.add("bridge")[0])
+        for node in (second, third):
+            joined(node, "node", gateway.add("node")[0])
+        server.must("stream", "create", "later")
+        known = bridge.root / "var/lib/tidegate/bridge/core-nodes.json"
+        wait_until(lambda: len(json.loads(known.read_text())["addresses"]) == 3, PATIENCE_S, "the bridge knows all")
+        lose(server)
+        for machine in (second, bridge):
+            wait_until(lambda one=machine: "2 of 3 up" in one.run("status").stdout, PATIENCE_S, "status works there")
+
+        assert "no event is missing" in server.must("server", "restore", tmp_path / "backups").stderr
+        wait_until(lambda: gateway.health()["problems"] == [], PATIENCE_S, "the cluster is healthy")
+        assert [one["votes"] for one in gateway.health()["nodes"]] == [True, True, True]
+        assert "later" in server.must("stream", "list").stdout

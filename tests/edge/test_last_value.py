@@ -1,0 +1,271 @@
+"""Whatever report by exception leaves out, the core ends with each sensor's true last value."""
+
+from __future__ import annotations
+
+import json
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.edge.test_screening import NOW_MS, Rig, message, opened, stream
+from tests.support.seeds import seeded
+from tests.support.waiting import until
+from tidegate_edge.devices import broker_store, withheld
+from tidegate_edge.devices.router import Router
+from tidegate_edge.devices.screening import Screening
+from tidegate_edge.event_log.batches import Refusal
+from tidegate_edge.event_log.changes import RefuseEvent
+from tidegate_edge.stream_settings import StreamSettings
+from tidegate_wire.uplink.event import LOSS_STREAM
+
+MANUAL = Path(__file__).parents[2] / "docs/reference/stream-policies.md"
+
+
+def values(screened):
+    return [json.loads(event.payload) for event in screened.passed]
+
+
+async def stored(log, name="events"):
+    payloads = await log.read(name, 0, 99, lambda rows: rows.payloads, rows_max=99, bytes_max=99_999)
+    return [json.loads(payload) for payload in payloads or ()]
+
+
+def test_the_last_held_event_is_stored_with_its_own_time_when_the_interval_ends():
+    rig = Rig(interval_s_min=10)
+    assert [rig.passes(state, at_s) for at_s, state in [(0, "open"), (2, "ajar"), (4, "closed")]] == [
+        True,
+        False,
+        False,
+    ]
+    assert (rig.screening.next_due_s(), values(rig.screen(at_s=9))) == (10, [])
+    assert not rig.screen(at_s=11, refusing={"events"}).passed
+    (event,) = rig.screen(at_s=11, clock="unset").passed
+    assert (event.payload, event.event_time_ms, event.receive_time_ms) == (b'"closed"', NOW_MS + 4000, NOW_MS + 4000)
+    assert rig.screening.filtered["events"] == rig.screening.withheld.filtered("events") == 1
+    assert not rig.passes("open", 19)
+
+
+def test_a_held_event_is_not_stored_if_the_value_has_returned():
+    rig = Rig(interval_s_min=10, deadband={".": 1})
+    assert [rig.passes(value, at_s) for at_s, value in enumerate([1, 5, 1.5])] == [True, False, False]
+    assert not rig.screen(at_s=99).passed
+
+
+@pytest.mark.parametrize(
+    "policy", [{}, {"deadband": {"s.t": 1, "s.h": 1}}, {"deadband": {"s.t": 1, "s.h": 1}, "compare_all_except": []}]
+)
+@pytest.mark.parametrize("later", [{"h": 60}, {"h": 50}])
+def test_a_held_value_is_not_replaced_by_an_event_that_lacks_its_field(policy, later):
+    rig = Rig(interval_s_min=10, **policy)
+    sent = [{"s": fields} for fields in ({"h": 50}, {"t": 22}, {"t": 25}, later)]
+    assert values(rig.screen(*map(message, sent))) + values(rig.screen(at_s=11)) == [sent[0], *sent[2:]]
+
+
+def test_a_held_event_keeps_the_mark_of_the_wrong_clock_that_timed_it():
+    rig = Rig(interval_s_min=10)
+    rig.screen(message(1), message(2), clock="unset")
+    assert rig.screen(at_s=11).passed[0].with_clock("5").headers == (("edge-clock", "unset"),)
+
+
+def test_a_change_in_an_uploaded_buffer_is_stored_when_its_interval_ends_in_event_time():
+    rig, readings = Rig(time_field="at", interval_s_min=10, deadband={"v": 0}), [(0, 1), (4, 0), (3600, 1)]
+    screened = rig.screen(*[message({"at": 1_700_000_000 + at_s, "v": value}) for at_s, value in readings])
+    assert [one["v"] for one in values(screened)] == [1, 0, 1]
+
+
+def test_the_rate_limit_delays_a_held_event_and_does_not_drop_it():
+    rig = Rig(interval_s_min=1, device_events_per_s_max=0.01, device_burst_s=1)
+    rig.screen(message(1), message(2))
+    assert [values(rig.screen(at_s=at_s)) for at_s in (2, 50, 101)] == [[], [], [2]]
+
+
+def test_the_example_in_the_manual_filters_noise_but_no_leak_button_or_door():
+    (text,) = [one for one in re.findall(r"```toml\n(.*?)```", MANUAL.read_text(), re.DOTALL) if "always_pass" in one]
+    rig = Rig()
+    rig.screening = Screening({"events": StreamSettings(**tomllib.loads(text)["streams"][0]).intake_policy})
+    sent = [
+        ("cellar/leak", {"temperature": 20, "water_leak": False}, True),
+        ("cellar/leak", {"temperature": 20.1, "water_leak": False}, False),
+        ("cellar/leak", {"temperature": 20.1, "water_leak": True}, True),
+        ("cellar/leak", {"temperature": 20.1, "water_leak": False}, True),
+        *[("button", {"action": "single"}, True)] * 5,
+        ("button", {"action": ""}, True),
+        ("button", {"action": ""}, False),
+        ("door", {"contact": False}, True),
+        ("door", {"contact": True}, True),
+        ("cellar/leak/availability", {"state": "online"}, True),
+        ("cellar/leak/set", {"state": "ON"}, True),
+    ]
+    for at, (name, fields, passes) in enumerate(sent):
+        payload = {**fields, "linkquality": at, "last_seen": NOW_MS + at}
+        passed = rig.screen(message(payload, f"zigbee2mqtt/{name}"), at_s=at / 10).passed
+        assert [event.device for event in passed] == [re.sub("/(availability|set)$", "", name)] * passes, at
+    assert not rig.screening.check.report(now_s=9_999).troubles  # although no sensor has a humidity
+
+
+def test_writing_held_events_stays_within_its_budget_and_prefers_quiet_devices():
+    rig, written = Rig(interval_s_min=9_999), []
+    for at_s in range(300):
+        door = [message(at_s, client="door")] if at_s in (0, 200) else []
+        rig.screen(*[message([at_s] * 50, client=f"fast-{n}") for n in range(10)], *door, at_s=at_s)
+        written += [row[2] for key, row in rig.screening.changes() if key[2] == "held" and row]
+        rig.screening.commit()
+    assert sum(map(len, written)) < withheld.HELD_BURST_BYTES + 310 * withheld.HELD_BYTES_PER_S
+    assert sum(b"door" in data for data in written) == 1
+
+
+class Site:
+    """A screening, with a model of the event log and the core around it."""
+
+    def __init__(self, policy):
+        self.policy, self.rows, self.log, self.core, self.lost, self.first = policy, {}, [], [], [], 1
+        self.start()
+
+    def start(self):
+        rows = [(*key[1:], *row) for key, row in self.rows.items() if row]
+        self.screening = Screening(
+            {"events": self.policy}, lambda _: range(self.first, self.first + len(self.log)), rows
+        )
+
+    def store(self, events, now_s, *, is_last=False):
+        passed = self.screening.apply(events, now_s).passed
+        self.lost += [(loss.client_id, loss.messages) for _, loss in self.screening.withheld.take_losses()]
+        self.rows.update(self.screening.changes(is_last=is_last))
+        self.log += passed
+        self.screening.commit()
+
+    def take(self, count):
+        taken, self.log = self.log[:count], self.log[count:]
+        self.first += len(taken)
+        return taken
+
+
+def check_last_values(chance):
+    rate = {"device_events_per_s_max": 0.3, "device_burst_s": 10} if chance.random() < 0.3 else {}
+    site = Site(stream(deadband={"v": 1}, interval_s_min=chance.choice([0, 3, 20]), **rate).intake_policy)
+    last, dropped, now_s, sent, complete_ms = {}, {}, 0, 0, 0
+    unwatched = set()  # filtered events that the edge has forgotten: only their stored event gets a loss record
+    for _ in range(150):
+        now_s += chance.choice([0.001, 1, 5])
+        step = chance.random()
+        if step < 0.7:
+            key, sent = (chance.choice("ab"), chance.choice("xy")), sent + 1
+            last[key] = {"v": chance.choice([0, 0.4, 0.8, 1.2, 5, "nan"]), "n": sent}
+            events = Router([], "events").events([message(last[key], key[1], key[0])], NOW_MS + round(1000 * now_s))
+            if step < 0.02:  # the commit fails, and the device sends the message again
+                site.screening.apply(events, now_s)
+                site.screening.roll_back()
+                unwatched |= {one["n"] for one in last.values()} - {sent}
+            site.store(events, now_s)
+        elif step < 0.85:
+            delivered = site.take(chance.randint(1, 9))
+            assert all(event.receive_time_ms >= complete_ms for event in delivered)
+            site.core += delivered
+        elif step < 0.97 and (lost := site.take(chance.randint(1, 3))):
+            dropped |= {json.loads(event.payload)["n"]: event for event in lost}
+            site.screening.note_loss("events", range(site.first - len(lost), site.first))
+        elif step > 0.97:
+            site.screening.prepare_stop(lambda _: True)
+            site.store([], now_s, is_last=True)
+            site.start()
+            unwatched |= {min(last.get((device, topic), {"n": 0})["n"] for topic in "xy") for device in "ab"}
+        oldest_ms = site.log[0].receive_time_ms if site.log else NOW_MS + round(1000 * now_s)
+        complete_ms = max(complete_ms, min(oldest_ms, site.screening.oldest_late_ms("events") or oldest_ms))
+    for _ in range(9):
+        site.store([], now_s := now_s + 30)
+    core = [(event.device, event.topic, json.loads(event.payload)) for event in site.core + site.log]
+    assert len(core) + len(dropped) + sum(n for _, n in site.lost) + site.screening.withheld.filtered("events") == sent
+    for (device, topic), published in last.items():
+        numbers = [one["n"] for name, _, one in core if name == device]
+        assert numbers == sorted(set(numbers))
+        if published["n"] not in dropped and device not in dict(site.lost):
+            own = [one for *key, one in core if key == [device, topic]]
+            if published["n"] in unwatched:
+                own += [
+                    json.loads(one.payload) for one in dropped.values() if (one.device, one.topic) == (device, topic)
+                ]
+            value = max(own, key=lambda one: one["n"])["v"]
+            assert value == published["v"] or abs(value - published["v"]) < 1
+
+
+def test_last_values_order_counts_and_complete_times_hold_through_drops_and_stops():
+    chance = seeded()
+    for _ in range(20):
+        check_last_values(chance)
+
+
+async def test_a_held_event_is_stored_without_further_messages(tmp_path, monkeypatch):
+    monkeypatch.setattr(broker_store, "RELEASE_INTERVAL_S", 0.01)
+    async with opened(tmp_path, interval_s_min=0.05) as (store, log):
+        await store.append([message("open"), message("closed")], [])
+        await until(lambda: log.stats.events == 2)
+        await store.close()
+        assert await stored(log) == ["open", "closed"]
+
+
+@pytest.mark.parametrize("stops_cleanly", [False, True])
+async def test_a_held_event_survives_a_crash_or_a_stop_and_new_settings(tmp_path, stops_cleanly):
+    async with opened(tmp_path, interval_s_min=999) as (store, log):
+        await store.append([message("open"), message("closed", qos=1, packet_id=1, retain=True)], [])
+        if stops_cleanly:
+            await store.close()
+            assert await stored(log) == ["open", "closed"]
+    for count in (1, 2):
+        async with opened(tmp_path) as (store, log):
+            await store.append([message("later")], [])
+            assert await stored(log) == ["open", "closed", *["later"] * count]
+            assert store.screening.withheld.filtered("events") == 0
+
+
+async def test_a_held_event_does_not_follow_events_that_an_older_version_has_stored(tmp_path):
+    async with opened(tmp_path, interval_s_min=999) as (store, log):
+        await store.append([message("open"), message("closed", qos=1, packet_id=1)], [])
+        await log.append(Router([], "events").events([message("open again")], NOW_MS))
+    async with opened(tmp_path) as (store, log):
+        await store.close()
+        assert (await stored(log), store.screening.withheld.filtered("events")) == (["open", "open again"], 1)
+
+
+async def test_the_complete_time_waits_for_a_held_event_also_after_a_restart(tmp_path):
+    async with opened(tmp_path, interval_s_min=999) as (store, log):
+        await store.append([message(1), message(2)], [])
+        held_ms = store.screening.oldest_late_ms("events")
+        await refuse_oldest(log)
+        assert (await log.complete_times_ms())[1]["events"] == held_ms
+        await log.append(Router([], "events").events([message(3, client="other")], held_ms + 60_000))
+        await store.close()
+    async with opened(tmp_path) as (store, log):
+        assert await stored(log) == [3, 2]
+        assert (await log.complete_times_ms())[1]["events"] <= held_ms
+
+
+async def refuse_oldest(log):
+    first = log.stats.streams["events"].first_unbatched
+    refusal = Refusal(reason="too large", record_batch=b"")
+    await log.change(RefuseEvent(stream="events", read_from=first, sequence=first, partition=0, refusal=refusal))
+
+
+async def test_when_a_stored_event_is_dropped_the_last_one_that_it_stood_for_is_stored_or_recorded(tmp_path):
+    async with opened(tmp_path, deadband={".": 1}) as (store, log):
+        await store.append([message(4.0), message(4.1), message(4.2)], [])
+        await refuse_oldest(log)
+        await store.release_held()
+        assert (await stored(log), store.screening.withheld.filtered("events")) == ([4.2], 1)
+        await store.append([message(4.3), message(7, "other")], [])
+        await refuse_oldest(log)
+        await store.append([message(4.2)], [])
+        await store.close()
+        assert (await stored(log), store.screening.withheld.filtered("events")) == ([7, 4.2], 1)
+        assert (await stored(log, LOSS_STREAM))[-1]["reason"] == withheld.OVERTAKEN
+
+
+async def test_a_value_passes_again_after_drop_oldest_took_it(tmp_path):
+    async with opened(tmp_path, deadband={".": 1}, backlog_bytes_max=1024, when_full="drop_oldest") as (store, log):
+        await store.append([message(4.0)], [])
+        for number in range(30):
+            await store.append([message(10 * number, client="flood")], [])
+        assert 4.0 not in await stored(log)
+        await store.append([message(4.0)], [])
+        assert (await stored(log))[-1] == 4.0

@@ -1,0 +1,244 @@
+"""Measures the peak resident memory of a real edge whose devices fill all of its default limits at once."""
+
+from __future__ import annotations
+
+import os
+import socket
+import ssl
+import struct
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support.ports import free_port
+from tidegate_admin.machine.doctor.checks import make_plan
+from tidegate_broker.password_file import PasswordHash
+from tidegate_edge.configuration.accounts import StoredAccounts
+from tidegate_edge.memory import DEFAULT_PEAK_BYTES, limits_for_stored_state
+from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.files import allow_open_files
+from tidegate_wire.uplink.device_accounts import ACCOUNTS_MAX, Account, AccountUpdate
+
+TIDEGATE = [sys.executable, "-m", "tidegate"]
+DEFAULTS = EdgeSettings(id="e1", data_dir=Path("unused"), uplink="mqtt://127.0.0.1:1")
+CONFIG = """
+id = "e1"
+data_dir = "edge"
+tls_certificate = "pki/e1.crt"
+tls_key = "pki/e1.key"
+tls_authorities = "pki/authority.crt"
+tls_require_certificate = false
+allow_anonymous = true
+disk_write_budget_gb_day = 0
+local = ["in/#", "cmd/#", "home/#"]
+
+[[streams]]
+name = "climate"
+topics = ["z/#"]
+device_topic = "z/{device}"
+deadband = { t = 0.2, h = 1 }
+device_events_per_s_max = 10
+latest = true
+"""
+
+
+def text(value: str) -> bytes:
+    return struct.pack(">H", len(value)) + value.encode()
+
+
+def packet(first: int, body: bytes) -> bytes:
+    size, head = len(body), bytearray([first])
+    while size > 127:
+        head.append(size & 127 | 128)
+        size >>= 7
+    return bytes(head) + bytes([size]) + body
+
+
+def receive(link: socket.socket, size: int) -> None:
+    while size:
+        data = link.recv(size)
+        assert data, "the edge closed the connection"
+        size -= len(data)
+
+
+def connect(port: int, name: str, filters=(), tls: ssl.SSLContext | None = None) -> socket.socket:
+    """Connect with a persistent session, and subscribe."""
+    link = socket.create_connection(("127.0.0.1", port), 300)
+    link = tls.wrap_socket(link, server_hostname="localhost") if tls else link
+    subscribe = packet(0x82, b"\0\1" + b"".join(text(one) + b"\1" for one in filters)) if filters else b""
+    link.sendall(packet(0x10, text("MQTT") + bytes([4, 0, 14, 16]) + text(name)) + subscribe)
+    receive(link, 4 + (4 + len(filters) if filters else 0))
+    return link
+
+
+def publish(link: socket.socket, messages, first_byte: int = 0x32) -> None:
+    for start in range(0, len(messages), 1000):
+        some = list(enumerate(messages[start : start + 1000], start))
+        ids = (struct.pack(">H", number % 65_535 + 1) for number, _ in some)
+        link.sendall(b"".join(packet(first_byte, text(topic) + next(ids) + data) for _, (topic, data) in some))
+        receive(link, 4 * len(some))
+
+
+def wait_for(condition, what: str) -> None:
+    deadline_s = time.monotonic() + 600
+    while not condition():
+        assert time.monotonic() < deadline_s, what
+        time.sleep(0.1)
+
+
+@contextmanager
+def running(directory: Path, component: str, *options: str):
+    (ready := directory / f"{component}.ready").unlink(missing_ok=True)
+    command = [*TIDEGATE, component, *options, f"--ready-file={ready}"]
+    with (
+        (directory / f"{component}.log").open("a") as log,
+        subprocess.Popen(command, cwd=directory, stderr=log) as process,
+    ):
+        try:
+            wait_for(lambda: ready.exists() or process.poll() is not None, f"the {component} is ready")
+            assert process.poll() is None, Path(log.name).read_text()[-2000:]
+            yield process
+        finally:
+            process.terminate()
+
+
+class Site:
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.plain, self.secure, self.uplink = free_port(), free_port(), free_port()
+        self.peak_bytes = 0
+
+    @contextmanager
+    def edge(self):
+        listen = f"--listen=127.0.0.1:{self.plain}", f"--tls-listen=127.0.0.1:{self.secure}"
+        with running(
+            self.directory, "edge", "--config=edge.toml", *listen, f"--uplink=mqtt://127.0.0.1:{self.uplink}"
+        ) as edge:
+            self._status = Path(f"/proc/{edge.pid}/status")
+            self.measure("started")
+            yield
+
+    def measure(self, stage: str) -> None:
+        status = dict(line.split(":", 1) for line in self._status.read_text().splitlines())
+        now, peak = (1024 * int(status[name].split()[0]) for name in ("VmRSS", "VmHWM"))
+        self.peak_bytes = max(self.peak_bytes, peak)
+        print(f"{stage:<40} {now / 1e6:4.0f} MB, peak {peak / 1e6:4.0f} MB", flush=True)  # noqa: T201
+
+    def logged(self, event: str) -> bool:
+        return event in (self.directory / "edge.log").read_text()
+
+    def install(self) -> None:
+        for words in (["init", "pki"], ["issue", "e1", "--dir=pki", "--host=localhost"]):
+            subprocess.run([*TIDEGATE, "pki", *words], cwd=self.directory, capture_output=True, check=True)
+        (self.directory / "edge.toml").write_text(CONFIG)
+        (self.directory / "edge").mkdir(mode=0o700)
+        password = str(PasswordHash.of(b"secret", bytes(12), 1))
+        accounts = {
+            f"meter-{n:05}": Account(password_hash=password, publish=tuple(f"meters/{n}/{k}/#" for k in range(34)))
+            for n in range(ACCOUNTS_MAX)
+        }
+        StoredAccounts().updated(AccountUpdate(accounts=accounts)).write(self.directory / "edge")
+
+    def fill_stored_state(self) -> None:
+        """Fill retained messages, sessions, subscriptions, retransmission windows and queues."""
+        sessions = DEFAULTS.sessions_max - DEFAULTS.connections_max - 100
+
+        def visit(number: int) -> None:
+            name = f"device-{number:06}"
+            with connect(self.plain, name, [f"cmd/{name}/{k}" for k in range(5)]) as link:
+                publish(link, [(f"sensors/{name}", b"%d" % k) for k in range(8)])
+
+        with connect(self.plain, "hub") as hub:
+            size = DEFAULTS.retained_bytes_max // DEFAULTS.retained_messages_max - 25
+            topics = [f"home/room{n // 100}/dev{n}/config" for n in range(DEFAULTS.retained_messages_max)]
+            publish(hub, [(topic, os.urandom(size)) for topic in topics], first_byte=0x33)
+            self.measure("retained messages")
+            with ThreadPoolExecutor(100) as pool:
+                list(pool.map(visit, range(sessions)))
+            self.measure("sessions")
+            count = DEFAULTS.queue_total_bytes_max // 300
+            publish(hub, [(f"cmd/device-{n % sessions:06}/{n % 5}", os.urandom(8)) for n in range(count)])
+            self.measure("queues")
+        assert self.logged("mqtt_not_retained")
+        assert self.logged("mqtt_queue_full")
+
+    def fill_the_rest(self, stack: ExitStack) -> None:
+        """Fill the tables of stream policies, births, QoS 2 exchanges, connections and buffers, and drain a backlog."""
+        tls = ssl.create_default_context(cafile=self.directory / "pki/authority.crt")
+        hub = stack.enter_context(connect(self.plain, "hub"))
+        publish(hub, [(f"z/s{n}", b'{"t":20.5,"h":40}') for n in range(55_000)])
+        self.measure("stream policies")
+        publish(hub, [(f"spBv1.0/g/NBIRTH/n{n}", os.urandom(20_000)) for n in range(900)])
+        self.measure("births")
+        for number in range(2):
+            link = stack.enter_context(connect(self.plain, f"qos2-{number}"))
+            publish(link, [("in/nobody", b"")] * (DEFAULTS.endpoint_limits.qos2_total_max // 2), first_byte=0x34)
+        self.measure("QoS 2 exchanges")
+
+        def secure_device(number: int) -> socket.socket:
+            link = stack.enter_context(connect(self.secure, f"tls-{number}", [f"in/{number}"], tls))
+            link.sendall(echoed := packet(0x30, text(f"in/{number}") + bytes(200_000)))
+            receive(link, len(echoed))
+            return link
+
+        def camera(link: socket.socket) -> None:
+            with suppress(OSError, AssertionError):  # the edge closes the largest holders of its full buffers
+                publish(link, [("camera", os.urandom(900_000)) for _ in range(12)])
+
+        pool = stack.enter_context(ThreadPoolExecutor(40))
+        links = list(pool.map(secure_device, range(DEFAULTS.connections_max - 10)))
+        self.measure("TLS connections")
+        for link in links[:24]:
+            with suppress(OSError):
+                link.sendall(packet(0x30, text("camera") + bytes(950_000))[:-10])
+        list(pool.map(camera, links[100:112]))
+        self.measure("buffers")
+        core = f"127.0.0.1:{free_port()}"
+        stack.enter_context(running(self.directory, "core", f"--listen={core}", "--data-dir=core"))
+        stack.enter_context(running(self.directory, "bridge", f"--listen=127.0.0.1:{self.uplink}", f"--core={core}"))
+        wait_for(lambda: self.logged("producer_taken"), "the uplink is available")
+        list(pool.map(camera, links[200:212]))
+        time.sleep(10)  # the edge sends batches meanwhile
+        self.measure("draining the backlog")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_an_edge_at_all_its_default_limits_fits_its_memory_plan(tmp_path):
+    allow_open_files()
+    site = Site(tmp_path)
+    site.install()
+    with site.edge():
+        site.fill_stored_state()
+    with site.edge(), ExitStack() as stack:
+        site.fill_the_rest(stack)
+    assert site.peak_bytes <= DEFAULT_PEAK_BYTES < 512e6
+
+
+def test_doctor_and_the_manual_use_the_measured_figure():
+    def needed(**changes):
+        return make_plan("edge", DEFAULTS.model_dump(mode="json") | changes).memory_bytes
+
+    assert needed() == make_plan("edge", {}).memory_bytes == needed(sessions_max="invalid") == DEFAULT_PEAK_BYTES
+    assert needed(queue_total_bytes_max=2**30) > 2**30
+    assert needed(sessions_max=1_000) < DEFAULT_PEAK_BYTES
+    for page in ("reference/mqtt.md", "how-to/sizing.md"):
+        assert (
+            f"needs up to {DEFAULT_PEAK_BYTES // 2**20} MiB" in (Path(__file__).parents[2] / "docs" / page).read_text()
+        )
+
+
+def test_a_site_that_has_stored_more_than_a_default_allows_keeps_the_former_default():
+    def limits(settings, sessions, retained):
+        rows = {"sessions": [()] * sessions, "retained": [("t", "d", 0, bytes(350))] * retained, "subscriptions": []}
+        found = limits_for_stored_state(settings, rows)
+        return found.sessions_max, found.retained_messages_max, found.retained_bytes_max // 2**20
+
+    assert limits(DEFAULTS, 10_000, 52_000) == (10_000, 50_000, 16)
+    assert limits(DEFAULTS, 10_001, 90_000) == (20_000, 100_000, 32)
+    assert limits(DEFAULTS.model_copy(update={"sessions_max": 5_000}), 10_001, 0) == (5_000, 50_000, 16)

@@ -1,0 +1,205 @@
+"""Tests an edge's decisions during an upgrade, and what the installer accepts from it. tests/machines has the rest."""
+
+import json
+import os
+from dataclasses import asdict, replace
+
+import pytest
+
+from tidegate_edge.upgrade import formats, installer
+from tidegate_edge.upgrade.installer import Phase, Request, State, known_fields
+from tidegate_edge.upgrade.progress import INSTALLS_MAX, RETRIES_MAX, EdgeHealth, Progress, Record
+from tidegate_wire.errors import RefusedError
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+from tidegate_wire.uplink.upgrade import UpgradeRequest
+
+WELL, OUTAGE = EdgeHealth(has_devices=True), EdgeHealth(has_devices=True, link_trouble="no route to host")
+
+
+class Site:
+    """An edge of version 1 that was asked for version 2. The test sets the installer's state."""
+
+    def __init__(self):
+        self.now_s, self.installer = 0, State()
+        self.progress = Progress("1", {"event log": 4}, Record())
+        self.ask("2")
+
+    def ask(self, version, rollout="a"):
+        self.progress.request(UpgradeRequest(version=version, rollout=rollout), is_installing=self.installer.is_open)
+
+    def run(self, seconds, health=WELL, step_s=1):
+        """Return the first step that the edge asks for within that time."""
+        for _ in range(0, seconds, step_s):
+            self.now_s += step_s
+            if step := self.progress.step(self.now_s, self.installer, health, is_pending=False):
+                return step
+        return ""
+
+    def enter(self, phase, runs="", **fields):
+        self.installer = State(phase=phase, version="2", **fields)
+        if runs:
+            stored = json.loads(json.dumps(asdict(self.progress.record)))
+            self.progress = Progress(runs, {}, Record(**known_fields(Record(), stored)))
+
+    def begin_trial(self, health=WELL):
+        assert self.run(1, health) == "download"
+        self.enter(Phase.DOWNLOADED)
+        assert self.run(20, health) == "install"
+        self.enter(Phase.TRIAL, runs="2")
+
+    def time_out(self, health):
+        self.begin_trial()
+        assert self.run(600, health) == ""
+        self.enter(Phase.ROLLED_BACK, runs="1", cause="timeout", reason="too late")
+
+    @property
+    def report(self):
+        return self.progress.report(self.installer)
+
+
+@pytest.fixture
+def site():
+    return Site()
+
+
+def test_a_version_is_kept_after_a_minute_without_a_break(site):
+    site.begin_trial()
+    assert site.run(50) == site.run(50, replace(WELL, connection=1)) == site.run(1, OUTAGE) == site.run(60) == ""
+    assert (site.report.state, site.run(1)) == ("on trial", "keep")
+    site.enter(Phase.UPGRADED)
+    assert (site.run(1), site.report.state) == ("", "upgraded")
+
+
+@pytest.mark.parametrize(
+    ("health", "words"),
+    [
+        (EdgeHealth(), "were connected before; a device connected to 1 afterwards"),
+        (replace(WELL, faults=("it can't read the device accounts",)), "device accounts"),
+        (OUTAGE, "no route to host; 1 connected right afterwards"),
+    ],
+)
+def test_a_version_that_does_not_work_is_reported_with_the_cause(site, health, words):
+    site.time_out(health)
+    assert (site.run(1000), site.report.state) == ("", "rolled back")
+    assert words in site.report.reason
+    site.ask("2")  # the same command again, after a restart
+    assert site.run(100) == ""
+    site.ask("2", rollout="b")
+    assert site.run(1) == "download"
+
+
+def test_what_was_missing_before_is_not_held_against_a_version(site):
+    health = EdgeHealth(faults=("it can't read the device accounts",))
+    site.begin_trial(health)
+    assert site.run(61, health) == "keep"
+
+
+def test_an_outage_during_the_trial_is_not_blamed_on_the_version(site):
+    for _ in range(INSTALLS_MAX):
+        assert not site.report.has_failed
+        site.time_out(OUTAGE)
+        assert site.run(3600, OUTAGE) == ""
+        assert "1 could not connect either" in site.report.reason
+    assert (site.run(1000), site.report.state) == ("", "rolled back")
+
+
+def test_devices_that_sleep_through_the_trial_are_not_blamed_on_the_version(site):
+    site.time_out(asleep := EdgeHealth())
+    assert site.run(299, asleep) == site.run(2, asleep) == ""
+    assert "they may be asleep" in site.report.reason
+    site.begin_trial(asleep)
+    assert site.run(61, asleep) == "keep"
+    site.enter(Phase.UPGRADED)
+    assert site.run(2, asleep) == ""
+    assert (site.report.state, site.report.reason) == ("upgraded", "no device has connected to it yet")
+
+
+def test_a_device_that_connects_only_briefly_to_the_previous_version_is_evidence(site):
+    site.time_out(EdgeHealth())
+    assert site.run(200, EdgeHealth()) == site.run(1, EdgeHealth(has_admitted=True)) == ""
+    assert site.report.state == "rolled back"
+
+
+def test_a_site_reports_waiting_only_if_the_installer_is_late(site):
+    assert (site.run(1), site.report.state) == ("download", "downloading")
+    site.progress.step(site.now_s + 10, site.installer, WELL, is_pending=True)
+    assert (site.report.state, "has not started" in site.report.reason) == ("waiting", True)
+
+
+def test_a_site_that_returns_gets_the_cancellation_before_it_installs(site):
+    assert site.run(1) == "download"
+    site.enter(Phase.DOWNLOADED)
+    assert site.run(1000, OUTAGE) == site.run(5) == ""
+    site.ask("")
+    assert (site.run(1000), site.report.state) == ("", "cancelled")
+
+
+@pytest.mark.parametrize(("phase", "state"), [(Phase.ROLLED_BACK, "rolled back"), (Phase.WAITING, "cancelled")])
+def test_a_late_cancellation_prevents_another_attempt(site, phase, state):
+    site.begin_trial()
+    site.ask("")
+    site.enter(phase, runs="1", cause="interrupted")
+    assert (site.run(1000), site.report.state) == ("", state)
+
+
+def test_an_upgrade_leaves_the_backlog_its_space(site):
+    assert (site.run(100, replace(WELL, room_bytes=10**8)), site.report.state) == ("", "failed")
+
+
+def test_a_download_is_repeated_ever_more_slowly_and_not_for_ever(site):
+    assert site.run(1) == "download"
+    site.enter(Phase.WAITING, reason="503")
+    assert [site.run(4000, step_s=200) for _ in range(RETRIES_MAX + 1)] == ["download"] * RETRIES_MAX + [""]
+    assert site.now_s > 3 * 86_400
+    assert (site.report.state, site.report.reason[-3:]) == ("failed", "503")
+
+
+@pytest.mark.parametrize("version", ["latest", "-oX=1", "1 2", "1/stable", "1*", "1\n", "1" * 65])
+def test_a_request_is_a_version_and_nothing_else(version, tmp_path):
+    with pytest.raises(UplinkMessageError):
+        UpgradeRequest.decode(UpgradeRequest(version=version).encode())
+    (file := tmp_path / "request").write_text(f"download {version} 100\n")
+    assert Request.read(file) is None
+
+
+@pytest.mark.parametrize(
+    "proxy",
+    ["http://p", "http://p:1/x", "http://a@b@p:1", 'http://p:1";', "http://ä:1", "http://p:1\0", "http://$(a):1"],
+)
+def test_the_installer_takes_only_a_plain_proxy_address(proxy, tmp_path):
+    (file := tmp_path / "request").write_bytes(Request("download", "2", 100, proxy).encode())
+    with pytest.raises(installer.StepError, match="proxy"):
+        installer._proxy_variables(Request.read(file).proxy)
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "is_temporary"),
+    [
+        ("Held packages were changed and -y was used without --allow-change-held-packages.", "apt-mark unhold", False),
+        ("The following signatures were invalid: EXPKEYSIG 44AEBA0643C7C343", "key has expired", False),
+        ("Release file for http://apt/InRelease is expired (invalid since 4s).", "Release file", True),
+    ],
+)
+def test_a_download_is_not_repeated_if_only_a_login_at_the_site_helps(text, words, is_temporary):
+    error = installer._download_error(text)
+    assert (words in str(error), error.is_temporary) == (True, is_temporary)
+
+
+def test_the_installer_reads_only_a_regular_file(tmp_path):
+    request = Request("download", "0.2.0.dev20260314092653+g1a2b3c4d", 20_000)
+    (file := tmp_path / "file").write_bytes(request.encode())
+    (tmp_path / "link").symlink_to(file)
+    os.mkfifo(tmp_path / "pipe")
+    assert [Request.read(tmp_path / name) for name in ("file", "link", "pipe", ".")] == [request, None, None, None]
+
+
+def test_a_version_on_trial_may_not_write_a_newer_format():
+    formats.check_rollback_is_safe(formats.READS)
+    for name, written in formats.WRITES_ON_TRIAL.items():
+        with pytest.raises(RefusedError, match=name):
+            formats.check_rollback_is_safe(formats.READS | {name: written - 1})
+
+
+def test_the_last_release_reads_what_this_version_writes_on_trial():
+    """If this fails, sites could not upgrade to this version. formats.py describes the two ways out."""
+    formats.check_rollback_is_safe({"event log": 4, "device accounts": 1, "desired configuration": 1})

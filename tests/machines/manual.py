@@ -1,0 +1,48 @@
+"""Types the commands of the manual on a lab's machines, and checks the output that the manual quotes."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from tests.machines.lab import Lab
+from tests.machines.roots import CHECKOUT, run
+from tests.support.machines import Step, is_quoted, steps_of
+from tests.support.markdown import blocks_of
+
+_TOKEN: Final = re.compile(r"\beyJ[\w=-]+\.\.\.")
+"""How the manual abbreviates a token that an earlier command printed."""
+
+
+def commands_of(page: str, heading: str, commit: str = "") -> list[Step]:
+    """The commands below a heading of a page, such as "how-to/install", up to the next heading."""
+    file = f"docs/{page}.md"
+    text = run("git", "-C", CHECKOUT, "show", f"{commit}:{file}") if commit else (CHECKOUT / file).read_text("utf-8")
+    sections = re.split(r"^(?=#{2,3} )", text, flags=re.MULTILINE)
+    (section,) = (one for one in sections if one.partition("\n")[0].lstrip("# ") == heading)
+    steps = []
+    for block in blocks_of(section):
+        if block.language == "console":
+            steps += steps_of(block.text)
+        elif block.language == "sh":
+            steps += [Step("", line, ()) for line in block.text.replace("\\\n", "").splitlines()]
+    assert steps, f"{page} has no commands below {heading!r}"
+    return steps
+
+
+def follow(
+    lab: Lab, page: str, heading: str, *, on: str = "", commit: str = "", replacing: dict[str, str] | None = None
+) -> str:
+    """Type a section's commands, on the machine `on` or else on the one in the prompt. Returns all their output.
+
+    With `commit`, the page is that commit's.
+    """
+    printed = ""
+    for step in commands_of(page, heading, commit):
+        command = _TOKEN.sub(lambda _: re.findall(r"\beyJ\S+", printed)[-1], step.command)  # noqa: B023
+        for old, new in (replacing or {}).items():
+            command = command.replace(old, new)
+        output = lab[on or step.machine].run(command)
+        assert is_quoted(step.quoted, output), f"{page} quotes {step.quoted} for `{command}`, which printed:\n{output}"
+        printed += f"{output}\n"
+    return printed

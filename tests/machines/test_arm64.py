@@ -1,0 +1,48 @@
+"""The edge of the arm64 package runs on Debian's arm64 Python, emulated by qemu-user."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.machines.lab import DEBIAN, PATIENCE_S
+from tests.machines.roots import foreign_root, run
+from tests.support.device import Device
+from tests.support.gateway import Gateway
+from tests.support.peers import require_peer
+from tests.support.processes import Process, wait_until
+from tidegate_devtools.local import topology
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("qemu-aarch64-static"), pytest.mark.timeout(1800)]
+
+
+def test_the_arm64_edge_forwards_events_to_a_bridge(packages, tmp_path):
+    qemu = require_peer("qemu-aarch64-static")
+    packages.build("edge", architecture="arm64")
+    files = packages.files("edge", "arm64")
+    # The system has only what the packages say that they depend on.
+    depends = {name for file in files for name in run("dpkg-deb", "--field", file, "Depends").split(", ")}
+    system = foreign_root(DEBIAN, "arm64", sorted(name for name in depends if not name.startswith("tidegate")))
+    root = tmp_path / "root"
+    run("cp", "--archive", system, root)
+    for file in files:
+        run("dpkg-deb", "--extract", file, root)
+    if not (root / "lib").exists():  # a package that is not installed here merges /lib into /usr
+        (root / "lib").symlink_to("usr/lib")
+    shutil.copy(qemu, root / "qemu")
+    python = ["chroot", str(root), "/qemu", "/usr/lib/tidegate/bin/python"]
+    assert run(*python, "-c", "import os; print(os.uname().machine)") == "aarch64"
+
+    payloads = [b"reading %d" % number for number in range(200)]
+    with Gateway(tmp_path) as gateway:
+        arguments = topology.edge("pi", gateway.address("edge"), gateway.address("bridge"), Path("/data"))
+        with Process([*python, "/usr/bin/tidegate", *arguments, "--ready-file=/ready"], tmp_path / "edge.log") as edge:
+            gateway.start("core", "bridge")
+            wait_until(lambda: (root / "ready").exists() or not edge.running(), PATIENCE_S, "the edge is ready")
+            assert edge.running(), edge.output()
+            with Device(gateway.ports["edge"], "pump") as device:
+                device.connect()
+                device.publish_acknowledged(payloads)
+            wait_until(lambda: len(gateway.read("events")) >= len(payloads), PATIENCE_S, "the events arrive")
+            assert [event.payload for event in gateway.read("events")] == payloads
+            assert edge.terminate(PATIENCE_S) == 0

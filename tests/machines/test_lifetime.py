@@ -1,0 +1,179 @@
+"""The life of one gateway on real machines, by the manual, while a device publishes. Each test continues the last."""
+
+import json
+import re
+import time
+from datetime import datetime
+
+import pytest
+
+from tests.machines.gateway import (
+    install_from_files,
+    install_from_repository,
+    install_sink,
+    secure_gateway,
+    three_machines,
+)
+from tests.machines.lab import PATIENCE_S
+from tests.machines.manual import follow
+from tests.machines.readings import assert_table_is_complete
+from tests.machines.roots import run
+from tests.support.processes import wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory, packages):
+    packages.build("edge", "server")
+    with three_machines(tmp_path_factory.mktemp("machines"), packages) as lab:
+        yield lab
+
+
+@pytest.fixture(scope="module")
+def pump(lab, packages):
+    install_from_files(lab, "server", packages)
+    install_from_repository(lab, "plant-1", packages)
+    with secure_gateway(lab) as pump:
+        install_sink(lab)
+        yield pump
+
+
+def test_readings_reach_the_table_on_machines_without_pip_or_a_compiler(lab, pump):
+    assert_table_is_complete(lab, pump)
+    for machine in lab.machines.values():
+        assert machine.attempt("command -v pip pip3 cc gcc").stdout == ""
+
+
+def test_a_package_brings_its_licences_and_names_the_package_with_the_other_commands(lab, pump):
+    plant = lab["plant-1"]
+    assert "Redistribution and use" in plant.run("cat /usr/share/doc/tidegate-edge-deps-*/copyright")
+    assert "sudo apt install tidegate-server" in plant.attempt("sudo tidegate server install --host plant-1").stdout
+
+
+def test_no_acknowledged_reading_is_lost_when_all_machines_lose_power(lab, pump):
+    lab["server"].path("not-flushed").write_text("This is only in the page cache.")
+    lab["server"].cut_power()
+    pump.wait_for_more()  # only the edge has these
+    lab["plant-1"].cut_power()
+    lab["db"].cut_power()
+    lab.boot(*lab.machines)
+    assert "page cache" not in lab["server"].attempt("cat not-flushed").stdout
+    assert_table_is_complete(lab, pump)
+
+
+READ_ONE = "tidegate tail events --client-properties dashboards.properties --from earliest --count 1"
+
+
+@pytest.mark.long
+def test_a_lost_server_is_restored_on_a_bare_machine_and_names_the_missing_period(lab, pump, packages, tmp_path):
+    server, page = lab["server"], "how-to/backup"
+    server.run("sudo mkdir /mnt/backup")
+    follow(lab, page, "Back up every night")
+    assert_table_is_complete(lab, pump)  # the table is now ahead of the backup
+    server.run("sudo systemctl stop tidegate-sink-postgres")
+    pump.wait_for_more(30)  # these are lost with the server
+    run("cp", "--archive", server.path("/mnt/backup"), *server.path("").glob("dashboards*"), tmp_path)
+    server.destroy()
+    lost = time.time()
+
+    server.boot()
+    install_from_files(lab, "server", packages)
+    run("cp", "--archive", tmp_path / "backup", server.path("/mnt"))
+    printed = follow(lab, page, "Restore a server", on="server")
+    since = re.search(r"acknowledged between (.*) UTC and the loss", printed)[1]
+    pump.excused = (datetime.fromisoformat(f"{since}Z").timestamp(), lost)
+    assert_table_is_complete(lab, pump)
+    run("cp", "--archive", *tmp_path.glob("dashboards*"), server.path(""))
+    assert "edge/joined" in server.run(READ_ONE)
+    assert server.run("systemctl is-active tidegate-backup.timer") == "active"
+
+
+def versions(lab):
+    rows = map(json.loads, lab["server"].run("sudo tidegate version --all --json").splitlines())
+    return {row["part"]: row["version"] for row in rows if row["state"] == "online"}
+
+
+def started(machine, unit):
+    """Identifies the unit's current run."""
+    return machine.run(f"systemctl is-active {unit} && systemctl show --property=InvocationID {unit}")
+
+
+@pytest.mark.long
+def test_an_upgrade_downloads_no_libraries_and_restarts_the_services_that_ran(lab, pump, packages):
+    server, before = lab["server"], versions(lab)["node"]
+    packages.build("edge", "server", version="99.0")
+    printed = follow(lab, "how-to/upgrade", "With apt", on="plant-1")
+    assert "restarting tidegate-edge" in printed
+    assert "-deps-" not in printed
+    mixed = {"node": before, "bridge": before, "edge": "99.0"}
+    wait_until(lambda: versions(lab) == mixed, PATIENCE_S, "the fleet shows as mixed")
+
+    server.run("sudo systemctl stop tidegate-sink-postgres")
+    printed = install_from_files(lab, "server", packages)
+    assert re.findall(r"restarting tidegate-(\S+)", printed) == ["core", "bridge"]
+    assert server.attempt("systemctl is-active tidegate-sink-postgres").stdout == "inactive\n"
+    server.run("sudo systemctl start tidegate-sink-postgres")
+    wait_until(lambda: versions(lab) == dict.fromkeys(mixed, "99.0"), PATIENCE_S, "all run the new version")
+    assert_table_is_complete(lab, pump)
+
+
+@pytest.mark.long
+def test_a_service_keeps_running_if_the_new_version_rejects_its_settings(lab, pump):
+    plant = lab["plant-1"]
+    before = started(plant, "tidegate-edge")
+    plant.run("sudo sed -i '1i no_such_setting = 1' /etc/tidegate/edge.toml")
+    done = plant.attempt("sudo apt install --reinstall tidegate-edge")
+    assert done.returncode
+    assert "no_such_setting" in done.stdout
+    assert started(plant, "tidegate-edge") == before
+    plant.run("sudo sed -i 1d /etc/tidegate/edge.toml && sudo dpkg --configure --pending")
+    assert started(plant, "tidegate-edge") != before
+    assert_table_is_complete(lab, pump)
+
+
+@pytest.mark.long
+def test_the_ca_is_replaced_without_a_visit_to_the_site(lab, pump):
+    server = lab["server"]
+
+    def have_followed():
+        status = json.loads(server.run("sudo tidegate pki rotate --status --json 2>/dev/null"))
+        return not {one["kind"] for one in status["dependents"]} & {"site", "node", "bridge"}
+
+    assert "both trusted" in server.run("sudo tidegate pki rotate")
+    wait_until(have_followed, PATIENCE_S, "the site and the services follow the rotation")
+    assert_table_is_complete(lab, pump)
+    assert "The old CA is retired" in server.run("sudo tidegate pki rotate --retire --yes")
+    assert_table_is_complete(lab, pump)
+    assert "certificate" in server.attempt(READ_ONE).stdout
+    server.run("sudo cat /etc/tidegate/pki/handout/dashboards-ca.crt >dashboards-ca.crt")
+    assert "edge/joined" in server.run(READ_ONE)
+    for name in ("server", "plant-1"):
+        lab[name].cut_power()
+    lab.boot("server", "plant-1")
+    assert_table_is_complete(lab, pump)
+
+
+@pytest.mark.long
+def test_removing_the_packages_keeps_the_backlog_and_installing_them_again_resumes(lab, pump, packages):
+    lab["server"].run("sudo apt remove tidegate-server")
+    pump.wait_for_more()  # only the edge has these
+    lab["plant-1"].run("sudo apt remove tidegate-edge")
+    for name in ("server", "plant-1"):
+        assert lab[name].run("systemctl list-units --no-legend 'tidegate-*'") == ""
+        assert not lab[name].path("/usr/lib/tidegate").exists()
+    lab["plant-1"].run("sudo apt install tidegate-edge")
+    install_from_files(lab, "server", packages)
+    assert lab["plant-1"].run("systemctl is-enabled tidegate-edge") == "enabled"
+    assert lab["server"].run("systemctl is-active tidegate-backup.timer") == "active"
+    assert_table_is_complete(lab, pump)
+
+
+@pytest.mark.long
+def test_a_purge_leaves_only_the_settings_and_the_data(lab, pump):
+    for name, component in (("plant-1", "edge"), ("server", "core")):
+        machine = lab[name]
+        follow(lab, "how-to/removal", "Remove the package", on=name)
+        assert machine.run("sudo find /usr /etc/systemd -name '*tidegate*'") == ""
+        assert machine.path(f"/etc/tidegate/{component}.toml").exists()
+        assert list(machine.path(f"/var/lib/private/tidegate/{component}").iterdir())

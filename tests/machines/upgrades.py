@@ -1,0 +1,68 @@
+"""Rolls versions out on a lab's machines, and watches the installer at a site."""
+
+from __future__ import annotations
+
+import json
+import time
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from itertools import pairwise
+
+from tests.machines.lab import PATIENCE_S, Lab, Machine
+from tests.machines.readings import Pump
+from tests.support.processes import wait_until
+
+TRIAL_S = 90
+
+
+def shorten_trial(machine: Machine) -> None:
+    machine.run(f"sudo sed -i 's/^trial_s.*/trial_s = {TRIAL_S}/' /etc/tidegate/upgrade.toml && sync")
+
+
+def start_upgrade(lab: Lab, words: str) -> Future[dict[str, str]]:
+    """Run `tidegate site upgrade` in the background. The result has each site's status and reason."""
+
+    def run() -> dict[str, str]:
+        printed = lab["server"].attempt(f"sudo tidegate site upgrade {words} --json --wait {PATIENCE_S - 60}").stdout
+        print(printed)  # noqa: T201 # pytest shows it if the test fails
+        lines = [json.loads(line) for line in printed.splitlines() if line.startswith("{")]
+        return {line["site"]: f"{line['status']}: {line['reason']}".removesuffix(": ") for line in lines}
+
+    pool = ThreadPoolExecutor(1)
+    rollout = pool.submit(run)
+    pool.shutdown(wait=False)
+    return rollout
+
+
+def wait_for_phase(machine: Machine, version: str, phase: str) -> None:
+    def has_begun() -> bool:
+        with suppress(OSError):
+            state = json.loads(machine.path("/var/lib/tidegate-upgrade/state.json").read_text())
+            return (state["version"], state["phase"]) == (version, phase)
+        return False
+
+    wait_until(has_begun, PATIENCE_S, f"{machine.name} is in the phase {phase} of {version}")
+
+
+def wait_until_half_unpacked(machine: Machine) -> None:
+    """Wait until dpkg is writing the package's files, and flush those that it has written."""
+    (code,) = machine.path("/usr/lib/tidegate/lib").glob("*/site-packages")
+    deadline_s = time.monotonic() + PATIENCE_S
+    while not (code / "tidegate_admin/__init__.py.dpkg-new").exists():
+        assert time.monotonic() < deadline_s, machine.journal()
+        time.sleep(0.005)
+    machine.run("sync --file-system /usr")
+
+
+def assert_is_whole(machine: Machine, version: str) -> None:
+    """Assert that the edge runs, and that the machine has exactly this version and one package of libraries."""
+    assert machine.run("sudo dpkg --audit; sudo dpkg --verify tidegate-edge") == ""
+    assert machine.run("tidegate --version") == f"tidegate {version}"
+    assert len(machine.run("ls -d /usr/lib/tidegate-edge-deps-* /usr/lib/tidegate/lib/*/*/*.dist-info").split()) == 2
+    assert machine.run("systemctl is-active tidegate-edge") == "active"
+
+
+def longest_pause_s(pump: Pump, since_s: float) -> float:
+    """Return the longest time between two acknowledgements. It includes up to 0.3 s of the device's own pauses."""
+    times_s = [acknowledged_s for _, acknowledged_s in list(pump.acknowledged.values()) if acknowledged_s > since_s]
+    return max(later - earlier for earlier, later in pairwise(times_s))

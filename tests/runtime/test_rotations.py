@@ -1,0 +1,73 @@
+"""Tests which steps of a CA rotation a component accepts, and what it trusts after them."""
+
+import base64
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from tidegate_runtime.enrolment.rotation import extended
+from tidegate_runtime.enrolment.signing import Signer, Statement, to_der
+from tidegate_runtime.tls.rotations import trusted_after
+
+
+class Generation:
+    def __init__(self, number):
+        times = {"starts": datetime.now(UTC), "ends": datetime.now(UTC) + timedelta(days=1)}
+        self.main = Signer.new(f"Tidegate authority {number}", **times)
+        self.sites = Signer.new(f"Tidegate sites {number}", **times)
+        self.devices = self.sites.for_devices()
+        self.ders = [to_der(one.certificate) for one in (self.main, self.sites, self.devices)]
+        self.at_edge = self.ders[::2]
+
+
+def step(number, old, new, signer):
+    old, new = ([base64.b64encode(der).decode() for der in ders] for ders in (old, new))
+    return signer.state(Statement(kind="rotate", expires_s=1, step=number, old=old, new=new))
+
+
+A, B, C, OTHER = map(Generation, (1, 2, 3, 9))
+STEPS = [
+    step(1, A.ders, B.ders, A.main),
+    step(2, A.ders, B.ders, B.main),
+    step(3, B.ders, C.ders, B.main),
+    step(4, B.ders, C.ders, C.main),
+]
+
+
+@pytest.mark.parametrize(("count", "trusted"), [(0, [A]), (1, [A, B]), (2, [B]), (3, [B, C]), (4, [C])])
+def test_an_edge_follows_any_number_of_steps_at_once_and_never_gains_the_site_ca(count, trusted):
+    steps = extended([], A.at_edge, STEPS[:count])
+    assert set(trusted_after(A.at_edge, steps)) == {der for one in trusted for der in one.at_edge}
+
+
+def test_an_edge_that_joined_after_a_rotation_follows_the_next():
+    assert trusted_after(B.at_edge, extended([], B.at_edge, STEPS)) == C.at_edge
+
+
+def test_other_cas_are_left_alone():
+    steps = extended([], A.at_edge, STEPS)
+    assert trusted_after(OTHER.ders, steps) == OTHER.ders
+    assert set(trusted_after([A.ders[0], OTHER.ders[0]], steps)) == {C.ders[0], OTHER.ders[0]}
+
+
+@pytest.mark.parametrize(
+    "offered",
+    [
+        step(1, A.ders, OTHER.ders, A.sites),
+        step(1, A.ders[::-1], OTHER.ders, A.devices),
+        step(2, A.ders, OTHER.ders, OTHER.main),
+        step(2, A.ders, A.ders[::-1], A.devices),
+        A.main.state(Statement(kind="list", expires_s=1)),
+        *("", "a.b", "W10.x", None, 7),
+    ],
+    ids=range(10),
+)
+def test_only_the_cas_key_introduces_a_ca(offered):
+    assert extended([], A.at_edge, [offered]) == []
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_the_old_key_has_no_say_once_its_successor_is_known(count):
+    known = extended([], A.at_edge, STEPS[:count])
+    others = [step(number, old.ders, OTHER.ders, A.main) for number in (1, 2, 3) for old in (A, B)]
+    assert extended(known, A.at_edge, [*others, step(2, A.ders, B.ders, A.main), STEPS[0]]) == known

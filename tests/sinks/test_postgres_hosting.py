@@ -1,0 +1,114 @@
+"""The PostgreSQL sink in databases as people run them: behind a pooler, replicated, and with an administrator."""
+
+import asyncio
+import os
+import subprocess
+from contextlib import contextmanager, suppress
+
+import psycopg
+import pytest
+
+from tests.sinks.rig import DEADLINE_S, batch_of, event, tidegate
+from tests.sinks.test_postgres import opened, sequences
+from tests.sinks.test_postgres_values import create_earlier_tables, keep_up, replay
+from tests.support.peers import require_peer
+from tests.support.ports import free_port
+from tests.support.postgres import PASSWORD, Postgres, query, row_count
+from tests.support.processes import Process, wait_until
+from tidegate_sinks.postgres.definitions import PRIVILEGES
+from tidegate_sinks.postgres.schema import Schema
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
+
+RETENTION = {"events_retention_days": 1, "values_retention_days": 1, "hourly_retention_days": 1}
+
+
+@contextmanager
+def pgbouncer(postgres, dsn, directory):
+    """Yield the DSN of a pooler in transaction mode, whose clients all share one session."""
+    port = free_port()
+    (directory / "pool.ini").write_text(
+        f"[databases]\n* = host=127.0.0.1 port={postgres.port} user=tidegate password={PASSWORD}\n"
+        f"[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n"
+        "auth_type = any\npool_mode = transaction\ndefault_pool_size = 1\n"
+    )
+    as_user = ["--user=nobody"] if os.geteuid() == 0 else []
+    pooled = dsn.replace(f":{postgres.port}/", f":{port}/")
+
+    def answers():
+        with suppress(psycopg.OperationalError):
+            return query(pooled, "SELECT 1")
+        return False
+
+    with Process([require_peer("pgbouncer"), *as_user, str(directory / "pool.ini")], directory / "pgbouncer.log"):
+        wait_until(answers, DEADLINE_S, "PgBouncer answers")
+        yield pooled
+
+
+@pytest.mark.peer("pgbouncer")
+async def test_the_sink_works_through_pgbouncer_and_leaves_nothing_in_the_session(postgres, dsn, tmp_path):
+    session = """
+        SELECT name || setting FROM pg_settings WHERE name ~ 'timeout|search_path|isolation'
+        UNION ALL SELECT name FROM pg_prepared_statements
+        UNION ALL SELECT mode FROM pg_locks WHERE locktype = 'advisory'
+        UNION ALL SELECT coalesce(current_setting('tidegate.writes_values', true), '')
+    """
+    with pgbouncer(postgres, dsn, tmp_path) as pooled:
+        before = query(pooled, session)
+        for offset in range(8):
+            async with opened(pooled) as target:
+                await target.write(batch_of([event(offset)]))
+        async with opened(pooled) as target:
+            await replay(target, [event(offset) for offset in range(9)])
+        assert await keep_up(pooled, values_retention_days=1)
+        assert query(pooled, session) == before
+    assert (sequences(dsn), row_count(dsn, "readings_values")) == (list(range(1, 10)), 0)
+    assert query(dsn, "SELECT count FROM readings_hourly") == [(9,)]
+
+
+async def test_a_logical_replica_follows_inserts_updates_and_deletes():
+    with Postgres("--wal_level=logical", "--wal_retrieve_retry_interval=100", "--fsync=off") as server:
+        dsn, replica = server.new_database(), server.new_database()
+        create_earlier_tables(dsn)
+        query(replica, Schema("readings").script(writer=None, readers=(), deletes_events=False))
+        query(dsn, "CREATE PUBLICATION everything FOR ALL TABLES")
+        async with opened(dsn):
+            await keep_up(dsn)
+        query(dsn, "SELECT pg_create_logical_replication_slot('copy', 'pgoutput')")
+        options = "create_slot = false"  # within one server, creating the slot would wait for itself
+        query(replica, f"CREATE SUBSCRIPTION copy CONNECTION '{dsn}' PUBLICATION everything WITH ({options})")
+
+        def is_same():
+            statements = [f"SELECT t::text FROM {Schema('readings').quoted(name)} t ORDER BY 1" for name in PRIVILEGES]
+            return all(query(dsn, one) == query(replica, one) for one in statements)
+
+        copying = "SELECT 1 FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r')"
+        wait_until(lambda: not query(replica, copying), DEADLINE_S, "the replica has copied the tables")
+        async with opened(dsn) as target:
+            query(dsn, "ALTER TABLE readings ADD CONSTRAINT known CHECK (device <> 'stranger')")
+            await target.write(batch_of([event(0), event(1, device="stranger"), event(2)]))
+            query(dsn, "ALTER TABLE readings DROP CONSTRAINT known")
+            await target.retry_rejected()
+        wait_until(is_same, DEADLINE_S, "the replica has the rows")
+        assert query(replica, "SELECT count FROM readings_hourly ORDER BY 1") == [(1,), (2,)]
+        await keep_up(dsn, **RETENTION)
+        wait_until(is_same, DEADLINE_S, "the replica has deleted the rows")
+        assert row_count(replica) == row_count(replica, "readings_values") == 0
+
+
+async def test_the_printed_sql_gives_a_writer_and_a_reader_what_they_need(postgres, dsn):
+    query(dsn, f"CREATE SCHEMA \"Plant\"; CREATE USER w PASSWORD '{PASSWORD}'; CREATE USER r PASSWORD '{PASSWORD}'")
+    options = ("--table", "Plant.$body$", "--writer", "w", "--reader", "r", "--events-retention")
+    script = tidegate("sink", "postgres", "schema", *options).stdout
+    for _ in range(2):
+        psql = [postgres.programs / "psql", "-v", "ON_ERROR_STOP=1", dsn]
+        await asyncio.to_thread(subprocess.run, psql, input=script, text=True, check=True)
+    writer, reader = dsn.replace("tidegate:", "w:"), dsn.replace("tidegate:", "r:")
+    async with opened(writer, "Plant.$body$") as target:
+        await target.write(batch_of([event(0)]))
+        await replay(target, [event(0), event(1)])
+    assert query(reader, 'SELECT count FROM "Plant"."$body$_hourly"') == [(2,)]
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        query(reader, 'DELETE FROM "Plant"."$body$"')
+    await keep_up(writer, table="Plant.$body$", **RETENTION)
+    assert row_count(reader, '"Plant"."$body$"') == row_count(reader, '"Plant"."$body$_series"') == 0

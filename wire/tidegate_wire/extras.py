@@ -1,0 +1,48 @@
+"""Words the command that adds an extra to this installation, whether pip, uv, apt or a container build made it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Final
+
+_ONLY_WITH_PIP: Final = {"amqtt", "frames"}
+"""The extras that are not part of `all`, and so are in no Debian package."""
+_IMAGES: Final = {
+    **dict.fromkeys(("admin", "admin,pki", "bridge", "core"), "server"),
+    **dict.fromkeys(("sdk", "sparkplug", "sink-mqtt", "sink-parquet", "sink-postgres"), "sink"),
+    "edge": "edge",
+}
+
+
+def install_command(extra: str | None) -> str:
+    """Return the shell command that installs an extra's packages. With None, it installs only the base ones."""
+    from importlib import metadata  # noqa: PLC0415 # it loads slowly, and only an error needs it
+
+    wanted = f"[{extra}]" if extra else ""
+    installer = (metadata.distribution("tidegate").read_text("INSTALLER") or "").strip()
+    is_packaged = installer.startswith("tidegate-")
+    if installer == "container" and extra in _IMAGES:
+        return f"docker build --target {_IMAGES[extra]} .  # in a checkout; that image has it"
+    if installer == "container" or (is_packaged and extra in _ONLY_WITH_PIP):
+        return f"python3 -m venv .venv && .venv/bin/pip install '.{wanted}'  # in a checkout; then use that .venv"
+    if is_packaged:
+        if any(Path("/etc/apt/sources.list.d").glob("tidegate.*")):
+            return "sudo apt install tidegate-server"
+        return "sudo apt install ./tidegate-server*.deb"
+    return _pip_command(f"'tidegate{wanted}'", installer)
+
+
+def _pip_command(requirement: str, installer: str) -> str:
+    """Tidegate is in no package index, so the command must run in this environment, and must not upgrade."""
+    python = shlex.quote(sys.executable)
+    needs_root = Path(sys.prefix).stat().st_uid == 0 and (os.geteuid() != 0 or "SUDO_USER" in os.environ)
+    sudo = "sudo " * needs_root
+    if find_spec("pip"):
+        return f"{sudo}{python} -m pip install {requirement}"
+    if installer == "uv":
+        return f"{sudo}uv pip install {requirement} --python {python}"
+    return f"{sudo}{python} -m ensurepip && {sudo}{python} -m pip install {requirement}"
