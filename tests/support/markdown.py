@@ -29,6 +29,21 @@ def how_to(*names: str) -> str:
     return "\n".join((one if one.exists() else root / "tests/e2e/pages" / one.name).read_text("utf-8") for one in files)
 
 
+def manual(page: str, *headings: str) -> str:
+    """A page of the manual, such as "sites/devices", or only these sections of it, each with its subsections."""
+    text = (Path(__file__).parents[2] / "docs" / f"{page}.md").read_text("utf-8")
+    return "".join(section_of(text, heading) for heading in headings) or text
+
+
+def section_of(text: str, heading: str) -> str:
+    """From a heading up to the next one of the same or a higher level."""
+    outside_blocks = _FENCED.sub(lambda block: " " * len(block[0]), text)
+    found = list(re.finditer(rf"^(#+) {re.escape(heading)}$", outside_blocks, re.MULTILINE))
+    assert len(found) == 1, f"the page has the heading {heading!r} {len(found)} times"
+    after = re.compile(rf"^#{{1,{len(found[0][1])}}} ", re.MULTILINE).search(outside_blocks, found[0].end())
+    return text[found[0].start() : after.start() if after else None]
+
+
 def blocks_of(text: str) -> list[Block]:
     """All fenced blocks, in order."""
     return [Block(language, body) for language, body in _FENCED.findall(text)]
