@@ -4,7 +4,6 @@ import re
 import subprocess
 import sys
 from contextlib import contextmanager, suppress
-from pathlib import Path
 from urllib.error import URLError
 from urllib.request import ProxyHandler, build_opener
 
@@ -14,6 +13,7 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from tests.sdk.streams import Core
+from tests.support.markdown import manual
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart, wait_until
 from tidegate import Event, StreamPartition
@@ -128,9 +128,9 @@ def minio(directory, port, console_port):
         )
 
 
-def page(name, addresses):
-    """The text of a how-to page, with the test's addresses in place of the printed ones."""
-    text = (Path(__file__).parents[2] / "docs/how-to" / f"{name}.md").read_text(encoding="utf-8")
+def page(name, addresses, *headings):
+    """A page of the manual, or these sections of it, with the test's addresses in place of the printed ones."""
+    text = manual(name, *headings)
     return re.sub("|".join(map(re.escape, addresses)), lambda match: addresses[match[0]], text)
 
 
