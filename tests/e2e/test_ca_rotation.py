@@ -26,6 +26,7 @@ from tidegate_admin.ca.authority import make_authority
 from tidegate_admin.machine.server.rotation import Rotation
 from tidegate_runtime.enrolment.signing import new_key, pem
 from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
+from tidegate_runtime.tls.rotations import read_steps, steps_file
 from tidegate_wire.errors import UnreachableError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -151,6 +152,8 @@ def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypat
     old_login += ("--tls-authorities", story.pki / "authority.crt", "--core", f"localhost:{server.ports['core']}")
     assert "does not trust the CA" in server.run("stream", "list", *old_login).stderr
 
+    learned = steps_file(site_certificate(online))  # only this site can show the restored bridge what it has lost
+    wait_until(lambda: read_steps(learned)[-1].retires, PATIENCE_S, "the site has learned of the retirement")
     systemctl(server, "stop", "bridge", "core")
     for path, backup in during:
         shutil.rmtree(path)
@@ -165,8 +168,10 @@ def test_two_rotations_lose_no_event_and_a_restore_fails_closed(story, monkeypat
     for site in (online, offline):
         story.send(site)
     story.wait_for_each_reading_once()
+    systemctl(revoked, "restart", "edge")  # so that it asks now, however long its retry delay has grown
+    refusal = "gone is refused: its certificate is revoked"
+    wait_until(lambda: refusal in log_of(server, "bridge"), PATIENCE_S, "the revoked site gets no new certificate")
     assert [issuer_of(site_certificate(one)) for one in (online, offline, revoked)] == ["sites 3", "sites 3", "sites"]
-    assert "gone is refused: its certificate is revoked" in log_of(server, "bridge")
     story.send(story.site("new"))
     story.wait_for_each_reading_once()
 

@@ -1,13 +1,16 @@
 """Tests which steps of a CA rotation a component accepts, and what it trusts after them."""
 
+import asyncio
 import base64
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from tests.support.certificates import Authority
+from tidegate_runtime.enrolment.renewal import check_soon, keep_renewed
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Signer, Statement, to_der
-from tidegate_runtime.tls.rotations import trusted_after
+from tidegate_runtime.tls.rotations import steps_file, trusted_after
 
 
 class Generation:
@@ -71,3 +74,19 @@ def test_the_old_key_has_no_say_once_its_successor_is_known(count):
     known = extended([], A.at_edge, STEPS[:count])
     others = [step(number, old.ders, OTHER.ders, A.main) for number in (1, 2, 3) for old in (A, B)]
     assert extended(known, A.at_edge, [*others, step(2, A.ders, B.ders, A.main), STEPS[0]]) == known
+
+
+@pytest.mark.parametrize("announced", [0, 2], ids=["restored", "retired"])
+async def test_a_step_that_a_bridge_announces_during_a_check_brings_the_next_check_forward(tmp_path, announced):
+    identity, questions = Authority(tmp_path / "ca").identity("plant"), asyncio.Queue()
+    steps_file(identity.certificate).write_text(STEPS[0])
+
+    async def ask(question):
+        questions.put_nowait(question["ask"])
+        check_soon(announced)
+        return {"step": 1, "again_s": 86_400}
+
+    async with asyncio.timeout(60), asyncio.TaskGroup() as tasks:
+        keeper = tasks.create_task(keep_renewed(identity, ask))
+        assert [await questions.get(), await questions.get()] == ["check", "check"]
+        keeper.cancel()

@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, TypeAlias
+from weakref import WeakKeyDictionary
 
 import structlog
 
@@ -47,14 +48,17 @@ Ask: TypeAlias = Callable[[Mapping[str, Any]], Awaitable[Mapping[str, Any]]]
 
 _log = structlog.get_logger()
 
-_sleepers: Final[dict[asyncio.Event, int]] = {}
-"""The `keep_renewed` that wait for their next regular check, each with its rotation step."""
+_wakers: Final[WeakKeyDictionary[asyncio.Event, int]] = WeakKeyDictionary()
+"""The event that wakes each `keep_renewed`, with the rotation step at which its last check began."""
 
 
 def check_soon(step: int | None = None) -> None:
-    """Bring the next check forward, because a bridge has this rotation step, or because a peer's CA is unknown."""
-    for woken, own in _sleepers.items():
-        if step is None or step > own:
+    """Bring the next check forward, because a bridge has this rotation step, or because a peer's CA is unknown.
+
+    A bridge with an earlier step may have been restored from a backup, which the check shows it.
+    """
+    for woken, own in _wakers.items():
+        if step != own:
             woken.set()
 
 
@@ -111,9 +115,9 @@ async def keep_renewed(
     seen, retry_s, said = 0 if wait else None, 0.5, ""
     pause_s_max, soonest_s = SERVER_INTERVAL_S if is_server else float("inf"), 0.5
     while True:
-        began_s = loop.time()
+        began_s, woken = loop.time(), asyncio.Event()
         try:
-            step = last_number(identity.steps())
+            step = _wakers[woken] = last_number(identity.steps())  # news may overtake the answer to this check
             question: dict[str, Any] = {"ask": "check", "seen": seen, "wait": wait, "step": step}
             if version_file is not None:
                 question["version"] = _read_version(version_file)
@@ -128,7 +132,7 @@ async def keep_renewed(
             if "certificate" in answer and successors_in(identity.certificate):
                 continue  # after years offline, many renewals are due
             pause_s = min(max(answer.get("again_s", REFUSED_RETRY_S), 1.0), pause_s_max)
-            if await _is_woken(step, pause_s * random.uniform(0.5, 1.0)):
+            if await _is_woken(woken, pause_s * random.uniform(0.5, 1.0)):
                 await asyncio.sleep(soonest_s)
                 soonest_s = min(2 * soonest_s, REFUSED_RETRY_S)  # whatever wakes it may go on doing so
         except (TidegateError, OSError) as error:
@@ -143,14 +147,10 @@ async def keep_renewed(
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
 
 
-async def _is_woken(step: int, timeout_s: float) -> bool:
-    woken = asyncio.Event()
-    _sleepers[woken] = step
-    try:
-        with suppress(TimeoutError):
-            await asyncio.wait_for(woken.wait(), timeout_s)
-    finally:
-        del _sleepers[woken]
+async def _is_woken(woken: asyncio.Event, timeout_s: float) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await woken.wait()
     return woken.is_set()
 
 
