@@ -1,4 +1,4 @@
-"""Upgrades a released gateway as docs/how-to/upgrade.md describes, while a device publishes."""
+"""Upgrades a released gateway as docs/operate/upgrade.md describes, while a device publishes."""
 
 import asyncio
 import itertools

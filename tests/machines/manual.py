@@ -15,7 +15,7 @@ _TOKEN: Final = re.compile(r"\beyJ[\w=-]+\.\.\.")
 
 
 def commands_of(page: str, heading: str, commit: str = "") -> list[Step]:
-    """The commands below a heading of a page, such as "how-to/install", up to the next heading."""
+    """The commands below a heading of a page, such as "install/software", up to the next heading."""
     file = f"docs/{page}.md"
     text = run("git", "-C", CHECKOUT, "show", f"{commit}:{file}") if commit else (CHECKOUT / file).read_text("utf-8")
     sections = re.split(r"^(?=#{2,3} )", text, flags=re.MULTILINE)

@@ -45,11 +45,11 @@ def test_no_reading_is_lost_and_nothing_needs_the_old_installation(packages, tmp
     with three_machines(tmp_path, packages) as lab:
         install_with_pip(lab["server"], "server")
         install_with_pip(lab["plant-1"], "edge")
-        with secure_gateway(lab, commit=RELEASE) as pump:
+        with secure_gateway(lab, "how-to/secured-gateway", commit=RELEASE) as pump:
             for name, install in (("server", install_from_files), ("plant-1", install_from_repository)):
                 pump.wait_for_more()
                 install(lab, name, packages)
-                follow(lab, "how-to/upgrade", "From pip to the package", on=name)
+                follow(lab, "operate/upgrade", "Change from pip to the package", on=name)
                 assert "/opt/tidegate" not in lab[name].run("grep -a '' /proc/[0-9]*/cmdline || true")
             install_sink(lab)
             assert_table_is_complete(lab, pump)

@@ -67,7 +67,7 @@ READ_ONE = "tidegate tail events --client-properties dashboards.properties --fro
 
 @pytest.mark.long
 def test_a_lost_server_is_restored_on_a_bare_machine_and_names_the_missing_period(lab, pump, packages, tmp_path):
-    server, page = lab["server"], "how-to/backup"
+    server, page = lab["server"], "operate/backup"
     server.run("sudo mkdir /mnt/backup")
     follow(lab, page, "Back up every night")
     assert_table_is_complete(lab, pump)  # the table is now ahead of the backup
@@ -103,7 +103,7 @@ def started(machine, unit):
 def test_an_upgrade_downloads_no_libraries_and_restarts_the_services_that_ran(lab, pump, packages):
     server, before = lab["server"], versions(lab)["node"]
     packages.build("edge", "server", version="99.0")
-    printed = follow(lab, "how-to/upgrade", "With apt", on="plant-1")
+    printed = follow(lab, "operate/upgrade", "2. Upgrade the servers", on="plant-1", replacing={"-server": "-edge"})
     assert "restarting tidegate-edge" in printed
     assert "-deps-" not in printed
     mixed = {"node": before, "bridge": before, "edge": "99.0"}
@@ -173,7 +173,7 @@ def test_removing_the_packages_keeps_the_backlog_and_installing_them_again_resum
 def test_a_purge_leaves_only_the_settings_and_the_data(lab, pump):
     for name, component in (("plant-1", "edge"), ("server", "core")):
         machine = lab[name]
-        follow(lab, "how-to/removal", "Remove the package", on=name)
+        follow(lab, "install/software", "Uninstall", on=name)
         assert machine.run("sudo find /usr /etc/systemd -name '*tidegate*'") == ""
         assert machine.path(f"/etc/tidegate/{component}.toml").exists()
         assert list(machine.path(f"/var/lib/private/tidegate/{component}").iterdir())
