@@ -21,7 +21,7 @@ from tidegate_cli.commands.terminal import progress_shown
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench", description="Measure the real processes.")
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"{', '.join(BENCHMARKS)}; all of them by default")
-    parser.add_argument("--runs", type=int, choices=(1, 3, 5, 7), default=1, help="give the medians of so many")
+    parser.add_argument("--runs", type=int, choices=(1, 3, 5, 7), help="give the medians of so many runs")
     parser.add_argument(
         "--beside", metavar="COMMIT", help=f"in turns with that commit's parts; by default {', '.join(COMPARED)}"
     )
@@ -44,12 +44,13 @@ def main() -> None:
             machine = facts.gather(tree)
             if number == 0:
                 print(facts.sentence(machine))
+            run_count = arguments.runs or getattr(BENCHMARKS[name], "RUNS", 1)
             try:
-                rows = _measure(name, arguments.runs, arguments.beside, source)
+                rows = _measure(name, run_count, arguments.beside, source)
             except Skipped as reason:
                 print(f"\n{name}  skipped: {reason}", flush=True)
                 continue
-            result = {"benchmark": name, "machine": machine, "runs": arguments.runs}
+            result = {"benchmark": name, "machine": machine, "runs": run_count}
             result["measurements"] = [row.as_dict() for row in rows]
             (RESULTS / f"{name}.json").write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
 

@@ -13,8 +13,9 @@ from tests.support.apache_kafka import ApacheKafka
 from bench.cluster import PARTITIONS, latency, throughput
 from bench.kafka import disk_alone
 from bench.parts import bench_gateway
-from bench.report import Measurement, Skipped
+from bench.report import Measurement, Skipped, ratios
 
+RUNS = 5
 LOADS = ((100, 500_000), (1_024, 100_000))
 """Each load's message size in bytes, and its number of messages."""
 WARM_UP = (200, 500_000)
@@ -53,14 +54,21 @@ def run(directory: Path) -> list[Measurement]:
     rows = [Measurement(subject="the disk's ceiling", value=alone, unit="MB/s", note="only writing and syncing")]
     with bench_gateway(directory) as gateway:
         gateway.start("core")
-        rows += measure("Tidegate", gateway.core)
+        ours = measure("Tidegate", gateway.core)
+    rows += ours
     # By default Kafka acknowledges from memory. With the other setting it syncs first, as the core always does.
     for name, settings in (("Kafka", {}), ("Kafka, synced", {"log_flush_interval_messages": "1"})):
         home = directory / ("kafka-synced" if settings else "kafka")
         home.mkdir()
         with ApacheKafka(home, java_options=SERVER_OPTIONS, **settings) as kafka:
-            rows += measure(name, str(kafka.address))
+            rows += with_ratios(ours, measure(name, str(kafka.address)), name)
     return rows
+
+
+def with_ratios(ours: list[Measurement], theirs: list[Measurement], peer: str) -> list[Measurement]:
+    """The peer's rows, followed by the ratios of message rates and latencies."""
+    compared = ([row for row in rows if row.unit in ("messages/s", "ms")] for rows in (ours, theirs))
+    return theirs + ratios(*compared, peer)
 
 
 def measure(name: str, core: str, replicas: int = 1) -> list[Measurement]:

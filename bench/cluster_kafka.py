@@ -7,9 +7,10 @@ from pathlib import Path
 from tests.support.apache_kafka import ApacheKafkaCluster
 from tests.support.cluster import Cluster
 
-from bench.apache_kafka import SERVER_OPTIONS, measure, require_java
+from bench.apache_kafka import SERVER_OPTIONS, measure, require_java, with_ratios
 from bench.report import Measurement
 
+RUNS = 5
 NODES = 3
 KAFKA_SETTINGS = {
     "min.insync.replicas": "2",
@@ -24,4 +25,4 @@ def run(directory: Path) -> list[Measurement]:
         cluster.start()
         rows = measure("Tidegate", cluster.bootstrap, NODES)
     with ApacheKafkaCluster(directory, NODES, java_options=SERVER_OPTIONS, settings=KAFKA_SETTINGS) as kafka:
-        return rows + measure("Kafka", kafka.bootstrap, NODES)
+        return rows + with_ratios(rows, measure("Kafka", kafka.bootstrap, NODES), "Kafka")

@@ -9,9 +9,8 @@ import shutil
 import socket
 import sqlite3
 import ssl
-import statistics
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 
@@ -21,7 +20,7 @@ from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, accepts_connections, mosquitto_broker, wait_until
 
 from bench.generator import Load, generate
-from bench.report import Measurement
+from bench.report import Measurement, ratio
 from bench.site_load import SiteLoad, pubacks_per_second
 from tidegate_edge.event_log.committer import CHECKPOINT_BYTES
 from tidegate_edge.event_log.schema import PAGE_BYTES, configure
@@ -32,9 +31,9 @@ from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Subscribe, Subs
 CLIENTS = (1, 10)
 WINDOW = 100
 PAYLOAD_BYTES = 100
-TURNS = 7
+RUNS = 5
 TURN_S = 1.0
-WARM_UP_S = 0.2
+WARM_UP_S = 0.4
 
 NATS = Path(__file__).parents[1] / "build" / "nats" / "nats-server"
 """`make bench` builds it."""
@@ -49,7 +48,6 @@ SITE_LOADS = (
     SiteLoad(devices=200, has_subscriber=True),
     SiteLoad(devices=200, is_retained=True),  # last, or the subscriber would get these messages too
 )
-SITE_TURNS = 3
 
 STORED_BYTES = 115
 """The size of one such event in the log, including the data that detects its retransmission."""
@@ -93,21 +91,22 @@ def site_rows(directory: Path) -> list[Measurement]:
             print(f"NATS is left out, because {NATS} is missing. `make bench` builds it if Go is installed.")
         for load in SITE_LOADS:
             ports = [edge_tls, mosquitto_tls] if load.has_tls else [Address.parse(edge).port, mosquitto]
-            peers = [("mosquitto", "in memory")]
+            servers = [("tidegate edge", "on disk before each PUBACK"), ("mosquitto", "in memory")]
             if nats is not None and load in SYNCED_PEER_LOADS:
                 ports.append(Address.parse(nats).port)
-                peers.append(("NATS", "JetStream file, synced before each PUBACK"))
-            turns = [
-                [pubacks_per_second(load, port, tls, seconds=TURN_S, warm_up_s=WARM_UP_S) for port in ports]
-                for _ in range(SITE_TURNS)
-            ]
-            rates = [statistics.median(column) for column in zip(*turns, strict=True)]
-            ratios = [f"{rates[0] / rate:.2f} of {name}" for (name, _), rate in zip(peers, rates[1:], strict=True)]
-            servers = [("tidegate edge", f"on disk before each PUBACK; {', '.join(ratios)}"), *peers]
-            rows += [
-                Measurement(subject=f"{name}, {load}", value=rate, unit="PUBACK/s", note=note)
-                for (name, note), rate in zip(servers, rates, strict=True)
-            ]
+                servers.append(("NATS", "JetStream file, synced before each PUBACK"))
+            rates = [pubacks_per_second(load, port, tls, seconds=TURN_S, warm_up_s=WARM_UP_S) for port in ports]
+            rows += _compared(str(load), servers, rates)
+    return rows
+
+
+def _compared(load: str, servers: Iterable[tuple[str, str]], rates: Sequence[float]) -> list[Measurement]:
+    """`servers` are names and notes, with the edge first. Each peer's row is followed by the edge's ratio to it."""
+    rows = []
+    for number, ((name, note), rate) in enumerate(zip(servers, rates, strict=True)):
+        rows.append(Measurement(subject=f"{name}, {load}", value=rate, unit="PUBACK/s", note=note))
+        if number:
+            rows.append(ratio(f"edge / {name}, {load}", rates[0], rate))
     return rows
 
 
@@ -126,12 +125,9 @@ def _in_turns(directory: Path, clients: int, *, is_varied: bool) -> list[Measure
             servers[f"NATS, sync_interval {interval}", f"JetStream file, synced {note}"] = _nats(directory, interval)
     with ExitStack() as stack:
         addresses = [stack.enter_context(server) for server in servers.values()]
-        turns = [[_measure(address, clients, is_varied=is_varied) for address in addresses] for _ in range(TURNS)]
+        rates = [_measure(address, clients, is_varied=is_varied) for address in addresses]
     load = f"{clients} {'client' if clients == 1 else 'clients'}{', varied' if is_varied else ''}"
-    return [
-        Measurement(subject=f"{name}, {load}", value=statistics.median(rates), unit="PUBACK/s", note=note)
-        for (name, note), *rates in zip(servers, *turns, strict=True)
-    ]
+    return _compared(load, servers, rates)
 
 
 def _sqlite_alone(directory: Path) -> Measurement:

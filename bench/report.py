@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 
@@ -21,6 +21,8 @@ class Measurement:
     unit: str
     note: str = ""
     """What a reader must know to interpret the value."""
+    runs: tuple[float, ...] = ()
+    """If the value is a median, the values of all runs in ascending order."""
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -28,7 +30,23 @@ class Measurement:
 
 def medians(runs: Sequence[Sequence[Measurement]]) -> list[Measurement]:
     """For each row of a benchmark the middle one of its runs, with the note that goes with that value."""
-    return [sorted(rows, key=lambda row: row.value)[len(rows) // 2] for rows in zip(*runs, strict=True)]
+    return list(runs[0]) if len(runs) == 1 else [median(rows) for rows in zip(*runs, strict=True)]
+
+
+def median(rows: Iterable[Measurement]) -> Measurement:
+    """The middle one of several measurements of one subject."""
+    ordered = sorted(rows, key=lambda row: row.value)
+    return replace(ordered[len(ordered) // 2], runs=tuple(row.value for row in ordered))
+
+
+def ratio(subject: str, ours: float, theirs: float, note: str = "") -> Measurement:
+    """Divide two values of the same run, in which the machine had the same speed for both."""
+    return Measurement(subject=subject, value=ours / theirs, unit="ratio", note=note)
+
+
+def ratios(ours: Iterable[Measurement], theirs: Iterable[Measurement], peer: str) -> list[Measurement]:
+    """Compare each of our rows with the peer's row in the same position."""
+    return [ratio(f"{one.subject} / {peer}", one.value, other.value) for one, other in zip(ours, theirs, strict=True)]
 
 
 def number_text(value: float) -> str:
@@ -42,6 +60,8 @@ def print_table(name: str, measurements: list[Measurement], seconds: float) -> N
     width = max(len(row.subject) for row in measurements)
     for row in measurements:
         note = f"   {row.note}" if row.note else ""
+        if row.runs:
+            note = f" ({number_text(row.runs[0])} to {number_text(row.runs[-1])} in {len(row.runs)} runs){note}"
         print(f"  {row.subject:<{width}}  {number_text(row.value):>12} {row.unit}{note}", flush=True)
 
 

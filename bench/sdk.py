@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import statistics
 import time
-from operator import truediv
+from collections.abc import Callable
 from pathlib import Path
 
 import confluent_kafka
 
 from bench.parts import bench_gateway
-from bench.report import Measurement
+from bench.report import Measurement, medians, ratio
 from tidegate import BlockingConsumer, Consumer
 
 EVENTS = 60_000
@@ -20,8 +19,7 @@ ROUNDS = 7
 STREAM = "sdk"
 
 LIMIT = """The SDK builds an `Event` for each record, and reads each attribute through a property. Rates are events per
-second of the reading process's CPU time, librdkafka's threads included. A ratio is the median of the rounds' ratios.
-The aim is 0.7 in batches."""
+second of the reading process's CPU time, librdkafka's threads included. The aim is 0.7 in batches."""
 
 
 def run(directory: Path) -> list[Measurement]:
@@ -31,24 +29,21 @@ def run(directory: Path) -> list[Measurement]:
         "Consumer.batches": lambda core: asyncio.run(_batches(core)),
         "BlockingConsumer": _blocking,
     }
-    rates: dict[str, list[float]] = {name: [] for name in loops}
+    rounds = []
     with bench_gateway(directory) as gateway:
         gateway.start("core")
         _fill(gateway.core)
         for _ in range(ROUNDS):
-            for name, loop in loops.items():
-                gc.collect()  # otherwise one loop pays for a full collection that the others have caused
-                began_s = time.process_time()
-                assert loop(gateway.core) == EVENTS * (EVENTS + 1) // 2
-                rates[name].append(EVENTS / (time.process_time() - began_s))
-    plain = rates["plain confluent-kafka"]
-    ratios = {name: statistics.median(map(truediv, values, plain)) for name, values in rates.items()}
-    return [
-        Measurement(
-            subject=name, value=statistics.median(values), unit="events/s", note=f"{ratios[name]:.2f} of the plain loop"
-        )
-        for name, values in rates.items()
-    ]
+            plain, *ours = (_rate(name, loop, gateway.core) for name, loop in loops.items())
+            rounds.append([plain, *ours, *(ratio(f"{one.subject} / plain", one.value, plain.value) for one in ours)])
+    return medians(rounds)
+
+
+def _rate(name: str, loop: Callable[[str], int], core: str) -> Measurement:
+    gc.collect()  # otherwise one loop pays for a full collection that the others have caused
+    began_s = time.process_time()
+    assert loop(core) == EVENTS * (EVENTS + 1) // 2
+    return Measurement(subject=name, value=EVENTS / (time.process_time() - began_s), unit="events/s")
 
 
 def _fill(core: str) -> None:

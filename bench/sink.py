@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import statistics
 import time
 from pathlib import Path
 from typing import NamedTuple
@@ -19,13 +18,13 @@ from tests.sdk.streams import Core
 from tests.sinks.rig import running_core, sink
 from tests.support.postgres import Postgres, postgres_programs, query, row_count
 
-from bench.report import Measurement, Skipped
+from bench.report import Measurement, Skipped, medians, ratio
 
 EVENTS = int(os.environ.get("TIDEGATE_BENCH_SINK_EVENTS", "3000000"))
 FIRST_EVENTS = EVENTS // 10
 SENSORS = 100
 SITES = 4
-ROUNDS = 3
+ROUNDS = 5
 QUERY_ROUNDS = 25
 START_S = 1_700_006_400  # midnight in UTC
 TABLES = ("readings", "readings_values", "readings_series", "readings_hours", "readings_last")
@@ -77,37 +76,40 @@ def run(directory: Path) -> list[Measurement]:
     with Postgres() as postgres, running_core(directory) as core:
         stream = core.new_stream()
         _produce(core, stream, range(FIRST_EVENTS))
-        drains, copies = [], []
+        rates = []
         for _ in range(ROUNDS):
             dsn = postgres.new_database()
-            drains.append(_drain(core, stream, dsn, directory, FIRST_EVENTS))
-            copies.append(_copy(dsn))
+            rates.append(_rate_rows(_drain(core, stream, dsn, directory, FIRST_EVENTS), _copy(dsn)))
         short = _query_times_ms(dsn)
         _produce(core, stream, range(FIRST_EVENTS, EVENTS))
         _drain(core, stream, dsn, directory, EVENTS)
         long = _query_times_ms(dsn)
-    ratio = statistics.median(bare.wall_s / ours.wall_s for ours, bare in zip(drains, copies, strict=True))
-    ours, bare = (_Took(*map(statistics.median, zip(*rounds, strict=True))) for rounds in (drains, copies))
-    note = f"{FIRST_EVENTS:,} events, median of {ROUNDS}"
+    rows = medians(rates)
+    for name in QUERIES:
+        rows += medians([_query_rows(name, *now, then[0]) for now, then in zip(long[name], short[name], strict=True)])
+    return rows
+
+
+def _rate_rows(ours: _Took, bare: _Took) -> list[Measurement]:
+    note = f"{FIRST_EVENTS:,} events"
     rows = [
         Measurement(subject="tidegate sink postgres", value=FIRST_EVENTS / ours.wall_s, unit="events/s", note=note),
         Measurement(subject="bare binary COPY of all its rows", value=FIRST_EVENTS / bare.wall_s, unit="events/s"),
-        Measurement(subject="sink / COPY", value=ratio, unit="ratio", note="the aim is at least 0.5"),
+        ratio("sink / COPY", bare.wall_s, ours.wall_s, "the aim is at least 0.5"),
     ]
     cpu_s = {"the sink": ours.sink_cpu_s, "PostgreSQL for the sink": ours.server_cpu_s}
     for name, seconds in (cpu_s | {"PostgreSQL for the bare COPY": bare.server_cpu_s}).items():
         rows.append(Measurement(subject=f"CPU time of {name}", value=1e6 * seconds / FIRST_EVENTS, unit="us/event"))
-    for name, (ours_ms, narrow_ms) in long.items():
-        size = f"{_PERIOD_S // 3600} hours out of {EVENTS:,} events"
-        beside = f"it takes {narrow_ms:.2f} ms; the aim is at most 3"
-        rows += [
-            Measurement(subject=name, value=ours_ms, unit="ms", note=size),
-            Measurement(subject=f"{name} / narrow table", value=ours_ms / narrow_ms, unit="ratio", note=beside),
-            Measurement(
-                subject=f"{name} / a tenth of the history", value=ours_ms / short[name][0], unit="ratio", note="about 1"
-            ),
-        ]
     return rows
+
+
+def _query_rows(name: str, ours_ms: float, narrow_ms: float, short_ms: float) -> list[Measurement]:
+    return [
+        Measurement(subject=name, value=ours_ms, unit="ms", note=f"{_PERIOD_S // 3600} hours out of {EVENTS:,} events"),
+        Measurement(subject=f"{name} from a narrow table", value=narrow_ms, unit="ms"),
+        ratio(f"{name} / narrow table", ours_ms, narrow_ms, "the aim is at most 3"),
+        ratio(f"{name} / a tenth of the history", ours_ms, short_ms, "the aim is about 1"),
+    ]
 
 
 def _produce(core: Core, stream: str, numbers: range) -> None:
@@ -175,8 +177,8 @@ def _server_cpu_s(connection: psycopg.Connection) -> float:
     return sum(_cpu_s(pid) for (pid,) in connection.execute(others))
 
 
-def _query_times_ms(dsn: str) -> dict[str, tuple[float, float]]:
-    """The shortest time of each query on the sink's views and on the narrow table, including its planning."""
+def _query_times_ms(dsn: str) -> dict[str, list[list[float]]]:
+    """For each query and round, the time on the sink's views and on the narrow table, including its planning."""
     query(dsn, _MAKE_NARROW)
     query(dsn, "VACUUM ANALYZE")
     with psycopg.connect(dsn, autocommit=True, prepare_threshold=None) as connection:
@@ -190,6 +192,5 @@ def _query_times_ms(dsn: str) -> dict[str, tuple[float, float]]:
         for name, statements in QUERIES.items():
             ours, narrow = ([(*row[:-1], round(row[-1], 6)) for row in query(dsn, one)] for one in statements)
             assert ours == narrow != []
-            rounds = [[time_ms(one) for one in statements] for _ in range(QUERY_ROUNDS)]
-            times_ms[name] = min(one[0] for one in rounds), min(one[1] for one in rounds)
+            times_ms[name] = [[time_ms(one) for one in statements] for _ in range(QUERY_ROUNDS)]
     return times_ms

@@ -39,7 +39,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
 """The benchmark modules.
 
 Each has `run(directory)`, which returns measurements. The first paragraph of its docstring says what they measure, and
-its optional `LIMIT` names the bottleneck.
+its optional `LIMIT` names the bottleneck. Its optional `RUNS` is the default for `--runs`.
 """
 
 COMPARED: Final = ("puback", "drain", "wear", "kafka", "cluster", "latency", "startup", "memory")

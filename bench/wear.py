@@ -15,13 +15,14 @@ from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, accepts_connections, wait_until
 
 from bench.parts import bench_gateway, cpu_seconds
-from bench.report import Measurement
+from bench.report import Measurement, ratios
 from tidegate_devtools.local import topology
 
 DEVICES = 20
 EVENTS_PER_S = 40
 WARM_UP_S = 3
-SECONDS = 15
+SECONDS = 10
+RUNS = 5
 
 EDGES = {
     "default settings": (),
@@ -35,7 +36,8 @@ times for it, with cold CPU caches, and no function stands out. Events that shar
 
 
 def run(directory: Path) -> list[Measurement]:
-    rows: list[Measurement] = []
+    mosquitto = _mosquitto(directory)
+    rows = list(mosquitto)
     with bench_gateway(directory) as gateway:
         gateway.start("core")
         arguments = topology.bridge(gateway.bridge, gateway.core, "--metrics-listen", "127.0.0.1:0")
@@ -47,10 +49,11 @@ def run(directory: Path) -> list[Measurement]:
             with TidegatePart(arguments, directory, name=name) as edge:
                 listen = edge.wait_ready()["listen"]
                 batches, cpu_s = _batches(metrics), cpu_seconds(bridge.pid)
-                rows += _measure(directory, f"tidegate edge, {how}", listen, edge.pid)
+                ours = _measure(directory, f"tidegate edge, {how}", listen, edge.pid)
+                rows += [*ours, *ratios(ours, mosquitto, "mosquitto")]
                 batch_ms = 1000 * (cpu_seconds(bridge.pid) - cpu_s) / (_batches(metrics) - batches)
                 rows.append(Measurement(subject=f"its bridge, {how}: CPU", value=batch_ms, unit="ms/batch"))
-    return rows + _mosquitto(directory)
+    return rows
 
 
 def _batches(metrics: str) -> float:

@@ -1,4 +1,4 @@
-"""Measures one bridge and one node with 100, 1,000 and 10,000 edges, each of which sends a batch every 10 s.
+"""Measures one bridge and one node with 1,000 and 10,000 edges, each of which sends a batch every 10 s.
 
 Each run starts all edges within five seconds, measures a steady period, kills the bridge with SIGKILL, and measures
 another period with a monitor open. At the end it checks that every acknowledged event is in the stream once, in order.
@@ -24,7 +24,7 @@ from bench.fleet.loop import Loop
 from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement, Skipped
 
-SIZES = (100, 1_000, 10_000)
+SIZES = (1_000, 10_000)
 SECONDS = 20.0
 """The length of each measured period."""
 START_SPREAD_S = 5.0

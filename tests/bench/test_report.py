@@ -1,15 +1,15 @@
-"""Tests the benchmarks' reports, and that the performance page names every benchmark."""
+"""Tests the benchmarks' reports, and that the page of measurements names every benchmark."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from bench.report import Measurement, medians, side_by_side
+from bench.report import Measurement, medians, print_table, ratio, side_by_side
 from bench.suite import BENCHMARKS
 
 
 def test_the_page_names_every_benchmark() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "reference" / "performance.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[2] / "docs" / "reference" / "measurements.md").read_text(encoding="utf-8")
     assert [name for name in BENCHMARKS if f"`{name}`" not in text] == []
 
 
@@ -19,6 +19,11 @@ def test_each_row_is_the_median_of_its_own_runs() -> None:
         for values in [(9, 20), (1, 30), (5, 10)]
     ]
     assert [(row.subject, row.value) for row in medians(runs)] == [("a", 5), ("b", 20)]
+
+
+def test_a_ratio_is_the_median_of_each_runs_own_ratio_and_shows_its_range(capsys) -> None:
+    print_table("", medians([[ratio("a", *pair)] for pair in [(1, 10), (2, 1), (9, 3)]]), 0)
+    assert "2.00 ratio (0.10 to 3.00 in 3 runs)" in capsys.readouterr().out
 
 
 def test_rows_meet_those_of_another_commit_by_subject_and_unit() -> None:
