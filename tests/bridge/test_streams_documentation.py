@@ -1,4 +1,4 @@
-"""docs/reference/streams.md lists exactly the fields of Tidegate's own streams, in order and with their types."""
+"""docs/development/stream-formats.md lists exactly the fields of Tidegate's own streams, in order and with types."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
+from tests.support.markdown import manual
 from tidegate_bridge.commands import downlink
 from tidegate_bridge.kafka import internal_streams
 from tidegate_bridge.status import batch_traces, edge_reports
@@ -32,7 +33,7 @@ from tidegate_wire.uplink.event import (
 from tidegate_wire.uplink.status_report import WATCHES_STREAM, DeviceStatus, StatusReport, StreamStatus, Watch
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
-TEXT = (Path(__file__).parents[2] / "docs" / "reference" / "streams.md").read_text(encoding="utf-8")
+TEXT = manual("development/stream-formats")
 
 _FIELD = re.compile(r"^\| `(\w+)` \| ([\w ]+) \| .+ \|$", re.MULTILINE)
 _STREAM = re.compile(r"^\| `(tidegate\.\w+)` \| .+? \| .+? \| (.+) \|$", re.MULTILINE)

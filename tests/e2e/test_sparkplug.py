@@ -1,4 +1,4 @@
-"""Runs docs/how-to/sparkplug.md as printed, with only the addresses replaced."""
+"""Runs the Sparkplug B recipe of docs/data/recipes.md as printed, with only the addresses replaced."""
 
 import json
 import os
@@ -27,9 +27,10 @@ def test_metrics_have_names_before_and_after_the_births_are_deleted(tmp_path, mo
     with Gateway(tmp_path) as gateway:
         gateway.start("core", "bridge", "edge")
         core = gateway.address("core")
-        text = page("sparkplug", {"127.0.0.1:11883": gateway.address("edge"), "127.0.0.1:19092": core})
+        addresses = {"127.0.0.1:11883": gateway.address("edge"), "127.0.0.1:19092": core}
+        text = page("data/recipes", addresses, "Read Sparkplug B")
         ContextFile.of_user().save(Context(name="gateway", core=core), use=True)
-        lines = run("sh", "-ec", programs_of(text, "sh")[1])
+        lines = run("sh", "-ec", *programs_of(text, "sh"))
         for printed, line in zip(programs_of(text, "text")[0].splitlines(), lines, strict=False):
             assert printed.removeprefix("...").removesuffix("21.4") in line
         assert len(lines) == 4

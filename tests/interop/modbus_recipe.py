@@ -5,16 +5,15 @@ import socketserver
 import struct
 import threading
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
 from tests.interop.site_programs import telegraf_with
 from tests.support.gateway import Gateway, Wiring
-from tests.support.markdown import programs_of
+from tests.support.markdown import manual, programs_of
 from tests.support.processes import Process, wait_until
 
-PAGE = Path(__file__).parents[2] / "docs/how-to/modbus.md"
+RECIPE = manual("data/recipes", "Read Modbus devices with Telegraf")
 DEADLINE_S = 120
 READ_HOLDING_REGISTERS = 3
 
@@ -46,7 +45,7 @@ def boiler():
 
 def test_changes_of_a_modbus_device_reach_the_core(tmp_path):
     telegraf = telegraf_with("modbus", "inputs.modbus", "outputs.mqtt", "serializers.json")
-    for_telegraf, for_edge = programs_of(PAGE.read_text(), "toml")
+    for_telegraf, for_edge = programs_of(RECIPE, "toml")
     (tmp_path / "edge.toml").write_text(for_edge)
     wiring = Wiring(options={"edge": ["--config", str(tmp_path / "edge.toml")]})
     with boiler() as device, Gateway(tmp_path, wiring) as gateway:
@@ -63,5 +62,5 @@ def test_changes_of_a_modbus_device_reach_the_core(tmp_path):
     assert [event.json()["fields"]["celsius"] for event in events] == pytest.approx([71.3, -4.5])
     assert {(event.device, event.client_id) for event in events} == {("boiler", "telegraf")}
     assert all(event.event_time_ms == event.json()["timestamp"] for event in events)
-    (printed,) = map(json.loads, programs_of(PAGE.read_text(), "json"))
+    (printed,) = map(json.loads, programs_of(RECIPE, "json"))
     assert events[0].json() | {"timestamp": 0} == printed | {"timestamp": 0}

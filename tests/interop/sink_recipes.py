@@ -42,7 +42,8 @@ def test_telegraf_writes_readings_into_influxdb(core, tmp_path):
         f'reporting-disabled = true\nbind-address = "127.0.0.1:{backup_port}"\n[meta]\ndir = "{tmp_path}/meta"\n'
         f'[data]\ndir = "{tmp_path}/points"\nwal-dir = "{tmp_path}/wal"\n[http]\nbind-address = "127.0.0.1:{port}"\n'
     )
-    text = page("telegraf", {"127.0.0.1:9092": core.address, "127.0.0.1:8086": f"127.0.0.1:{port}"})
+    addresses = {"127.0.0.1:9092": core.address, "127.0.0.1:8086": f"127.0.0.1:{port}"}
+    text = page("data/recipes", addresses, "Copy events into InfluxDB with Telegraf")
     (tmp_path / "telegraf.conf").write_text(*programs_of(text, "toml"))
 
     def points():
@@ -71,7 +72,8 @@ def fetch_connect(home):
 
 def test_kafka_connect_writes_readings_and_sets_other_payloads_aside(core, tmp_path, monkeypatch):
     (tmp_path / "libs").symlink_to(installed("kafka-connect-4.1.0", fetch_connect))
-    text = page("kafka-connect", {"127.0.0.1:9092": core.address, "127.0.0.1:8083": f"127.0.0.1:{free_port()}"})
+    addresses = {"127.0.0.1:9092": core.address, "127.0.0.1:8083": f"127.0.0.1:{free_port()}"}
+    text = page("data/recipes", addresses, "Read events with Kafka Connect")
     files = ("worker.properties", "sink.properties")
     for name, content in zip(files, programs_of(text, "properties"), strict=True):
         (tmp_path / name).write_text(content)

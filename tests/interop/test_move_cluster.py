@@ -1,4 +1,4 @@
-"""docs/how-to/move-cluster.md as an operator types it: from the core to Apache Kafka and back, while events flow."""
+"""docs/operate/move.md as an operator types it: from the core to Apache Kafka and back, while events flow."""
 
 import asyncio
 import json
@@ -10,7 +10,7 @@ import paho.mqtt.client as paho
 import pytest
 
 from tests.support.apache_kafka import ApacheKafka
-from tests.support.markdown import how_to
+from tests.support.markdown import manual
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 from tests.support.server import Machine
@@ -22,7 +22,8 @@ from tidegate_runtime.tls.identity import TlsIdentity
 pytestmark = [pytest.mark.slow, pytest.mark.peer("java"), pytest.mark.timeout(600)]
 
 PATIENCE_S = 120
-TO_KAFKA, TO_CORE = how_to("move-cluster").split("\n## Move to the built-in core\n")
+TO_KAFKA = manual("operate/move", "Move to Apache Kafka")
+TO_CORE = manual("operate/move", "Move to the built-in core")
 
 
 @contextmanager

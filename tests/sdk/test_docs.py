@@ -1,4 +1,4 @@
-"""The programs of the SDK's pages run as printed, and the pages leave nothing of the public API out."""
+"""The programs of the SDK's page run as printed, and the page leaves nothing of the public API out."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ import pytest
 import tidegate
 import tidegate.errors
 from tests.sdk.streams import Core
-from tests.support.markdown import programs_of
+from tests.support.markdown import manual, programs_of
 from tests.support.processes import wait_until
 from tidegate import Consumer, ConsumerLimits, Event
 from tidegate_wire.uplink.status_report import StatusReport
 
-DOCS = Path(__file__).parents[2] / "docs"
-TEXT = "\n".join((DOCS / kind / "sdk.md").read_text(encoding="utf-8") for kind in ("how-to", "reference"))
+TEXT = manual("data/python")
 PROGRAMS = programs_of(TEXT)
 
 
@@ -37,8 +36,8 @@ def telemetry(core: Core) -> Core:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", range(len(PROGRAMS)))
 def test_a_program_of_the_documentation_runs(telemetry: Core, tmp_path: Path, number: int) -> None:
-    program = PROGRAMS[number].replace("127.0.0.1:9092", telemetry.address)
-    assert program != PROGRAMS[number]
+    program = PROGRAMS[number]
+    (tmp_path / "reports.properties").write_text(f"bootstrap.servers={telemetry.address}\n")
     output = tmp_path / "output"
     with output.open("w") as file:
         process = subprocess.Popen(

@@ -1,6 +1,7 @@
-"""Runs the sinks' how-to pages as printed, with only the addresses replaced."""
+"""Runs the sinks' pages as printed, without sudo and with the test's addresses."""
 
 import os
+import shlex
 import subprocess
 import sys
 import time
@@ -13,36 +14,57 @@ from tests.support.markdown import programs_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
 from tests.support.postgres import PASSWORD, query
-from tests.support.processes import mosquitto_broker
+from tests.support.processes import mosquitto_broker, wait_until
+from tests.support.server import Machine
 from tidegate_sinks.parquet.files import encode_file
 
 
 @pytest.fixture(scope="module")
-def addresses(core):
+def reading(core):
     produce_reading(core, b'{"celsius": 71.3}', round(time.time() * 1000))
-    return {"127.0.0.1:9092": core.address}
 
 
-def run(command, directory, **variables):
-    environment = os.environ | variables | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+@pytest.fixture
+def server(core, reading, tmp_path):
+    """A machine whose current context is the core."""
+    with Machine(tmp_path) as server:
+        server.must("context", "add", "gateway", "--core", core.address)
+        yield server
+
+
+def run(server, *command):
+    path = f"{Path(sys.executable).parent}:{server.env['PATH']}"
+    environment = os.environ | server.env | {"PATH": path}
     done = subprocess.run(
-        command, cwd=directory, env=environment, capture_output=True, text=True, check=False, timeout=DEADLINE_S
+        command, cwd=server.home, env=environment, capture_output=True, text=True, check=False, timeout=DEADLINE_S
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
 
 
-def assert_prints_what_the_page_shows(text, directory, **variables):
-    printed = run(["bash", "-ec", *programs_of(text, "sh")], directory, **variables)
-    assert " ".join(programs_of(text, "text")[0].split()) in " ".join(printed.split())
+def shell(server, block):
+    return run(server, "bash", "-ec", block.replace("sudo ", ""))
+
+
+def assert_shown(printed, text):
+    (shown,) = programs_of(text, "text")
+    assert " ".join(shown.split()) in " ".join(printed.split())
 
 
 @pytest.mark.peer("postgres")
-def test_the_postgres_page(addresses, postgres, tmp_path):
+def test_the_postgres_page(server, postgres):
     query(postgres.dsn(), "CREATE DATABASE sensors")
-    text = page("postgres", addresses | {"127.0.0.1:5432": f"127.0.0.1:{postgres.port}"})
-    assert_prints_what_the_page_shows(text, tmp_path, PGPASSWORD=PASSWORD)
+    server.etc.mkdir(parents=True, exist_ok=True)
+    (server.etc / "postgres.password").write_text(PASSWORD)
+    text = page("data/postgres", {"@127.0.0.1/": f"@127.0.0.1:{postgres.port}/", "/etc/tidegate": str(server.etc)})
+    install, psql, retention, schema = programs_of(text, "sh")
     dsn, (plot, report, gaps) = postgres.dsn("sensors"), programs_of(text, "sql")
+    shell(server, f"{install.strip()} --set metrics_listen=127.0.0.1:0")
+    wait_until(lambda: query(dsn, plot), DEADLINE_S, "the reading is in the database")
+    assert_shown(shell(server, f"PGPASSWORD={shlex.quote(PASSWORD)} {psql}"), text)
+    shell(server, retention)
+    assert "grafana" in shell(server, schema)
+    server.kill()
     assert [row[1:] for row in query(dsn, plot)] == [("plant-7/boiler", 71.3)]
     assert query(dsn, report) == query(dsn, gaps) == []
     query(dsn, "INSERT INTO readings_complete VALUES ('plant-7', '{events}', now() + interval '1 hour')")
@@ -50,22 +72,24 @@ def test_the_postgres_page(addresses, postgres, tmp_path):
 
 
 @pytest.mark.peer("minio")
-def test_the_parquet_page(addresses, tmp_path):
-    odd = tmp_path / "archive/events/written=2026-01-01/odd.parquet"
+def test_the_parquet_section(server, tmp_path):
+    odd = server.home / "archive/events/written=2026-01-01/odd.parquet"
     odd.parent.mkdir(parents=True)
     odd.write_bytes(encode_file([event(0, b'{"celsius": "unavailable"}')]))
     ports = free_ports(2)
-    text = page("parquet", addresses | {"127.0.0.1:9000": f"127.0.0.1:{ports[0]}"})
-    run(["bash", "-ec", *programs_of(text, "sh")], tmp_path)
-    assert "71.3" in run([sys.executable, "-c", *programs_of(text)], tmp_path)
-    (tmp_path / "s3.secret").write_text("correct-horse\n")
+    text = page("data/sinks", {"127.0.0.1:9000": f"127.0.0.1:{ports[0]}"}, "Archive events as Parquet files")
+    to_folder, to_s3 = programs_of(text, "sh")
+    shell(server, to_folder)
+    assert "71.3" in run(server, sys.executable, "-c", *programs_of(text))
+    (server.home / "s3.secret").write_text("correct-horse\n")
     with minio(tmp_path, *ports) as s3:
         s3.create_dir("sensors")
-        run(["bash", "-ec", *programs_of(text, "bash")], tmp_path)
+        shell(server, to_s3)
     assert list((tmp_path / "minio/sensors/archive/events").rglob("*.parquet"))
 
 
 @pytest.mark.peer("mosquitto")
-def test_the_mqtt_page(addresses, tmp_path):
+def test_the_mqtt_section(server, tmp_path):
     with mosquitto_broker(require_peer("mosquitto"), tmp_path) as port:
-        assert_prints_what_the_page_shows(page("mqtt-sink", addresses | {"1885": str(port)}), tmp_path)
+        text = page("data/sinks", {"1885": str(port)}, "Republish events to your MQTT broker")
+        assert_shown(shell(server, *programs_of(text, "sh")), text)

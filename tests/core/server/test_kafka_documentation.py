@@ -1,4 +1,4 @@
-"""docs/reference/kafka.md names the APIs that are served, and the tools that tests run."""
+"""docs/reference/kafka-clients.md names the APIs that are served, and the tools that tests run."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import re
 from pathlib import Path
 
 from tests.support.apache_kafka import POM, TOOLS
+from tests.support.markdown import manual
 from tidegate_core.protocol.versions import VERSIONS, Api
 
 ROOT = Path(__file__).parents[3]
-PAGE = (ROOT / "docs" / "reference" / "kafka.md").read_text(encoding="utf-8")
+PAGE = manual("reference/kafka-clients")
 TESTS = "".join(
     (ROOT / "tests" / "interop" / name).read_text(encoding="utf-8")
     for name in ("test_apache_kafka_tools.py", "test_kafka_acls.py", "test_consumer_protocol.py")
@@ -27,7 +28,7 @@ def test_every_api_is_listed_with_its_versions() -> None:
 
 
 def test_the_tools_that_are_said_to_be_tested_are() -> None:
-    listed = re.findall(r"^\| `(kafka-[a-z-]+)` \|", PAGE, re.MULTILINE)
+    listed = re.findall(r"`(kafka-[a-z-]+)`", PAGE)
     run = {tool for tool in TOOLS if f'"{tool}"' in TESTS}
     assert set(listed) == run - {"client-compatibility-test"}
 
