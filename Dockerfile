@@ -1,5 +1,5 @@
 # Builds three images with only Python and Tidegate: `edge` (the default), `server` (adds core and bridge) and `sink`.
-# See docs/how-to/containers.md.
+# See docs/install/software.md.
 ARG BASE=docker.io/library/debian:bookworm-slim
 
 FROM ${BASE} AS build-edge

@@ -65,7 +65,7 @@ test-rest: $(VENV)/installed
 test-all: $(VENV)/installed
 	$(PYTEST) $(SELECT)
 
-# Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/reference/mqtt.md).
+# Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/development/mqtt-conformance.md).
 # Also the recipes for Telegraf and Kafka Connect, which need Go, Maven and Debian's influxdb.
 site-programs: $(VENV)/installed
 	$(BIN)/pytest tests/interop/site_programs.py tests/interop/sink_recipes.py tests/interop/modbus_recipe.py
@@ -89,10 +89,10 @@ FIRST ?= 0
 simulate: $(VENV)/installed
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS) --first $(FIRST)
 
-check: lint test test-rest
+check: lint test docs test-rest
 
 # Debian packages in dist/. With SIGNING_KEY, a key in your GnuPG keyring, also a signed apt repository in dist/apt/.
-# ONLY chooses packages, such as ONLY='edge:12:arm64 server:12:amd64'. See docs/how-to/install.md.
+# ONLY chooses packages, such as ONLY='edge:12:arm64 server:12:amd64'. See docs/install/software.md.
 packages: $(VENV)/installed
 	$(BIN)/python packaging/debian/build.py $(if $(SIGNING_KEY),--signing-key '$(SIGNING_KEY)') $(ONLY)
 
@@ -109,9 +109,14 @@ build/nats/nats-server:
 bench: $(VENV)/installed build/nats/nats-server
 	$(BIN)/python -m bench $(if $(BESIDE),--beside $(BESIDE))
 
-# The pages that are made from the code: settings, commands, metrics.
+# Generates the pages on settings, commands and metrics, and builds the manual as a site that needs no server or network.
+# A broken link, or a page that no index lists, fails the build.
 docs: $(VENV)/installed
 	$(BIN)/python -m tidegate.cli.reference docs/reference
+	rm -rf build/docs
+	$(BIN)/sphinx-build --quiet --fail-on-warning docs build/docs
+	cp build/docs/README.html build/docs/index.html
+	@echo "Open build/docs/index.html in a browser."
 
 # The README's picture of the monitor, made anew; takes a minute and a half.
 picture: $(VENV)/installed

@@ -1,4 +1,4 @@
-# Runs the whole pipeline on one machine: edge -> broker -> bridge -> core. See docs/how-to/containers.md.
+# Runs the whole pipeline on one machine: edge -> broker -> bridge -> core. See docs/install/software.md.
 # No service requires a login, so ports are published on 127.0.0.1 only.
 x-part: &part
   read_only: true
@@ -31,7 +31,7 @@ x-kafka-settings: &kafka-settings
   KAFKA_LISTENERS: INTERNAL://:19092,CONTROLLER://:19093,HOST://:9092
   KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: INTERNAL:PLAINTEXT,CONTROLLER:PLAINTEXT,HOST:PLAINTEXT
   KAFKA_LOG_DIRS: /var/lib/kafka/data
-  # Without these settings, events can be lost or duplicated. See docs/how-to/kafka.md.
+  # Without these settings, events can be lost or duplicated. See docs/install/own-kafka.md.
   KAFKA_DEFAULT_REPLICATION_FACTOR: "3"
   KAFKA_MIN_INSYNC_REPLICAS: "2"
   KAFKA_LOG_FLUSH_INTERVAL_MESSAGES: "1"
@@ -73,7 +73,7 @@ services:
     ports: ["127.0.0.1:1883:1883"]
     volumes: ["edge:/var/lib/tidegate"]
 
-  # The sinks start only with their profile: docker compose --profile postgres up. See docs/reference/sinks.md.
+  # The sinks start only with their profile: docker compose --profile postgres up. See docs/data/sinks.md.
   sink-postgres:
     <<: *part
     profiles: [postgres]

@@ -162,12 +162,6 @@ def test_every_file_that_a_page_names_is_there() -> None:
     assert sorted(name for name in named if not (ROOT / name).exists()) == []
 
 
-def test_every_decision_record_is_listed() -> None:
-    directory = ROOT / "docs" / "adr"
-    listed = set(re.findall(r"\((\d{4}-[\w-]+\.md)\)", (directory / "README.md").read_text(encoding="utf-8")))
-    assert listed == {path.name for path in directory.glob("[0-9]*.md")}
-
-
 def test_nothing_unfinished_is_committed() -> None:
     found = subprocess.run(
         ["git", "-C", str(ROOT), "grep", "-nE", r"\b(TODO|FIXME|XXX|NotImplementedError)\b", "--", "*.py"],

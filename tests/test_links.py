@@ -51,9 +51,3 @@ def test_a_link_to_a_file_or_heading_that_is_missing_is_found(tmp_path: Path) ->
         encoding="utf-8",
     )
     assert broken_links(page) == ["#twice-2", "gone.md", "page.md#gone"]
-
-
-def test_every_page_of_docs_is_in_the_readme() -> None:
-    docs = ROOT / "docs"
-    listed = {(ROOT / link).resolve() for link in links_of((ROOT / "README.md").read_text(encoding="utf-8"))}
-    assert {page for page in docs.rglob("*.md") if page.parent.name != "adr"} <= listed

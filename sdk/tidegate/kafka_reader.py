@@ -3,7 +3,7 @@
 Start offsets are resolved only here, with or without a group: the group's committed offset, or else the caller's
 `start`. librdkafka's automatic offset reset is turned off, because it skips expired events silently.
 
-docs/adr/0005 explains the choice of librdkafka.
+ADR 0005 explains the choice of librdkafka.
 """
 
 from __future__ import annotations

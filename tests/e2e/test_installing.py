@@ -1,18 +1,18 @@
-"""Each way to install that README names gives an edge that runs outside the checkout."""
+"""From a checkout and from a git URL, the README's commands install an edge that runs outside the checkout."""
 
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.markdown import programs_of
 from tests.support.ports import free_port
 from tests.support.processes import Process, wait_until
 from tidegate_devtools.local import topology
 
 ROOT = Path(__file__).parents[2]
-WAYS = re.findall(r"^(pip .*?) +# (.*)$", (ROOT / "README.md").read_text(encoding="utf-8"), re.MULTILINE)
+(COMMANDS,) = programs_of((ROOT / "README.md").read_text(encoding="utf-8"), "sh")
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -30,13 +30,9 @@ def site(tmp_path_factory):
     return site
 
 
-def test_the_readme_names_three_ways():
-    assert len(WAYS) == 3
-
-
-@pytest.mark.parametrize("command", [command for command, _ in WAYS], ids=[words for _, words in WAYS])
-def test_an_edge_installed_this_way_starts_elsewhere(site, command, tmp_path):
-    command = command.replace("URL", f"file://localhost{site}/checkout")
+@pytest.mark.parametrize("source", [".", "git+file://$PWD"])
+def test_an_edge_installed_this_way_starts_elsewhere(site, source, tmp_path):
+    command = COMMANDS.replace("SOURCE", source).replace("[all]", "[edge]").removesuffix("tidegate demo\n")
     typed(f". ../venv/bin/activate; export PIP_COMPILE=0; pip uninstall -qy tidegate; {command}", site / "checkout")
     ready = tmp_path / "ready.json"
     arguments = topology.edge("e", "127.0.0.1:0", f"127.0.0.1:{free_port()}", tmp_path / "data")

@@ -1,4 +1,4 @@
-"""Builds the table of docs/reference/reliability.md from the trials' results: python -m tests.faults.report FILE."""
+"""Builds the table of docs/reference/measurements.md from the trials' results: python -m tests.faults.report FILE."""
 
 from __future__ import annotations
 

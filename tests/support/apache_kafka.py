@@ -177,7 +177,7 @@ class KafkaTools:
 class ApacheKafkaCluster:
     """Nodes 1 to `size`, which run inside the `with`. Each keeps its data and its port over restarts.
 
-    `settings` replace the safe settings of docs/how-to/kafka.md. With an empty mapping, Kafka's own defaults apply.
+    `settings` replace the safe settings of docs/install/own-kafka.md. With an empty mapping, Kafka's defaults apply.
     """
 
     def __init__(self, directory: Path, size: int = 3, *, java_options: Sequence[str] = BRIEF, settings=None) -> None:

@@ -265,7 +265,7 @@ def nodes(snapshot: Snapshot) -> Iterator[Finding]:
         for damage in node.damage:
             health = Health.DOWN if damage.is_loss else Health.WARNING
             yield Finding(
-                health, subject, str(damage), f"{damage}; see docs/how-to/damage.md", "Run `tidegate doctor`."
+                health, subject, str(damage), f"{damage}; see docs/operate/troubleshooting.md", "Run `tidegate doctor`."
             )
         if node.health is Health.DOWN and not node.reachable:
             text = f"Node {node.node_id}{node.address and f' at {node.address}'} can't be reached."
@@ -296,7 +296,7 @@ def certificates(snapshot: Snapshot) -> Iterator[Finding]:
         text = f"{what} {'expires' if left_ms > 0 else 'expired'} {when(one.expires_ms, snapshot.now_ms)} ({where})."
         hint = f"Run `tidegate pki issue {quote(one.name)} --renew`, and copy the new files to the machine."
         if one.is_ca:
-            hint = "Replace it with `tidegate pki rotate`; see docs/how-to/replace-certificate.md."
+            hint = "Replace it with `tidegate pki rotate`; see docs/operate/certificates.md."
         elif of[0].startswith("group:"):
             hint = f"Run `tidegate reader add {quote(one.name)}` again, and give the sink the new login."
         health = Health.DOWN if left_ms < CERTIFICATE_URGENT_MS else Health.WARNING

@@ -38,7 +38,7 @@ class MoveFence:
                 await self._read()
         is_finished = self._closed_by.step is Step.FINISHED
         remedy = "point this bridge at that cluster" if is_finished else "run `tidegate cluster move` again"
-        return RefusedError(self._closed_by.describe(), hint=f"{remedy}; see docs/how-to/move-cluster.md")
+        return RefusedError(self._closed_by.describe(), hint=f"{remedy}; see docs/operate/move.md")
 
     async def _check(self) -> None:
         if not self._has_read:

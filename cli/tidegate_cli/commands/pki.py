@@ -108,7 +108,7 @@ def issue(
             f"warning: this CA has issued no certificate with --role node, so unless superusers is set, {name} has"
             " full access to the core"
         )
-        say("hint: for an edge, run this again with --renew --role edge; see docs/how-to/access-control.md")
+        say("hint: for an edge, run this again with --renew --role edge; see docs/operate/security.md")
 
 
 def show(

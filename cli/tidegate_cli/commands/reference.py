@@ -35,7 +35,7 @@ This page lists every setting of every component. A component takes each setting
 3. the component's TOML file, given by `--config` or `TIDEGATE_EDGE_CONFIG`, such as `linger_ms = 20`;
 4. the default.
 
-On an edge, the [desired configuration](../how-to/desired-configuration.md) overrides all four.
+On an edge, the [desired configuration](../sites/configure.md) overrides all four.
 
 In an option or a variable, separate the items of a list with commas. You can also repeat the option. A setting's name
 ends in its unit, followed by `_min` or `_max` if it is a limit. A setting that was renamed still accepts its old name.
@@ -78,6 +78,7 @@ _SHORTER = (
     (" of at least ", " ≥"),
     (" of at most ", " ≤"),
     (r"^(an?|one of) |, each text$", ""),
+    (r"\^\S+\$", r"`\g<0>`"),  # Markdown would interpret a regular expression
 )
 """Patterns that shorten the description of allowed values from an error message to a table cell."""
 

@@ -4,7 +4,7 @@
     BACKUP/node-N/backup.json    its node and time, the end of each log, and the CRC-32C of each file
 
 The nodes need not be backed up at the same moment. A restored node detects the rollback and votes only in unanimous
-elections (docs/adr/0023), so the replica with the longest log leads each partition.
+elections (ADR 0023), so the replica with the longest log leads each partition.
 """
 
 from __future__ import annotations
@@ -160,7 +160,7 @@ def _copy_partition(source: Path, target: Path, copy: NodeCopy) -> None:
             if not source.exists():  # deleted, or moved to another node
                 return
             if tried == TRIES:
-                hint = "no copy was made; see docs/how-to/damage.md, and back up the other nodes meanwhile"
+                hint = "no copy was made; see docs/operate/troubleshooting.md, and back up the other nodes meanwhile"
                 raise IntegrityError(f"{source} can't be copied: {error}", hint=hint) from error
             time.sleep(tried * RETRY_S)
         else:
@@ -236,7 +236,7 @@ def _read_placement(directory: Path, node_id: NodeId) -> dict[str, tuple[str, Se
                     if record.offset >= offset:
                         image.apply(record.key, record.value)
     except PartitionDamaged as error:
-        raise IntegrityError(str(error), hint="see docs/how-to/damage.md") from error
+        raise IntegrityError(str(error), hint="see docs/operate/troubleshooting.md") from error
     return {
         f"{topic.name}-{index}": (topic.topic_id.hex, replicas)
         for topic in image.topics.values()

@@ -106,7 +106,7 @@ _ABOUT_CLUSTER: Final = frozenset(
         *_CONTROLLER_HANDLERS,
     }
 )
-"""The requests that an isolated node does not answer, because its metadata may be stale (docs/adr/0010)."""
+"""The requests that an isolated node does not answer, because its metadata may be stale (ADR 0010)."""
 
 METADATA_CACHE_MAX: Final = 32
 """Encoded Metadata responses that are kept: one for each set of topics that clients ask for. A response of 1,000

@@ -1,4 +1,4 @@
-"""Closes the connections of a hung node, so that its clients fail over at once (docs/adr/0023).
+"""Closes the connections of a hung node, so that its clients fail over at once (ADR 0023).
 
 The kernel keeps connections open when a process is stopped or blocked on its disk, so clients would wait for a minute
 although other nodes already lead. A second process (`watchdog_process`) holds a copy of each socket, and shuts the

@@ -1,4 +1,4 @@
-"""Translates between log offsets and client offsets, which skip hidden control records (docs/adr/0022). No I/O.
+"""Translates between log offsets and client offsets, which skip hidden control records (ADR 0022). No I/O.
 
     log       0  1  2  E  4  5  E  E  8        E: a control record, as every election writes one
     clients   0  1  2     3  4        5

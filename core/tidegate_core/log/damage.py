@@ -1,4 +1,4 @@
-"""Repairs a damaged segment that has no replica, losing only the damaged batches (docs/how-to/damage.md).
+"""Repairs a damaged segment that has no replica, losing only the damaged batches (docs/development/core-damage.md).
 
 The segment is rewritten and swapped in like a compacted one. Intact batches are copied. If only fields outside the CRC
 are damaged (offset, length, epoch, magic), they are rebuilt from the neighbouring batches. Unrecoverable bytes are

@@ -80,7 +80,7 @@ async def start_built_in(directory: Path, processes: Processes) -> Core:
 
 
 async def start_apache_kafka(jars: Path, directory: Path, processes: Processes) -> Core:
-    """Format and start three Apache Kafka nodes with the settings of docs/how-to/kafka.md, and wait for them."""
+    """Format and start three Apache Kafka nodes with the settings of docs/install/own-kafka.md, and wait for them."""
     ports = free_ports(2 * NODES)
     nodes = apache_kafka.plan_cluster(jars, directory, ports[:NODES], ports[NODES:])
     formatters = [Process(node.format_command(), directory / f"kafka-storage-{node.node_id}.log") for node in nodes]

@@ -33,7 +33,7 @@ _QUICK_FAILOVER: Final = {
 
 
 def safe_settings(nodes: int) -> dict[str, str]:
-    """Return the broker settings that keep Tidegate's promises (docs/how-to/kafka.md), as far as the nodes suffice."""
+    """Return the broker settings that keep Tidegate's promises (docs/install/own-kafka.md), if the nodes suffice."""
     return {
         "default.replication.factor": str(min(nodes, 3)),
         "min.insync.replicas": "2" if nodes >= 3 else "1",

@@ -58,7 +58,7 @@ async def require_right_to_create(core: CoreAccess, stream: str) -> None:
     async with _admin(core) as admin:
         answer = read_created(await admin.call_node(await admin.controller(), request))
     if answer.code in (ErrorCode.topic_authorization_failed, ErrorCode.cluster_authorization_failed):
-        hint = "use a login that may create, write and read streams; docs/how-to/dev.md lists the permissions"
+        hint = "use a login that may create, write and read streams; docs/start/try-it.md lists the permissions"
         raise RefusedError(f"the cluster does not allow this login to create the stream {stream}", hint=hint)
 
 
@@ -93,7 +93,7 @@ async def _failure_of(step: Callable[[], Awaitable[None]]) -> str:
 
 
 async def _forget(admin: KafkaAdmin, core: CoreAccess, names: Names) -> None:
-    """Write a tombstone for each status report, as docs/how-to/removal.md describes."""
+    """Write a tombstone for each status report, as docs/install/by-hand.md describes."""
     topics = (await admin.describe_cluster()).topics
     keys = [*((EDGES_STREAM, edge) for edge in names.edges), (BRIDGES_STREAM, names.bridge)]
     tombstones = [(name, key, partition_for(key, len(topics[name].partitions))) for name, key in keys if name in topics]

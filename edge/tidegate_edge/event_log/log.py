@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from pathlib import Path
 from typing import Final, TypeVar
@@ -14,14 +14,14 @@ import structlog
 
 from tidegate_edge.errors import EventLogFailed
 from tidegate_edge.event_log import runs
-from tidegate_edge.event_log.backlog_clock import JUMP_MS_MIN
+from tidegate_edge.event_log.backlog_clock import JUMP_MS_MIN, EndSpan
 from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.clock_repair import CorrectTimes, Doubt, NoteTrueTime, TrueTime, span_of
 from tidegate_edge.event_log.committer import Committer, Group, failure
 from tidegate_edge.event_log.corrected_times import Times
 from tidegate_edge.event_log.database import Database
-from tidegate_edge.event_log.event import EventBurst, Incoming, Rows, count_events
+from tidegate_edge.event_log.event import Event, EventBurst, Incoming, Rows, count_events
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, prepare_directory, suspect
 from tidegate_edge.event_log.retention import DropExpired
 from tidegate_edge.event_log.room import HINTS, Blocked
@@ -32,7 +32,7 @@ from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.uplink.event import CLOCK_UNSET, LOSS_STREAM
 
 EXPIRY_PAUSE_S_MAX: Final = 600.0
-_LOSS_HINT: Final = "the stream tidegate.losses has the details; see docs/how-to/edge-disk.md"
+_LOSS_HINT: Final = "the stream tidegate.losses has the details; see docs/operate/troubleshooting.md"
 _STREAM_FULL_HINT: Final = (
     "its events are not acknowledged until the uplink makes room; see the stream's backlog_bytes_max and when_full"
 )
@@ -67,6 +67,8 @@ class EventLog:
         self._doubted_before: dict[str, int] = {}
         """While there is `doubt`, each stream's next sequence when it arose. Later events are marked as they arrive."""
         self._backlog_clock = committer.backlog_clock
+        self._held_span = committer.backlog_clock.saved_span
+        """The clock span in which the events arrived that the caller has not appended yet."""
         self._appending_ms: list[int] = []  # receive times of the groups that are not committed yet
         self.refusing: frozenset[str] = frozenset()
         """The streams that have no room and do not drop. The caller has to hold their events back."""
@@ -137,8 +139,7 @@ class EventLog:
             EventLogClosed: it is closed, or was closed before there was room.
         """
         if clock := self.clock():
-            singly = [event for one in events for event in (one.one_by_one() if isinstance(one, EventBurst) else [one])]
-            events = [event.with_clock(clock) for event in singly]
+            events = list(self._marked(events, clock))
         received_ms = [one.event_time_ms if isinstance(one, EventBurst) else one.receive_time_ms for one in events[:1]]
         self._appending_ms += received_ms
         try:
@@ -146,6 +147,35 @@ class EventLog:
         finally:
             for time_ms in received_ms:
                 self._appending_ms.remove(time_ms)
+
+    def _marked(self, events: Sequence[Incoming], clock: str) -> Iterator[Event]:
+        """Add the header `edge-clock`, except to held events from an earlier span whose clock was right."""
+        *earlier, newest = self.stats.clock_spans
+        sequences = {name: int(stream.next_sequence) for name, stream in self.stats.streams.items()}
+        for one in events:
+            for event in one.one_by_one() if isinstance(one, EventBurst) else [one]:
+                stream, sequence = event.stream, sequences[event.stream]
+                sequences[stream] += 1
+                is_held = sequence < newest.first_sequences.get(stream, 0)
+                index = span_of(earlier, stream, sequence, event.receive_time_ms) if is_held else None
+                yield event if index is not None and earlier[index].correction_ms == 0 else event.with_clock(clock)
+
+    @property
+    def has_clock_changed(self) -> bool:
+        """Whether the wall clock has jumped, or the machine has rebooted, since `end_clock_span` or the last run."""
+        return not self._held_span.is_same(self.stats.clock_spans[-1]) or self._backlog_clock.has_jumped(self.stats)
+
+    async def end_clock_span(self, held_events: Mapping[str, int]) -> None:
+        """Declare that the next events of these streams, this many of each, arrived before the clock changed.
+
+        They then get the age and the correction of the clock that timed them.
+
+        Raises:
+            EventLogFailed: the log can't be written.
+            EventLogClosed: it is closed.
+        """
+        await self.change(EndSpan(self._backlog_clock, self._held_span, held_events))
+        self._held_span = self.stats.clock_spans[-1]
 
     async def complete_times_ms(self) -> tuple[int, dict[str, int]]:
         """Return a time before which every received event is stored, and the receive time of each stream's oldest

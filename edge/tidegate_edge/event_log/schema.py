@@ -3,7 +3,7 @@
 A commit writes every page that it touches. So everything that a small commit changes is on one page, the table `head`:
 the state of recently active streams, their newest events, and the broker's newest notes. What outgrows that page moves
 to `queues`, `runs_N` and `notes`. An event that the core acknowledges in time never moves. See
-docs/reference/event-log.md.
+docs/development/edge-formats.md.
 """
 
 from __future__ import annotations

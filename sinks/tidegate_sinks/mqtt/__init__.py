@@ -1,1 +1,1 @@
-"""The MQTT sink: republishes events into the user's own broker (docs/how-to/mqtt-sink.md)."""
+"""The MQTT sink: republishes events into the user's own broker (docs/data/sinks.md)."""

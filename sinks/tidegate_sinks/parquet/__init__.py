@@ -1,1 +1,1 @@
-"""The Parquet sink: files in a folder or an S3 bucket (docs/how-to/parquet.md)."""
+"""The Parquet sink: files in a folder or an S3 bucket (docs/data/sinks.md)."""

@@ -1,1 +1,1 @@
-"""The PostgreSQL sink: one row for each event (docs/how-to/postgres.md)."""
+"""The PostgreSQL sink: one row for each event (docs/data/postgres.md)."""

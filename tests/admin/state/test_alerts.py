@@ -318,7 +318,11 @@ def test_damage_in_the_core_is_told(world: FeedState, lost: int, health: Health)
     damage = Damage(2, STREAM, 0, 500, lost, "set-aside")
     world.nodes.measured(2, DiskUsage(sizes={}, total_bytes=None, free_bytes=None), [damage])
     alert = _only(world)
-    assert (alert.health, alert.subject, alert.text) == (health, "node:2", f"{damage}; see docs/how-to/damage.md")
+    assert (alert.health, alert.subject, alert.text) == (
+        health,
+        "node:2",
+        f"{damage}; see docs/operate/troubleshooting.md",
+    )
 
 
 def test_unreadable_records_in_an_internal_stream_are_an_alert(world: FeedState) -> None:

@@ -46,7 +46,7 @@ def verdict(
 ) -> Verdict:
     """Sum up the table. With `stale` figures, the verdict is never good."""
     if harmful := [str(damaged) for damaged in damage if damaged.is_loss]:
-        text = "Records were lost to disk damage in the core. See docs/how-to/damage.md"
+        text = "Records were lost to disk damage in the core. See docs/operate/troubleshooting.md"
         return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
     if not rows:
         return Verdict(

@@ -380,7 +380,9 @@ def _core(core: str, plan: Plan) -> list[Finding]:
         return judge_core(asyncio.run(measure_core(core, plan.login(), component=plan.component)))
     except (ConfigError, RefusedError) as error:
         return [
-            failed(f"core {core}", str(error), error.hint or "docs/how-to/login.md has the settings", error.exit_code)
+            failed(
+                f"core {core}", str(error), error.hint or "docs/install/own-kafka.md has the settings", error.exit_code
+            )
         ]
     except AddressError as error:
         return [judge_core_address(core, str(error))]

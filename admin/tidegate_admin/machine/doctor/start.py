@@ -89,7 +89,7 @@ def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | N
             "none: any certificate that tls_authorities signed, except with `--role edge`, can read and write"
             " every stream"
         )
-        remedy = "use certificate roles or superusers: docs/how-to/access-control.md, 'Close an open cluster'"
+        remedy = "use certificate roles or superusers: docs/install/by-hand.md, 'Close an open cluster'"
         return warning("access rules", found, remedy)
     try:
         check_is_node(own, superusers)
@@ -126,7 +126,7 @@ def judge_service(component: str, config: Path, settings: Mapping[str, Any]) -> 
     command = component.replace("-", " ")
     remedy = (
         f"`sudo tidegate {command} install` passes private keys to the service; other files need a group"
-        " (docs/reference/manual-setup.md)"
+        " (docs/install/by-hand.md)"
     )
     found = [failed("service", f"{name} runs as a user who may not read {path}", remedy) for path in closed]
     data_dir = settings.get("data_dir")

@@ -16,7 +16,7 @@ ENDS_SOON_DAYS: Final = 30
 CA_ENDS_SOON_DAYS: Final = 365
 """Time enough for seasonal sites, readers and devices to follow a rotation."""
 
-_ROTATE: Final = "replace the CA with `tidegate pki rotate` on the first server; see docs/how-to/replace-certificate.md"
+_ROTATE: Final = "replace the CA with `tidegate pki rotate` on the first server; see docs/operate/certificates.md"
 _RENEW: Final = "run `tidegate pki issue NAME --dir DIR --renew` on the machine with the CA, and copy the files here"
 _RENEWS_ITSELF: Final = "a running edge renews it as soon as it can reach the address in its `join` setting"
 _REMEDIES: Final = {

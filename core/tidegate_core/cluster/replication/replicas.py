@@ -389,7 +389,7 @@ class ReplicaManager:
 
     @property
     def is_cut_off(self) -> bool:
-        """Whether this node is isolated from the controller, so that its metadata may be stale (docs/adr/0010)."""
+        """Whether this node is isolated from the controller, so that its metadata may be stale (ADR 0010)."""
         return self._watch.is_cut_off
 
     @property

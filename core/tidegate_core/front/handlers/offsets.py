@@ -88,7 +88,7 @@ def _find(partition: Partition, timestamp_ms: int) -> tuple[int, int, int]:
 
 
 async def offset_for_leader_epoch(node: Node, request: OffsetForLeaderEpochRequest, client: Client) -> Fields:
-    """Return the offset up to which a consumer's reads in an epoch are still valid (KIP-320, docs/adr/0014)."""
+    """Return the offset up to which a consumer's reads in an epoch are still valid (KIP-320, ADR 0014)."""
     topics = []
     for topic in request.topics:
         partitions = []

@@ -2,7 +2,7 @@
 
 Each value is the record of a classic group without members, followed by JSON. A member's key is the group's key,
 followed by the member id. Earlier versions of the core ignore both extensions and see an empty group, so they can still
-coordinate the partition's other groups (docs/adr/0039).
+coordinate the partition's other groups (ADR 0039).
 
     group   {"format": 1, "first_epoch": 1, "assignment_epoch": 4}
     member  {"profile": {"topic_names": ["t"], …}, "epoch": 4, "previous_epoch": 3,

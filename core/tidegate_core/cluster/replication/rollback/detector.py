@@ -1,4 +1,4 @@
-"""Handles the discovery that this node's disk, or another node's, was rolled back (docs/adr/0023)."""
+"""Handles the discovery that this node's disk, or another node's, was rolled back (ADR 0023)."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ class RollbackDetector:
                 records=sealed.offset - offset,
                 kept_in=str(path),
                 hint=(
-                    "another node's disk was rolled back; docs/how-to/diverged-records.md shows how to produce "
+                    "another node's disk was rolled back; docs/operate/troubleshooting.md shows how to produce "
                     "these records again"
                 ),
             )

@@ -1,4 +1,4 @@
-"""Keeps the file `seal`, with which a starting node detects a rolled-back data directory (docs/adr/0023).
+"""Keeps the file `seal`, with which a starting node detects a rolled-back data directory (ADR 0023).
 
 Raft assumes that a disk keeps what it acknowledged. A disk that was restored from a backup has lost records and votes,
 and could help to elect a leader that lacks them. So the file records:
