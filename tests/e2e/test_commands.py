@@ -1,26 +1,22 @@
-"""Tests commands between real processes: the how-to page as printed, kill -9, and released versions of the
-components.
-"""
+"""Tests commands between real processes: the manual as printed, kill -9, and released versions of the components."""
 
 import asyncio
 import shlex
 import subprocess
 import sys
 import tomllib
-from pathlib import Path
 
 import pytest
 
 import tidegate
-from tests.e2e.dev_environment import Dev
 from tests.e2e.test_released_uplink import released  # noqa: F401 # a fixture
 from tests.support.cluster import Cluster
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.markdown import programs_of
-from tests.support.netns import Network
+from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart, wait_until
+from tests.support.server import Machine
 from tests.support.waiting import until
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
@@ -31,7 +27,7 @@ from tidegate_wire.uplink.commands import COMMANDS_STREAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-PAGE = (Path(__file__).parents[2] / "docs/how-to/commands.md").read_text(encoding="utf-8")
+PAGE = manual("sites/commands")
 TIMEOUT_S = 120
 
 
@@ -47,27 +43,28 @@ def valve(parts):
     return Process(command, parts.directory / "valve.log")
 
 
-def test_the_page_works_as_it_is_pasted_beside_tidegate_dev(tmp_path):
-    def run(text, program=("sh", "-ec"), code=0):
-        done = subprocess.run(
-            [*program, text], env=dev.environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
-        )
-        assert done.returncode == code, done.stderr
-        return done.stdout
+def test_the_page_works_as_printed(tmp_path):
+    def run(*command):
+        return subprocess.check_output(command, cwd=server.home, text=True, timeout=TIMEOUT_S)
 
     require_peer("kcat")
     require_peer("mosquitto_sub")
-    subscribe, send, with_kcat = programs_of(PAGE, "sh")
-    # In a network of its own, `tidegate dev` gets its default ports whatever else runs on the machine.
-    with Network(0) as network, network.inside(), Dev(tmp_path, chooses_ports=False) as dev:
-        dev.start_and_wait()
-        with Process(shlex.split(subscribe), tmp_path / "valve.log") as device:
-            assert [run(send), run(programs_of(PAGE)[0], (sys.executable, "-c"))] == programs_of(PAGE, "text")
-            assert "order-17 - dev-edge valve-3 flush" in run(with_kcat)
+    subscribe, with_kcat = programs_of(PAGE, "sh")
+    with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant-7") as plant:
+        server.must(*server.server_install())
+        plant.must(*plant.edge_join(server.token("plant-7")))
+        with Process([*shlex.split(subscribe), "-p", str(plant.ports["devices"])], tmp_path / "valve.log") as device:
+            server.follow(PAGE)
+            printed = run(sys.executable, "-c", *programs_of(PAGE))
+            assert printed == "delivered\nplant-7 valve-3 delivered\nplant-7 * delivered\n"
+            run("sh", "-ec", with_kcat)
+            assert "order-17 - plant-7 valve-3 flush" in server.must("command", "list").stdout
             wait_until(lambda: "flush\n" in device.output(), TIMEOUT_S, "the plain record arrives")
             assert device.output() == '{"open": true}\n{"open":false}\nreport\nflush\n'
-        assert "refused: no rule" in run(f"{send.strip()} --topic other", code=4)
-        assert run(f"{send.strip()} --wait 0.1", code=3) == ""
+        send = ("command", "send", "plant-7", "valve-3", "open")
+        refused, pending = server.run(*send, "--topic", "other"), server.run(*send, "--wait", "0.1")
+        assert (refused.returncode, "refused: no rule" in refused.stdout) == (4, True)
+        assert (pending.returncode, pending.stdout) == (3, "")
     rules = tomllib.loads(programs_of(PAGE, "toml")[0])
     settings = EdgeSettings(id="e", uplink="mqtt://127.0.0.1:1", data_dir=tmp_path, **rules)
     assert settings.commands[:1] == EdgeSettings.model_fields["commands"].default

@@ -1,4 +1,4 @@
-"""Types the pages on many sites, device accounts, diagnosis and cancelling, on a secured gateway of real processes."""
+"""Types the pages on fleets, device accounts, settings and diagnosis, on a secured gateway of real processes."""
 
 import csv
 import itertools
@@ -18,7 +18,7 @@ from tests.support.certificates import tls_options
 from tests.support.device import Device
 from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
-from tests.support.markdown import blocks_of, how_to
+from tests.support.markdown import blocks_of, manual
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
@@ -60,9 +60,9 @@ class Operator:
         assert (code, words in printed) == (exit_code, True), printed
         return printed
 
-    def type_page(self, name, files=()):
+    def type_page(self, text, files=()):
         files = iter(files)
-        for block in blocks_of(how_to(name)):
+        for block in blocks_of(text):
             if block.language == "console":
                 for step in steps_of(block.text):
                     code, printed = self.run(step.command)
@@ -115,15 +115,27 @@ def operator(tmp_path, monkeypatch):
 
 def test_the_pages_work_as_printed(operator):
     gateway = operator.gateway
-    operator.type_page("many-sites", ["sites.csv", "fleet.toml"])
+    operator.type_page(manual("sites/fleet"), ["sites.csv"])
+    operator.check("tidegate site add truck-2 --label link-type=satellite", 0, "sudo tidegate edge join ")
+    operator.check("tidegate site label truck-2 region=south", 0, "link-type=satellite, region=south")
+    Path("cellular.toml").write_text('[groups.cellular]\nlabels = {link-type = ["lte", "satellite"]}\nmetered = true')
+    queued = operator.check("tidegate config apply cellular.toml --label region=south --no-wait", 0, "")
+    assert is_quoted(["truck-1: queued: ...", "+ metered = true", "truck-2: queued: ..."], queued), queued
+    operator.check(
+        "tidegate command send * valve-3 close --label region=north --wait 0 --id close-north", 0, "close-north"
+    )
     operator.start_edge("plant-7")
     assert operator.can_publish("", "", "open")
-    operator.type_page("commands")
     operator.check("tidegate command cancel close-north", 0, "plant-7 cancelled\n")
     operator.check("tidegate command cancel close-north", 4, "has already ended: refused (cancelled by")
     operator.check("tidegate command cancel unknown", 2, "has no command with the id")
 
-    operator.type_page("device-accounts", ["devices.csv"])
+    accounts = ("Add an account", "Reset a device's password", "Add many accounts", "Change or remove an account")
+    operator.type_page(manual("sites/devices", *accounts), ["devices.csv"])
+    by_label = "tidegate device add meter --label region=north --publish meters/%u > meter-passwords.csv"
+    operator.check(by_label, 0, "applied: 1, queued: 1")
+    operator.check("tidegate device list plant-7", 0, "plant-7/meter: password, publish meters/%u\n")
+    assert "plant-8: offline" in operator.check("tidegate device sync --check", 0, "plant-7: in sync")
     meters = {row[0]: row[2] for row in csv.reader(Path("meter-passwords.csv").read_text().splitlines())}
     fan = Path("passwords.csv").read_text().splitlines()[1].split(",")[2]
     assert meters["plant-7"] != meters["plant-8"]
@@ -136,7 +148,7 @@ def test_the_pages_work_as_printed(operator):
     operator.check("tidegate device add plant-7/x --publish a/#/b", 2, "is not a topic filter")
     operator.check("tidegate device remove plant-7/pmup", 2, "did you mean pump?")
 
-    operator.type_page("diagnose-site")
+    operator.type_page(manual("operate/monitor", "Check a site without logging in to it"))
     operator.check("tidegate site logs plnt-7", 3, "did you mean plant-7?")
     carl = " ".join(tls_options(gateway.authority.identity("carl")))
     operator.check("tidegate acl add carl --role monitor", 0, "")
@@ -156,6 +168,9 @@ def test_the_pages_work_as_printed(operator):
     operator.check("tidegate device sync --check", 4, "plant-7: differs")
     operator.check("tidegate device sync plant-7", 0, "plant-7: applied")
     assert operator.can_publish("pump", "wet and cold", "sensors/pump")
+
+    settings = manual("sites/configure", "Change the settings of sites")
+    operator.type_page(settings.replace("--site plant-7", "--site plant-7 --hold-s 1"), ["fleet.toml"])
 
     stored = [*Path("pki").rglob("*.json"), *Path("plant-7").glob("*.json"), *Path("data-1").glob("tidegate.*/*.log")]
     contents = b"".join(file.read_bytes() for file in stored)

@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 import re
 import tomllib
-from pathlib import Path
 
 import pytest
 
 from tests.edge.test_screening import NOW_MS, Rig, message, opened, stream
+from tests.support.markdown import manual, programs_of
 from tests.support.seeds import seeded
 from tests.support.waiting import until
 from tidegate_edge.devices import broker_store, withheld
@@ -19,8 +19,6 @@ from tidegate_edge.event_log.batches import Refusal
 from tidegate_edge.event_log.changes import RefuseEvent
 from tidegate_edge.stream_settings import StreamSettings
 from tidegate_wire.uplink.event import LOSS_STREAM
-
-MANUAL = Path(__file__).parents[2] / "docs/reference/stream-policies.md"
 
 
 def values(screened):
@@ -82,7 +80,7 @@ def test_the_rate_limit_delays_a_held_event_and_does_not_drop_it():
 
 
 def test_the_example_in_the_manual_filters_noise_but_no_leak_button_or_door():
-    (text,) = [one for one in re.findall(r"```toml\n(.*?)```", MANUAL.read_text(), re.DOTALL) if "always_pass" in one]
+    (text,) = programs_of(manual("reference/stream-policies", "Report by exception"), "toml")
     rig = Rig()
     rig.screening = Screening({"events": StreamSettings(**tomllib.loads(text)["streams"][0]).intake_policy})
     sent = [

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.markdown import manual
 from tests.support.ports import free_port
 from tidegate_admin.machine.doctor.checks import make_plan
 from tidegate_broker.password_file import PasswordHash
@@ -227,10 +228,8 @@ def test_doctor_and_the_manual_use_the_measured_figure():
     assert needed() == make_plan("edge", {}).memory_bytes == needed(sessions_max="invalid") == DEFAULT_PEAK_BYTES
     assert needed(queue_total_bytes_max=2**30) > 2**30
     assert needed(sessions_max=1_000) < DEFAULT_PEAK_BYTES
-    for page in ("reference/mqtt.md", "how-to/sizing.md"):
-        assert (
-            f"needs up to {DEFAULT_PEAK_BYTES // 2**20} MiB" in (Path(__file__).parents[2] / "docs" / page).read_text()
-        )
+    for page in ("reference/mqtt", "install/sizing"):
+        assert f"needs up to {DEFAULT_PEAK_BYTES // 2**20} MiB" in manual(page)
 
 
 def test_a_site_that_has_stored_more_than_a_default_allows_keeps_the_former_default():

@@ -2,7 +2,6 @@
 
 import queue
 import re
-import shlex
 import ssl
 import subprocess
 import sys
@@ -14,10 +13,12 @@ from paho.mqtt.client import MQTTv5
 from paho.mqtt.enums import CallbackAPIVersion
 
 from tests.support.certificates import Authority
+from tests.support.markdown import manual
 from tests.support.mosquitto import mosquitto_version
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
 from tests.support.processes import Process, TidegatePart, accepts_connections, wait_until
+from tests.support.server import Machine
 from tests.support.site import DEADLINE_S, Paho
 from tidegate_broker.password_file import PasswordHash
 
@@ -144,17 +145,22 @@ def test_the_command_fails_where_the_edge_would_allow_more(tmp_path):
     assert run_import(conf, "--ignore", "max_qos").returncode == 0
 
 
-def test_the_how_to_page_works_as_printed(tmp_path):
-    page = (Path(__file__).parents[2] / "docs/how-to/mosquitto.md").read_text(encoding="utf-8")
-    convert, start, watch = re.findall(r"^ +((?:tidegate|mosquitto_sub) .*)$", page, re.MULTILINE)
-    port, nobody = free_ports(2)
-    (conf := tmp_path / "mosquitto.conf").write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\n")
-    convert = convert.replace("/etc/mosquitto/mosquitto.conf", str(conf))
-    subprocess.run(["sh", "-c", f"{Path(sys.executable).parent}/{convert}"], cwd=tmp_path, check=True)
-    start = start.replace(":1884", f":{nobody}").replace(" edge.toml", f" {tmp_path}/edge.toml")
-    arguments = shlex.split(start.replace(" edge-data", f" {tmp_path}/edge-data"))[1:]
-    with TidegatePart([*arguments, "--disk-free-bytes-min", "0"], tmp_path) as edge:
-        edge.wait_ready()
-        command = [require_peer("mosquitto_sub"), *shlex.split(watch)[1:], "-h", "127.0.0.1", "-p", str(port)]
-        command += ["-C", "1"]
-        assert subprocess.check_output(command, timeout=DEADLINE_S).startswith(b"$SYS/broker/clients/connected ")
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_site_joins_with_the_imported_settings_as_the_manual_says(tmp_path):
+    require_peer("mosquitto_sub")
+    with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant-7") as plant:
+        server.must(*server.server_install())
+        port, conf, passwords = plant.ports["devices"], tmp_path / "mosquitto.conf", tmp_path / "passwords"
+        subprocess.run([require_peer("mosquitto_passwd"), "-b", "-c", passwords, "pump", "wet"], check=True)
+        conf.write_text(f"listener {port} 127.0.0.1\npassword_file {passwords}\n")
+        text = manual("sites/mosquitto").replace("/etc/mosquitto/mosquitto.conf", str(conf))
+        convert = re.search(r"plant-7\$ sudo tidegate (.*) > (.*)\n", text)
+        (plant.home / convert[2]).write_text(plant.must(*convert[1].split()).stdout)
+        for printed, typed in {
+            convert[0]: "",
+            "eyJraW5k...": f"{server.token('plant-7')} --set metrics_listen=127.0.0.1:{plant.ports['metrics']}",
+            "mosquitto_sub": f"mosquitto_sub -p {port} -u pump -P wet",
+        }.items():
+            text = text.replace(printed, typed)
+        plant.follow(text)

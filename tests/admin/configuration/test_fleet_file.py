@@ -1,17 +1,14 @@
 """Tests the fleet's file of desired configuration."""
 
-import re
-from pathlib import Path
 
 import pytest
 
+from tests.support.markdown import manual, programs_of
 from tidegate_admin.configuration.fleet import FleetFile, differences
 from tidegate_admin.settings.loading import read_toml
 from tidegate_edge.configuration.desired import mistake_in
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.desired_config import Document
-
-PAGE = Path(__file__).parents[3] / "docs" / "how-to" / "desired-configuration.md"
 
 
 def fleet(directory, text):
@@ -20,7 +17,7 @@ def fleet(directory, text):
 
 
 def test_the_manuals_file_is_for_a_site_a_group_or_all(tmp_path):
-    file = fleet(tmp_path, re.search(r"```toml\n(.*?)```", PAGE.read_text(), re.DOTALL)[1])
+    file = fleet(tmp_path, *programs_of(manual("sites/configure", "Change the settings of sites"), "toml"))
     known = ["truck-1", "shop"]
     assert file.choose(known, ["shop"], []) == ["shop"]
     assert file.choose(known, [], ["cellular"]) == ["pump-2", "truck-1"]
