@@ -1,6 +1,5 @@
 """Tests the fleet's file of desired configuration."""
 
-
 import pytest
 
 from tests.support.markdown import manual, programs_of
