@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import shutil
 import threading
 import time
@@ -20,7 +21,7 @@ from tests.support.certificates import Authority
 from tests.support.clock import JumpingClock
 from tests.support.fleet import fleet_of
 from tests.support.machines import is_quoted, steps_of
-from tests.support.markdown import how_to, programs_of
+from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.tmpfs import small_disk
 from tidegate_admin.ca.authority import certify, issue, read_authority
@@ -29,8 +30,10 @@ from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_runtime.tls.identity import read_certificate
 
-FIRST_PAGE, SECOND_PAGE = how_to("secured-gateway"), how_to("grow-gateway")
-LATER_PAGES = how_to("sites", "device-certificates", "readers", "maintain-gateway", "revoke", "remove-site")
+SET_UP = ("1. Install the server", "2. Add a site", "3. Give a device a password", "4. Give a consumer a login")
+FIRST_PAGE = manual("install/gateway", *SET_UP)
+SECOND_PAGE = manual("operate/servers", "Add core nodes", "Add a second bridge")
+HEALTH = manual("operate/servers", "Check the cluster's health")
 FIRST_PAGE_COMMANDS_MAX = 6
 SERVERS = {
     "server": "10.0.0.1",
@@ -40,7 +43,7 @@ SERVERS = {
     "bridge-2": "10.0.2.2",
 }
 SITES = {f"plant-{number}": f"10.0.1.{number}" for number in range(1, 11)}
-MACHINES = SERVERS | SITES | {"boiler": "10.0.3.1", "pump": "10.0.3.2"}
+MACHINES = SERVERS | SITES | {"boiler": "10.0.3.1", "pump": "10.0.3.2", "new": "10.0.3.3"}
 HOSTS = {f"{'gw' if machine == 'server' else machine}.example.com": machine for machine in SERVERS}
 NODES, BRIDGES = ("server", "core-2", "core-4"), ("server", "bridge-2")
 """The machines of the nodes and bridges, once node 3 has been replaced."""
@@ -52,9 +55,40 @@ SCRAPED = {"core-1": "server", "core-2": "core-2", "core-4": "core-4", "bridge-1
 METRICS_PORTS = {"core": 9103, "bridge": 9102}
 OF_THE_HOST = ("disk_size_bytes", "elections_won_total", "produce_seconds_bucket")
 """Metrics that tell how full and how busy this machine is; test_alert_causes.py has their alerts."""
-SECTIONS = dict(section.split("\n", 1) for section in re.split(r"\n##? ", LATER_PAGES))
-TROUBLES = dict(re.findall(r"(?m)^\| (.*) \| (.*) \|$(?!\n\|-)", SECTIONS["When something is wrong"]))
-"""By cause, what the page says comes of it."""
+TROUBLES = {
+    "a misspelled setting": "did you mean uplink?",
+    "a wrong port": "can't be reached: Connection refused... -> is it running?",
+    "a port in use": "taken by ... tidegate core ... -> stop that process, or listen elsewhere",
+    "a host name that resolves to the wrong address": "its name resolves to 127.0.0.1",
+    "an IPv6 address that the machine does not have": "this machine has no such address",
+    "plain text to a TLS port": 'it speaks TLS -> uplink = "mqtts://gw.example.com:8883"',
+    "TLS to a plain-text port": 'it does not speak TLS -> uplink = "mqtt://...',
+    "the wrong CA": "not signed by a CA in tls_authorities -> put the authority.crt",
+    "an address that is not in the certificate": "-> use a name that its certificate has",
+    "a certificate that has expired": "it expired on",
+    "an edge id that differs from the certificate's name": '-> set id = "plant-9"',
+    "another edge's data": "belongs to the edge 'plant-8'",
+    "another node's data": "belongs to node 1, but this is node 5",
+    "a disk that is nearly full": "the minimum is ... -> free up space",
+    "a read-only disk": "Read-only file system -> look for disk errors in dmesg",
+    "a file that the service may not read": "runs as a user who may not read",
+    "missing rights on the core": "may not write ... -> an administrator can run: tidegate acl add",
+    "a client without TLS": "it speaks TLS -> give tls_certificate",
+    "no consumer reads the loss records": "no consumer group reads tidegate.losses",
+    "a cloned SD card": "another edge has this id, at 10.0.3.2",
+    "a clock that is an hour off": "60 minutes off the bridge's",
+    "a core without a majority": "lost contact with a majority of the cluster",
+    "a site is offline": "TidegateEdgeOffline",
+    "a backlog does not drain": "TidegateEdgeBacklogGrows",
+    "an edge has dropped events": "TidegateEventsLostFarAway",
+    "an SD card wears too fast": "TidegateCardWearsFast",
+    "a certificate expires within a month": "TidegateCertificateEndsSoon",
+    "two edges have the same id": "TidegateEdgeHasTwin",
+    "an edge's clock is off": "TidegateEdgeClockIsOff",
+    "a node is down, so partitions lack a replica": "TidegatePartDown",
+    "two nodes are down": "TidegateNoController",
+}
+"""By cause, the line that `doctor` prints or the alert that fires."""
 
 LOOKS = re.compile(r"journalctl |(sudo )?tidegate (cluster health|doctor|site list|tail|version)\b")
 """Commands that change nothing, and are typed until they show what the page does. All others are typed once."""
@@ -69,7 +103,7 @@ class Pump:
     """The device of the first page. It logs in with its password, and publishes numbered events until it is stopped."""
 
     def __init__(self, fleet, password):
-        self.published, self._stopping = [], threading.Event()
+        self.password, self.published, self._stopping = password, [], threading.Event()
         self._client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id="pump")
         self._client.username_pw_set("pump", password)
         self._thread = threading.Thread(target=self._publish, daemon=True)
@@ -122,8 +156,9 @@ class Operator:
             return
         printed = self.fleet.must(command, step.machine)
         assert is_quoted(step.quoted, printed), f"{command}\n{printed}"
-        if re.match(r"sudo tidegate (site|server) add", command):
-            self._copied[step.quoted[0]] = next(one for one in printed.splitlines() if is_quoted(step.quoted[:1], one))
+        if re.match(r"sudo tidegate (site|server) (add|replace)", command):
+            short = step.quoted[-1]
+            self._copied[short] = next(one for one in printed.splitlines() if is_quoted([short], one))
         if command == "sudo tidegate device add plant-1/pump":
             self.pump = Pump(self.fleet, re.search(r"(?m)^\S{12,}$", printed)[0])
 
@@ -154,7 +189,7 @@ class Operator:
         self.look(command, lambda log: re.search(".*".join(words), log))
 
     def doctor(self, mistake, command, machine="", verdict="failed"):
-        """It gives the page's line, and fails in nothing else."""
+        """Wait until `doctor` reports the mistake, and no other failure."""
 
         def is_named(printed):
             findings = json.loads(re.search(r'(?m)^{"exit_code.*', printed)[0])["findings"]
@@ -198,6 +233,16 @@ def the_gateway_is_closed(operator):
     assert fleet.type(f"mosquitto_pub -h {MACHINES['plant-1']} -q 1 -t anonymous -m 1")[0] != 0
     fleet.must("tidegate tail events --client-properties dashboards.properties --from earliest --count 2", "server")
     fleet.must("kcat -F dashboards.properties -G dashboards -o beginning -c 2 -q events", "server")
+
+
+def the_first_server_fails(operator):
+    fleet = operator.fleet
+    operator.logs("plant-1", '"bridge-2.example.com:8883", "gw.example.com:8883"', "uplink.bridges_learned")
+    fleet.must("systemctl stop tidegate-bridge tidegate-core", "server")
+    operator.logs("plant-1", "bridge-2.example.com:8883", "uplink.connected")
+    operator.look("tidegate tail events --count 1", lambda read: "sensors/pump" in read, "server")
+    fleet.must("systemctl start tidegate-core tidegate-bridge", "server")
+    operator.follow(HEALTH)
 
 
 def the_gateway_has_grown(operator):
@@ -252,6 +297,11 @@ def renewals_become_due(operator):
 
 
 def all_show_new_certificates(operator):
+    operator.fleet.must("tidegate bridge install", "bridge-2")
+    operator.fleet.must("tidegate bridge install --set site_certificate_days=730", "server")
+    operator.fleet.must("systemctl restart tidegate-edge", "plant-10")
+    for machine, unit in {"core-2": "core", "bridge-2": "bridge", "plant-10": "edge"}.items():
+        operator.look(f"journalctl -u tidegate-{unit}", lambda log: "certificate_renewed" in log, machine)
     for name, machine in SCRAPED.items():
         address = f"{MACHINES[machine]}:{9092 if 'core' in name else 8883}"
         shown = f"openssl s_client -connect {address} -cert {PKI}/admin.crt -key {PKI}/admin.key 2>/dev/null"
@@ -278,7 +328,8 @@ def traffic_rests(operator):
     operator.has_traffic = False
 
 
-def traffic_goes_on(operator):
+def the_edge_resumes(operator):
+    operator.logs("plant-10", "uplink.resumed")
     operator.has_traffic = True
 
 
@@ -290,7 +341,29 @@ def the_clusters_backup_grows_old(operator):
     )
 
 
-def only_what_no_backup_has_is_gone(operator):
+def a_restored_cluster_lacks_only_what_no_backup_has(operator):
+    fleet, section = operator.fleet, manual("operate/backup", "Back up and restore only the core's data")
+    back_up, check, restore = re.findall(r"`(sudo tidegate .*?)`", section)
+
+    def at_once(machines, command):
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(lambda machine: fleet.must(command, machine), machines))
+
+    operator.publish()
+    fleet.must(back_up, NODES[0])
+    traffic_rests(operator)  # of two nodes, one has all that was acknowledged
+    at_once(NODES[1:], back_up)
+    the_clusters_backup_grows_old(operator)
+    report = ["node 1: copied ...; gets ... records from newer copies", "lacks: records stored after ..."]
+    assert is_quoted(report, fleet.must(check, "server"))
+    at_once(BRIDGES, "systemctl stop tidegate-bridge")
+    at_once(NODES, "systemctl stop tidegate-core")
+    operator.has_traffic = True
+    operator.publish()
+    assert is_quoted(report, at_once(NODES, restore)[0])
+    at_once(NODES, "systemctl start tidegate-core")
+    operator.follow(HEALTH)
+    at_once(BRIDGES, "systemctl start tidegate-bridge")
     assert "unsaved" not in operator.read_all()
 
 
@@ -455,6 +528,7 @@ def parts_die(operator):
 
 
 def all_goes_wrong(operator):
+    operator.fleet.must("tidegate monitoring monitoring")
     assert (operator.fleet.directory / "monitoring/alerts.yml").read_text() == RULES.read_text()
     operator.read_all()
     sites_get_into_trouble(operator)
@@ -465,6 +539,8 @@ def all_goes_wrong(operator):
 
 def the_revoked_are_out(operator):
     fleet = operator.fleet
+    operator.look("tidegate doctor edge", lambda told: is_quoted(["failed ... revoked..."], told), "plant-1")
+    fleet.must("tidegate site revoke plant-2/boiler", "server")
     for bridge in BRIDGES:  # the edge tries both
         operator.look("journalctl -u tidegate-bridge", lambda log: "is revoked (it names 'plant-1')" in log, bridge)
     operator.look("cat var/lib/tidegate/edge/revoked.json", lambda names: "plant-2/boiler" in names, "plant-2")
@@ -478,7 +554,18 @@ def the_revoked_are_out(operator):
     assert fleet.type(f"{read} -m 2")[0] != 0
 
 
+def the_device_keeps_its_password(operator):
+    publish = f"mosquitto_pub -h {MACHINES['new']} -q 1 -t sensors/pump -m replaced"
+    assert operator.fleet.type(publish)[0] != 0
+    operator.look(f"{publish} -u pump -P {shlex.quote(operator.pump.password)}", lambda error: not error)
+    operator.look(f"{KCAT} -t events", lambda read: "replaced" in read.splitlines())
+
+
 def nothing_of_the_site_is_left(operator):
+    operator.look("tidegate site list", lambda told: is_quoted(["removed  plant-2..."], told), "server")
+    operator.look("tidegate version --all", lambda told: "3 nodes, 2 bridges, 9 edges: " in told, "server")
+    erased = operator.fleet.must("tidegate site remove plant-1 --delete-events events", "server")
+    assert "of its events deleted, 0 left" in erased
     for bridge in BRIDGES:
         gone = 'tidegate_bridge_edge_removed{edge="plant-2"} 1'
         operator.look("curl -s 127.0.0.1:9102/metrics", lambda metrics, gone=gone: gone in metrics, bridge)
@@ -488,24 +575,32 @@ def nothing_of_the_site_is_left(operator):
     assert operator.alerts(operator.scrape(is_whole, ["plant-2"]).lasting(60)) == []
 
 
-BEFORE = {
-    "cluster restart": renewals_become_due,
-    "edge backup": an_edge_has_a_backlog,
-    "stop tidegate-edge": the_edges_backup_grows_old,
-    "sudo tidegate cluster backup": traffic_goes_on,
-    "$n tidegate cluster backup": traffic_rests,  # of two nodes, one has all that was acknowledged
-    "$m systemctl stop tidegate-bridge": the_clusters_backup_grows_old,
-    "cluster restore": traffic_goes_on,
-}
-"""What happens before the command that has these words; below, after a section."""
-AFTER = {
-    "Add a site": sites_run,
-    "Renewal": all_show_new_certificates,
-    "Back up and restore": only_what_no_backup_has_is_gone,
-    "When something is wrong": all_goes_wrong,
-    "Revoke": the_revoked_are_out,
-    "Remove": nothing_of_the_site_is_left,
-}
+BEFORE = {"edge backup": an_edge_has_a_backlog, "stop tidegate-edge": the_edges_backup_grows_old}
+"""What happens before the command that has these words."""
+STORY = (
+    manual("sites/sites", "Add a site"),
+    sites_run,
+    manual("sites/devices", "Give devices certificates"),
+    manual("data/readers"),
+    manual("operate/servers", "Replace or remove a node", "Move partitions"),
+    HEALTH,
+    renewals_become_due,
+    manual("operate/servers", "Restart or reboot a server"),
+    all_show_new_certificates,
+    manual("operate/upgrade"),
+    manual("operate/backup", "Back up and restore an edge"),
+    the_edge_resumes,
+    a_restored_cluster_lacks_only_what_no_backup_has,
+    manual("operate/backup", "Sync the site list"),
+    all_goes_wrong,
+    manual("sites/sites", "Revoke a stolen Pi"),
+    the_revoked_are_out,
+    manual("sites/sites", "Replace a dead SD card"),
+    the_device_keeps_its_password,
+    manual("sites/sites", "Remove a site"),
+    nothing_of_the_site_is_left,
+)
+"""The sections that the long test types, and what it does between them."""
 
 
 @contextmanager
@@ -521,23 +616,26 @@ def grown_gateway(tmp_path):
         first_commands = operator.follow(FIRST_PAGE)
         the_gateway_is_closed(operator)
         second_commands = operator.follow(SECOND_PAGE)
+        the_first_server_fails(operator)
         the_gateway_has_grown(operator)
         yield operator, first_commands, second_commands
 
 
 def test_the_pages_have_what_the_long_test_looks_for():
-    assert AFTER.keys() <= SECTIONS.keys()
-    assert all((FIRST_PAGE + SECOND_PAGE + LATER_PAGES).count(words) == 1 for words in BEFORE)
+    sections = [one for one in STORY if isinstance(one, str)]
+    assert all(programs_of(section, "console") for section in sections)
+    assert all("".join(sections).count(words) == 1 for words in BEFORE)
 
 
 @pytest.mark.long
 @pytest.mark.timeout(3_600)
 def test_an_operator_sets_up_ten_sites_and_runs_them_by_the_page(tmp_path):
     with grown_gateway(tmp_path) as (operator, _, _):
-        for title, section in SECTIONS.items():
-            operator.follow(section)
-            if title in AFTER:
-                AFTER[title](operator)
+        for chapter in STORY:
+            if isinstance(chapter, str):
+                operator.follow(chapter)
+            else:
+                chapter(operator)
         operator.read_all()
 
 
@@ -551,7 +649,7 @@ def test_an_operator_sets_up_a_gateway_and_grows_it_by_the_pages(tmp_path, capsy
     record_property("first_page_commands", first_commands)
     with capsys.disabled():
         print(  # noqa: T201 # the figures
-            f"\nthe first page took {first_commands} commands, and the second {second_commands} with its checks; "
+            f"\nthe first page took {first_commands} commands, and the second {second_commands}; "
             f"{len(operator.pump.published)} events were sent meanwhile, and none was lost"
             f"\na new site took {new_site_s:.1f} s, from `site add` to its first event in the core"
         )

@@ -13,7 +13,7 @@ from paho.mqtt import publish
 from tests.e2e.test_server_join import added, joined
 from tests.support.apache_kafka import TOOLS, ApacheKafka, java_command
 from tests.support.commits import unpack
-from tests.support.markdown import how_to
+from tests.support.markdown import manual
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.postgres import Postgres
@@ -206,7 +206,8 @@ def test_installing_again_changes_no_file_and_needs_no_ca_key(server, tmp_path):
     def in_etc():
         return {path: content for path, content in server.installed().items() if path.startswith("etc/")}
 
-    server.follow(how_to("ca-key"))
+    server.follow(manual("operate/certificates", "Move the CA's key off the server"))
+    server.token("plant-20")  # through the link
     drive = (server.root / "mnt/usb").rename(tmp_path / "unplugged")
     before = in_etc()
     server.must("server", "install", "--host", "localhost")
@@ -218,9 +219,16 @@ def test_installing_again_changes_no_file_and_needs_no_ca_key(server, tmp_path):
     drive.rename(server.root / "mnt/usb")
 
 
-@pytest.mark.parametrize("page", ["access-control", "replace-certificate"])
-def test_a_page_works_as_printed(server, page):
-    server.follow(how_to(page).partition("## Replace the CA")[0])  # test_ca_rotation.py has that story
+def test_a_reader_gets_a_monitors_rights_as_the_manual_shows(server):
+    tail = ("tail", "tidegate.edges", *FROM_START, "--client-properties")
+    server.follow(manual("operate/security", "Allow a client"))
+    assert "does not allow" in server.run(*tail, "dashboards.properties").stderr
+    server.must(*tail, "oncall.properties")
+
+
+def test_a_certificate_is_replaced_as_the_manual_shows(server):
+    server.follow(manual("operate/certificates", "Replace a certificate"))
+    assert "core-1" in server.must("pki", "show").stdout
 
 
 @pytest.mark.peer("java")
@@ -250,7 +258,7 @@ def test_a_gateway_of_the_previous_release_uses_the_new_commands(tmp_path):
         assert "already belongs to a gateway" in old.run(*old.server_install()).stderr
         old.must("core", "install")
         old.must("bridge", "install")
-        old.follow(how_to("upgrade").replace("10.0.0.1:9092", core))
+        old.follow(manual("install/by-hand", "Use the other commands").replace("10.0.0.1:9092", core))
         file = old.home / "reports.properties"
         assert FIRST_EVENT in kcat(file, "-C", "-e", "-t", "events").stdout
         assert FIRST_EVENT in read_with_java(file, core)

@@ -9,7 +9,7 @@ import pytest
 from paho.mqtt import publish
 
 from tests.e2e.test_server_join import Gateway, joined
-from tests.support.markdown import how_to
+from tests.support.markdown import manual
 from tests.support.postgres import Postgres
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S
@@ -51,8 +51,7 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         assert "none yet" in server.must("status").stdout
         send(plant, "before")
         wait_for_rows("before")
-        making, _, restoring = how_to("backup").partition("## Restore")
-        server.follow(making)
+        server.follow(manual("operate/backup", "Back up every night"))
 
         server.must("site", "revoke", "stolen")
         late.must(*late.edge_join(server.token("late")))
@@ -62,7 +61,7 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         waiting = [f"waited {number}" for number in range(5)]  # they take the offsets that the table has passed
         send(plant, *waiting)
         send(stolen, "forged")
-        server.follow(restoring)
+        server.follow(manual("operate/backup", "Restore a server"))
 
         assert server.services() == ["tidegate-bridge", "tidegate-core", "tidegate-sink-postgres"]
         assert (server.root / "etc/systemd/system/tidegate-backup.timer").exists()

@@ -16,7 +16,7 @@ from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
-from tests.support.markdown import how_to, programs_of
+from tests.support.markdown import manual, programs_of
 from tests.support.processes import TidegatePart
 from tidegate_admin.contexts import store as contexts
 from tidegate_admin.contexts.running_dev import RunningCore, announced, default_data_dir
@@ -259,9 +259,8 @@ def test_a_sink_takes_the_context_unless_its_settings_name_another_cluster(prod)
 
 
 @pytest.mark.slow
-def test_the_page_works_as_printed():
-    Authority(Path("pki")).identity("admin", role="admin")
-    for block in programs_of(how_to("contexts"), "console"):
+def test_the_page_works_as_printed(prod):
+    for block in programs_of(manual("install/gateway", "Work without sudo, or from your laptop"), "console"):
         for step in steps_of(block):
             printed = ""
             for command in step.command.split(" | "):
