@@ -8,6 +8,7 @@ import pytest
 
 from tests.edge.support import burst, event, open_log
 from tests.edge.test_backlog_age import DAY_MS, HOUR_MS, machine  # noqa: F401 # a fixture
+from tests.edge.test_screening import message, opened
 from tests.support.seeds import seeded
 from tidegate_edge.event_log.clock_repair import TrueTime
 from tidegate_edge.uplink import health
@@ -142,6 +143,66 @@ async def test_a_doubtful_jump_changes_nothing(tmp_path, pi, was_confirmed, step
         await log.note_true_time()
         pi.wall_ms += step_ms
         assert await drain(log) == [(time_ms, time_ms, 0)]
+
+
+async def hold_one(pi, store):
+    """Publish an event that is stored, and one that is held. Return the time of both."""
+    await store.append([message("open"), message("closed", qos=1, packet_id=1)], [])
+    pi.wait(60_000)
+    return pi.wall_ms - 60_000
+
+
+@pytest.mark.parametrize("error_ms", [WEEKS_MS, 30_000, -30_000, -5 * HOUR_MS])
+@pytest.mark.parametrize("is_online", [False, True])
+@pytest.mark.parametrize("limit", [{}, {"device_events_per_s_max": 0.001}])
+async def test_an_event_that_is_held_while_the_clock_is_set_gets_its_true_time(
+    tmp_path, pi, error_ms, is_online, limit
+):
+    async with opened(tmp_path, interval_s_min=999, **limit) as (store, log):
+        true_ms = await hold_one(pi, store) + error_ms
+        log.true_time = lambda: TrueTime(error_ms, is_confirmed=True)
+        sent = await drain(log) if is_online else []
+        now_ms = pi.wall_ms = pi.wall_ms + error_ms
+        set_right(log)
+        await store.append([message("new", client="other")], [])
+        pi.wait(DAY_MS)
+        await store.close()
+        assert sent + await drain(log) == [*[(true_ms, true_ms, error_ms)] * 2, (now_ms, now_ms, 0)]
+
+
+async def test_a_held_event_gets_its_true_time_after_two_jumps_while_its_stream_is_full(tmp_path, pi):
+    async with opened(tmp_path, interval_s_min=999) as (store, log):
+        true_ms = await hold_one(pi, store) - 2 * HOUR_MS
+        await drain(log)
+        log.refusing = frozenset({"events"})
+        for _ in range(2):
+            pi.wall_ms -= HOUR_MS
+            await store.release_held()
+            pi.wait(60_000)
+        assert not log.stats.events
+        log.refusing = frozenset()
+        set_right(log)
+        await store.close()
+        assert await drain(log) == [(true_ms, true_ms, -2 * HOUR_MS)]
+
+
+@pytest.mark.parametrize("is_set_at_once", [False, True])
+async def test_a_held_event_keeps_its_right_time_when_the_machine_reboots_in_the_past(tmp_path, pi, is_set_at_once):
+    async with opened(tmp_path, interval_s_min=9_999) as (store, log):
+        set_right(log)
+        held_ms = await hold_one(pi, store)
+        await drain(log)
+    pi.reboot(held_ms - HOUR_MS)
+    async with opened(tmp_path, interval_s_min=9_999) as (store, log):
+        now_ms = pi.wall_ms + DAY_MS
+        if is_set_at_once:
+            pi.wall_ms = now_ms
+        log.clock = lambda: "" if is_set_at_once else "unset"
+        log.true_time = lambda: TrueTime(now_ms - pi.wall_ms, is_confirmed=True)
+        await store.append([message("open")], [])
+        held, new = read_records((await cut(Backlog(log, "edge-1")))[1])
+    assert (held.timestamp_ms, new.timestamp_ms) == (held_ms, now_ms)
+    assert not dict(held.headers).keys() & {b"edge-clock", b"edge-clock-corrected"}
 
 
 async def test_an_event_is_not_made_too_large_to_send(tmp_path, pi):

@@ -238,7 +238,8 @@ class BrokerStore:
         Raises:
             EventLogFailed: the log can't be written.
         """
-        if self.has_room and self.screening.next_due_s(self._log.refusing) < self._now_s():
+        is_due = self.screening.next_due_s(self._log.refusing) < self._now_s()
+        if self.has_room and (is_due or self._log.has_clock_changed):
             await self._append_screened([], [], 0)
 
     def policy_report(self) -> PolicyReport:
@@ -303,6 +304,8 @@ class BrokerStore:
     async def _append_screened(self, events: list[Incoming], receipts: Sequence[tuple[Row, Row]], now_ms: int) -> None:
         screening = self.screening
         async with self._withheld_lock:
+            if self._log.has_clock_changed:  # the log finds an event's clock by its sequence, so held events go first
+                await self._log.end_clock_span(screening.flush(self._may_drop))
             try:
                 screened = screening.apply(events, self._now_s(), clock=self._log.clock(), refusing=self._log.refusing)
                 heard = self._devices.heard_in(screened.heard)

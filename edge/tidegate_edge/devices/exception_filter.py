@@ -138,6 +138,13 @@ class ExceptionFilter:
                 else:
                     self._hold(pair, outlet.now_s + _RETRY_S)
 
+    def release_all(self, outlet: Outlet) -> None:
+        """Store all held events now, even beyond their devices' rate limits."""
+        for pair in list(self.held.values()):
+            if pair.kept:
+                outlet.admits(pair.kept.event, must=True)
+                self._release(pair, outlet)
+
     def note_loss(self, lost: range) -> None:
         """The event log has dropped some of these sequences. All earlier ones have reached the core, or were lost."""
         while self._pairs and (pair := next(iter(self._pairs.values()))).sequence < lost.stop:
@@ -153,7 +160,7 @@ class ExceptionFilter:
                 self._pairs.move_to_end(pair.key)
 
     def hold_all(self, at_risk: range) -> None:
-        """Before a stop, make the held events due at once, and the spares whose baseline's sequence is at risk."""
+        """Make the held events due at once, and the spares whose baseline's sequence is at risk."""
         for line in self._in_line.values():
             for pair in line.values():
                 if pair.due_s is not None or pair.sequence in at_risk:

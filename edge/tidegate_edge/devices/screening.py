@@ -196,6 +196,12 @@ class Screening:
         for stream, one in self._filters.items():
             one.hold_all(self.backlog(stream) if may_drop(stream) else range(0))
 
+    def flush(self, may_drop: Callable[[str], bool]) -> dict[str, int]:
+        """Have the events that the core may need stored before any others of their streams. Return their counts."""
+        self.prepare_stop(may_drop)
+        self._flushing = set(self._filters)
+        return {stream: self._held_count(stream) for stream in (*self._filters, *self._overdue)}
+
     def oldest_late_ms(self, stream: str) -> int | None:
         """The earliest receive time of the stream's events that are, or may yet be, stored after later events."""
         first = self.backlog(stream).start
@@ -210,14 +216,18 @@ class Screening:
     def _begin(self) -> None:
         rules = {stream: policy.exception for stream, policy in self.policies.items() if policy.exception}
         self._filters = {stream: ExceptionFilter(rule, self.withheld) for stream, rule in rules.items()}
+        self._flushing: set[str] = set()
         self._limiter = RateLimiter()
         self._group = _Group(self, self._limiter, 0.0, "")
         self._overdue = self.withheld.saved_events(self._group.next_sequence)
         """The events that were held before the start, or before a group was rolled back."""
 
     def _filtered_for_good(self, stream: str) -> int:
+        return self.withheld.filtered(stream) - self._held_count(stream)
+
+    def _held_count(self, stream: str) -> int:
         held = len(self._filters[stream].held) if stream in self._filters else 0
-        return self.withheld.filtered(stream) - held - len(self._overdue.get(stream, ()))
+        return held + len(self._overdue.get(stream, ()))
 
     def _apply_losses(self) -> None:
         while self._lost:
@@ -228,6 +238,9 @@ class Screening:
         for key, event in self._overdue.pop(stream, ()):
             self.withheld.end_hold(stream, key)
             self.withheld.count_released(event, group.store(event), group.is_waiting)
+        if stream in self._flushing:
+            self._flushing.remove(stream)
+            self._filters[stream].release_all(group)
         if stream in self._filters:
             self._filters[stream].release_due(group)
 

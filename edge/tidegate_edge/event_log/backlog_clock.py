@@ -10,9 +10,12 @@ from __future__ import annotations
 
 import sqlite3
 import time
+from collections.abc import Mapping
+from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
+from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.state import ClockSpan, LogState, LogStats, stored_meta
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_runtime.boot_clock import BootClock
@@ -41,6 +44,8 @@ class BacklogClock:
         # For events of a version that kept no spans, the present wall clock is the only reference.
         unknown = ClockSpan(_LONG_AGO_MS, _wall_ms() - now_ms, {})
         state.clock_spans = tuple(ClockSpan(*span) for span in spans) or (unknown,)
+        self.saved_span = state.clock_spans[-1]
+        """The newest span from before the log was opened."""
         if not is_same_boot:
             _begin_span(state, now_ms, self.boot_id)
 
@@ -56,6 +61,10 @@ class BacklogClock:
     def now_ms(self) -> int:
         """The steady time."""
         return self._boot.now_ms() + self._base_ms
+
+    def has_jumped(self, stats: LogStats) -> bool:
+        """Whether the wall clock has jumped since the newest span began."""
+        return abs(self.wall_ahead_ms() - stats.clock_spans[-1].wall_ahead_ms) >= JUMP_MS_MIN
 
     def note(self, transaction: Transaction, *, appends: bool, is_last: bool) -> None:
         """Call before a transaction appends events. Records a jump of the wall clock, and saves the clock when due."""
@@ -82,8 +91,44 @@ class BacklogClock:
         return now_ms - until_ms
 
 
+@dataclass(frozen=True, slots=True)
+class EndSpan(Change[None]):
+    """Assigns the next sequences of some streams to a span that is over, for held events that arrived in that span."""
+
+    clock: BacklogClock
+    span: ClockSpan
+    held_events: Mapping[str, int]
+    """How many events each stream still has to store."""
+
+    def can_wait(self, _state: LogState, /) -> bool:
+        """The spans are saved together with the next events."""
+        return True
+
+    def apply(self, transaction: Transaction) -> None:
+        """Make the later spans start after the held events. Restore their span if it was removed as empty."""
+        state = transaction.state
+        span = next(filter(self.span.is_same, state.clock_spans), self.span)
+        if self.clock.has_jumped(state):
+            _begin_span(state, self.clock.now_ms(), self.clock.boot_id)
+        # `meta` is only written together with a stream, and events that are held from now on change no stream.
+        streams = [transaction.stream(name) for name in self.held_events]
+        ends = {one.name: one.next_sequence + count for one in streams if (count := self.held_events[one.name])}
+        if not ends:
+            return
+        spans = list(state.clock_spans)
+        if span not in spans:
+            spans.insert(sum(one.start_ms <= span.start_ms for one in spans[:-1]), span)
+        after = spans.index(span) + 1
+        spans[after:] = [one._replace(first_sequences={**one.first_sequences, **ends}) for one in spans[after:]]
+        state.clock_spans, state.clock_saved_ms = tuple(spans), None
+
+
 def _begin_span(state: LogState, now_ms: int, boot_id: str) -> None:
     first_sequences = {name: int(stream.next_sequence) for name, stream in state.streams.items() if stream.events}
+    reserved = state.clock_spans[-1].first_sequences  # `EndSpan` can put these ahead of their streams
+    first_sequences |= {
+        name: reserved[name] for name, stream in state.streams.items() if reserved.get(name, 0) > stream.next_sequence
+    }
     newest = ClockSpan(now_ms, _wall_ms() - now_ms, first_sequences, boot_id)
     older = [span for span, following in pairwise((*state.clock_spans, newest)) if _has_events(state, span, following)]
     # At the limit, the events of the span that is left out count as part of the span before it.

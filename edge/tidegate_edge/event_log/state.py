@@ -198,6 +198,10 @@ class ClockSpan(NamedTuple):
     correction_ms: int | None = None
     """What has to be added to its wall-clock times (`clock_repair`); None while the true time is unknown."""
 
+    def is_same(self, other: ClockSpan) -> bool:
+        """Whether both describe the same period, whatever has been learned about it since."""
+        return (self.start_ms, self.wall_ahead_ms, self.boot_id) == (other.start_ms, other.wall_ahead_ms, other.boot_id)
+
 
 @dataclass(slots=True)
 class LogStats:
