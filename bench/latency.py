@@ -38,7 +38,7 @@ At 1,000 events/s, no timer runs out on the way, and garbage collections do not 
 commit and for its own, then for the ack of the batch before, and then travels through bridge and core, which syncs.
 One small batch of a stream is on its way at a time, since each costs edge, bridge, core and consumer some
 milliseconds of processor time; here they share two cores and one disk. The run is shorter than the credit of the
-[wear budget](event-log.md), some three minutes at this rate; beyond it events may gather, unless the budget is 0.
+wear budget, some three minutes at this rate; beyond it events may gather, unless the budget is 0.
 """
 
 
