@@ -54,7 +54,7 @@ groups:
           description: >-
             No bridge has received a status report from edge {{ $labels.edge }}. If the edge is running, it stores
             events on its disk and forwards them later, so nothing is lost until its backlog is full. First: check the
-            site's power and link. Then, on the edge, run `curl http://ADDRESS/readyz`, and look for
+            site's power and link. Then, on the edge, run `sudo tidegate doctor edge`, and look for
             `uplink.unreachable` or `uplink.disconnected` in its log.
 
       - alert: TidegateEdgeUplinkDown
@@ -143,8 +143,8 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} dropped {{ $value | printf "%.0f" }} events: {{ $labels.reason }}'
           description: >-
-            The edge has dropped events. First: read the loss records with `tidegate tail tidegate.losses --core
-            ADDRESS`. The reason backlog_full means that the event log was full and `when_full = drop_oldest`. The
+            The edge has dropped events. First: read the loss records with `tidegate tail tidegate.losses --from
+            earliest`. The reason backlog_full means that the event log was full and `when_full = drop_oldest`. The
             reason refused means that the core rejected a batch for good. The edge keeps such batches in the table
             refused_batches of its event log.
 
@@ -158,7 +158,7 @@ groups:
           summary: 'Edge {{ $labels.edge }} dropped {{ $value | printf "%.0f" }} events'
           description: >-
             An edge that Prometheus does not scrape has reported that it dropped events. First: read the loss records
-            with `tidegate tail tidegate.losses --core ADDRESS`. They give each range of events and the reason.
+            with `tidegate tail tidegate.losses --from earliest`. They give each range of events and the reason.
 
       - alert: TidegateBridgeWithoutCore
         expr: tidegate_bridge_core_connections == 0 unless on () tidegate:core_down
@@ -278,7 +278,7 @@ groups:
         annotations:
           summary: "{{ $value }} partitions have lagging replicas"
           description: >-
-            Nothing is lost, but too few nodes have the newest events. First: run `tidegate doctor --core`. A node that
+            Nothing is lost, but too few nodes have the newest events. First: run `tidegate cluster health`. A node that
             has restarted catches up at `recovery_bytes_per_s`. If it does not, look for a slow or full disk on that
             node.
 
@@ -369,7 +369,7 @@ groups:
         annotations:
           summary: Disk damage on {{ $labels.instance }} destroyed {{ $value }} records
           description: >-
-            These records had no other copy. First: run `tidegate doctor --core ADDRESS`, which lists their streams and
+            These records had no other copy. First: run `tidegate doctor`, which lists their streams and
             offsets. Keep the damaged files that the node set aside, and replace the disk. The alert ends when you
             remove those files.
 
@@ -396,8 +396,8 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.name }} expires in {{ $value | humanizeDuration }}
           description: >-
-            First: run `tidegate pki issue NAME --dir pki --renew`, and copy the new files to the machine. A site that
-            joined with a token should have renewed by itself. Run `tidegate doctor edge` there to see why it has not.
+            Sites and servers should have renewed by themselves. First: run `sudo tidegate doctor COMPONENT` on the
+            machine to see why it has not. Renew any other certificate with `tidegate pki issue NAME --renew`.
 
       - alert: TidegateCertificateEnds
         expr: >-
@@ -410,8 +410,9 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.name }} expires within a week, or has expired
           description: >-
-            After it expires, every new connection is rejected, and edges keep their events. First: renew it today with
-            `tidegate pki issue NAME --dir pki --renew`, and copy the new files to the machine.
+            After it expires, every new connection is rejected, and edges keep their events. First: run
+            `sudo tidegate doctor COMPONENT` on the machine today, to see why it has not renewed. If you issued the
+            certificate by hand, run `tidegate pki issue NAME --renew`, and copy the new files to the machine.
 
       - alert: TidegateEdgeHasTwin
         expr: >-

@@ -1,4 +1,4 @@
-"""The operator's pages: what they tell people to type is typed, in this order, and prints what they say."""
+"""Types sections of the manual on a cluster that is built by hand, and checks the names that the pages use."""
 
 from __future__ import annotations
 
@@ -6,63 +6,48 @@ import json
 import re
 import shlex
 import sqlite3
+import subprocess
 import tomllib
 from collections.abc import Iterator
 from contextlib import closing
-from itertools import chain
 from pathlib import Path
 
 import pytest
 
-from tests.support.machines import INSTALLED, Machines, Step, steps_of
-from tests.support.markdown import Block, blocks_of, headings_of, programs_of, prose_of
+from tests.support.machines import INSTALLED, Machines, Step
+from tests.support.markdown import headings_of, manual, programs_of, prose_of, section_of
 from tests.support.peers import require_peer
 from tidegate_edge.event_log.schema import PAGE_BYTES
 
 ROOT = Path(__file__).parents[2]
-PAGES = {
-    name: next(chain(ROOT.glob(f"docs/*/{name}.md"), ROOT.glob(f"tests/e2e/pages/{name}.md"))).read_text(
-        encoding="utf-8"
-    )
-    for name in (
-        "sizing",
-        "install",
-        "plain-cluster",
-        "streams-and-groups",
-        "removal",
-        "add-node",
-        "cluster",
-        "move-partitions",
-        "restart-node",
-        "replace-disk",
-        "voters",
-        "replace-node",
-        "remove-node",
-        "grow-cluster",
-        "diverged-records",
-        "core-failures",
-        "upgrade",
-        "edge-disk",
-        "alerts",
-    )
-}
-TEXT = "\n".join(PAGES.values())
+PAGES = (
+    "install/software",
+    "install/sizing",
+    "install/by-hand",
+    "data/streams",
+    "operate/servers",
+    "operate/upgrade",
+    "operate/security",
+    "operate/monitor",
+    "operate/alerts",
+    "operate/troubleshooting",
+)
+TEXT = "\n".join(map(manual, PAGES))
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-ALERTS = re.findall(r"- alert: (\w+)", (ROOT / "docs" / "prometheus" / "alerts.yml").read_text(encoding="utf-8"))
-
-SECTIONS = re.split(r"^(?=#{2,3} |# [A-Z])", TEXT, flags=re.MULTILINE)
-NEEDS_TLS = "## A gateway that was set up by hand"
-"""test_server_install.py types this section, on a gateway that has a CA."""
-TYPED = [
-    section
-    for section in SECTIONS
-    if any(block.language == "console" for block in blocks_of(section)) and not section.startswith(NEEDS_TLS)
-]
-OF_MOSQUITTO = {"max_packet_size", "max_queued_messages"}
-
+SET_UP = (Path(__file__).parent / "pages/plain-cluster.md").read_text(encoding="utf-8")
+FIRST_SECTION = manual("install/by-hand", "Start the components")
+TYPED = (
+    FIRST_SECTION,
+    section_of(SET_UP, "Check the cluster"),
+    manual("data/streams"),
+    section_of(SET_UP, "Publish to the new stream"),
+    manual("install/by-hand", "Change the cluster's nodes"),
+    manual("install/by-hand", "Remove an edge") + section_of(SET_UP, "Read the tombstone"),
+    section_of(SET_UP, "Stop the edge") + manual("operate/alerts", "With cron"),
+    section_of(SET_UP, "Make a backlog") + manual("operate/troubleshooting", "Events don't arrive in the core"),
+    section_of(SET_UP, "Overflow the backlog") + manual("operate/troubleshooting", "Events are missing"),
+)
 PEERS = ("mosquitto_pub", "kcat", "curl", "sqlite3")
-
-_FILE = re.compile(r"# (?P<machine>[\w-]+): (?P<path>[\w/.-]+)(?P<appended>, appended)?\n")
 
 
 def title_of(section: str) -> str:
@@ -71,35 +56,22 @@ def title_of(section: str) -> str:
 
 @pytest.fixture(scope="module")
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """The page's, as the sections before have left them."""
+    """The machines, as the earlier sections have left them. The page shows only the first node's settings."""
     for program in PEERS:
         require_peer(program)
+    first = programs_of(FIRST_SECTION, "toml")[0]
     with Machines(tmp_path_factory.mktemp("machines")) as machines:
+        for node in (2, 3, 4):
+            own = first.replace("node_id = 1", f"node_id = {node}").replace('"10.0.0.1:', f'"10.0.0.{node}:')
+            machines.write(f"core-{node}", "/etc/tidegate/core.toml", own)
         yield machines
-
-
-def write_file(machines: Machines, block: Block) -> None:
-    """A file that the page shows; of the first of three core nodes also what it says of the others."""
-    file = _FILE.match(block.text)
-    assert file is not None, block.text
-    machines.write(file["machine"], file["path"], block.text, appended=file["appended"] is not None)
-    if (file["machine"], file["path"]) == ("core-1", "/etc/tidegate/core.toml"):
-        for number in ("2", "3"):
-            own = re.sub(r"^node_id = 1$", f"node_id = {number}", block.text, flags=re.MULTILINE)
-            own = re.sub(r'^(\w*listen = "10\.0\.0\.)1', rf"\g<1>{number}", own, flags=re.MULTILINE)
-            machines.write(f"core-{number}", file["path"], own)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("section", TYPED, ids=title_of)
 def test_what_a_section_shows_is_what_happens(machines: Machines, section: str) -> None:
-    for block in blocks_of(section):
-        if block.language == "toml":
-            write_file(machines, block)
-        elif block.language == "console":
-            for step in steps_of(block.text):
-                machines.run(step)
+    machines.follow(section)
 
 
 @pytest.mark.slow
@@ -137,12 +109,12 @@ def test_an_event_takes_as_much_of_the_edges_disk_as_the_page_says(machines: Mac
     full_bytes, count, expected_bytes = backlog(log, int(extra))
     assert count >= 2_000
     assert 0.4 < (full_bytes - empty_bytes) / expected_bytes < 1.33  # a busy edge packs its events more tightly
-    machines.run(Step("core-1", "systemctl start tidegate-bridge", ()))
+    machines.run(Step("core-1", "tidegate bridge install", ()))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("part", "machine"), [("edge", "plant-7"), ("bridge", "core-2"), ("core node", "core-3")], ids=lambda value: value
+    ("part", "machine"), [("edge", "plant-7"), ("bridge", "core-1"), ("core node", "core-2")], ids=lambda value: value
 )
 def test_a_part_takes_about_as_much_memory_as_the_page_says(machines: Machines, part: str, machine: str) -> None:
     (said,) = re.findall(rf"^\| {part} \| (\d+) MB \|", TEXT, re.MULTILINE)
@@ -154,37 +126,31 @@ def test_a_part_takes_about_as_much_memory_as_the_page_says(machines: Machines, 
 # What is not typed.
 
 
-def test_every_alert_has_a_section_and_no_section_is_of_none() -> None:
-    alerts_page = PAGES["alerts"]
-    assert headings_of(alerts_page)[1:] == ALERTS
-    for section in re.split(r"^## ", alerts_page, flags=re.MULTILINE)[1:]:
-        assert len(section.split("\n", 1)[1].split()) >= 10, f"it says nothing: {section}"
+def test_the_page_lists_every_alert_with_its_severity() -> None:
+    rules = (ROOT / "docs/prometheus/alerts.yml").read_text(encoding="utf-8")
+    alerts = re.findall(r"- alert: (\w+).*?severity: (\w+)", rules, re.DOTALL)
+    rows = re.findall(r"^\| (Tidegate\w+) \| (\w+) \| .{40,} \|$", manual("operate/alerts"), re.MULTILINE)
+    assert alerts
+    assert sorted(rows) == sorted(alerts)
 
 
-def test_the_severity_of_an_alert_is_the_one_in_the_rules() -> None:
-    rules = (ROOT / "docs" / "prometheus" / "alerts.yml").read_text(encoding="utf-8")
-    for alert in ALERTS:
-        rule = rules[rules.index(f"- alert: {alert}\n") :]
-        (section,) = re.findall(rf"^## {alert}\n\n(.*?)(?=\n#|\Z)", TEXT, re.MULTILINE | re.DOTALL)
-        is_critical = re.search(r"severity: (\w+)", rule)[1] == "critical"  # type: ignore[index]  # each has one
-        assert section.startswith("Critical: ") == is_critical, alert
+def test_prometheus_accepts_the_lines_for_alertmanager(tmp_path: Path) -> None:
+    shipped = ROOT / "docs/prometheus"
+    appended = programs_of(manual("operate/alerts", "With Prometheus"), "yaml")[0]
+    (tmp_path / "alerts.yml").symlink_to(shipped / "alerts.yml")
+    (tmp_path / "prometheus.yml").write_text((shipped / "prometheus.yml").read_text(encoding="utf-8") + appended)
+    subprocess.run([require_peer("promtool"), "check", "config", "prometheus.yml"], cwd=tmp_path, check=True)
 
 
-def test_the_extras_are_those_of_the_project_with_what_they_bring() -> None:
-    rows = dict(re.findall(r"^\| `([\w-]+)` \| .*? \|(.*)\|$", TEXT[TEXT.index("| extra |") :], re.MULTILINE))
-    extras = {name: words for name, words in PROJECT["optional-dependencies"].items() if name not in {"dev", "all"}}
-    for name, requirements in extras.items():
-        plain = {re.split(r"[>=<\[]", one)[0] for one in requirements if not one.startswith("tidegate[")}
-        nested = {name for one in requirements for name in re.findall(r"tidegate\[(.*)\]", one)}
-        named = set(re.findall(r"[\w-]+", rows[name])) - {"and"}
-        assert named == plain | {each for one in nested for each in one.split(",")}, name
-    assert set(rows) & (set(extras) | {"all"}) == set(extras) | {"all"}
+def test_the_extras_are_those_of_the_project() -> None:
+    cells = re.findall(r"^\| (`.*?) \|", manual("install/software", "Extras"), re.MULTILINE)
+    assert set(re.findall(r"[\w-]+", " ".join(cells))) == set(PROJECT["optional-dependencies"]) - {"dev"}
 
 
 def test_commands_that_are_not_run_here_install_what_there_is() -> None:
     commands = [line for program in programs_of(TEXT, "sh") for line in program.replace("\\\n", "").splitlines()]
     for command in commands:
-        words = shlex.split(command.removeprefix("sudo "))
+        words = shlex.split(command.removeprefix("sudo "), comments=True)
         assert words[0] in {
             "apt",
             "python3",
@@ -197,6 +163,10 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
             "make",
             "gpg",
             "rm",
+            "sed",
+            *PEERS,
+            "docker",
+            "journalctl",
         }, command
         for word in words:
             assert not word.startswith("packaging/") or (ROOT / word).exists(), word
@@ -209,11 +179,11 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
 def test_settings_metrics_and_tables_that_are_named_are_there() -> None:
     known = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
     known += "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("*/tidegate*/**/*.py"))
-    known += " ".join(path.stem for path in ROOT.glob("tests/**/test_*.py"))
+    known += " ".join(path.stem for path in (*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("packaging/*.py")))
     named = {
         name
         for code in re.findall(r"`([^`]+)`", prose_of(TEXT))
         for name in re.findall(r"\b[a-z]+(?:_[a-z0-9]+)+\b", code)
     }
     assert len(named) > 20
-    assert named - set(re.findall(r"\w+", known)) <= OF_MOSQUITTO
+    assert named - set(re.findall(r"\w+", known)) == set()

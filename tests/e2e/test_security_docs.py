@@ -1,22 +1,35 @@
-"""Sets up TLS and ACLs by hand, runs the page on password files there, and compares the commands' output."""
+"""Sets up TLS and ACLs by hand, types the manual's section on password files, and checks the output."""
 
 from __future__ import annotations
 
 import json
-import re
-import tomllib
 from pathlib import Path
 
 import pytest
 
-from tests.support.machines import Machines, steps_of
-from tests.support.markdown import blocks_of, how_to
+from tests.support.machines import Machines, Step
+from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
+from tidegate_wire.records import RecordBatchBuilder
 
 ROOT = Path(__file__).parents[2]
-TEXT = how_to("manual-tls", "password-files", "manual-access")
+PAGES = Path(__file__).parent / "pages"
 
-_FILE = re.compile(r"# (?:(?P<machine>[\w-]+): )?(?P<path>[\w/.-]+)(?P<appended>, appended)?\n")
+
+def recover_a_diverged_record(machines: Machines) -> None:
+    batch = RecordBatchBuilder()
+    batch.append(1_000, b"boiler", b"diverged")
+    (machines.home("") / "FILE.diverged").write_bytes(batch.build())
+    (program,) = programs_of(manual("operate/troubleshooting", "Recover diverged records"))
+    machines.write(
+        "", "/tmp/recover.py", program.replace("gw.example.com", "10.0.0.1").replace("/etc/tidegate/tls", "pki")
+    )
+    machines.run(Step("", "python3 /tmp/recover.py", ()))
+    read = (
+        "kcat -b 10.0.0.1:9092 -t events -C -e -q -X security.protocol=ssl -X ssl.ca.location=pki/authority.crt "
+        "-X ssl.certificate.location=pki/admin.crt -X ssl.key.location=pki/admin.key"
+    )
+    machines.run(Step("", read, ("diverged",)))
 
 
 @pytest.mark.slow
@@ -25,21 +38,14 @@ def test_what_the_page_shows_is_what_happens(tmp_path: Path) -> None:
     for program in ("mosquitto_pub", "kcat"):
         require_peer(program)
     with Machines(tmp_path) as machines:
-        # Its own loopback is on this machine an address like the others.
-        for block in blocks_of(TEXT.replace("127.0.0.1", "10.0.1.7")):
-            if block.language in {"toml", "conf", "properties"}:
-                file = _FILE.match(block.text)
-                assert file is not None, block.text
-                if file["machine"]:
-                    appended = file["appended"] is not None
-                    machines.write(file["machine"], file["path"], block.text, appended=appended)
-                else:
-                    (machines.home("") / file["path"]).write_text(block.text, encoding="utf-8")
-            if block.language == "toml":
-                tomllib.loads(block.text)
-            elif block.language == "console":
-                for step in steps_of(block.text):
-                    machines.run(step)
+        for text in (
+            manual("install/by-hand", "Turn on TLS"),
+            (PAGES / "manual-tls.md").read_text(encoding="utf-8"),
+            manual("sites/devices", "Use password files at a site"),
+            (PAGES / "manual-access.md").read_text(encoding="utf-8"),
+        ):
+            machines.follow(text.replace("127.0.0.1", "10.0.1.7"))  # the site's loopback is an address like the others
+        recover_a_diverged_record(machines)
         lines = machines.service("core-1", "tidegate-core").output().splitlines()
         refused = {json.loads(line)["principal"] for line in lines if "access_refused" in line}
         assert refused == {"User:plant-7"}, "the page gives the monitor and the group what they need"
@@ -53,7 +59,7 @@ def test_reasons_that_the_page_explains_are_those_that_are_logged() -> None:
         "bridge/tidegate_bridge/uplink/endpoint_transport.py",
     )
     sources = "".join((ROOT / file).read_text(encoding="utf-8") for file in files)
-    page = how_to("troubleshooting")
+    page = manual("operate/troubleshooting")
     rows = page[page.index("| reason in the log |") :].split("\n\n")[0].splitlines()[2:]
     for row in rows:
         reason = row.split("|")[1].strip()

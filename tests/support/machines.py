@@ -2,6 +2,7 @@
 
 `/etc`, `/var` and `/tmp` are folders of the machine, 10.0.x.y is 127.n.x.y with the same ports, `sudo` is left out, and
 of systemd there is what pages use: units from packaging/systemd/ are started by their ExecStart, and end by SIGTERM.
+`tidegate COMPONENT install` and `uninstall` only start and stop such a unit.
 `scp FILES MACHINE:FOLDER` copies to the machine's directory.
 """
 
@@ -21,6 +22,7 @@ from types import TracebackType
 from typing import Final, Self
 
 from tests.support.homes import clean_environment, private_home
+from tests.support.markdown import blocks_of
 from tests.support.processes import Process, wait_until
 from tidegate_admin.contexts.store import Context, ContextFile
 
@@ -33,6 +35,8 @@ OUTPUT_TIMEOUT_S: Final = 60.0
 """For a command to print what is quoted: what it asks about may still be under way, as an operator would wait for."""
 
 _PROMPT = re.compile(r"^((?:[a-z][a-z0-9-]*)?\$) (.*)$")
+_FILE = re.compile(r"# (?P<machine>[\w-]+): (?P<path>[\w/.-]+)(?P<appended>, appended)?\n")
+_READY: Final = {"core": "core_ready", "bridge": "bridge_listens", "edge": "edge.ready"}
 _NUMBER = re.compile(r"\d[\d.,]*\d|\d")
 
 
@@ -134,13 +138,25 @@ class Machines:
         """A unit's process."""
         return self._services[machine, unit]
 
+    def follow(self, text: str) -> None:
+        """Write the files that a page shows, and type its commands."""
+        for block in blocks_of(text):
+            if block.language in {"toml", "conf"}:
+                file = _FILE.match(block.text)
+                assert file is not None, block.text
+                self.write(file["machine"], file["path"], block.text, appended=file["appended"] is not None)
+            elif block.language == "console":
+                for step in steps_of(block.text):
+                    self.run(step)
+
     def run(self, step: Step) -> str:
         """Type a command; again and again where the page quotes what comes of it, until that is so."""
-        printed = ""
+        first = printed = ""
 
         def tried() -> bool:
-            nonlocal printed
+            nonlocal first, printed
             code, printed = self._type(step)
+            first = first or printed
             if not step.quoted:
                 assert code == 0, f"{step.command}\n{printed}"
             return is_quoted((self.here(line, step.machine) for line in step.quoted), printed)
@@ -149,7 +165,8 @@ class Machines:
             wait_until(tried, OUTPUT_TIMEOUT_S, f"{step.machine}$ {step.command}")
         except AssertionError as error:
             wanted = "\n".join(step.quoted)
-            raise AssertionError(f"{error}\n--- quoted\n{wanted}\n--- printed\n{printed[-6000:]}") from None
+            outputs = f"--- printed first\n{first[-2000:]}\n--- printed last\n{printed[-6000:]}"
+            raise AssertionError(f"{error}\n--- quoted\n{wanted}\n{outputs}") from None
         return printed
 
     def _type(self, step: Step) -> tuple[int, str]:
@@ -157,6 +174,11 @@ class Machines:
         words = shlex.split(command)
         if words[0] == "systemctl":
             return self._systemctl(step.machine, words[1], words[-1])
+        if words[0] == "tidegate" and words[2:3] in (["install"], ["uninstall"]):
+            assert len(words) == 3, "options are not simulated"
+            if words[2] == "uninstall":
+                return self._systemctl(step.machine, "stop", f"tidegate-{words[1]}")
+            return self._install(step.machine, words[1])
         if words[0] == "journalctl":
             return self._journalctl(step.machine, words)
         command = self.here(command, step.machine)
@@ -178,6 +200,16 @@ class Machines:
             timeout=COMMAND_TIMEOUT_S,
         )
         return done.returncode, done.stdout
+
+    def _install(self, machine: str, component: str) -> tuple[int, str]:
+        """Start a unit and wait until it is ready, unless it is a node that may need the other voters first."""
+        unit, ready = f"tidegate-{component}", _READY[component]
+        before = self.service(machine, unit).output().count(ready) if (machine, unit) in self._services else 0
+        is_founder = component == "core" and not any(ready in one.output() for one in self._services.values())
+        result = self._systemctl(machine, "start", unit)
+        if not is_founder:
+            wait_until(lambda: self.service(machine, unit).output().count(ready) > before, OUTPUT_TIMEOUT_S, ready)
+        return result
 
     def _systemctl(self, machine: str, verb: str, unit: str) -> tuple[int, str]:
         assert verb in {"enable", "start", "stop", "restart"}, verb

@@ -17,6 +17,7 @@ import psutil
 import pytest
 from textual.binding import Binding
 
+from tests.support.markdown import manual, section_of
 from tests.support.ports import free_port
 from tidegate_tui.navigation import SCREENS
 from tidegate_tui.screens.base import MonitorScreen
@@ -112,11 +113,13 @@ async def test_when_the_web_server_ends_so_do_the_monitors_of_its_open_tabs() ->
             await server.communicate()
 
 
-def test_the_documentation_names_each_option_screen_and_key() -> None:
-    text = "".join(page.read_text(encoding="utf-8") for page in Path(__file__).parents[2].glob("docs/*/monitor.md"))
-    assert set(re.findall(r"--[a-z-]+", tidegate_tui("--help").stdout)) - {"--help"} <= set(
-        re.findall(r"--[a-z-]+", text)
+def test_the_manual_names_each_screen_and_key_and_only_real_options() -> None:
+    text = manual("operate/monitor")
+    named = set(
+        re.findall(r"(?:`|tidegate tui )(--[a-z-]+)", text.replace(section_of(text, "Restart edges remotely"), ""))
     )
+    assert named
+    assert named <= set(re.findall(r"--[a-z-]+", tidegate_tui("--help").stdout))
     for place in SCREENS:
         assert f"| `{place.key}` | {place.title} |" in text
     for binding in (*MonitorScreen.BINDINGS, *LiveTable.BINDINGS):

@@ -1,4 +1,4 @@
-"""`tidegate user` and `tidegate acl`, as docs/how-to/users.md types them, and with the mistakes that people make."""
+"""`tidegate user` and `tidegate acl`, as the manual types them, and with the mistakes that people make."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ import pytest
 from typer.testing import CliRunner
 
 from tests.support.gateway import Gateway, Wiring
+from tests.support.markdown import manual
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
 from tidegate_cli.commands import make_app
-
-PAGE = (Path(__file__).parents[3] / "docs" / "how-to" / "users.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module")
@@ -40,11 +39,23 @@ def run(tmp_path_factory, office):
 def test_the_page_is_true(run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("anna.password").write_text("hers\n")
-    steps = re.findall(r"^\$ tidegate (.*)\n([^$`]*)", PAGE, re.MULTILINE)
+    page = manual("operate/security", "Add a user that writes")
+    steps = re.findall(r"^server\$ sudo tidegate (.*)\n((?:[^$`\n]*\n)*)", page, re.MULTILINE)
     assert steps
     for line, output in steps:
         result = run(line)
         assert (result.exit_code, result.output) == (0, output)
+    assert run("acl add anna --allow read --group dashboards").exit_code == 0
+    assert run("acl add anna --allow describe --cluster").exit_code == 0
+    anna = "--core 127.0.0.1:9094 --security-protocol SASL_PLAINTEXT --sasl-username anna"
+    listed = run(f"user list {anna} --sasl-password-file anna.password")
+    assert listed.output == "name  mechanisms\nanna  SCRAM-SHA-256, SCRAM-SHA-512\n"
+    assert run("acl remove anna --allow write --stream 'reports-*'").output == steps[-1][1]
+    assert run("acl list").output.splitlines()[1:] == [
+        "anna  allow  describe   cluster           *",
+        "anna  allow  read       group dashboards  *",
+    ]
+    assert run("user remove anna").output == "anna is removed\n"
     assert len(json.loads(run("acl list User:anna --json").stdout)["acls"]) == 2
     run("acl remove anna --all")
     assert json.loads(run("acl list anna --json").stdout) == {"acls": []}

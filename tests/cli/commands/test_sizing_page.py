@@ -1,32 +1,16 @@
-"""Runs the commands of the page on sizing."""
+"""Compares the default limits on the sizing page with the generated reference of settings."""
 
-import asyncio
 import re
-from random import Random
 
-import pytest
-
-from tests.bridge.conftest import Stage
-from tests.cli.commands.tidegate import tidegate
-from tests.support.markdown import how_to
-from tidegate_bridge.kafka.api import TopicSpec
-from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import PROMPT_COMPACTION
+from tests.support.markdown import manual
 
 
-@pytest.mark.slow
-async def test_the_commands_give_old_streams_the_settings_of_new_ones(tmp_path):
-    commands = [line.split() for line in re.findall(r"^ {4}tidegate (.+)", how_to("sizing"), re.MULTILINE)]
-    assert commands
-    stage = Stage(tmp_path)
-    core = await stage.core()
-    client = KafkaClient([core], request_timeout_ms=5_000, chance=Random(1).random)
-    try:
-        for words in commands:
-            await client.ensure_topics({words[2]: TopicSpec(partitions=1, configs={"cleanup.policy": "compact"})})
-            done = await asyncio.to_thread(tidegate, *words, "--core", str(core))
-            assert done.returncode == 0, done.stderr
-            assert {f"{name}={value}" for name, value in PROMPT_COMPACTION.items()} <= set(words)
-    finally:
-        await client.close()
-        await stage.close()
+def test_the_limits_are_the_defaults():
+    rows = re.findall(
+        r"(edge|bridge|node) \| ([\d,]+)( MiB)? \| (`\w+`) \|", manual("install/sizing", "Default limits")
+    )
+    assert len(rows) == 5
+    for component, number, in_mib, setting in rows:
+        default = int(number.replace(",", "")) * (2**20 if in_mib else 1)
+        settings = manual("reference/configuration", f"tidegate {component.replace('node', 'core')}")
+        assert f"| {setting} | `{default}` |" in settings
