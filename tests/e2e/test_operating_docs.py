@@ -148,7 +148,8 @@ def test_the_extras_are_those_of_the_project() -> None:
 
 
 def test_commands_that_are_not_run_here_install_what_there_is() -> None:
-    commands = [line for program in programs_of(TEXT, "sh") for line in program.replace("\\\n", "").splitlines()]
+    text = TEXT.replace(manual("install/software", "Run in containers"), "")  # these commands install nothing
+    commands = [line for program in programs_of(text, "sh") for line in program.replace("\\\n", "").splitlines()]
     for command in commands:
         words = shlex.split(command.removeprefix("sudo "), comments=True)
         assert words[0] in {
@@ -164,8 +165,6 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
             "gpg",
             "rm",
             "sed",
-            *PEERS,
-            "docker",
             "journalctl",
         }, command
         for word in words:
