@@ -102,13 +102,17 @@ EDGE_UPGRADE_FAILED: Final = gauge(
 )
 EDGES_LEFT_OUT: Final = gauge(
     "tidegate_bridge_edges_left_out",
-    f"Edges without time series of their own, because only {EDGES_SHOWN_MAX} get them.",
+    f"Edges beyond the first {EDGES_SHOWN_MAX}, of which only the time when they were last online is exported.",
 )
 
 EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]], ...]] = (
     (
         gauge("tidegate_bridge_edge_backlog_bytes_max", "The size limit of the edge's event log.", "edge"),
         lambda edge: edge.backlog_bytes_max,
+    ),
+    (
+        gauge("tidegate_bridge_edge_full_streams", "Streams whose events the edge refuses for lack of room.", "edge"),
+        lambda edge: len(edge.refused_streams),
     ),
     (
         gauge(
@@ -291,7 +295,8 @@ def _of_edges(roster: EdgeRoster) -> list[Reading]:
         EDGES_LEFT_OUT.of(len(roster.edges) - len(shown)),
         EDGE_REMOVED.by(dict.fromkeys(roster.removed[-EDGES_SHOWN_MAX:], 1)),
         EDGE_ONLINE.by({name: edge.last.online for name, edge in shown.items()}),
-        EDGE_LAST_ONLINE.by(_known({name: edge.last_online_s(now_s) for name, edge in shown.items()})),
+        # Every edge gets this one series, because the alert about offline sites rests on it.
+        EDGE_LAST_ONLINE.by(_known({name: edge.last_online_s(now_s) for name, edge in roster.edges.items()})),
         EDGE_BACKLOG_EVENTS.by({name: edge.figures.backlog_events for name, edge in shown.items()}),
         EDGE_BACKLOG_BYTES.by({name: edge.figures.backlog_bytes for name, edge in shown.items()}),
         EDGE_LACKS_ACCOUNTS.by(

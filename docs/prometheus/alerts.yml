@@ -99,6 +99,7 @@ groups:
           (tidegate_edge_backlog_bytes / tidegate_edge_backlog_bytes_max > 0.8
           or on (edge) max by (edge) (tidegate_bridge_edge_backlog_bytes / (tidegate_bridge_edge_backlog_bytes_max > 0)) > 0.8)
           unless on (instance) tidegate_edge_takes_events == 0
+          unless on (edge) tidegate_bridge_edge_full_streams > 0
         for: 1m
         labels:
           severity: critical
@@ -110,14 +111,14 @@ groups:
             room, raise `backlog_bytes_max` and restart the edge. It keeps its backlog.
 
       - alert: TidegateEdgeTakesNothing
-        expr: tidegate_edge_takes_events == 0
+        expr: tidegate_edge_takes_events == 0 or on (edge) max by (edge) (tidegate_bridge_edge_full_streams) > 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} acknowledges no events"
+          summary: "{{ or $labels.edge $labels.instance }} does not acknowledge events"
           description: >-
-            The edge's event log or disk is full, or the disk has failed. Its `/readyz` says which. Devices lose the
+            A stream, the event log or the disk is full, or the disk has failed. `tidegate site doctor` says which. Devices lose the
             events that they can't buffer. First: free some disk space, or restore the uplink. If the disk has failed,
             the edge exits.
 
@@ -351,6 +352,7 @@ groups:
           or tidegate_edge_disk_free_bytes / tidegate_edge_disk_size_bytes < 0.1
           or on (edge) min by (edge) (tidegate_bridge_edge_disk_free_bytes / tidegate_bridge_edge_disk_size_bytes) < 0.1)
           unless on (instance) tidegate_edge_takes_events == 0
+          unless on (edge) tidegate_bridge_edge_full_streams > 0
         for: 5m
         labels:
           severity: critical

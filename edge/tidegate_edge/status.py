@@ -16,6 +16,7 @@ from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.status_report import DEVICES_MAX, StatusReport, StreamStatus
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
@@ -64,6 +65,7 @@ class EdgeStatus:
         report, wear = self.offline(session), self._log.wear
         accounts, accounts_digest = self._accounts()
         policy = self._policy_report()
+        refused = self._log.stats.streams.keys() - {LOSS_STREAM} if self._log.blocked else self._log.refusing
         return replace(
             report,
             online=True,
@@ -78,6 +80,7 @@ class EdgeStatus:
             settings_trouble=self._desired()[1][:TROUBLE_LENGTH_MAX],
             policy_trouble="; ".join(policy.troubles)[:TROUBLE_LENGTH_MAX],
             policy_note="; ".join(policy.notes)[:TROUBLE_LENGTH_MAX],
+            refused_streams=tuple(sorted(refused)),
             accounts=accounts,
             accounts_digest=accounts_digest,
             devices_connected=len(self._endpoint.connected),

@@ -67,6 +67,7 @@ def test_reports_are_frequent_while_somebody_looks_and_say_when_that_is_over():
     ("change", "at_s"),
     [
         ({"lost_events": 1}, 100),
+        ({"refused_streams": ("events",)}, 100),
         ({"backlog_events": 5_000}, 100),
         ({"disk_free_bytes": 470}, 100),
         ({"clock_offset_ms": 3_600_000}, 100),

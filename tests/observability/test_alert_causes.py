@@ -603,6 +603,16 @@ def a_site_gets_an_empty_disk(gateway):
     gateway.start("plant")
 
 
+def a_site_has_no_room(gateway):
+    gateway.start("plant", more=["--disk-free-bytes-min", str(2**31), "--presence-interval-s", "0.5"])
+    with Device(gateway.edge_port, "camera") as device:
+        device.connect()
+        device.publish(bytes(900_000), 1)
+        yield lambda now: now("bridge_edge_full_streams")
+        gateway.start("plant")
+        device.drop()
+
+
 def a_site_writes_a_forbidden_stream(gateway):
     gateway.start("plant", more=["--default-stream", "forbidden"])
     yield lambda now: now("bridge_edge_refused") and now("bridge_edge_online")
@@ -712,6 +722,7 @@ CAUSES = [
     Cause(
         a_site_joins_and_never_starts, "never reported: annex", "site remove annex", "SiteNeverReported", is_long=True
     ),
+    Cause(a_site_has_no_room, "no room for events of", "site doctor plant", "EdgeTakesNothing"),
     Cause(a_site_writes_a_forbidden_stream, "refuses edge plant", "journalctl", "EdgeRefused", is_long=True),
     Cause(
         a_site_gets_an_empty_disk, "lost its device accounts", "device sync plant", "EdgeLacksAccounts", is_long=True

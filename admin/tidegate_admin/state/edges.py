@@ -386,6 +386,9 @@ def _uplink_troubles(report: EdgeReport) -> Iterator[EdgeProblem]:
 
 
 def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[EdgeProblem]:
+    if own.refused_streams:
+        streams = ", ".join(own.refused_streams)
+        yield EdgeProblem("full", f"it has no room for events of {streams}, and does not acknowledge them.")
     limit = own.backlog_bytes_max
     if limit and own.backlog_bytes > NEARLY_FULL * limit:
         share = 100 * own.backlog_bytes // limit

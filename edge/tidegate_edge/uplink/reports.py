@@ -123,6 +123,7 @@ def _has_moved(last: StatusReport, now: StatusReport) -> bool:
     fewer, more = sorted((last.backlog_events, now.backlog_events))
     return (
         last.lost_events != now.lost_events
+        or last.refused_streams != now.refused_streams
         or more > max(BACKLOG_EVENTS_MIN, 2 * fewer)
         or _is_behind(last) != _is_behind(now)
         or _differ(last.backlog_bytes, now.backlog_bytes, FILL_STEP * (now.backlog_bytes_max or math.inf))

@@ -150,7 +150,7 @@ def _drain(seen: _RowData) -> Cell:
         # events in flight are not a backlog that has to drain
         return (
             Cell("growing", None, Tone.WARNING)
-            if edge.has_trouble("backlog", "near full")
+            if edge.has_trouble("backlog", "near full", "full")
             else Cell(symbols.dot, None, Tone.MUTED)
         )
     return Cell(units.span(edge.drain_estimate_s), edge.drain_estimate_s)

@@ -142,6 +142,8 @@ class StatusReport:
     """Which stream settings do not fit the events: fields and patterns that never match, and times that are off."""
     policy_note: str = ""
     """Which settings for rare events, such as an alarm's topic, have not matched yet. It is only information."""
+    refused_streams: tuple[str, ...] = ()
+    """The streams whose events the edge does not acknowledge, because the stream, the log or the disk is full."""
     accounts: str = ""
     """Whether it has central device accounts: `present`, `none` or `damaged`. It is empty if it takes none."""
     accounts_digest: str = ""
@@ -159,7 +161,7 @@ class StatusReport:
     def encode(self, bytes_max: int = STATUS_REPORT_BYTES_MAX) -> bytes:
         """The JSON payload, of at most `bytes_max`: it names as many devices as fit."""
         fields = asdict(self)
-        for name in ("policy_trouble", "policy_note"):
+        for name in ("policy_trouble", "policy_note", "refused_streams"):
             if not fields[name]:
                 del fields[name]
         while len(payload := to_json(fields)) > bytes_max and (devices := fields["devices"]):
@@ -222,6 +224,7 @@ class StatusReport:
             upgrade=UpgradeReport.from_fields(fields["upgrade"]) if fields.get("upgrade") else None,
             policy_trouble=get(fields, "policy_trouble", str, ""),
             policy_note=get(fields, "policy_note", str, ""),
+            refused_streams=tuple(map(str, _list(fields, "refused_streams"))),
             accounts=get(fields, "accounts", str, ""),
             accounts_digest=get(fields, "accounts_digest", str, ""),
             complete_ms=get_optional(fields, "complete_ms", int),

@@ -1,6 +1,6 @@
-"""Tests the metric on which the rule TidegateEdgeUpgradeFailed rests."""
+"""Tests a bridge's metrics about its edges, on which alert rules rest."""
 
-from tidegate_bridge.metrics import EDGE_UPGRADE_FAILED, _of_edges
+from tidegate_bridge.metrics import EDGE_LAST_ONLINE, EDGE_UPGRADE_FAILED, EDGES_SHOWN_MAX, _of_edges
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.upgrade import UpgradeReport
@@ -13,3 +13,10 @@ def test_only_a_failed_upgrade_counts_and_a_last_will_does_not_clear_it():
         roster.note(StatusReport(edge=name, online=True, time_ms=1, upgrade=upgrade), 0)
     roster.note(StatusReport(edge="a", online=False), 1)
     assert EDGE_UPGRADE_FAILED.by({name: name in "ab" for name in states}) in _of_edges(roster)
+
+
+def test_every_edge_of_a_large_fleet_has_the_time_when_it_was_last_online():
+    roster, names = EdgeRoster(), [f"site-{number}" for number in range(EDGES_SHOWN_MAX + 1)]
+    for name in names:
+        roster.note(StatusReport(edge=name, online=True, time_ms=1), 7)
+    assert EDGE_LAST_ONLINE.by(dict.fromkeys(names, 7)) in _of_edges(roster)
