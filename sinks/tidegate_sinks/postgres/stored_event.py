@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, Final
 
 from tidegate import Event
@@ -23,6 +25,10 @@ STORED_COLUMNS: Final = f"""
     CASE WHEN topic LIKE 'spBv1.0/%' THEN json::text END
 """
 """What a statement selects for `StoredEvent.of`."""
+
+_content_of: Final = attrgetter(
+    "edge", "stream", "device", "topic", "sequence", "event_time_ms", "receive_time_ms", "payload"
+)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +58,17 @@ class StoredEvent(Event):
             headers=[(name, str(value).encode()) for name, value in headers.items() if value is not None],
             sparkplug_context=_context_of(decoded) if parse_topic(topic) else None,
         )
+
+
+def as_stored(events: Iterable[Event], rows: Iterable[tuple[Any, ...]]) -> list[Event]:
+    """The events of the rows, in the order of `events`. An unchanged one keeps its headers, such as a content type."""
+    stored = {row[0]: StoredEvent.of(row) for row in rows}
+    ordered = [
+        event if _content_of(event) == _content_of(found) else found
+        for event in events
+        if (found := stored.pop(event.id, None)) is not None
+    ]
+    return [*ordered, *stored.values()]
 
 
 def _context_of(decoded: str | None) -> Context:

@@ -7,6 +7,10 @@ event's id keeps duplicates out.
 
 A row that the table refuses is set aside only if the table accepts a control row, and then refuses that row again. The
 control is rolled back. So a trigger that enforces a quota, and refuses every row, only makes the sink wait.
+A row whose key is taken in a user's unique index needs no control, because a copy of a stored row would fail there too.
+
+If a user's trigger may change or drop rows, the values come from the rows that the table holds. `Upkeep` reads the same
+rows, so it finds the same values and does not add them again.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ from tidegate_sinks.postgres.marker import Marker, TableLostError
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
+from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent, as_stored
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN, SERIES_LOCK
 from tidegate_sinks.postgres.value_writer import ValueWriter
 from tidegate_sinks.target import (
@@ -81,7 +85,16 @@ _REWIND: Final = """
 """
 _FIND_ROW: Final = "SELECT 1 FROM {given_rows} JOIN {events} USING (event_time, id)"
 _INSERT: Final = "INSERT INTO {events} ({columns}) SELECT * FROM {given_rows}"
-_INSERT_NEW: Final = _INSERT + " ON CONFLICT (event_time, id) DO NOTHING RETURNING id"
+# Triggers and constraints run before ON CONFLICT, and could refuse a row that the table already has.
+_INSERT_MISSING: Final = f"""
+    {_INSERT} WHERE NOT EXISTS (SELECT FROM {{events}} AS e WHERE e.event_time = given.event_time AND e.id = given.id)
+    ON CONFLICT (event_time, id) DO NOTHING
+"""
+_INSERT_NEW: Final = f"{_INSERT_MISSING} RETURNING id"
+_INSERT_AND_READ: Final = f"{_INSERT_MISSING} RETURNING {STORED_COLUMNS}"
+_READ_ROWS: Final = f"""
+    SELECT {STORED_COLUMNS} FROM {{events}} WHERE (event_time, id) IN (SELECT event_time, id FROM {{given_rows}})
+"""
 _INSERT_REJECTED: Final = """
     INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
 """
@@ -101,12 +114,19 @@ _LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequen
 _TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
 _FORGET_REJECTED: Final = "DELETE FROM {rejected} WHERE id = ANY($1::text[])"
 _UPDATE_REASON: Final = "UPDATE {rejected} SET reason = $2::text WHERE id = $1::text"
-_BEGIN_WRITING: Final = (
-    f"SELECT set_config('tidegate.writes_values', 'on', true), pg_advisory_xact_lock_shared({SERIES_LOCK})"
-)
-# Within a stream the sequence decides, because an edge's clock can jump back. The receive time decides between streams,
-# and for a replaced edge that starts its sequences again.
-_UPDATE_LAST: Final = """
+# The bits 7 mean BEFORE INSERT FOR EACH ROW. TimescaleDB's own trigger changes no row.
+_MAY_CHANGE_ROWS: Final = """
+    EXISTS (
+        SELECT FROM pg_trigger
+        WHERE tgrelid = {events_name}::regclass AND tgtype & 7 = 7 AND tgname <> 'ts_insert_blocker'
+    )
+"""
+_FORBIDS_COPY: Final = "row_security_active({events_name}::regclass)"
+_BEGIN_WRITING: Final = f"""
+    SELECT {_MAY_CHANGE_ROWS}, {_FORBIDS_COPY},
+        set_config('tidegate.writes_values', 'on', true), pg_advisory_xact_lock_shared({SERIES_LOCK})
+"""
+_STORE_LAST: Final = """
     INSERT INTO {last} AS old (key, {columns})
     SELECT DISTINCT ON (1) sha256(
         convert_to(edge, 'UTF8') || decode('00', 'hex') || convert_to(device, 'UTF8') || decode('00', 'hex')
@@ -116,9 +136,18 @@ _UPDATE_LAST: Final = """
     ON CONFLICT (key) DO UPDATE SET
         stream = excluded.stream, sequence = excluded.sequence, id = excluded.id, event_time = excluded.event_time,
         receive_time = excluded.receive_time, payload = excluded.payload, json = excluded.json
-    WHERE (
+"""
+# Within a stream the sequence decides, because an edge's clock can jump back. The receive time decides between streams,
+# and for a replaced edge that starts its sequences again.
+_UPDATE_LAST: Final = f"""
+    {_STORE_LAST} WHERE (
         excluded.receive_time > old.receive_time OR excluded.stream = old.stream AND excluded.sequence > old.sequence
     ) IS NOT FALSE
+"""
+# A replay refills a table of last values that was emptied. It replaces only a row that is older by both measures.
+_REFILL_LAST: Final = f"""
+    {_STORE_LAST} WHERE excluded.receive_time >= old.receive_time
+    AND (excluded.stream <> old.stream OR excluded.sequence > old.sequence)
 """
 
 _UPGRADE_HINT: Final = "have the tables' owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints"
@@ -333,17 +362,17 @@ class PostgresTarget:
                 return await self._commit(connection, batch, with_json=False)
             except psycopg.Error as other:
                 error = _about_a_row(other)
-        control = await self._accepted_control(connection, event, later, error)
-        if control is None:
-            self._accepts_nothing = True
-            raise NothingAcceptedError(f"the table accepts no row for now: {reason_of(error)}") from error
-        # A table that refuses writes at random, or every other one, does not keep to this pattern.
-        is_consistent = all(
-            [
-                await self._accepts(connection, one, with_json=with_json or one is control) == (one is control)
+        is_consistent = await self._is_key_taken(connection, event, error, with_json=with_json)
+        if not is_consistent:
+            control = await self._accepted_control(connection, event, later, error)
+            if control is None:
+                self._accepts_nothing = True
+                raise NothingAcceptedError(f"the table accepts no row for now: {reason_of(error)}") from error
+            # A table that refuses writes at random, or every other one, does not keep to this pattern.
+            is_consistent = [
+                await self._refusal(connection, one, with_json=with_json or one is control) is None
                 for one in (event, event, control) * 2
-            ]
-        )
+            ] == [False, False, True] * 2
         self._expects_duplicates = True
         try:
             await self._commit(connection, batch, with_json=with_json)
@@ -354,6 +383,15 @@ class PostgresTarget:
             await self._commit(connection, batch, with_json=with_json, rejection=reason_of(again))
             _log.warning("sink_event_rejected", id=event.id, sqlstate=again.sqlstate)
         return None
+
+    async def _is_key_taken(
+        self, connection: Connection, event: Event, error: psycopg.Error, *, with_json: bool
+    ) -> bool:
+        """Whether an index refuses the same key again. A key from a sequence or in a trigger is not the event's own."""
+        if not isinstance(error, errors.UniqueViolation | errors.ExclusionViolation) or not error.diag.message_detail:
+            return False
+        again = await self._refusal(connection, event, with_json=with_json)
+        return again is not None and not again.diag.context and again.diag.message_detail == error.diag.message_detail
 
     async def _is_jsonb(self, connection: Connection, event: Event) -> bool:
         """Whether the type jsonb can hold the event's JSON, whatever the table. `1e999999` is too large for it."""
@@ -380,12 +418,12 @@ class PostgresTarget:
             return None
         controls += random.sample(later, min(len(later), _CONTROLS_MAX))  # the next attempt tries others
         for control in controls:
-            if await self._accepts(connection, control, with_json=True):
+            if await self._refusal(connection, control, with_json=True) is None:
                 return control
         return None
 
-    async def _accepts(self, connection: Connection, event: Event, *, with_json: bool) -> bool:
-        """Whether the event could be stored now. Nothing of it stays."""
+    async def _refusal(self, connection: Connection, event: Event, *, with_json: bool) -> psycopg.Error | None:
+        """The error with which the tables refuse the event now, if any. Nothing of the event stays."""
         rows = RowEncoder(with_json=with_json).encode([event])
         try:
             async with transaction(connection, rolls_back=True):
@@ -395,9 +433,8 @@ class PostgresTarget:
                     await self._values.write(connection, [event], expects_duplicates=True)
                 await connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
         except psycopg.Error as error:
-            _about_a_row(error)
-            return False
-        return True
+            return _about_a_row(error)
+        return None
 
     async def _commit(
         self, connection: Connection, batch: Batch, *, with_json: bool = True, rejection: str | None = None
@@ -417,8 +454,6 @@ class PostgresTarget:
             else:
                 parameters = [*as_arrays(RowEncoder(with_json=with_json).encode(events)), rejection]
                 inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
-            if self._is_current and events and rejection is None:
-                await self._marker.move_to(connection, events[-1])
             stored = await self._advance_offsets(connection, batch.sources, batch.next_offsets)
         self._offsets |= stored
         self._accepts_nothing = False
@@ -430,15 +465,25 @@ class PostgresTarget:
         self, connection: Connection, events: Sequence[Event], *, with_json: bool, is_retry: bool = False
     ) -> int:
         """Insert the events and values that the tables lack, and return the number of new events."""
+        reads_back = forbids_copy = had_values = False
         if self._is_current and events:
-            await connection.execute(self._schema.statement(_BEGIN_WRITING))
-        insert = self._insert_new if self._expects_duplicates else self._copy  # COPY can't skip duplicates
-        inserted, remaining = 0, iter(events)
+            ((reads_back, forbids_copy, *_),) = await fetch(connection, self._schema.statement(_BEGIN_WRITING))
+        can_copy = not (self._expects_duplicates or reads_back or forbids_copy)  # COPY can't skip duplicates
+        inserted, remaining, stored = 0, iter(events), list(events) if can_copy else []
         for first in remaining:  # each statement takes as many of the remaining events as fit
-            inserted += await insert(connection, chain([first], remaining), with_json=with_json)
-        had_values = bool(self._is_current and events) and await self._values.write(
-            connection, events, expects_duplicates=self._expects_duplicates, is_retry=is_retry
-        )
+            rest = chain([first], remaining)
+            if can_copy:
+                inserted += await self._copy(connection, rest, with_json=with_json)
+            else:
+                count, held = await self._insert_new(connection, rest, with_json=with_json, reads_back=reads_back)
+                inserted += count
+                stored += held
+        if self._is_current and stored:
+            had_values = await self._values.write(
+                connection, stored, expects_duplicates=not can_copy, is_retry=is_retry
+            )
+            if not is_retry:
+                await self._marker.move_to(connection, stored[-1])
         self._expects_duplicates = had_values or inserted < len(events)
         return inserted
 
@@ -454,17 +499,28 @@ class PostgresTarget:
         await self._update_last_values(connection, encoder.last_rows.values())
         return count
 
-    async def _insert_new(self, connection: Connection, events: Iterator[Event], *, with_json: bool) -> int:
-        events, taken = tee(events)
+    async def _insert_new(
+        self, connection: Connection, events: Iterator[Event], *, with_json: bool, reads_back: bool
+    ) -> tuple[int, list[Event]]:
+        """Insert as many events as fit in a statement. Return how many were new, and those that the table holds."""
+        statement, (events, taken) = self._schema.statement, tee(events)
         rows = RowEncoder(with_json=with_json).encode(events, _STATEMENT_BYTES)
-        cursor = await connection.execute(self._schema.statement(_INSERT_NEW), as_arrays(rows))
-        new_ids = {row[0] for row in await cursor.fetchall()}
-        encoder = RowEncoder(with_json=with_json)
-        encoder.encode(event for event in islice(taken, len(rows)) if event.id in new_ids)
+        held, arrays = list(islice(taken, len(rows))), as_arrays(rows)
+        if reads_back:
+            old_ids = {row[0] for row in await fetch(connection, statement(_READ_ROWS), *arrays)}
+            found = await fetch(connection, statement(_INSERT_AND_READ), *arrays)
+            if len(found) < len(rows):  # duplicates, and rows that a trigger has moved to a child table
+                found += await fetch(connection, statement(_READ_ROWS), *arrays)
+            held, new_ids = as_stored(held, found), {row[0] for row in found} - old_ids
+        else:
+            new_ids = {row[0] for row in await fetch(connection, statement(_INSERT_NEW), *arrays)}
         if self._is_current and new_ids:  # a replay has brought an event that was set aside before
-            await connection.execute(self._schema.statement(_FORGET_REJECTED), [list(new_ids)])
-        await self._update_last_values(connection, encoder.last_rows.values())
-        return cursor.rowcount
+            await connection.execute(statement(_FORGET_REJECTED), [list(new_ids)])
+        for template, is_new in ((_REFILL_LAST, False), (_UPDATE_LAST, True)):
+            encoder = RowEncoder(with_json=with_json)
+            if encoder.encode(event for event in held if (event.id in new_ids) == is_new):
+                await connection.execute(statement(template), as_arrays(list(encoder.last_rows.values())))
+        return len(new_ids), held
 
     async def _update_last_values(self, connection: Connection, rows: Iterable[bytes]) -> None:
         await connection.execute(self._schema.statement(_UPDATE_LAST), as_arrays(list(rows)))
