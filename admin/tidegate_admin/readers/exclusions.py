@@ -75,6 +75,11 @@ def shared_groups(acls: Collection[Acl]) -> set[tuple[str, str, str]]:
     return shared
 
 
+def owns_sink_groups(name: str) -> bool:
+    """Whether the own groups of a reader with this name would lie among those of sinks, where no deny can help."""
+    return _covers(_SINK_GROUPS, group_prefix(name))
+
+
 def _added_readers(acls: Iterable[Acl]) -> dict[str, Reader]:
     """The users that `reader add` made, also if they were allowed to write later."""
     readers = readers_in(acl for acl in acls if acl.operation is Operation.READ)

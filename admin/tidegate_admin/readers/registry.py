@@ -22,7 +22,7 @@ from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.settings import READERS_LISTENER
 from tidegate_admin.notices import Notice
-from tidegate_admin.readers.exclusions import REPAIR_HINT, excess_rights, exclusions, shared_groups
+from tidegate_admin.readers.exclusions import REPAIR_HINT, excess_rights, exclusions, owns_sink_groups, shared_groups
 from tidegate_admin.readers.grants import change_acls
 from tidegate_admin.readers.properties import ReaderLogin, companion_paths, group_prefix, reader_files
 from tidegate_admin.readers.rights import Reader, principal, readers_in
@@ -100,6 +100,11 @@ class ReaderRegistry:
         if not before and self._ca_dir and GATEWAY_NAME.fullmatch(name):
             raise RefusedError(
                 f"the name {name} is reserved for the gateway's own certificates or logins", hint="choose another name"
+            )
+        if not before and owns_sink_groups(name):
+            raise RefusedError(
+                f"with the groups {group_prefix(name)}*, the reader {name} could change the offsets of sinks",
+                hint="choose a name that does not begin with tidegate-sink",
             )
         if shared := shared_groups([*everyones, *acls]) - shared_groups(everyones):
             user, group, owner = min(shared)

@@ -2,13 +2,15 @@
 
 from fnmatch import fnmatchcase
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from tidegate_admin.readers.exclusions import exclusions, shared_groups
 from tidegate_admin.readers.properties import ReaderLogin, reader_files
+from tidegate_admin.readers.registry import ReaderRegistry
 from tidegate_admin.readers.rights import Reader, reader_acls, readers_in
-from tidegate_wire.errors import ConfigError
+from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.kafka.acls import Acl, AclBook, Operation, ResourceType
 from tidegate_wire.uplink.latest import latest_stream
 
@@ -126,3 +128,12 @@ def test_a_reader_gets_the_groups_of_sinks_only_by_naming_them(name, groups, is_
     own, other = f"{name}-tidegate-sink-mqtt-1", "tidegate-sink-mqtt-1"
     found = readable(granted(**{name: (["events"], groups)}), name, ResourceType.GROUP, [own, other])
     assert found == ({own, other} if is_allowed else {own})
+
+
+@pytest.mark.parametrize("name", ["tidegate-sink", "tidegate-sink-mqtt"])
+async def test_a_name_whose_own_groups_are_those_of_sinks_is_refused(name, monkeypatch, tmp_path):
+    for listing in ("list_acls", "list_users"):
+        monkeypatch.setattr(f"tidegate_admin.readers.registry.{listing}", AsyncMock(return_value=[]))
+    registry = ReaderRegistry(Mock(), Mock(is_tls=False), core="127.0.0.1:1", ca_dirs=[])
+    with pytest.raises(RefusedError, match="offsets of sinks"):
+        await registry.add(name, reader_acls(name, ["events"], [], completeness=False), tmp_path / "a", renew=False)
