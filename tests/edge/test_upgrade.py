@@ -3,6 +3,8 @@
 import json
 import os
 from dataclasses import asdict, replace
+from itertools import product
+from unittest.mock import Mock
 
 import pytest
 
@@ -114,6 +116,28 @@ def test_devices_that_sleep_through_the_trial_are_not_blamed_on_the_version(site
     assert (site.report.state, site.report.reason) == ("upgraded", "no device has connected to it yet")
 
 
+def test_a_restart_at_the_end_of_a_trial_does_not_forget_that_devices_connected(site):
+    site.begin_trial()
+    assert site.run(61) == "keep"
+    site.enter(Phase.UPGRADED, runs="2")
+    assert (site.run(1, EdgeHealth()), site.report.state, site.report.reason) == ("", "upgraded", "")
+
+
+def test_devices_have_time_to_reconnect_before_a_trial_reports_them_missing(site):
+    site.begin_trial()
+    assert (site.run(5, EdgeHealth()), site.report.state, site.report.reason) == ("", "on trial", "")
+    site.run(10, EdgeHealth())
+    assert "no device has connected" in site.report.reason
+
+
+@pytest.mark.parametrize("phase", [Phase.FAILED, Phase.ROLLED_BACK])
+def test_a_failure_is_reported_until_another_version_is_installed_by_hand(site, phase):
+    assert site.run(1) == "download"
+    for runs, state in (("1", phase), ("1", phase), ("3", "cancelled")):
+        site.enter(phase, runs=runs)
+        assert (site.run(100), site.report.state) == ("", state)
+
+
 def test_a_device_that_connects_only_briefly_to_the_previous_version_is_evidence(site):
     site.time_out(EdgeHealth())
     assert site.run(200, EdgeHealth()) == site.run(1, EdgeHealth(has_admitted=True)) == ""
@@ -183,6 +207,27 @@ def test_the_installer_takes_only_a_plain_proxy_address(proxy, tmp_path):
 def test_a_download_is_not_repeated_if_only_a_login_at_the_site_helps(text, words, is_temporary):
     error = installer._download_error(text)
     assert (words in str(error), error.is_temporary) == (True, is_temporary)
+
+
+@pytest.mark.peer("dpkg")
+@pytest.mark.parametrize("proxy", ["", "http://ann:secret@proxy:3128"])
+def test_the_proxy_of_the_edge_replaces_the_default_proxy_of_apt(proxy, tmp_path, monkeypatch):
+    for name in ("STATE", "REQUEST", "SETTINGS", "SOURCES", "_LISTS", "_ARCHIVES"):
+        monkeypatch.setattr(installer, name, tmp_path / name)
+    installer.SETTINGS.write_text('version_min = "1"')
+    installer.SOURCES.touch()
+    monkeypatch.setattr(installer, "_run", run := Mock(return_value="tidegate-edge | 2-1 | repository"))
+    installer.Installer()._download(Request("download", "2", None, proxy))
+    update, download = (call for call in run.call_args_list if call.args[0] == "apt-get")
+    for call, scheme in product((update, download), ("http", "https")):
+        assert (f"-oAcquire::{scheme}::Proxy=" in call.args) == bool(proxy)
+        assert call.kwargs.get(f"{scheme}_proxy", "") == proxy
+        assert "secret" not in str(call.args)
+
+
+def test_an_error_about_dependencies_names_the_package():
+    printed = "The following packages have unmet dependencies:\n vpn : Depends: libx\nE: Unmet dependencies.\n"
+    assert installer._errors_in(printed) == "vpn : Depends: libx; Unmet dependencies."
 
 
 def test_the_installer_reads_only_a_regular_file(tmp_path):

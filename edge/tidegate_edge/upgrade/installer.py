@@ -239,7 +239,9 @@ class Installer:
             raise StepError(f"the site has no {SOURCES}")
         cap = request.bytes_per_s_max
         options = [f"-oAcquire::http::Dl-Limit={min(max(1, cap // 1024), 2**20)}"] if cap else []
-        proxy = _proxy_variables(request.proxy)
+        if proxy := _proxy_variables(request.proxy):
+            # apt prefers its own default proxy, which can't be updated over the uplink. A proxy for one host stays.
+            options += ["-oAcquire::http::Proxy=", "-oAcquire::https::Proxy="]
         for folder in (_LISTS, _ARCHIVES):
             (folder / "partial").mkdir(parents=True, exist_ok=True)
 
@@ -488,9 +490,15 @@ def _run(
         text = output.read()
     if process.returncode:
         sys.stderr.write(text[-4_000:])
-        errors = re.findall(r"(?m)^(?:[EW]:|dpkg: error|error:|\w+Error:) (.*)", text) or text.splitlines()[-1:]
-        raise StepError(re.sub(r"://[^/\s]*@", "://", "; ".join(errors[:3])) or f"{words[0]} failed")
+        raise StepError(_errors_in(text) or f"{words[0]} failed")
     return text
+
+
+def _errors_in(output: str) -> str:
+    """Return the first unmet dependency and the first errors that a program has printed, without passwords."""
+    unmet = re.findall(r"(?m)^ (\S+ : (?:PreDepends|Depends|Breaks|Conflicts): .*)", output)
+    errors = re.findall(r"(?m)^(?:[EW]:|dpkg: error|error:|\w+Error:) (.*)", output) or output.splitlines()[-1:]
+    return re.sub(r"://[^/\s]*@", "://", "; ".join(unmet[:1] + errors[:3]))
 
 
 def _remove(*paths: Path) -> None:

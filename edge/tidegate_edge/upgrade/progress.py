@@ -15,7 +15,7 @@ from tidegate_wire.uplink.upgrade import UpgradeReport, UpgradeRequest, UpgradeS
 STEADY_S: Final = 10.0
 """How long the uplink must have worked before an installation. A site that returns gets a cancellation in that time."""
 START_S_MAX: Final = 10.0
-"""A download that has not started after this long is reported as waiting."""
+"""A download that has not started after this long is reported as waiting. A trial reports no obstacle before then."""
 HOLD_S_MAX: Final = 60.0
 """How long a new version must work without a break. It is at most a fifth of the trial."""
 RECONNECT_S: Final = 60.0
@@ -52,6 +52,8 @@ class Record:
     outcome: str = ""
     """The final `UpgradeState`, or empty while the upgrade goes on."""
     reason: str = ""
+    ended_on: str = ""
+    """The version that the edge ran when the upgrade got its outcome."""
     had_devices: bool = False
     faults: list[str] = field(default_factory=list)
     formats: dict[str, int] = field(default_factory=dict)
@@ -134,11 +136,15 @@ class Progress:
             is_on_trial = installer.phase == Phase.TRIAL and installer.version == self._own
             return "keep" if is_on_trial and self._has_passed(now_s, installer, health) else ""
         if self.record.version == self._own:
-            is_untested = self.record.is_active and self.record.installs > 0 and not health.serves_devices
+            # With `had_devices`, the trial has required a device, and the edge may have restarted since.
+            has_served = health.serves_devices or self.record.had_devices
+            is_untested = self.record.is_active and self.record.installs > 0 and not has_served
             if self.record.outcome != UpgradeState.UPGRADED:
                 self._end(UpgradeState.UPGRADED, "no device has connected to it yet" * is_untested)
         elif self.record.is_active and self.record.is_cancelled and installer.phase != Phase.ROLLED_BACK:
             self._end(UpgradeState.CANCELLED, "")
+        elif self.report(installer).has_failed and self.record.ended_on not in ("", self._own):
+            self._end(UpgradeState.CANCELLED, f"{self._own} was installed at the site instead")
         if not self.record.is_active:
             return "cancel" if installer.phase == Phase.DOWNLOADING else ""
         step = self._advance(now_s, installer, health)
@@ -153,7 +159,7 @@ class Progress:
             state = _REPORTED.get(installer.phase, UpgradeState.DOWNLOADING)
             if record.asked == "install" and installer.phase in (Phase.DOWNLOADED, Phase.UPGRADED):
                 state = UpgradeState.INSTALLING if installer.phase == Phase.DOWNLOADED else UpgradeState.ON_TRIAL
-            is_held_up = installer.phase == Phase.TRIAL and self._works_since_s == math.inf
+            is_held_up = installer.phase == Phase.TRIAL and self._works_since_s == math.inf and self._is_late
             reason = installer.reason or (record.obstacle if is_held_up else "")
         elif record.is_active:
             reason = reason or "tidegate-upgrade.service has not started the download yet" * self._is_late
@@ -252,7 +258,7 @@ class Progress:
             self._end(UpgradeState.ROLLED_BACK, reason)
 
     def _end(self, outcome: UpgradeState, reason: str) -> None:
-        self.record = replace(self.record, outcome=outcome, reason=reason)
+        self.record = replace(self.record, outcome=outcome, reason=reason, ended_on=self._own)
 
 
 def _hold_s(installer: State) -> float:
