@@ -223,20 +223,28 @@ class _Follower:
 
     def _look(self, site: SiteStatus, offline_s: float) -> SiteOutcome | None:
         name, last, report = site.name, self._reports.get(site.name), _upgrade_of(site)
-        if report is not None and report.rollout == self._request.rollout:
+        # A later rollout of the same version continues this one's work at the site.
+        if report and (report.version == last.version if last else report.rollout == self._request.rollout):
             if status := _STATUSES.get(report.state):
                 return SiteOutcome(name, status, report.reason)
             if report != last:
                 self._on_step(Step(name, report.state, report.reason))
             self._reports[name] = last = report
         elif report is not None and last is not None:
-            return SiteOutcome(name, Status.CANCELLED, f"a rollout of {report.version} has replaced this one")
+            # A site takes the request for another version only after its trial.
+            if report.version and _runs(site, last.version):
+                return SiteOutcome(name, Status.UPGRADED, f"a rollout of {report.version} follows")
+            reason = f"a rollout of {report.version} has replaced this one; {self._last_step(name)}"
+            return SiteOutcome(name, Status.CANCELLED, reason)
         if offline_s > OFFLINE_S_MAX and (last is None or last.state in _BEFORE_INSTALLATION):
             return SiteOutcome(name, Status.QUEUED, why_not_online(site))
         return None
 
-    def _unfinished(self, site: SiteStatus, wait_s: float) -> SiteOutcome:
-        last = self._reports.get(site.name)
+    def _last_step(self, name: str) -> str:
+        last = self._reports.get(name)
         step = "none" if last is None else ": ".join(filter(None, (last.state, last.reason)))
-        facts = [f"it has not finished within {wait_s:g} s, and goes on", f"its last reported step is {step}"]
+        return f"its last reported step is {step}"
+
+    def _unfinished(self, site: SiteStatus, wait_s: float) -> SiteOutcome:
+        facts = [f"it has not finished within {wait_s:g} s, and goes on", self._last_step(site.name)]
         return SiteOutcome(site.name, Status.NO_ANSWER, "; ".join(facts + [why_not_online(site)] * (not site.online)))
