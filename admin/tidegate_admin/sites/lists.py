@@ -204,6 +204,9 @@ def read_devices(
 
 def _check_unused_cells(row: Row, header: Row, used: Collection[int | None]) -> None:
     is_short = any((header.column_of(name) or 0) >= len(row.cells) for name in FILTER_COLUMNS)
+    password = header.column_of("password")
+    if is_short and password is not None and may_hold_rights("", row.cell(password), may_be_shifted=True):
+        raise ConfigError("the row has fewer cells than the header, and its password looks like a topic filter")
     for column, cell in enumerate(row.cells):
         if column not in used and may_hold_rights(heading := header.cell(column), cell, may_be_shifted=is_short):
             if is_short:

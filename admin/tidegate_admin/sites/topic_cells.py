@@ -53,7 +53,11 @@ def topic_filters(cell: str, column: str) -> tuple[str, ...]:
 
 
 def _are_apart(left: str, gap: str, right: str, column: str) -> bool:
-    if "\n" in gap or left.endswith(("#", "+")) or right.startswith(("#", "+")):  # a wildcard fills a whole level
+    if "\n" in gap or left.endswith(("#", "+")):  # a wildcard fills a whole level
+        return True
+    if gap.isspace():  # splitting `room/living room/#` or `hall/pump #` would allow far more
+        return False
+    if right.startswith(("#", "+")):
         return True
     if "/" not in left or "/" not in right:
         return False

@@ -139,6 +139,9 @@ def test_topic_filters_are_split_where_that_is_certain(tmp_path, cell, filters):
     [
         (["deny"], ["z/Front door/set"]),
         (["publish"], ["z/Front door/#"]),
+        (["publish"], ["room/living room/#"]),
+        (["publish"], ["hall/pump #"]),
+        (["password", "deny"], ["z/#"]),
         (["deny"], ["z/Front\xa0door"]),
         (["deny"], ["z/left,right/set"]),
         (["deny"], ["z/left;right/set"]),
