@@ -58,7 +58,7 @@ def scraped(observed: ObservedGateway) -> dict[str, dict[str, ScrapedMetric]]:
 @pytest.mark.parametrize("part", list(DESCRIBED))
 def test_the_documentation_names_every_metric_of_a_part_and_no_other(observed: ObservedGateway, part: str) -> None:
     pages = documented()
-    assert set(pages[part.capitalize()]) | set(pages["Every part"]) == set(scraped(observed)[part])
+    assert set(pages[part.capitalize()]) | set(pages["Every component"]) == set(scraped(observed)[part])
 
 
 @pytest.mark.parametrize("part", list(DESCRIBED))

@@ -65,9 +65,9 @@ JSON, and `--debug` to see the traceback of an error.
 | exit code | meaning |
 |---|---|
 | 0 | Success. For `doctor`: no check failed, although there may be warnings. |
-| 1 | A bug in Tidegate, or output that could not be written. |
+| 1 | A bug in Tidegate, a failed disk, or output that could not be written. |
 | 2 | An option or setting is invalid, or a package is missing. |
-| 3 | A service that the command needs does not answer. |
+| 3 | A service does not answer, a command is pending, or `status --check` or `cluster health` found a problem. |
 | 4 | The service refused the request. For `doctor`, also a problem on this machine, such as a port in use. |
 | 5 | Data is lost, duplicated, out of order or damaged. |
 | 130 | The command was interrupted. |
