@@ -79,7 +79,7 @@ TROUBLES = {
     "a clock that is an hour off": "60 minutes off the bridge's",
     "a core without a majority": "lost contact with a majority of the cluster",
     "a site is offline": "TidegateEdgeOffline",
-    "a backlog does not drain": "TidegateEdgeBacklogGrows",
+    "a stream is refused": "TidegateEdgeRefused",
     "an edge has dropped events": "TidegateEventsLostFarAway",
     "an SD card wears too fast": "TidegateCardWearsFast",
     "a certificate expires within a month": "TidegateCertificateEndsSoon",
@@ -444,10 +444,12 @@ def sites_get_into_trouble(operator):
     stuck = seen(
         "plant-2",
         lambda now: (
-            now("bridge_edge_backlog_events") and now("bridge_edge_backlog_bytes") > well("bridge_edge_backlog_bytes")
+            now("bridge_edge_refused")
+            and now("bridge_edge_backlog_events")
+            and now("bridge_edge_backlog_bytes") > well("bridge_edge_backlog_bytes")
         ),
     )
-    operator.is_woken("a backlog does not drain", well, stuck.lasting(60, "bridge_edge_backlog_bytes"))
+    operator.is_woken("a stream is refused", well, stuck.lasting(60, "bridge_edge_backlog_bytes"))
 
     fleet.must("""ssh plant-1 systemctl stop tidegate-edge; cp -a plant-1/{etc,var} pump
         sed -i s,/plant-1/,/pump/, pump/etc/tidegate/edge.toml pump/etc/systemd/system/*.service

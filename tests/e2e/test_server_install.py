@@ -228,7 +228,7 @@ def test_a_reader_gets_a_monitors_rights_as_the_manual_shows(server):
 
 def test_a_certificate_is_replaced_as_the_manual_shows(server):
     server.follow(manual("operate/certificates", "Replace a certificate"))
-    assert "core-1" in server.must("pki", "show").stdout
+    assert "core-1" in server.must("pki", "show", server.etc / "tls/core-1.crt").stdout
 
 
 @pytest.mark.peer("java")
