@@ -16,7 +16,16 @@ from cryptography import x509
 
 from tidegate_admin.ca import authority as pki
 from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
-from tidegate_runtime.enrolment.signing import SITE_CA_NAME, Signer, Statement, has_issued, pem, read_pem, to_der
+from tidegate_runtime.enrolment.signing import (
+    SITE_CA_NAME,
+    Signer,
+    Statement,
+    has_issued,
+    pem,
+    read_key,
+    read_pem,
+    to_der,
+)
 from tidegate_runtime.enrolment.site_list import SERVERS, SiteRecord, StoredSiteList
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import CA_NAME, ROTATION_STEP, SERVER_CERTIFICATE, pem_block
@@ -58,6 +67,19 @@ class FolderRotation:
             return State.OVERLAP
         file = self._folder.next_ca
         return State.RETIRING if file.exists() and to_der(read_pem(file)[0]) == steps[-1].new.main else State.NONE
+
+    @property
+    def has_new_key(self) -> bool:
+        """Whether the folder was restored to the overlap, while the CA's key is from after the retirement."""
+        if self.state is not State.OVERLAP or not self._folder.ca.key.exists():
+            return False
+        new = x509.load_der_x509_certificate(self.steps[-1].new.main)
+        return new.public_key() == read_key(self._folder.ca.key).public_key()
+
+    def check_key(self) -> None:
+        """Check that the CA's key is there, and belongs to this folder."""
+        if self.state is not State.RETIRING and not self.has_new_key:  # otherwise the key may be the new CA's already
+            pki.read_authority(self._directory)
 
     def begin(self) -> None:
         """Create a new CA and site CA, and have the old CA sign the step that introduces them."""
@@ -107,6 +129,9 @@ class FolderRotation:
 
     def _new_signers(self) -> list[Signer]:
         file = self._folder.next_ca
+        if not file.exists() and self.has_new_key:  # the retirement has deleted the file, but both keys still exist
+            new = Signer(x509.load_der_x509_certificate(self.steps[-1].new.main), read_key(self._folder.ca.key))
+            replace_file(file, _with_keys([new, Signer.read_all(self._folder.site_ca.key)[0]]), mode=0o600)
         if not file.exists():
             raise ConfigError(
                 f"this command needs the new CA's key, and {file} is not there",

@@ -32,7 +32,7 @@ from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 HIDDEN_FROM_SERVICES: Final = ("/home", "/root", "/tmp", "/var/tmp")
 """The directories that the units' ProtectHome and PrivateTmp hide."""
 
-_SECRETS: Final = (
+SECRETS: Final = (
     *("tls_key", "site_authority", "sasl_password_file", "client_properties"),
     *("dsn_password_file", "s3_secret_key_file", "broker_password_file", "broker_key"),
 )
@@ -317,7 +317,7 @@ class Installation:
 
     def _unit_text(self, program: Path, settings: BaseModel, *, is_config_private: bool) -> str:
         values = dict(settings)
-        files = {name: path for name in _SECRETS if (path := values.get(name)) and self._is_private(path)}
+        files = {name: path for name in SECRETS if (path := values.get(name)) and self._is_private(path)}
         certificate, lines = values.get("tls_certificate"), []
         if certificate == self.renewed:
             lines.append(f"StateDirectory=tidegate/{self.renewed.parent.name}")

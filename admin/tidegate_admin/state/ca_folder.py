@@ -1,9 +1,10 @@
-"""Reads what only the CA's folder knows about sites: their device accounts, and which sites are revoked."""
+"""Reads what only the CA's folder knows: the sites' device accounts, their revocations, and the state of a rotation."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+from tidegate_admin.ca.check import is_retiring
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.ca.revocations import revoked_ms
@@ -23,15 +24,22 @@ class CaFolderReader:
     def read(self) -> CaFolderView:
         """Return the folder's content. A folder that is not on this machine is empty."""
         errors: list[str] = []
+        retiring = False
         try:
             if self._folder.path.is_dir():
                 self._read_accounts(errors)
                 if (version := _version(self._folder.site_list)) != self._revoked[0]:
                     self._revoked = version, revoked_ms(self._folder.path)
+                retiring = is_retiring(self._folder.path)
         except (ConfigError, OSError) as error:
             errors.append(str(error))
         digests = {site: digest for site, (_, digest) in self._digests.items()}
-        return CaFolderView(account_digests=digests, revoked_ms=self._revoked[1], error=errors[0] if errors else "")
+        return CaFolderView(
+            account_digests=digests,
+            revoked_ms=self._revoked[1],
+            is_retiring=retiring,
+            error=errors[0] if errors else "",
+        )
 
     def _read_accounts(self, errors: list[str]) -> None:
         inventory, before = Inventory(self._folder.path), self._digests

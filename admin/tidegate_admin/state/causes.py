@@ -303,6 +303,14 @@ def certificates(snapshot: Snapshot) -> Iterator[Finding]:
         yield Finding(health, of[0], f"expiry of {one.name}", text, hint)
 
 
+def unfinished_retirement(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report that the CA's folder has retired the old CA, and the services may not have followed."""
+    if snapshot.ca_folder.is_retiring:
+        text = "The retirement of the old CA has not finished, so the gateway may still trust that CA."
+        hint = "If it was interrupted, run `sudo tidegate pki rotate --retire` again."
+        yield Finding(Health.WARNING, "status:ca", "retiring", text, hint)
+
+
 # Consumer groups, which include sinks.
 
 
@@ -392,6 +400,7 @@ CAUSES: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     streams,
     nodes,
     certificates,
+    unfinished_retirement,
     sinks,
     groups,
 )

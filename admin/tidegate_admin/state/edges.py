@@ -29,7 +29,7 @@ from tidegate_admin.state.model import (
 )
 from tidegate_admin.state.rates import CounterRate
 from tidegate_admin.state.reports import EdgeReport
-from tidegate_admin.units import clock, count, size, span, when
+from tidegate_admin.units import clock, count, number_of, size, span, when
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.upgrade import UpgradeState
 
@@ -360,7 +360,7 @@ def _uplink_troubles(report: EdgeReport) -> Iterator[EdgeProblem]:
             f"through{others}. The stream waits for it. See uplink.batch_stuck in the edge's log.",
         )
     if own.possible_duplicates:
-        text = f"up to {own.possible_duplicates:,} events may be stored twice. Its log has the reason."
+        text = f"up to {number_of(own.possible_duplicates, 'events')} may be stored twice. Its log has the reason."
         yield EdgeProblem("duplicates", text)
     if (upgrade := own.upgrade) and upgrade.has_failed:
         what = "was rolled back" if upgrade.state == UpgradeState.ROLLED_BACK else "failed"

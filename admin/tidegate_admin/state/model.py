@@ -505,6 +505,8 @@ class CaFolderView:
     account_digests: Mapping[str, str] = field(default_factory=dict)
     revoked_ms: Mapping[str, int] = field(default_factory=dict)
     """When each name was last revoked. The site may have joined again since."""
+    is_retiring: bool = False
+    """Whether the retirement of an old CA has begun and not finished."""
     error: str = ""
     """Why a part of the folder could not be read."""
 

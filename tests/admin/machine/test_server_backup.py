@@ -23,9 +23,11 @@ from tidegate_admin.machine.backup.report import OVERDUE_MS, backup_report
 from tidegate_admin.machine.server import install
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.sites import bridge_client
+from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import LOST_ROTATION
-from tidegate_runtime.enrolment.site_list import StoredSiteList
+from tidegate_runtime.enrolment.signing import Statement
+from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
 from tidegate_runtime.tls.identity import read_certificate
 
 pytestmark = pytest.mark.slow
@@ -305,3 +307,88 @@ def test_uninstall_removes_the_units_and_nothing_else(server, folder):
     server.must("server", "uninstall")
     assert server.installed() == before
     assert "nothing is installed" in server.run("server", "uninstall").stderr
+
+
+def test_a_backup_from_a_wrong_clock_is_reported_and_does_not_stay_the_newest(server, folder, new, monkeypatch):
+    next_year_ns = time.time_ns() + 365 * 86_400 * 10**9
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: next_year_ns)
+        server.must("server", "backup", folder, "--daily")
+    misdated = find_backup(folder)
+    assert alerts(server, monkeypatch) == ["unknown"]
+
+    server.must("site", "label", "plant-1", "region=south")
+    server.must("server", "backup", folder)
+    second = Path(LastBackup.read(server.etc).path)
+    assert (alerts(server, monkeypatch), misdated.with_newer()) == ([], [misdated.path, second])
+    new.must("server", "restore", folder)
+    assert "south" in (new.etc / "pki/labels.json").read_text()
+    server.must("server", "backup", folder, "--keep=2")
+    assert (misdated.path.exists(), second.exists()) == (False, True)
+
+
+def test_a_damaged_record_of_the_daily_backup_is_reported_as_unknown(server, folder, monkeypatch):
+    server.must("server", "backup", folder, "--daily")
+    LastBackup.file(server.etc).write_text("{")
+    assert alerts(server, monkeypatch) == ["unknown"]
+
+
+@pytest.mark.parametrize("is_moved", [False, True])
+def test_a_copy_of_the_cas_key_stays_out_with_the_key(server, folder, tmp_path, is_moved):
+    key = server.etc / "pki/authority.key"
+    shutil.copytree(key.parent, server.etc / "pki.old")
+    if is_moved:
+        key.symlink_to(key.rename(tmp_path / "usb.key"))
+    printed = server.must("server", "backup", folder, *["--without-ca-key"] * (not is_moved)).stderr
+    assert not any(key.read_bytes() in content for content in contents(folder).values())
+    assert "pki.old/authority.key" in printed
+
+
+@pytest.mark.parametrize("name", ["tls/bridge-1.key", "pki", "pki/sites.json", "pki/labels.json", "pki/authority.key"])
+def test_the_backup_of_a_damaged_server_replaces_no_good_one(server, folder, tmp_path, monkeypatch, name):
+    server.must("server", "backup", folder)
+    before, path = contents(folder), server.etc / name
+    path.rename(tmp_path / "intact")
+    if name == "pki":
+        path.symlink_to(tmp_path / "unmounted")
+    elif name.startswith("pki/"):
+        path.write_text("{")
+    done = server.run("server", "backup", folder, "--keep=1")
+    assert (done.returncode, alerts(server, monkeypatch)) == (5, ["failed"]), done.stderr
+    assert contents(folder) == before
+
+    path.unlink(missing_ok=True)
+    (tmp_path / "intact").rename(path)
+    server.must("server", "backup", folder)
+
+
+def test_the_operator_learns_of_a_new_cas_key_that_no_backup_has(server, folder, monkeypatch):
+    monkeypatch.setattr(bridge_client.time, "sleep", lambda _: None)
+    new_key = server.etc / "pki/next-authority.pem"
+    assert str(new_key) in server.must("pki", "rotate").stderr
+    assert str(new_key) not in server.must("server", "backup", folder.with_name("whole")).stderr
+    assert str(new_key) in server.must("server", "backup", folder, "--without-ca-key").stderr
+    server.must("server", "restore", folder, "--replace")
+    assert new_key.exists()
+
+
+def test_a_retirement_can_be_repeated_after_a_restore_with_the_key_that_it_wrote(
+    server, folder, new, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(bridge_client.time, "sleep", lambda _: None)
+    monkeypatch.setattr(SiteRegistry, "sync", lambda _: None)
+    join = Statement(kind="join", name="plant-1", starts_s=1, expires_s=2**32)
+    (state := server.root / "var/lib/tidegate/bridge-tls").mkdir(parents=True, exist_ok=True)
+    at_bridge = StoredSiteList(state / "certificate-site-list.jsonl")
+    at_bridge.add(SiteRecord(join, authority.read_authority(server.etc / "pki").state(join), "fingerprint"))
+    at_bridge.save()
+    server.must("pki", "rotate")
+    server.must("server", "backup", folder, "--without-ca-key")
+    server.must("pki", "rotate", "--retire", "--yes")
+
+    new.must("server", "restore", folder, "--ca-key", shutil.copy(server.etc / "pki/authority.key", tmp_path))
+    new.must("pki", "rotate", "--retire", "--yes")
+    for name in ("tls/authority.crt", "pki/site-authority.crt"):
+        assert (new.etc / name).read_bytes() == (server.etc / name).read_bytes()
+    assert "plant-1" in StoredSiteList(new.etc / "pki/site-list.jsonl").joined
+    new.token("plant-2")

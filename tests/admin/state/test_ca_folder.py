@@ -8,6 +8,7 @@ from tests.admin.state.states import NOW_MS, NOW_S, last_will, report, status_re
 from tidegate_admin.ca.authority import make_authority, read_authority
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.ca.rotation import FolderRotation
 from tidegate_admin.sites.sync import starts_now_s
 from tidegate_admin.state.ca_folder import CaFolderReader
 from tidegate_admin.state.model import CaFolderView
@@ -87,3 +88,15 @@ def test_the_time_of_a_revocation_is_read_from_the_site_list(tmp_path):
     site_list.add(SiteRecord(statement, read_authority(tmp_path).state(statement)))
     site_list.save()
     assert began_s <= reader.read().revoked_ms["plant"] / 1000 <= time.time()
+
+
+def test_an_unfinished_retirement_of_the_old_ca_needs_attention(tmp_path):
+    make_authority(tmp_path)
+    reader, rotation = CaFolderReader(tmp_path), FolderRotation(tmp_path)
+    rotation.begin()
+    assert alerts(reader) == []
+    rotation.retire(is_stolen=False)
+    assert alerts(reader) == [("retiring", "If it was interrupted, run `sudo tidegate pki rotate --retire` again.")]
+    rotation.update_files()
+    rotation.finish()
+    assert alerts(reader) == []

@@ -58,6 +58,13 @@ class Manifest:
     """The installed components."""
     has_ca_key: bool
     files_sha256: str
+    previous_order: int = 0
+    """The `order` of the server's newest backup in the same folder when this one was made."""
+
+    @property
+    def order(self) -> int:
+        """Sorts a server's backups as they were made. It is `time_ms`, unless the clock has been set back."""
+        return max(self.time_ms, self.previous_order + 1)
 
     @property
     def name(self) -> str:
@@ -88,7 +95,8 @@ class ServerBackup:
                     hint=f"install Tidegate {values.get('software')} or later",
                 )
             if values.pop("sha256") == _digest_of(values):
-                return cls(path, Manifest(**{one.name: values[one.name] for one in fields(Manifest)}))
+                known = {one.name for one in fields(Manifest)} & values.keys()
+                return cls(path, Manifest(**{name: values[name] for name in known}))
         except (ValueError, KeyError, TypeError, FileNotFoundError):
             pass
         raise IntegrityError(f"{path / MANIFEST_NAME} is missing or damaged", hint=_OLDER)
@@ -120,7 +128,7 @@ class ServerBackup:
     def with_newer(self) -> list[Path]:
         """Return the folder of this backup, and those of the server's newer ones."""
         others = backups_of(self.path.parent, self.manifest.host)
-        return [self.path, *(one.path for one in others if one.manifest.time_ms > self.manifest.time_ms)]
+        return [self.path, *(one.path for one in others if one.manifest.order > self.manifest.order)]
 
     def check(self) -> None:
         """Verify every file."""
@@ -175,7 +183,7 @@ def backups_of(folder: Path, host: str) -> list[ServerBackup]:
     for path in _complete(folder):
         with suppress(ConfigError, IntegrityError):
             found.append(ServerBackup.open(path))
-    return [one for one in found if one.manifest.host == host]
+    return sorted((one for one in found if one.manifest.host == host), key=lambda one: one.manifest.order)
 
 
 def find_backup(path: Path) -> ServerBackup:
@@ -189,7 +197,8 @@ def find_backup(path: Path) -> ServerBackup:
         raise ConfigError(f"{path} is not a folder that you may read", hint="mount the backup's disk, and use sudo")
     if path.suffix != PARTIAL_SUFFIX and ((path / MANIFEST_NAME).exists() or (path / _FILES_NAME).exists()):
         return ServerBackup.open(path)
-    newest = {one.name.rpartition("-")[0]: one for one in _complete(path)}
+    complete = _complete(path)
+    newest = {one.name.rpartition("-")[0]: one for one in complete}
     if not newest:
         is_of_nodes = any(path.glob("node-*/backup.json")) and path.suffix != PARTIAL_SUFFIX
         hint = "this is for `tidegate cluster restore`" if is_of_nodes else "is the backup's disk mounted?"
@@ -197,4 +206,7 @@ def find_backup(path: Path) -> ServerBackup:
     if len(newest) > 1:
         choices = " or ".join(map(str, newest.values()))
         raise ConfigError(f"{path} holds the backups of {len(newest)} servers", hint=f"give {choices}")
-    return ServerBackup.open(*newest.values())
+    last = backups_of(path, ServerBackup.open(*newest.values()).manifest.host)[-1]
+    for later in complete[complete.index(last.path) + 1 :]:  # a damaged one among these may be the newest
+        ServerBackup.open(later)
+    return last

@@ -7,13 +7,14 @@ import os
 import shutil
 import stat
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
 
+from tidegate_admin.ca.check import check_folder
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.machine.backup.folder import (
@@ -27,17 +28,20 @@ from tidegate_admin.machine.backup.folder import (
 )
 from tidegate_admin.machine.backup.last import LastBackup, ca_digest
 from tidegate_admin.machine.backup.schedule import Schedule
+from tidegate_admin.machine.installation import SECRETS
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import size
 from tidegate_runtime.address import Address
 from tidegate_runtime.files import TEXT_BYTES_MAX, read_text
 from tidegate_runtime.kafka_client.client_files import ClientProperties
-from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
+from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, TidegateError
 
 _RESERVE_BYTES: Final = 1024**3
 """What a backup leaves free on a disk that it shares with the core's data, or a twentieth of a small disk."""
 _NO_INPUTS: Final = frozenset({"data_dir", "ready_file"})
+_NEEDED_FILES: Final = (*SECRETS, "tls_certificate", "tls_authorities")
+"""The settings without whose files a service does not start."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -135,7 +139,8 @@ def _back_up(
     shares_disk = (data_dir or layout.etc).stat().st_dev == folder.stat().st_dev
     _check_room(folder, _size_of(data_dir) if data_dir else 0, shares_disk=shares_disk)
 
-    if any(one.manifest.time_ms // 1000 == int(time.time()) for one in backups_of(folder, host)):
+    older = backups_of(folder, host)
+    if any(one.manifest.time_ms // 1000 == int(time.time()) for one in older):
         time.sleep(1)  # the name has whole seconds
     time_ms, ca_sha256 = time.time_ns() // 1_000_000, ca_digest(layout.etc)
     entries, notices = _collect(layout, settings, with_ca_key=with_ca_key)
@@ -148,6 +153,7 @@ def _back_up(
         services=services,
         has_ca_key=any(entry.name == ca_key and entry.content for entry in entries),
         files_sha256=write_files(staging, entries + further),
+        previous_order=older[-1].manifest.order if older else 0,
     )
     if data_dir:
         from tidegate_admin.cluster.backup import back_up_node  # noqa: PLC0415 # a bridge needs no core
@@ -161,8 +167,7 @@ def _back_up(
     last = LastBackup.read(layout.etc) if further else LastBackup()  # without a timer, no backup is the daily one
     last.followed_by(made.path, time_ms, ca_sha256, is_daily=is_daily).write(layout.etc)
 
-    older = [one.path for one in backups_of(folder, host) if one.path != made.path]
-    deleted = older[: max(0, len(older) - keep + 1)]
+    deleted = [one.path for one in older[: max(0, len(older) - keep + 1)]]
     for path in deleted:  # a half-deleted backup must not look like a complete one
         shutil.rmtree(path.rename(staging))
     if shares_disk:
@@ -210,9 +215,16 @@ def _collect(
     with ExitStack() as stack:
         if layout.pki.is_dir():
             stack.enter_context(Inventory(layout.pki).locked())
+        _check_restorable(layout, settings)
         entries = {one.name: one for top in tops for one in _read(layout.root, top, left_out, kept_links=secrets)}
 
     warnings = [f"{path} is outside of {layout.root}, and is not in the backup" for path in outside]
+    if not with_ca_key or ca.ca.key.is_symlink():
+        for name in _copies_of(secrets, entries.values()):
+            del entries[name]
+            warnings.append(f"{layout.root / name} has a copy of the CA's key, and is not in the backup")
+        if ca.next_ca.exists():
+            warnings.append(f"the new CA's key is not in the backup; keep a copy of {ca.next_ca} on another disk")
     if layout.record.exists() and not ca.has_ca:
         warnings.append(f"the CA's folder is not at {layout.pki}, so it is not in the backup; back it up where it is")
     if layout.has_service("edge"):
@@ -220,6 +232,29 @@ def _collect(
     if (archive := settings.get("sink-parquet", {}).get("to", "")).startswith("/"):
         warnings.append(f"the Parquet files in {archive} are not in the backup")
     return list(entries.values()), [Notice("warning", text) for text in warnings]
+
+
+def _check_restorable(layout: ServerLayout, settings: Mapping[str, Mapping[str, Any]]) -> None:
+    """Running services don't notice a lost file, so backups without it would replace all those that have it."""
+    needed = [values[name] for values in settings.values() for name in _NEEDED_FILES if values.get(name)]
+    needed += [layout.pki] * layout.pki.is_symlink()
+    problems = [f"{path} is missing" for path in needed if path.is_relative_to(layout.root) and not path.exists()]
+    try:
+        check_folder(layout.pki)
+    except ConfigError as error:
+        problems.append(str(error))
+    if problems:
+        raise IntegrityError(
+            f"no backup was made, because the server's own files are damaged: {problems[0]}",
+            hint="repair the file, or take it from files.tar in an earlier backup; "
+            "`tidegate cluster backup` copies the events meanwhile",
+        )
+
+
+def _copies_of(files: Iterable[Path], entries: Iterable[Entry]) -> list[str]:
+    """Return the names of the entries that contain one of these files."""
+    contents = {file.read_bytes().strip() for file in files if file.is_file()} - {b""}
+    return [entry.name for entry in entries if any(one in (entry.content or b"") for one in contents)]
 
 
 def _named_files(settings: Mapping[str, Any]) -> Iterator[Path]:

@@ -13,6 +13,7 @@ from tidegate_admin.units import age
 
 OVERDUE_MS: Final = 2 * 86_400_000
 """A daily backup is overdue when it has missed a night."""
+_CLOCK_SLACK_MS: Final = 3_600_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,7 +35,7 @@ class BackupReport:
         return text + ", daily" * self.is_daily
 
     def alerts(self, now_ms: int) -> list[Alert]:
-        """Report a backup that has failed or predates a CA rotation, or a daily one that has not run."""
+        """Report a backup that has failed, predates a CA rotation, has no known age, or is overdue."""
         daily_ms = self.last.daily_time_ms or self.last.time_ms
         hint = "Run `sudo tidegate server backup FOLDER`."
         if self.is_daily:
@@ -47,6 +48,11 @@ class BackupReport:
                 "The last backup is from before the CA changed, so sites would not accept its restore",
             )
             hint = "Run `sudo tidegate server backup FOLDER`."
+        elif max(daily_ms * self.is_daily, self.last.time_ms) > now_ms + _CLOCK_SLACK_MS:
+            kind, text = "unknown", "The age of the last backup is not known, because its date is in the future"
+            hint = "Check the clock with `timedatectl`, then run `sudo tidegate server backup FOLDER`."
+        elif self.is_daily and not daily_ms:
+            kind, text = "unknown", "The age of the daily backup is not known, because its record is missing or damaged"
         elif self.is_daily and now_ms - daily_ms > OVERDUE_MS:
             kind, text = "overdue", f"The daily backup has not run for {age(daily_ms, now_ms)}"
         else:

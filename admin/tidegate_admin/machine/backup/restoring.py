@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tidegate_admin.ca.authority import read_authority
 from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.ca.rotation import FolderRotation
 from tidegate_admin.machine import systemd
 from tidegate_admin.machine.backup import unpacking
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup
@@ -139,7 +139,7 @@ def _restore_files(
         own_key.unlink(missing_ok=True)
         rollback.protect(own_key)
         own_key.symlink_to(ca_key.absolute())
-        read_authority(layout.pki)
+        FolderRotation(layout.pki).check_key()
     unpacking.add_records(layout, later)
     unpacking.add_sites(layout, backup)
     if lost := unpacking.lost_revocations(layout, later):
@@ -197,6 +197,9 @@ def _start(
         try:
             service.start()
             if service.component == "bridge" and (listen := dict(service.settings())["join_listen"]):
+                if _rotation_steps(layout) and FolderRotation(layout.pki).has_new_key:
+                    text = "the site list can't be synced, because the old CA was retired after this backup"
+                    raise RefusedError(text, hint="run `sudo tidegate pki rotate --retire` again")
                 join = public_address(host, listen, "join_listen")
                 if obstacle := admit_sites(layout, join, restored.notices, is_restored=True):
                     hint = "" if LOST_ROTATION in obstacle else _admission_hint(layout, node)

@@ -34,7 +34,7 @@ def relocated(entry: Entry, old_root: Path, root: Path) -> Entry:
 def site_lists_on(layout: ServerLayout) -> list[Path]:
     """Return the machine's copies of the site list: the CA's and the bridge's."""
     own = CaFolder(layout.pki).site_list
-    return [own] * own.exists() + sorted(layout.root.glob(f"var/lib/tidegate/bridge*/*{own.name}"))
+    return [own] * own.exists() + layout.bridge_site_lists()
 
 
 def later_records(layout: ServerLayout, backup: ServerBackup) -> list[bytes]:
@@ -98,9 +98,10 @@ def set_aside(layout: ServerLayout, entries: Sequence[Entry], rollback: Rollback
     ca = CaFolder(layout.pki).ca
     restored = {layout.root / entry.name: entry.content for entry in entries}
     is_same_ca = ca.certificate.exists() and restored.get(ca.certificate) == ca.certificate.read_bytes()
+    keys = (ca.key, layout.pki / CaFolder(layout.pki).next_ca.name)  # the backup may lack them
     for top in (layout.pki, layout.tls, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)):
         for path in list(top.rglob("*")):
-            if (path.is_file() or path.is_symlink()) and not (is_same_ca and path == ca.key):
+            if (path.is_file() or path.is_symlink()) and not (is_same_ca and path in keys):
                 rollback.protect(path)
                 path.unlink()
     return aside

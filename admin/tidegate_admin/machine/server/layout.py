@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tidegate_admin.ca.folder import CA_CERTIFICATE, SITE_CA, KeyPair
+from tidegate_admin.ca.folder import CA_CERTIFICATE, SITE_CA, CaFolder, KeyPair
 from tidegate_admin.components import COMPONENTS, ComponentName, component_named
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.settings.models import settings_model
@@ -65,6 +65,10 @@ class ServerLayout:
     def renewed(self, component: str) -> Path:
         """`Installation.renewed`, without the component's extra."""
         return self.root / f"var/lib/tidegate/{component}-tls/certificate.crt"
+
+    def bridge_site_lists(self) -> list[Path]:
+        """The bridge's copies of the site list. Their place depends on whether systemd has started the bridge."""
+        return sorted(self.root.glob(f"var/lib/tidegate/bridge*/*{CaFolder(self.pki).site_list.name}"))
 
     def key_pair(self, name: str) -> KeyPair:
         """This machine's files of the certificate with this name."""

@@ -61,8 +61,7 @@ class Rotation:
         """The problems that have not stopped a method."""
         self._directory, self._folder, self._layout = directory, CaFolder(directory), layout
         self._rotation = FolderRotation(directory)
-        if self.state is not State.RETIRING:  # then the key and the certificate may be of different CAs
-            read_authority(directory)
+        self._rotation.check_key()
 
     @property
     def state(self) -> State:
@@ -146,13 +145,13 @@ class Rotation:
     def _learn_joins(self, *, is_stolen: bool) -> None:
         """Only what the folder has is carried over. The bridge's own copy helps if the cluster does not answer."""
         before = StoredSiteList(self._folder.site_list)
-        copy = StoredSiteList(self._layout.root / "var/lib/tidegate/bridge" / self._folder.site_list.name)
-        records, authorities = list(copy.records.values()), read_pem(self._folder.ca.certificate)
+        records = [one for file in self._layout.bridge_site_lists() for one in StoredSiteList(file).records.values()]
+        authorities = read_pem(self._folder.ca.certificate)
         if self._folder.bridge_addresses.exists():
             try:
                 records += SiteRegistry(self._directory, pauses_s=PAUSES_S[:2]).cluster_records()
             except TidegateError as error:
-                if not copy.records:
+                if not records:
                     self._warn(f"a site whose join this folder has not recorded needs a new token, because: {error}")
         for value in records:
             with suppress(RefusedError):
