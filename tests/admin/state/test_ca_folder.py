@@ -76,7 +76,8 @@ def test_an_offline_site_is_called_revoked_unless_it_has_been_online_since(revok
     state.ca_folder = CaFolderView(revoked_ms={"plant": revoked_ms})
     report(state, last_will("plant"), NOW_MS)
     (alert,) = state.snapshot(NOW_MS, NOW_S).alerts
-    assert ("plant is revoked, and has been offline" in alert.text, "site add plant" in alert.hint) == (is_revoked,) * 2
+    assert ("plant is revoked, and has been offline" in alert.text) == is_revoked
+    assert ("site replace plant" in alert.hint) == is_revoked
 
 
 def test_the_time_of_a_revocation_is_read_from_the_site_list(tmp_path):
