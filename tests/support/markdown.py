@@ -22,13 +22,6 @@ class Block:
     text: str
 
 
-def how_to(*names: str) -> str:
-    """The text of these pages, in this order: of docs/how-to, or else of the set-ups that only tests use."""
-    root = Path(__file__).parents[2]
-    files = (root / "docs/how-to" / f"{name}.md" for name in names)
-    return "\n".join((one if one.exists() else root / "tests/e2e/pages" / one.name).read_text("utf-8") for one in files)
-
-
 def manual(page: str, *headings: str) -> str:
     """A page of the manual, such as "sites/devices", or only these sections of it, each with its subsections."""
     text = (Path(__file__).parents[2] / "docs" / f"{page}.md").read_text("utf-8")
