@@ -60,4 +60,5 @@ def test_no_reading_is_lost_and_nothing_needs_the_old_installation(packages, tmp
             lab.boot("server", "plant-1")
             assert_table_is_complete(lab, pump)
             lab["server"].run("sudo tidegate server uninstall")
-            assert lab["server"].run("systemctl list-unit-files --no-legend 'tidegate-*' || true") == ""
+            (left,) = lab["server"].run("systemctl list-unit-files --no-legend 'tidegate-*'").splitlines()
+            assert left.split()[:2] == ["tidegate-join.service", "disabled"]  # it is a file of the package
