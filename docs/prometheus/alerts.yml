@@ -83,6 +83,7 @@ groups:
             and min_over_time(tidegate_bridge_edge_online[30m]) == 1
             and time() - (tidegate_bridge_edge_backlog_oldest_timestamp_seconds > 0) > 1800
           ))
+          unless on (edge) tidegate_bridge_edge_refused == 1
           unless on () (tidegate:cloud_down or tidegate:leaderless_partitions or tidegate_core_failed_partitions > 0)
         for: 10m
         labels:
@@ -151,7 +152,7 @@ groups:
 
       - alert: TidegateEventsLostFarAway
         expr: >-
-          max by (edge) (increase(tidegate_bridge_edge_lost_events_total[15m])) > 0
+          increase((max by (edge) (tidegate_bridge_edge_lost_events_total))[15m:1m]) > 0
           unless on (edge) increase(tidegate_edge_lost_events_total[1d]) > 0
         labels:
           severity: critical
