@@ -199,7 +199,7 @@ class Screening:
     def flush(self, may_drop: Callable[[str], bool]) -> dict[str, int]:
         """Have the events that the core may need stored before any others of their streams. Return their counts."""
         self.prepare_stop(may_drop)
-        self._flushing = set(self._filters)
+        self._flushing.update(self._filters)
         return {stream: self._held_count(stream) for stream in (*self._filters, *self._overdue)}
 
     def oldest_late_ms(self, stream: str) -> int | None:
