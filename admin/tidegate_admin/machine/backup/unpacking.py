@@ -98,10 +98,10 @@ def set_aside(layout: ServerLayout, entries: Sequence[Entry], rollback: Rollback
     ca = CaFolder(layout.pki).ca
     restored = {layout.root / entry.name: entry.content for entry in entries}
     is_same_ca = ca.certificate.exists() and restored.get(ca.certificate) == ca.certificate.read_bytes()
-    keys = (ca.key, layout.pki / CaFolder(layout.pki).next_ca.name)  # the backup may lack them
+    keys = (ca.key.resolve(), CaFolder(layout.pki).next_ca)  # the backup may lack them
     for top in (layout.pki, layout.tls, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)):
         for path in list(top.rglob("*")):
-            if (path.is_file() or path.is_symlink()) and not (is_same_ca and path in keys):
+            if (path.is_file() or path.is_symlink()) and not (is_same_ca and path.resolve() in keys):
                 rollback.protect(path)
                 path.unlink()
     return aside
