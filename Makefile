@@ -57,7 +57,7 @@ dev: $(VENV)/installed
 test: $(VENV)/installed
 	$(PYTEST) --quick $(SELECT)
 
-# The tests that `make test` leaves out, except the few that take minutes each.
+# The tests that `make test` leaves out, except those marked `long`.
 test-rest: $(VENV)/installed
 	$(PYTEST) --not-quick -m "not long"
 

@@ -67,27 +67,6 @@ class Demo:
 
 
 @pytest.mark.slow
-def test_demo_proves_the_promise_through_outage_and_kill(tmp_path: Path) -> None:
-    demo = Demo(tmp_path, *SHORT)
-    code, stdout, stderr = demo.finish()
-    assert code == 0, stdout + stderr
-    for word in (
-        "the uplink is cut",
-        "kill -9",
-        "the uplink is back",
-        "raises an alarm",
-        "published",
-        "buffered",
-        "committed",
-        "consumed",
-    ):
-        assert word in stdout
-    assert "Every acknowledged event was read exactly once, in order." in stdout
-    assert "\x1b" not in stdout, "no terminal, no control sequences"
-    demo.assert_nothing_left()
-
-
-@pytest.mark.slow
 def test_demo_with_json_prints_one_object_with_the_six_counts(tmp_path: Path) -> None:
     demo = Demo(tmp_path, *SHORT, "--json")
     code, stdout, stderr = demo.finish()

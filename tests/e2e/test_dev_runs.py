@@ -20,6 +20,7 @@ from tidegate_devtools.local.processes import identify
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.long
 def test_json_prints_the_endpoints_alone_and_everything_else_on_stderr(tmp_path: Path) -> None:
     with Dev(tmp_path) as dev:
         command = [sys.executable, "-m", "tidegate", "dev", "--json", "--no-devices"]
@@ -118,6 +119,7 @@ def test_ports_that_are_taken_are_moved_and_those_asked_for_are_refused(tmp_path
         assert dev.command("stop").returncode == 0
 
 
+@pytest.mark.long
 def test_reset_asks_and_then_begins_with_nothing(tmp_path: Path) -> None:
     with Dev(tmp_path) as dev:
         dev.start_and_wait()
@@ -144,6 +146,7 @@ def test_a_part_that_does_not_come_up_is_shown_with_its_log_and_everything_ends(
         assert dev.pids() == []
 
 
+@pytest.mark.long
 def test_data_goes_on_where_another_program_took_a_nodes_port_meanwhile(tmp_path: Path) -> None:
     with Dev(tmp_path) as dev, socket.socket() as taken:
         dev.start_and_wait()

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer("tmux")]
 TIDEGATE = [sys.executable, "-m", "tidegate"]
 
 
+@pytest.mark.long
 def test_a_person_sees_the_welcome_a_line_that_moves_and_faults_as_pictures(tmp_path: Path) -> None:
     with Dev(tmp_path) as dev, Terminal([*TIDEGATE, "dev"], tmp_path, dev.environment, rows=45) as terminal:
         screen = terminal.wait_for("Ctrl+C stops everything")

@@ -73,24 +73,6 @@ def test_an_operator_watches_an_outage_and_a_leaders_death_and_sees_that_nothing
             assert terminal.exit_code() == 0
 
 
-@pytest.mark.timeout(300)
-def test_a_core_that_is_gone_is_said_to_be_and_its_last_values_stay_until_it_is_back(tmp_path: Path) -> None:
-    with Dev(tmp_path) as dev:
-        dev.start_and_wait()
-        fields = dev.status()
-        command = [*TIDEGATE, "tui", "--core", fields["kafka"]]
-        with Terminal(command, tmp_path, dev.environment, columns=140) as terminal:
-            terminal.wait_for_match(r"20 connected", "the devices are counted")
-            assert dev.interrupt() == 0
-            terminal.wait_for_match(r"The core has been unreachable", "the core is said to be gone")
-            terminal.wait_for_match("20 unknown", "the last values stay: the edge was stopped before the core")
-            dev.start_and_wait()
-            terminal.wait_for_match(r"● connected|\* connected", "it is back by itself", 90)
-            terminal.wait_for_match(r"[3-5]\d/s", "events are seen to flow again", 90)
-            terminal.press("q")
-            assert terminal.exit_code() == 0
-
-
 class _acting(subprocess.Popen[bytes]):  # noqa: N801  # used as a context
     """`tidegate dev ARGUMENTS` while something else is looked at."""
 

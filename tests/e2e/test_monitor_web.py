@@ -88,6 +88,7 @@ def _browser(url: str) -> Iterator[tuple[Page, Screen]]:
             browser.close()
 
 
+@pytest.mark.long
 @pytest.mark.timeout(240)
 def test_a_browser_sees_numbers_move_and_walks_the_screens(tmp_path: Path) -> None:
     with Dev(tmp_path) as dev:

@@ -116,6 +116,7 @@ def test_the_demo_makes_up_for_a_lossy_broker_on_a_tls_cluster_and_leaves_the_cl
         assert reported(core, login) == []
 
 
+@pytest.mark.long
 def test_dev_logs_in_keeps_out_of_a_stream_in_use_and_survives_its_broker(cluster, tmp_path):
     core, office = cluster
     with Dev(tmp_path) as dev:

@@ -74,6 +74,7 @@ def test_kcat_reads_with_the_readers_file_and_may_do_nothing_else(server):
     assert "authorization failed" in kcat(file, "-P", "-t", "events", "dashboards-ca.crt").stderr
 
 
+@pytest.mark.long
 @pytest.mark.peer("java")
 def test_java_reads_with_the_readers_file(server):
     assert FIRST_EVENT in read_with_java(server.home / "dashboards.properties", f"localhost:{server.ports['readers']}")

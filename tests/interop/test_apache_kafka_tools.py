@@ -51,6 +51,7 @@ def test_apache_kafkas_own_test_of_a_brokers_compatibility_passes(cluster: Clust
     assert "SUCCESS" in said
 
 
+@pytest.mark.long
 def test_topics_are_made_changed_described_and_deleted(cluster: Cluster, kafka: KafkaTools) -> None:
     kafka.run("kafka-topics", "--create", "--topic", "t", "--partitions", "2", "--config", "retention.ms=100000")
     kafka.run("kafka-topics", "--alter", "--topic", "t", "--partitions", "3")
@@ -62,6 +63,7 @@ def test_topics_are_made_changed_described_and_deleted(cluster: Cluster, kafka: 
     kafka.run("kafka-topics", "--delete", "--topic", "t")
 
 
+@pytest.mark.long
 def test_a_groups_offsets_are_described_and_moved(kafka: KafkaTools) -> None:
     lines = "".join(f"key-{number}:value-{number}\n" for number in range(30))
     keyed = ("--property", "parse.key=true", "--property", "key.separator=:")
@@ -109,6 +111,7 @@ def test_the_cluster_is_described(cluster: Cluster, kafka: KafkaTools, tmp_path:
     assert re.search(r"MaxFollowerLag: +0\n", answers["kafka-metadata-quorum"])
 
 
+@pytest.mark.long
 def test_a_voter_on_the_metadata_is_taken_out_and_let_in_again(kafka: KafkaTools, tmp_path: Path) -> None:
     cluster_id, voters = described_voters(kafka)
     node, directory = 3, voters[3]

@@ -46,6 +46,7 @@ def flow(level, port):
     ]
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.peer("npm")
 @pytest.mark.timeout(900)

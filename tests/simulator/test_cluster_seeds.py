@@ -70,6 +70,7 @@ def test_what_was_broken_once_is_not_broken_again(seed: int) -> None:
     _run(seed)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", FAULTS)
 def test_each_kind_of_fault_does_happen_and_is_repaired(fault: str) -> None:

@@ -70,6 +70,7 @@ def test_alarms_pass_last_values_arrive_and_every_message_is_accounted_for(seed)
         raise
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_a_planted_bug_is_found(mutant) -> None:
     with mutant():

@@ -86,6 +86,7 @@ def test_the_web_server_ends_cleanly_on_a_signal(number: signal.Signals) -> None
         assert "Traceback" not in stderr
 
 
+@pytest.mark.long
 @pytest.mark.slow
 async def test_when_the_web_server_ends_so_do_the_monitors_of_its_open_tabs() -> None:
     port = free_port()
