@@ -15,6 +15,7 @@ from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.observability.metric import Metric, Readiness, Reading, counter, gauge, histogram
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.uplink.card_life import YEAR_S
 from tidegate_wire.uplink.commands import Status
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -111,7 +112,11 @@ EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]],
         lambda edge: edge.backlog_bytes_max,
     ),
     (
-        gauge("tidegate_bridge_edge_full_streams", "Streams whose events the edge refuses for lack of room.", "edge"),
+        gauge(
+            "tidegate_bridge_edge_full_streams",
+            "Streams whose events the edge refuses, for lack of room or a failed disk.",
+            "edge",
+        ),
         lambda edge: len(edge.refused_streams),
     ),
     (
@@ -141,10 +146,18 @@ EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]],
     (
         gauge(
             "tidegate_bridge_edge_disk_write_budget_bytes_per_day",
-            "The edge's daily write budget, which limits SD card wear.",
+            "The edge's daily write budget, which limits SD card wear; 0 for none.",
             "edge",
         ),
-        lambda edge: edge.disk_write_budget_bytes_day,
+        lambda edge: None if edge.disk_written_bytes_day is None else edge.disk_write_budget_bytes_day or 0,
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_card_life_seconds",
+            "How long a new SD card lasts at the edge's rate of writes. Absent for other kinds of disk.",
+            "edge",
+        ),
+        lambda edge: edge.card_life_years and edge.card_life_years * YEAR_S,
     ),
     (
         gauge(

@@ -478,17 +478,15 @@ tests:
         eval_time: 70m
         exp_samples: [{ labels: '{}', value: 1 }]
 
-  - name: a card is written beyond its budget
+  - name: a card wears out within a year
     interval: 1m
     input_series:
-      - series: 'tidegate_bridge_edge_disk_written_bytes_per_day{instance="bridge-1:9102", edge="oslo-3"}'
-        values: 9x400
-      - series: 'tidegate_bridge_edge_disk_written_bytes_per_day{instance="bridge-2:9102", edge="oslo-3"}'
-        values: 9x400
-      - series: 'tidegate_bridge_edge_disk_write_budget_bytes_per_day{instance="bridge-1:9102", edge="oslo-3"}'
-        values: 4x400
-      - series: 'tidegate_bridge_edge_disk_write_budget_bytes_per_day{instance="bridge-2:9102", edge="oslo-3"}'
-        values: 4x400
+      - series: 'tidegate_bridge_edge_card_life_seconds{instance="bridge-1:9102", edge="oslo-3"}'
+        values: 30000000x400
+      - series: 'tidegate_bridge_edge_card_life_seconds{instance="bridge-2:9102", edge="oslo-3"}'
+        values: 30000000x400
+      - series: 'tidegate_bridge_edge_card_life_seconds{instance="bridge-1:9102", edge="oslo-4"}'
+        values: 120000000x400
     promql_expr_test:
       - expr: count(ALERTS{alertname="TidegateCardWearsFast", alertstate="firing"})
         eval_time: 5m

@@ -121,7 +121,7 @@ groups:
           description: >-
             A stream, the event log or the disk is full, or the disk has failed. `tidegate site doctor` says which. Devices lose the
             events that they can't buffer. First: free some disk space, or restore the uplink. If the disk has failed,
-            the edge exits.
+            let the backlog drain, and replace the disk.
 
       - alert: TidegateEdgeRefusesDevices
         # A misconfigured device keeps retrying, so this waits for ten minutes of refusals.
@@ -378,15 +378,15 @@ groups:
 
       - alert: TidegateCardWearsFast
         expr: >-
-          max by (edge) (tidegate_bridge_edge_disk_written_bytes_per_day / (tidegate_bridge_edge_disk_write_budget_bytes_per_day > 0)) > 1.5
+          min by (edge) (tidegate_bridge_edge_card_life_seconds) / 86400 / 365 < 3
         for: 6h
         labels:
           severity: warning
         annotations:
-          summary: Edge {{ $labels.edge }} writes {{ $value | humanize }} times its daily write budget
+          summary: Edge {{ $labels.edge }} wears out its SD card in {{ $value | printf "%.1f" }} years
           description: >-
-            The edge's SD card will wear out early. First: run `tidegate doctor edge` on the edge, which estimates when.
-            Raise `commit_interval_ms_max`, or fit a larger card or an SSD and raise `disk_write_budget_gb_day`.
+            The edge's SD card will wear out early. First: run `tidegate status`, which gives the write budget that suits
+            the card. An SSD, a larger card, or QoS 0 for fast readings helps without delaying devices.
 
       - alert: TidegateCertificateEndsSoon
         expr: >-

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+import time
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Final
 
 import structlog
 
@@ -19,25 +21,36 @@ from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
 from tidegate_edge.devices.sys_topics import publish_sys_topics
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.devices.uplink_topics import publish_uplink_topics
+from tidegate_edge.disk_recovery import DiskRecovery
+from tidegate_edge.errors import EventLogFailed, WriterCrashed
 from tidegate_edge.event_log import EventLog
+from tidegate_edge.event_log.card import is_disk_fault
+from tidegate_edge.event_log.committer import failure
+from tidegate_edge.event_log.opening import may_exist
+from tidegate_edge.event_log.read_only import ReadOnlyLog
 from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.memory import limits_for_stored_state
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
+from tidegate_edge.uplink.uplink import RECONNECT_FIRST_S
 from tidegate_runtime.address import Address
-from tidegate_runtime.tasks import spawn
+from tidegate_runtime.tasks import first_of, spawn
 from tidegate_runtime.tls.identity import ServerTls
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.uplink.commands import COMMAND_TOPICS
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
+_FAILED_HINT: Final = (
+    "local topics go on and stored events are forwarded, but no event is acknowledged; check the SD card with dmesg"
+)
+
 log = structlog.get_logger()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Running:
-    """The components of a running agent."""
+    """The components of a running agent. If the disk fails, `log` and `uplink` are replaced."""
 
     log: EventLog
     endpoint: MqttEndpoint
@@ -56,7 +69,12 @@ class Agent:
     `handlers` maps topics to the functions that execute commands addressed to the edge itself.
     """
 
-    def __init__(self, settings: EdgeSettings, handlers: Mapping[str, Handler] | None = None) -> None:
+    def __init__(
+        self,
+        settings: EdgeSettings,
+        handlers: Mapping[str, Handler] | None = None,
+        recovery: DiskRecovery | None = None,
+    ) -> None:
         self.settings_version = 0
         self.settings_trouble = ""
         """The problem with the desired configuration, for status reports."""
@@ -72,11 +90,15 @@ class Agent:
         self._devices = DeviceTable()
         self._log: EventLog | None = None
         self._endpoint: MqttEndpoint | None = None
-        self._uplink: asyncio.Task[None] | None = None
+        self._recovery = recovery or DiskRecovery(settings.data_dir)
+        self._streams = (*(stream.name for stream in settings.streams), settings.default_stream)
+        self._status: EdgeStatus
+        self._forwarding: asyncio.Task[None] | None = None
+        """Runs the uplink, and ends if the event log fails it."""
         self._chores: list[asyncio.Task[None]] = []
-        """The background tasks: watching the password and ACL files, publishing `$SYS`, commands, and the expiry of
-        events.
-        """
+        """The background tasks: watching the password and ACL files, publishing `$SYS`, and commands."""
+        self._log_chores: list[asyncio.Task[None]] = []
+        """Those that write to the event log: the expiry of events, and loss records."""
 
     async def start(self) -> Address:
         """Open the log, listen for devices and start the uplink. Return the address that is listened on.
@@ -91,27 +113,20 @@ class Agent:
             settings.tls_identity.client_context()  # raises now if its files are wrong
         rules = {_rules_name(one): device_access(settings, one) for one in settings.listeners if one.own_rules}
         rules[""] = device_access(settings, central=self.central_access)
-        names = (*(stream.name for stream in settings.streams), settings.default_stream)
-        try:
-            self._log = await EventLog.open(
-                settings.data_dir, edge=settings.id, streams=names, limits=settings.log_limits
-            )
-        except OSError as error:
-            raise ConfigError(
-                f"data_dir: {settings.data_dir} can't be used: {error.strerror}", hint="give a --data-dir to write to"
-            ) from error
+        self._log = await self._open_log()
         stats = self._log.stats
         log.info("edge.log_opened", events=stats.events, batches=len(self._log.batches), lost=stats.lost_events)
         downlink = Downlink(settings, self._log, self.handlers)
-        await downlink.load()
+        await _unless_log_fails(downlink.load)
         store = BrokerStore(settings, self._log, self._devices, self._uplink_bytes_max, downlink)
         endpoint, addresses = await self._serve_devices(store, rules, downlink)
         self._chores.append(spawn(downlink.run(endpoint), name="downlink"))
-        self._chores.append(spawn(store.keep_recording_losses()))
+        self._log_chores.append(spawn(_unless_log_fails(store.keep_recording_losses)))
         for name, policy in settings.stream_policies.items():
             if policy.age_ms_max is not None:
-                self._chores.append(spawn(self._log.keep_dropping_expired(name, policy.age_ms_max)))
-        status = EdgeStatus(
+                dropping = _unless_log_fails(self._log.keep_dropping_expired, name, policy.age_ms_max)
+                self._log_chores.append(spawn(dropping))
+        self._status = EdgeStatus(
             settings,
             self._log,
             endpoint,
@@ -122,15 +137,10 @@ class Agent:
             accounts=self.accounts_state,
             upgrade=self.upgrade_state,
         )
-        uplink = Uplink(self._log, status, self._uplink_options(), downlink)
-        self._uplink = spawn(uplink.run(), name="uplink")
-        if settings.sys_interval_s:
-            topics = publish_uplink_topics(endpoint, uplink, self._log, settings.sys_interval_s)
-            self._chores.append(spawn(topics))
         self.running = Running(
             log=self._log,
             endpoint=endpoint,
-            uplink=uplink,
+            uplink=self._start_uplink(endpoint, downlink),
             downlink=downlink,
             store=store,
             access=rules[""],
@@ -139,38 +149,96 @@ class Agent:
         return addresses["listen"]
 
     async def wait(self) -> None:
-        """Wait until the event log fails, and raise its error. This never returns.
+        """Keep the site working if its disk fails. Return when the disk works again, so that a new agent takes over.
 
         Raises:
-            EventLogFailed, EventLogDamaged: the disk failed.
+            WriterCrashed: a bug has ended the event log.
         """
-        assert self._log is not None
-        raise await self._log.failed()
+        assert self.running is not None
+        cause = await self.running.log.failed()
+        if isinstance(cause, WriterCrashed):
+            raise cause
+        log.error("event_log.disk_failed", reason=str(cause), hint=_FAILED_HINT)
+        self._recovery.failed(time.monotonic())
+        if not await self._recovery.may_reopen(time.monotonic()):
+            if not isinstance(self._log, ReadOnlyLog):
+                await self._reopen_read_only(self.running, cause)
+            await first_of(self._recovery.wait(), self._keep_forwarding(self.running))
+        log.info("event_log.disk_works_again")
 
     async def close(self) -> None:
         """Finish deliveries, stop listening, commit what was received, disconnect the uplink, and close the log."""
         if self.running is not None:
             await self.running.downlink.finish_deliveries()
-        for chore in self._chores:
+        for chore in (*self._chores, *self._log_chores):
             chore.cancel()
         if self._endpoint is not None:
             await self._endpoint.close()
         if self.running is not None:
             await self.running.store.close()
-        if self._uplink is not None:
-            self._uplink.cancel()
-            with suppress(asyncio.CancelledError, Exception):
-                await self._uplink
+        await self._stop_uplink()
         if self.running is not None:
             await self.running.downlink.close()
         if self._log is not None:
             await self._log.close()
 
+    async def _open_log(self) -> EventLog:
+        """A read-only directory without a log is a wrong setting, and not a failed disk."""
+        directory, edge = self._settings.data_dir, self._settings.id
+        try:
+            return await EventLog.open(directory, edge=edge, streams=self._streams, limits=self._settings.log_limits)
+        except EventLogFailed as error:
+            if not is_disk_fault(error.__cause__):
+                raise
+            cause = error
+        except OSError as error:
+            if not (is_disk_fault(error) and may_exist(directory)):
+                raise ConfigError(
+                    f"data_dir: {directory} can't be used: {error.strerror}", hint="give a --data-dir to write to"
+                ) from error
+            cause = failure(error, directory)
+        return await ReadOnlyLog.open_after(cause, directory, edge=edge, streams=self._streams)
+
+    async def _reopen_read_only(self, running: Running, cause: EventLogFailed) -> None:
+        """The broker keeps the failed log, which has no room. The uplink starts again from what the disk has."""
+        for chore in self._log_chores:
+            chore.cancel()
+        await self._stop_uplink()
+        await running.log.close()
+        self._log = running.log = self._status.log = await ReadOnlyLog.open_after(
+            cause, self._settings.data_dir, edge=self._settings.id, streams=self._streams
+        )
+
+    async def _keep_forwarding(self, running: Running) -> None:
+        """Start the uplink again whenever a stream of the read-only log halts, so that the other streams go on."""
+        while True:
+            assert self._forwarding is not None
+            await asyncio.wait([self._forwarding])
+            running.downlink.disconnected()
+            await asyncio.sleep(RECONNECT_FIRST_S)
+            running.uplink = self._start_uplink(running.endpoint, running.downlink)
+
+    def _start_uplink(self, endpoint: MqttEndpoint, downlink: Downlink) -> Uplink:
+        assert self._log is not None
+        uplink = Uplink(self._log, self._status, self._uplink_options(), downlink)
+        self._forwarding = spawn(_unless_log_fails(uplink.run), name="uplink")
+        if interval_s := self._settings.sys_interval_s:
+            topics = spawn(_unless_log_fails(publish_uplink_topics, endpoint, uplink, self._log, interval_s))
+            self._forwarding.add_done_callback(lambda _: topics.cancel())
+        return uplink
+
+    async def _stop_uplink(self) -> None:
+        if self._forwarding is not None:
+            if not self._forwarding.cancelling():
+                self._forwarding.cancel()
+            await asyncio.wait([self._forwarding])
+
     async def _serve_devices(
         self, store: BrokerStore, rules: Mapping[str, DeviceAccess | None], downlink: Downlink
     ) -> tuple[MqttEndpoint, dict[str, Address]]:
         settings = self._settings
-        kept = await store.load()
+        kept = await store.load(self._recovery.unkept)
+        self._recovery.unkept = store.failed_pages
         self._endpoint = endpoint = MqttEndpoint(
             store,
             limits=replace(limits_for_stored_state(settings, kept), reserved_topics=(COMMAND_TOPICS,)),
@@ -203,6 +271,12 @@ class Agent:
         by_device[settings.default_stream] |= settings.default_partition_by == "device"
         options = settings.uplink_options(by_device, settings.stream_policies, SOFTWARE)
         return replace(options, data_dir=settings.data_dir)
+
+
+async def _unless_log_fails(work: Callable[..., Awaitable[None]], *arguments: object) -> None:
+    """Run work that ends if the event log fails. `Agent.wait` handles that failure."""
+    with suppress(EventLogFailed):
+        await work(*arguments)
 
 
 def _rules_name(listener: ListenerSettings) -> str:

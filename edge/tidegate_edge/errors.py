@@ -1,7 +1,8 @@
 """Defines the errors that an edge raises.
 
 TidegateError
-+-- EventLogFailed        exit code 1: the disk failed while the log was in use; nothing more is acknowledged
++-- EventLogFailed        the disk failed; the edge goes on, but acknowledges no event until the disk works again
+|   +-- WriterCrashed     exit code 1: a bug has ended the log
 +-- EventLogClosed        an append or a change that came too late
 +-- ConfigError
 |   +-- EventLogInUse     exit code 2: another edge runs on the same data directory
@@ -24,6 +25,10 @@ class EventLogFailed(TidegateError):  # noqa: N818  # says what happened
 
     Everything acknowledged earlier is on disk, and nothing more is acknowledged.
     """
+
+
+class WriterCrashed(EventLogFailed):
+    """The event log has ended because of a bug, and not because of its disk."""
 
 
 class EventLogInUse(ConfigError):  # noqa: N818  # says what happened

@@ -1,11 +1,11 @@
-"""Runs an edge: one agent at a time, replaced whenever the desired configuration changes its settings."""
+"""Runs an edge: one agent at a time, replaced when the desired configuration changes or a failed disk works again."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext, suppress
 from typing import Final
 
 import structlog
@@ -16,6 +16,7 @@ from tidegate_edge.configuration.accounts import CentralAccounts
 from tidegate_edge.configuration.desired import DesiredConfiguration
 from tidegate_edge.diagnostics.doctor import RemoteDoctor, RunChecks
 from tidegate_edge.diagnostics.recent_logs import RecentLogs, recent_logs_kept
+from tidegate_edge.disk_recovery import DiskRecovery
 from tidegate_edge.memory import keep_returning_freed_memory
 from tidegate_edge.metrics import EdgeMetrics
 from tidegate_edge.settings import EdgeSettings
@@ -50,7 +51,7 @@ async def run(settings: EdgeSettings, run_checks: RunChecks | None = None) -> No
         TidegateError: the edge can't start or go on; see `errors`.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    restart = Restart()
+    restart, recovery = Restart(), DiskRecovery(settings.data_dir)
     with recent_logs_kept(settings.data_dir) as logs:
         configuration, doctor = DesiredConfiguration(settings), RemoteDoctor(run_checks)
         accounts = CentralAccounts(settings.data_dir, is_enabled=settings.central_accounts)
@@ -58,7 +59,9 @@ async def run(settings: EdgeSettings, run_checks: RunChecks | None = None) -> No
         try:
             while not restart.is_requested:
                 try:
-                    await _serve(configuration, accounts, logs, doctor, upgrades=upgrades, restart=restart)
+                    await _serve(
+                        configuration, accounts, logs, doctor, upgrades=upgrades, restart=restart, recovery=recovery
+                    )
                 except Exception as error:
                     if not await configuration.recover_from(error):
                         raise
@@ -76,10 +79,13 @@ async def _serve(
     *,
     upgrades: RemoteUpgrades,
     restart: Restart,
+    recovery: DiskRecovery,
 ) -> None:
-    """Run one agent, and return when it must be replaced by one with other settings."""
+    """Run one agent, and return when it must be replaced."""
     settings = configuration.settings
-    agent = Agent(settings, handlers={SETTINGS_HANDLER: configuration.handle, LOGS_HANDLER: logs.answer})
+    agent = Agent(
+        settings, handlers={SETTINGS_HANDLER: configuration.handle, LOGS_HANDLER: logs.answer}, recovery=recovery
+    )
     agent.handlers[RESTART_HANDLER] = restart.handle
     configuration.introduce(agent)
     accounts.introduce(agent)
@@ -95,7 +101,8 @@ async def _serve(
                 address = await agent.start()
             assert agent.running is not None
             addresses = {"tls_listen": None} | {name: str(at) for name, at in agent.running.addresses.items()}
-            announce_ready(settings.ready_file, **addresses, metrics=metrics_at)
+            with suppress(OSError) if agent.running.log.failure else nullcontext():  # the file may be on that disk
+                announce_ready(settings.ready_file, **addresses, metrics=metrics_at)
             log.info("edge.ready", edge=settings.id, listen=str(address), uplink=str(MqttUrl.parse(settings.uplink)))
             await first_of(
                 agent.wait(),

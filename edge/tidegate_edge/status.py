@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import shutil
 import time
 from collections.abc import Callable
@@ -22,6 +23,8 @@ from tidegate_wire.uplink.upgrade import UpgradeReport
 
 SOFTWARE: Final = f"tidegate-edge {version('tidegate')}"
 TROUBLE_LENGTH_MAX: Final = 500
+_ROUNDING_MS: Final = 2
+"""A receive time comes from two clocks, and can be this much too early."""
 
 
 class EdgeStatus:
@@ -46,7 +49,9 @@ class EdgeStatus:
         self._policy_report = policy_report
         self._desired = desired
         self._settings = settings
-        self._log = log
+        self.log = log
+        """The log that the uplink reads. The agent replaces it when the disk fails."""
+        self._card_bytes = settings.card_bytes()
         self._endpoint = endpoint
         self._devices = devices
         self._started_ms = _now_ms()
@@ -57,23 +62,27 @@ class EdgeStatus:
         Raises:
             EventLogFailed: the log can't be read.
         """
-        disk, certificate_ends_ms = await asyncio.to_thread(
-            lambda: (shutil.disk_usage(self._settings.data_dir), self._certificate_ends_ms())
+        (free_bytes, total_bytes), certificate_ends_ms = await asyncio.to_thread(
+            lambda: (self._disk_bytes(), self._certificate_ends_ms())
         )
-        age_ms = await self._log.backlog_age_ms()
-        complete_ms, oldest_ms = await self._log.complete_times_ms()
-        report, wear = self.offline(session), self._log.wear
+        age_ms = await self.log.backlog_age_ms()
+        unstored_ms = _now_ms() - math.ceil(1000 * self._endpoint.unstored_for_s) - _ROUNDING_MS
+        complete_ms, oldest_ms = await self.log.complete_times_ms()
+        report, wear = self.offline(session), self.log.wear
         accounts, accounts_digest = self._accounts()
         policy = self._policy_report()
-        refused = self._log.stats.streams.keys() - {LOSS_STREAM} if self._log.blocked else self._log.refusing
+        refused = self.log.stats.streams.keys() - {LOSS_STREAM} if self.log.blocked else self.log.refusing
         return replace(
             report,
             online=True,
             oldest_event_time_ms=None if age_ms is None else report.time_ms - age_ms,
-            complete_ms=complete_ms,
+            complete_ms=0 if self.log.failure else min(complete_ms, unstored_ms),
             streams=tuple(replace(stream, complete_ms=oldest_ms.get(stream.name)) for stream in report.streams),
-            disk_free_bytes=disk.free,
-            disk_total_bytes=disk.total,
+            disk_free_bytes=free_bytes,
+            disk_total_bytes=total_bytes,
+            disk_trouble=self.log.disk_trouble[:TROUBLE_LENGTH_MAX],
+            card_bytes=self._card_bytes,
+            budget_delay_ms=self._settings.commit_interval_ms_max if wear.delays_devices else 0,
             disk_written_bytes_day=round(wear.bytes_per_day),
             disk_write_budget_bytes_day=round(wear.budget_bytes_per_day) or None,
             certificate_ends_ms=certificate_ends_ms,
@@ -89,7 +98,7 @@ class EdgeStatus:
 
     def offline(self, session: str) -> StatusReport:
         """Return the last status report of an edge that is stopping."""
-        stats = self._log.stats
+        stats = self.log.stats
         return StatusReport(
             edge=self._settings.id,
             online=False,
@@ -106,12 +115,20 @@ class EdgeStatus:
             devices_known=len(self._devices),
             settings_version=self._desired()[0],
             upgrade=self._upgrade(),
-            streams=self._streams(),
+            complete_ms=0 if self.log.failure else None,
+            streams=self._streams() if self.log.is_readable else (),
         )
 
     def will(self, session: str) -> StatusReport:
         """Return the last will, which the broker publishes if the edge disconnects unexpectedly."""
         return StatusReport(edge=self._settings.id, online=False, session=session, software=SOFTWARE)
+
+    def _disk_bytes(self) -> tuple[int, int] | tuple[None, None]:
+        try:
+            disk = shutil.disk_usage(self._settings.data_dir)
+        except OSError:
+            return None, None
+        return disk.free, disk.total
 
     def _certificate_ends_ms(self) -> int | None:
         identity = self._settings.tls_identity
@@ -128,7 +145,7 @@ class EdgeStatus:
                 freed=stream.next_sequence - 1 - stream.events,
                 filtered=self._filtered(stream.name),
             )
-            for stream in self._log.stats.streams.values()
+            for stream in self.log.stats.streams.values()
         )
 
 

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Sequence
 import pytest
 
 from tests.support.waiting import until
-from tidegate_broker.connections import commit_pause
+from tidegate_broker.connections import commit_rule
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.listeners.endpoint import MqttEndpoint
 from tidegate_broker.storage.host import Append, PublishRefused
@@ -211,24 +211,19 @@ async def test_a_commit_interval_gathers_a_group_and_a_full_group_does_not_wait(
         assert [len(group) for group in log.groups] == [10]
 
 
-async def test_other_clients_share_a_commit_after_a_pause_and_are_acknowledged_only_then(monkeypatch) -> None:
-    monkeypatch.setattr(commit_pause, "REACTION_S", -1.0)
+async def test_qos_0_waits_for_the_next_commit_that_a_client_needs(monkeypatch) -> None:
+    monkeypatch.setattr(commit_rule, "UNAWAITED_S", 3_600.0)
     log = Log()
-    async with serve(log.append, commit_pause_ms=3_600_000) as served:
-        busy, *others = [await served.connect(name) for name in "abcde"]
+    async with serve(log.append, commit_pause_ms=200) as served:
+        poller, sensor = await served.connect("poller"), await served.connect("sensor")
         for packet_id in (1, 2):
-            busy.send(publish(b"a", packet_id))
-            assert await busy.read() == [Puback(packet_id=packet_id)]
-        for client in others[:2]:
-            client.send(publish(b"x", 1))
-            await client.ping()
-        assert log.started == 2
-        others[2].send(publish(b"x", 1))
-        for client in others[:3]:
-            assert await client.read() == [Puback(packet_id=1)]
-        others[3].send(publish(b"last", 1))
-        await others[3].ping()
-    assert [len(group) for group in log.groups] == [1, 1, 3, 1], "a shutdown does not wait for the pause"
+            poller.send(publish(b"tag", packet_id))
+            assert await poller.read() == [Puback(packet_id=packet_id)]
+            for _ in range(3):
+                sensor.send(Publish(topic="t", payload=b"x"))
+                await sensor.ping()
+            assert log.started == packet_id
+    assert [len(group) for group in log.groups] == [1, 4, 3], "a shutdown does not wait"
 
 
 async def test_reading_pauses_at_the_limit_of_held_bytes_and_resumes() -> None:

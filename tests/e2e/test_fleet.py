@@ -471,10 +471,9 @@ def sites_get_into_trouble(operator):
     operator.doctor("a clock that is an hour off", "tidegate doctor edge", "plant-4", "warning")
     operator.logs("plant-4", "uplink.clock_off")
 
-    install("plant-5", disk_write_budget_gb_day="0.000001", commit_interval_ms_max=0)
+    install("plant-5", sd_card_bytes=1_000)
     fleet.must("mosquitto_pub -q 1 -t wear -m 1 --repeat 5", "plant-5")
-    budget, written = "bridge_edge_disk_write_budget_bytes_per_day", "bridge_edge_disk_written_bytes_per_day"
-    worn = seen("plant-5", lambda now: 0 < now(budget) < 2_000 < now(written))
+    worn = seen("plant-5", lambda now: 0 < now("bridge_edge_card_life_seconds") < 30 * 86_400)
     operator.is_woken("an SD card wears too fast", worn.lasting(370))
 
     well = seen("plant-6", lambda now: not now("bridge_edge_backlog_events"))

@@ -6,13 +6,13 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.support import event, open_log, query
-from tidegate_edge.event_log import LogLimits
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.event_log.schema import PAGE_BYTES
 from tidegate_edge.event_log.wal import frames, wal_of
-from tidegate_edge.event_log.wear import DAY_S, WearBudget, card_life_years
+from tidegate_edge.event_log.wear import DAY_S, WearBudget
+from tidegate_wire.uplink.card_life import card_life_years
 
-BUDGET = LogLimits().write_bytes_per_day
+BUDGET = 4 * 10**9
 COMMIT_BYTES = 7_000
 
 
@@ -94,7 +94,7 @@ def test_gathering_has_its_limit_and_lets_a_device_with_a_full_window_catch_up()
     assert budget.gather_s(11) == 0
 
 
-def test_the_rate_is_right_from_the_first_minute_and_the_default_lets_a_card_live_five_years():
+def test_the_rate_is_right_from_the_first_minute_and_4_gb_a_day_let_a_card_live_five_years():
     budget = WearBudget(0, bytes_per_day=BUDGET, interval_ms_max=200)
     run(budget, 0, 60, 2)
     assert budget.wear(60).bytes_per_day == pytest.approx(2 * COMMIT_BYTES * DAY_S, rel=0.01)

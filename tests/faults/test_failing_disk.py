@@ -16,7 +16,7 @@ from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subsc
 
 @pytest.mark.slow
 @pytest.mark.peer("strace")
-def test_an_edge_whose_sync_fails_ends_with_a_clear_error_and_delivers_what_it_acknowledged_after_a_restart(
+def test_an_edge_whose_sync_fails_says_so_and_goes_on_by_itself_when_the_disk_works_again(
     tmp_path: Path,
 ) -> None:
     chance = seeded()
@@ -26,14 +26,12 @@ def test_an_edge_whose_sync_fails_ends_with_a_clear_error_and_delivers_what_it_a
         wait_until(lambda: gateway.acknowledged() > 100, 20, "the edge takes events")
         edge = gateway.part("edge")
         with failing_syncs(edge.pid, tmp_path / "strace.log", first=chance.randrange(1, 60)):
-            code = edge.wait(20)
-        assert code == 1
+            wait_until(lambda: "event_log.disk_failed" in edge.output(), 20, "the edge notices")
+            gateway.assert_holds(20)
         assert "the event log in" in edge.output()
-        assert "hint:" in edge.output()
         assert "Traceback" not in edge.output()
         acknowledged = gateway.acknowledged()
         assert acknowledged > 0
-        gateway.start("edge")
         wait_until(lambda: gateway.verify().acknowledged > acknowledged, 20, "the edge takes events again")
         gateway.end_fleet(fleet)
         gateway.assert_holds(20)
@@ -52,10 +50,13 @@ def test_an_event_whose_sync_failed_is_not_acknowledged_and_what_was_acknowledge
         edge = gateway.part("edge")
         with failing_syncs(edge.pid, tmp_path / "strace.log"):
             device.publish(b"unsafe", packet_id=101)
-            with pytest.raises(ConnectionError):
-                device.receive(Puback)
-            assert edge.wait(20) == 1
-        gateway.start("core", "bridge", "edge")
+            wait_until(lambda: "event_log.disk_failed" in edge.output(), 20, "the edge notices")
+            with pytest.raises(TimeoutError):
+                device.receive(Puback, 0.5)
+        with pytest.raises(ConnectionError):
+            device.receive(Puback)
+        wait_until(lambda: edge.output().count("edge.ready") == 2, 20, "the edge opens its log again")
+        gateway.start("core", "bridge")
         device.connect()
         device.publish(b"unsafe", packet_id=101, dup=True)  # whether or not it is on the disk after all
         assert device.receive(Puback).packet_id == 101

@@ -17,11 +17,11 @@ from typing import Final
 
 from tidegate.complete_times import CompleteTimes
 from tidegate.site_state import SILENT_AFTER_MS, BridgeRecord, SiteRecord, SiteRule, SiteState, Verdict
+from tidegate_admin.card_wear import describe_life, wear_remedy
 from tidegate_admin.state.devices import ReportedDevices
 from tidegate_admin.state.model import (
     BACKLOG_EVENTS_MIN,
     SEVERITY,
-    WEAR_KNOWN_AFTER_MS,
     EdgeProblem,
     EdgeStreamView,
     EdgeView,
@@ -46,7 +46,7 @@ CERTIFICATE_WARNING_MS: Final = 30 * 86_400_000
 CERTIFICATE_URGENT_MS: Final = 7 * 86_400_000
 
 WEAR_TOLERANCE: Final = 1.25
-"""The tolerance above the write budget.
+"""The tolerance above the write budget, for an older edge that does not report its kind of disk.
 
 An edge that batches commits to keep its budget writes almost exactly that much.
 """
@@ -386,6 +386,14 @@ def _uplink_troubles(report: EdgeReport) -> Iterator[EdgeProblem]:
 
 
 def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[EdgeProblem]:
+    if own.disk_trouble:
+        disk = "SD card" if own.card_bytes else "SD card or disk"
+        text = f"its {disk} has failed, so it acknowledges no events: {own.disk_trouble}."
+        hint = (
+            f"Local topics still work. Let its backlog drain, and then replace the {disk}. `dmesg` there has the cause."
+        )
+        yield EdgeProblem("disk failed", text, Health.DOWN, hint)
+        return
     if own.refused_streams:
         streams = ", ".join(own.refused_streams)
         yield EdgeProblem("full", f"it has no room for events of {streams}, and does not acknowledge them.")
@@ -406,8 +414,16 @@ def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[Edge
         if used > NEARLY_FULL:
             yield EdgeProblem("disk", f"its disk is {100 * used:.0f} % full, with {size(own.disk_free_bytes)} free.")
     written, budget = own.disk_written_bytes_day, own.disk_write_budget_bytes_day
-    is_known = own.time_ms - (own.started_ms or 0) >= WEAR_KNOWN_AFTER_MS
-    if written and budget and is_known and written > WEAR_TOLERANCE * budget:
+    if own.budget_delay_ms:
+        text = f"its write budget delays devices by up to {own.budget_delay_ms:,} ms for each PUBACK."
+        yield EdgeProblem("budget", text, hint="If devices fall behind, raise or remove disk_write_budget_gb_day.")
+    if own.wears_card_fast and own.card_bytes:
+        life = describe_life(own.card_life_years or 0)
+        text = f"it writes {size(written)} a day, which wears out its SD card of {size(own.card_bytes)} in {life}."
+        yield EdgeProblem(
+            "card wear", text, hint=f"To spare it, {wear_remedy(own.card_bytes, has_budget=bool(budget))}."
+        )
+    elif own.card_bytes is None and written and budget and own.is_wear_known and written > WEAR_TOLERANCE * budget:
         yield EdgeProblem(
             "card wear", f"it writes {size(written)} a day to its SD card, over the budget of {size(budget)}."
         )

@@ -37,8 +37,6 @@ WORST_EDGES: Final = 10
 """How many edges the overview lists."""
 BACKLOG_EVENTS_MIN: Final = 1_000
 """A smaller backlog comes and goes with every batch."""
-WEAR_KNOWN_AFTER_MS: Final = 3_600_000
-"""What an edge writes to its disk in its first minutes says little about a whole day."""
 
 
 class LinkState(StrEnum):

@@ -294,7 +294,7 @@ class ServerConnection:
             packet = encode(Disconnect(reason_code=reason, properties=Properties(reason_string=explanation)), _V5)
             if len(packet) > self.output.packet_bytes_max:
                 packet = encode(Disconnect(reason_code=reason), _V5)
-            self.output.send(packet)
+            self.output.acknowledge(packet)  # nothing may follow it
         self._finish(text, now_s, linger=is_told)
 
     def shut_down(self, now_s: float) -> None:
@@ -442,7 +442,7 @@ class ServerConnection:
             case Oversized():
                 self._publisher.on_oversized(packet, now_s)
             case Pubrel():
-                self._publisher.on_pubrel(packet.packet_id)
+                self._publisher.on_pubrel(packet.packet_id, now_s)
             case Puback():
                 self._session.acknowledge((packet.packet_id,), now_s, packet.reason_code)
             case Pubrec():
@@ -500,7 +500,8 @@ class ServerConnection:
         self._broker.wills.make_way(session, packet.will, now_s)
         session.attach(output, expiry_s, packet.properties.topic_alias_maximum or 0)
         self._broker.wills.deposit(session, packet.will, self._keep_alive_timeout_s)
-        self._session, self._publisher = session, Publisher(self._context, self._ingress, self, session, self._decoder)
+        self._session = session
+        self._publisher = Publisher(self._context, self._ingress, self, session, self._decoder, now_s=now_s)
         self._machine.enter(State.CONNECTED)
         self._clients.connections[client_id] = self
         self._stats.clients_admitted += 1

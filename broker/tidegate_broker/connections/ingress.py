@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tidegate_broker.access import Access
+from tidegate_broker.connections.commit_rule import CommitRule
 from tidegate_broker.connections.intake import Intake
 from tidegate_broker.connections.retransmissions import Retransmissions
 from tidegate_broker.connections.topic_verdicts import SHARED_CACHE_BYTES, TopicVerdicts
@@ -29,10 +30,13 @@ _REMEMBERED_MAX: Final = 4_096
 class Ingress:
     """Where a published message or a will goes: through `broker` to subscribers, and through `intake` to `host`."""
 
-    def __init__(self, context: Context, host: Host, rules: Mapping[str, Access | None]) -> None:
+    def __init__(
+        self, context: Context, host: Host, rules: Mapping[str, Access | None], commit_rule: CommitRule
+    ) -> None:
         self._limits, self._stats = context.limits, context.stats
         self._journal, self._warnings = context.journal, context.warnings
         self.host = host
+        self.commit_rule = commit_rule
         self.repeats = Retransmissions(context.journal)
         self.intake = Intake(context.limits, context.stats)
         self.waiting = WaitingEvents(context.limits, host, self.intake)
@@ -111,4 +115,4 @@ class Ingress:
         elif self.intake.is_overfull and not self.host.has_room:
             self.shed(message, now_s)
         else:
-            self.intake.add_will(message)
+            self.intake.add_will(message, now_s)

@@ -1,7 +1,7 @@
 """Collects received messages into groups for the host to store, and holds their acknowledgements until then.
 
-This is group commit. The next group fills while the host stores one, so a slower disk gets larger groups and no timer
-is needed. Either all messages of a group are acknowledged, or none.
+This is group commit. The next group fills while the host stores one, so a slower disk gets larger groups.
+Either all messages of a group are acknowledged, or none.
 
 One identity may fill half of the intake. When the intake is full, identities that hold very little are still read, up
 to twice its capacity. So a client that floods the broker waits for the disk, and the others do not wait for it.
@@ -138,13 +138,14 @@ class Intake:
 
     @property
     def has_full_group(self) -> bool:
-        """Whether a group waits that can't grow any more."""
-        return bool(self._full) or self.is_full
+        """Whether a group waits that can't grow any more, or that holds up a publisher."""
+        return bool(self._full or self._paused) or self.is_full
 
     @property
-    def open_group(self) -> Group:
-        """The group that new messages join."""
-        return self._filling
+    def oldest_s(self) -> float | None:
+        """When the oldest message arrived that is not stored yet."""
+        groups = (*self._appending, *self._full, self._filling)
+        return next((group.messages[0].received_s for group in groups if group.messages), None)
 
     @property
     def messages(self) -> list[ReceivedMessage]:
@@ -161,11 +162,12 @@ class Intake:
             return share.held_bytes < self.share_bytes_max
         return share.held_bytes <= self.small_bytes_max and not self.is_overfull
 
-    def add(self, sender: Sender, message: ReceivedMessage, content_bytes: int) -> Acks:
+    def add(self, sender: Sender, message: ReceivedMessage, content_bytes: int, now_s: float) -> Acks:
         """Add a message to the open group, and return what its sender is owed for that group."""
         group, limits = self._filling, self._limits
         if len(group.messages) >= limits.group_messages_max or group.content_bytes >= limits.group_bytes_max:
             group = self._open_next()
+        message.received_s = now_s
         group.messages.append(message)
         group.content_bytes += content_bytes
         return self.hold(sender, content_bytes + MESSAGE_OVERHEAD_BYTES)
@@ -180,9 +182,9 @@ class Intake:
         self._stats.held_bytes += size_bytes
         return acks
 
-    def add_will(self, message: ReceivedMessage) -> None:
+    def add_will(self, message: ReceivedMessage, now_s: float) -> None:
         """Add a will to the open group."""
-        size_bytes = message.content_bytes
+        size_bytes, message.received_s = message.content_bytes, now_s
         self._filling.messages.append(message)
         self._filling.content_bytes += size_bytes
         self._filling.will_bytes += size_bytes + MESSAGE_OVERHEAD_BYTES

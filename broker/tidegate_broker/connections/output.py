@@ -1,6 +1,7 @@
 """Buffers the packets for each connection and writes them once per turn.
 
-A packet that confirms a change of state, such as SUBACK, is held back until the change is on disk.
+A packet that confirms a change of state, such as SUBACK, is held back until the change is on disk. Later packets wait
+with it, except that they overtake the acknowledgements of messages. So a slow disk does not hold up deliveries.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Link(Protocol):
 
 
 class Output:
-    """The outgoing packets of one connection. They leave in order, whether or not they had to wait for the disk.
+    """The outgoing packets of one connection. Those of `send` stay in order, and so do those of `acknowledge`.
 
     `on_release(now_s)` is called when packets have stopped waiting.
     """
@@ -60,12 +61,14 @@ class Output:
         self._gathered: list[bytes] = []
         self._held: deque[tuple[int, list[bytes]]] = deque()
         """The packets that wait for the journal, with the number of the page that they wait for."""
+        self._held_acks: deque[tuple[int, list[bytes]]] = deque()
+        """The same for acknowledgements."""
         self._held_bytes = 0
 
     @property
     def is_held(self) -> bool:
         """Whether anything waits for the journal."""
-        return bool(self._held)
+        return bool(self._held or self._held_acks)
 
     @property
     def waiting_bytes(self) -> int:
@@ -84,31 +87,56 @@ class Output:
         self._gathered.append(data)
         self.gathered_bytes += len(data)
 
+    def acknowledge(self, data: bytes) -> None:
+        """Send packets after the acknowledgements that are held back."""
+        if self._held_acks:
+            self._held_acks[-1][1].append(data)
+            self._held_bytes += len(data)
+            self._update()
+        else:
+            self.send(data)
+
+    def hold_acks(self) -> bool:
+        """Hold back further acknowledgements until the latest change is on disk. Return whether it needs a commit."""
+        journal = self._journal
+        needs_commit = self._hold(self._held_acks, journal.last_written)
+        journal.is_confirmed |= needs_commit
+        return needs_commit
+
     def wait_for_journal(self, page: int | None = None) -> None:
         """Hold back further packets until a page is on disk. The default is the page with the latest change."""
         journal = self._journal
-        page = journal.last_written if page is None else page
-        if page > (self._held[-1][0] if self._held else journal.kept) and self._outputs.host.can_keep:
-            self._held.append((page, []))
-            journal.is_awaited |= page == journal.page
-            self._outputs.waiting.add(self)
+        journal.is_awaited |= self._hold(self._held, journal.last_written if page is None else page)
+
+    def _hold(self, held: deque[tuple[int, list[bytes]]], page: int) -> bool:
+        """Return whether the packets begin to wait for a page that the host has not been given yet."""
+        if page <= (held[-1][0] if held else self._journal.kept) or not self._outputs.host.can_keep:
+            return False
+        held.append((page, []))
+        self._outputs.waiting.add(self)
+        return page == self._journal.page
 
     def release(self, page: int, now_s: float) -> None:
         """Send the packets that waited for this page or an earlier one."""
         held, self._held = self._held, deque()
+        self._send_held(held, page)
+        self._held = held
+        self._send_held(self._held_acks, page)
+        self._update()
+        if not self.is_held:
+            self._outputs.waiting.discard(self)
+        self._on_release(now_s)
+
+    def _send_held(self, held: deque[tuple[int, list[bytes]]], page: int) -> None:
         while held and held[0][0] <= page:
             data = b"".join(held.popleft()[1])
             self._held_bytes -= len(data)
             self.send(data)
-        self._held = held
-        self._update()
-        if not held:
-            self._outputs.waiting.discard(self)
-        self._on_release(now_s)
 
     def discard(self) -> None:
         """Drop the waiting packets, because the socket has closed."""
         self._held.clear()
+        self._held_acks.clear()
         self._outputs.waiting.discard(self)
 
     def set_socket_full(self, *, is_full: bool) -> None:

@@ -22,6 +22,7 @@ from tidegate_broker.budget import TOPIC_CACHE_BYTES, with_reserve
 from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.intake import Acks
 from tidegate_broker.connections.output import Output
+from tidegate_broker.connections.pace import WINDOW_MIN
 from tidegate_broker.connections.retransmissions import WITNESSES, Verdict
 from tidegate_broker.connections.topic_verdicts import TopicVerdicts
 from tidegate_broker.context import Context
@@ -70,7 +71,14 @@ class Publisher:
     """The publishing side of one connection. It outlives the connection until all its messages are stored."""
 
     def __init__(
-        self, context: Context, ingress: Ingress, connection: PublishingConnection, session: Session, decoder: Decoder
+        self,
+        context: Context,
+        ingress: Ingress,
+        connection: PublishingConnection,
+        session: Session,
+        decoder: Decoder,
+        *,
+        now_s: float,
     ) -> None:
         self.client_id = session.client_id
         self.groups = 0
@@ -82,7 +90,8 @@ class Publisher:
         self._journal, self._warnings = context.journal, context.warnings
         self._ingress, self._host = ingress, ingress.host
         self._intake, self._broker = ingress.intake, ingress.broker
-        self._waiting = ingress.waiting
+        self._waiting, self._commit_rule = ingress.waiting, ingress.commit_rule
+        self._pace = ingress.commit_rule.pace(connection.peer.rpartition(":")[0], now_s)
         self._connection, self._output = connection, connection.output
         self._session = session
         self._decoder = decoder
@@ -159,7 +168,7 @@ class Publisher:
             self._refuse_forbidden(head, now_s)
         self._end_run(now_s)
 
-    def on_pubrel(self, packet_id: int) -> None:
+    def on_pubrel(self, packet_id: int, now_s: float) -> None:
         """Release a QoS 2 message. PUBCOMP frees the packet id, so it waits until the disk has the id as free."""
         session, output = self._session, self._connection.output
         state = session.qos2_state(packet_id)
@@ -169,9 +178,9 @@ class Publisher:
         if self._window is not None:
             self._window.released(packet_id)
         if session.is_kept:
-            output.wait_for_journal()
+            self._hold_acks(now_s)
         # An unknown id was released before a connection broke: an error code would say that the message failed.
-        output.send(encode(Pubcomp(packet_id=packet_id), self._connection.output.version))
+        output.acknowledge(encode(Pubcomp(packet_id=packet_id), self._connection.output.version))
 
     def on_pingreq(self) -> None:
         """Note a PINGREQ, which shows that the client has received its acknowledgements."""
@@ -209,6 +218,7 @@ class Publisher:
         if self._lacks_memory:  # otherwise its next connection could not be read, and its retransmissions not matched
             self._waiting.drop_unacknowledged(self)
         self._intake.forget(self)
+        self._commit_rule.client_left(self._pace)
         if self._window is not None:
             self._ingress.repeats.close(self.client_id, self._window)
 
@@ -232,7 +242,7 @@ class Publisher:
         if not self._is_closed:
             if window is not None:
                 window.acknowledged = acks.position
-            self._output.send(b"".join(acks.packets))
+            self._output.acknowledge(b"".join(acks.packets))
             self._stats.acks_sent += acks.pubacks + len(acks.pubrecs)
 
     def abandon(self, acks: Acks, now_s: float) -> None:
@@ -262,9 +272,9 @@ class Publisher:
             if message.qos == 2:
                 self._begin_qos2(message, self._session.qos2_state(message.packet_id), acks)
             if message.qos:
-                self._answer(_ack_of(message), acks, 0, message.qos & 1)
+                self._answer(_ack_of(message), acks, 0, now_s, message.qos & 1)
         elif not (message.qos and self._session.is_kept):
-            acks = self._intake.add(self, message, message.content_bytes)
+            acks = self._intake.add(self, message, message.content_bytes, now_s)
             if message.qos and self._window is not None:
                 self._window = self._ingress.repeats.add_late(message)
                 acks.position = self._window.end
@@ -399,12 +409,12 @@ class Publisher:
         if qos == 2 and state is not Qos2.STORED:
             self._begin_qos2(message, state, acks)
         if qos:
-            self._answer(_ack_of(message), acks, writes, qos & 1)
+            self._answer(_ack_of(message), acks, writes, now_s, qos & 1)
 
     def _store(self, message: ReceivedMessage, content_bytes: int, now_s: float) -> Acks:
         if message.qos and self._window is not None:
             self._window.add(message, now_s)
-        return self._intake.add(self, message, content_bytes)
+        return self._intake.add(self, message, content_bytes, now_s)
 
     def _wait_for_room(self, message: ReceivedMessage, now_s: float) -> None:
         if not (message.qos or self._waiting.has_memory(self._session.identity, 0)):
@@ -429,7 +439,7 @@ class Publisher:
             self._journal.writes += 1
             self._journal.is_awaited = True
 
-    def _answer(self, packet: bytes, acks: Acks | None, writes: int, pubacks: int = 0) -> None:
+    def _answer(self, packet: bytes, acks: Acks | None, writes: int, now_s: float, pubacks: int = 0) -> None:
         """Acknowledge in order, once the group of `acks` and the journal's changes since `writes` are on disk.
 
         While the host has no room, an acknowledgement that needs no group overtakes the others. Otherwise one event
@@ -444,6 +454,9 @@ class Publisher:
             acks = self._intake.hold(self)
         if not acks.packets:
             self.groups += 1
+            self._commit_rule.client_waits(self._pace, now_s)
+        elif len(acks.packets) == WINDOW_MIN - 1:
+            self._commit_rule.hurry()
         acks.packets.append(packet)
         acks.pubacks += pubacks
         self._unacknowledged += pubacks
@@ -458,9 +471,13 @@ class Publisher:
             self._broker.deliver(messages, now_s)
         if self._answers:
             if self._needs_journal or self._journal.writes != writes:
-                self._output.wait_for_journal()
-            self._output.send(b"".join(self._answers))
+                self._hold_acks(now_s)
+            self._output.acknowledge(b"".join(self._answers))
             self._answers, self._needs_journal = [], False
+
+    def _hold_acks(self, now_s: float) -> None:
+        if self._output.hold_acks():
+            self._commit_rule.client_waits(self._pace, now_s, for_changes=True)
 
     # Refusals
 
@@ -488,11 +505,11 @@ class Publisher:
             "mqtt_message_too_large", self.client_id, now_s, topic=topic, size_bytes=size_bytes, reason=reason
         )
         if message.qos and self._is_v5:
-            self._refuse(message, reason_code)
+            self._refuse(message, reason_code, now_s)
         elif message.qos and not self._ingress.is_second_try(topic, dup=message.dup):
             self._connection.refuse("published a message above the size limit", until_s=now_s)
         else:
-            self._drop(message, Loss(self.client_id, topic, reason, 1, size_bytes))
+            self._drop(message, Loss(self.client_id, topic, reason, 1, size_bytes), now_s)
 
     def _refuse_forbidden(self, message: ReceivedMessage, now_s: float) -> None:
         """Refuse a message on a forbidden topic, in the same way as an oversized one."""
@@ -510,9 +527,9 @@ class Publisher:
         if not message.qos:
             return
         if self._is_v5:
-            self._refuse(message, ReasonCode.NOT_AUTHORIZED)
+            self._refuse(message, ReasonCode.NOT_AUTHORIZED, now_s)
         elif is_the_brokers(message.topic):
-            self._drop(message, None)
+            self._drop(message, None, now_s)
         elif not self._journal.is_durable:
             self._connection.refuse(
                 "published to a forbidden topic", until_s=now_s + self._limits.refusal_pause_ms / 1000
@@ -520,19 +537,19 @@ class Publisher:
         elif not self._ingress.is_second_try(topic, dup=message.dup):
             self._connection.refuse("published to a forbidden topic", until_s=now_s)
         else:
-            self._drop(message, Loss(self.client_id, topic, FORBIDDEN, 1, len(message.payload)))
+            self._drop(message, Loss(self.client_id, topic, FORBIDDEN, 1, len(message.payload)), now_s)
 
-    def _drop(self, message: ReceivedMessage, loss: Loss | None) -> None:
+    def _drop(self, message: ReceivedMessage, loss: Loss | None, now_s: float) -> None:
         """Acknowledge a message that is not stored, once its loss record is on disk."""
         writes = self._journal.writes
         if loss is not None:
             self._journal.lose(loss)
         if message.qos:
-            self._answer(_ack_of(message), None, writes)
+            self._answer(_ack_of(message), None, writes, now_s)
 
-    def _refuse(self, message: ReceivedMessage, reason: ReasonCode) -> None:
+    def _refuse(self, message: ReceivedMessage, reason: ReasonCode, now_s: float) -> None:
         answer = (Puback if message.qos == 1 else Pubrec)(packet_id=message.packet_id, reason_code=reason)
-        self._answer(encode(answer, ProtocolVersion.V5), None, self._journal.writes)
+        self._answer(encode(answer, ProtocolVersion.V5), None, self._journal.writes, now_s)
 
     def _resolve_alias(self, alias: int, topic: str) -> str:
         """Set the alias if a topic came with it, and return the alias's topic (MQTT 5, section 3.3.2.3.4)."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Set
 from tidegate_broker.access import Access, Login
 from tidegate_broker.budget import Budget
 from tidegate_broker.connections.clients import Clients
+from tidegate_broker.connections.commit_rule import CommitRule, CommitTiming, Pending
 from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.ingress import Ingress
 from tidegate_broker.connections.intake import Group
@@ -44,6 +45,7 @@ class Server:
         rules: Mapping[str, Access | None],
         judge_login: Callable[[ServerConnection, Login], None],
         make_client_id: Callable[[], str],
+        timing: CommitTiming | None = None,
         on_connect: Callable[[str], None] | None = None,
         on_disconnect: Callable[[str, str], None] | None = None,
         on_subscribe: Callable[[str], None] | None = None,
@@ -56,7 +58,8 @@ class Server:
         self.journal = Journal(is_durable=host.is_durable)
         self.budget = Budget(limits)
         self._context = context = Context(limits, stats, self.journal, self.warnings, self.budget)
-        self.ingress = Ingress(context, host, rules)
+        self.commit_rule = CommitRule(timing or CommitTiming())
+        self.ingress = Ingress(context, host, rules, self.commit_rule)
         self.intake, self.broker = self.ingress.intake, self.ingress.broker
         self.outputs = Outputs(host)
         self._clients: Clients[ServerConnection] = Clients(
@@ -100,8 +103,8 @@ class Server:
         if self._had_room and not has_room:
             self.intake.resume_paused(now_s, is_stalled=True)
         self._had_room = has_room
-        if self.intake.is_idle:
-            self.ingress.waiting.release(now_s)
+        if self.intake.is_idle and self.ingress.waiting.release(now_s):
+            self.commit_rule.hurry()
         self.intake.resume_refused(self.host.refuses, now_s)
         if not self.host.can_keep:
             self.outputs.release(self.journal.page, now_s)
@@ -113,6 +116,15 @@ class Server:
             connection = next(iter(self.yielded))
             del self.yielded[connection]
             connection.proceed(now_s)
+
+    def commit_due_s(self, now_s: float, *, takes_groups: bool) -> float:
+        """Return when the host should get the waiting page and, if it `takes_groups`, the waiting groups."""
+        intake, journal, rule = self.intake, self.journal, self.commit_rule
+        has_messages = takes_groups and not intake.is_empty
+        if has_messages and intake.has_full_group:
+            return now_s
+        pending = Pending(has_messages, not journal.is_empty, journal.is_awaited)
+        return rule.due_s(now_s, pending, self.host.gather_s(is_awaited=bool(rule.waiting)))
 
     def kept(self, page: int, now_s: float) -> None:
         """Send the packets that waited for a page of the journal, which is now on disk."""
@@ -131,8 +143,8 @@ class Server:
     def appended(self, group: Group, now_s: float) -> None:
         """Acknowledge the messages of a group that is stored."""
         self.intake.appended(group)
-        if self.ingress.waiting.queues:
-            self.ingress.waiting.release(now_s)
+        if self.ingress.waiting.queues and self.ingress.waiting.release(now_s):
+            self.commit_rule.hurry()
         self.intake.resume_paused(now_s)
 
     def failed(self, group: Group, now_s: float) -> None:

@@ -94,8 +94,11 @@ class WaitingEvents:
         for event in [event for event in self._index.values() if event.owner is owner]:
             self._remove(event)
 
-    def release(self, now_s: float) -> None:
-        """Move some events of each stream that has room to the intake. Call it at most once for each commit."""
+    def release(self, now_s: float) -> bool:
+        """Move some events of each stream that has room to the intake. Call it at most once for each commit.
+
+        Returns whether more events follow after the next commit.
+        """
         for stream, queue in list(self.queues.items()):
             if not self._host.has_room or self._host.refuses(next(iter(queue)).message.topic):
                 self._release_bytes.pop(stream, None)
@@ -107,9 +110,10 @@ class WaitingEvents:
                 left_bytes -= event.size_bytes
                 self._remove(event)
                 if event.owner is None:
-                    self._intake.add_will(event.message)
+                    self._intake.add_will(event.message, now_s)
                 else:
                     event.owner.store_waiting(event.message, now_s)
+        return bool(self._release_bytes)
 
     def close(self) -> list[ReceivedMessage]:
         """Remove all events, and return them."""

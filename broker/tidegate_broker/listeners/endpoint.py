@@ -18,7 +18,7 @@ import structlog
 
 from tidegate_broker.access import Access, Login
 from tidegate_broker.budget import FREE_BUFFER_BYTES, READ_BYTES, handshakes_max
-from tidegate_broker.connections.commit_pause import CommitPause
+from tidegate_broker.connections.commit_rule import CommitTiming
 from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
@@ -48,8 +48,6 @@ _TICK_S: Final = 0.25
 """How often timeouts are checked. The shortest one is 1.5 s, for a keep-alive of 1 s."""
 _TICK_CONNECTIONS_MAX: Final = 1_000
 """The connections that one tick checks. If there are more, they take turns, so that a tick stays short."""
-_RIDE_WAIT_S: Final = 1.0
-"""How long a change that nobody waits for may wait to share a transaction with events."""
 _CLOSE_TIMEOUT_S: Final = 5.0
 """How long `close` waits for running appends, and then for the sockets to send their last bytes."""
 
@@ -57,8 +55,8 @@ _CLOSE_TIMEOUT_S: Final = 5.0
 class MqttEndpoint:
     """An MQTT 3.1, 3.1.1 and 5 broker that acknowledges a message only after `append`, or a `Host`, has stored it.
 
-    `commit_interval_ms` is the longest time that a group of messages fills before it is stored. It trades latency for
-    fewer commits. `commit_pause_ms` does the same without slowing a busy client down (see `commit_pause`).
+    `commit_rule` decides when messages are stored. They are collected for at least `commit_interval_ms`, and a client
+    that has time waits at most `commit_pause_ms`.
 
     `access` decides who may connect, publish and receive; without it, everything is allowed. `rules` holds further
     access rules by name, for listeners that have their own. The callbacks `on_connect(client_id)`,
@@ -85,16 +83,11 @@ class MqttEndpoint:
         self._limits = limits
         self._host: Host = MemoryHost(append) if callable(append) else append
         self._appends_in_flight_max = appends_in_flight_max
-        self._commit_interval_s = commit_interval_ms / 1000
-        self._commit_pause = CommitPause(commit_pause_ms / 1000)
         self._appending: deque[asyncio.Task[None]] = deque()
         self._keeping: deque[asyncio.Task[None]] = deque()
         self._start_handle: asyncio.Handle | None = None
         self._start_at_s = 0.0
         """0 means as soon as possible."""
-        self._group_since_s: float | None = None
-        self._page_since_s: float | None = None
-        """When the oldest message and the oldest change arrived that the host has not been given yet."""
         self._is_round_open = False
         self._is_work_scheduled = False
         self._closing = False
@@ -116,6 +109,7 @@ class MqttEndpoint:
             self.stats,
             self._host,
             make_client_id=lambda: f"auto-{secrets.token_hex(8)}",
+            timing=CommitTiming(commit_interval_ms / 1000, commit_pause_ms / 1000),
             on_connect=on_connect,
             on_disconnect=on_disconnect,
             on_subscribe=on_subscribe,
@@ -188,6 +182,12 @@ class MqttEndpoint:
         """A live view of the client ids that are connected."""
         return self._server.connections.keys()
 
+    @property
+    def unstored_for_s(self) -> float:
+        """How long ago the oldest message arrived that waits for its commit, or 0 if there is none."""
+        oldest_s = self._server.intake.oldest_s
+        return 0.0 if oldest_s is None else self._loop.time() - oldest_s
+
     def peer(self, client_id: str) -> str:
         """Return the HOST:PORT of a client, or an empty string if it is not connected."""
         connection = self._server.connections.get(client_id)
@@ -250,7 +250,7 @@ class MqttEndpoint:
             acceptor.close()
         for protocol in self._protocols:
             protocol.pause_reading()
-        deadline_s = loop.time() + _CLOSE_TIMEOUT_S
+        deadline_s = loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else _TICK_S)
         await self._drain(deadline_s)
         for protocol in list(self._protocols):
             protocol.connection.shut_down(loop.time())
@@ -276,6 +276,8 @@ class MqttEndpoint:
         loop = self._loop
         while (self._appending or not self._server.intake.is_empty) and loop.time() < deadline_s:
             self._start()
+            if not self._appending:
+                break
             await asyncio.wait(self._appending, timeout=deadline_s - loop.time())
         self._appends_in_flight_max = 0
 
@@ -328,25 +330,21 @@ class MqttEndpoint:
 
     # Groups and pages
 
+    @property
+    def _takes_groups(self) -> bool:
+        """Without a working disk, not even a retransmission is acknowledged: its original may be only in the cache."""
+        return len(self._appending) < self._appends_in_flight_max and self._host.can_keep
+
     def _schedule(self, *, at_once: bool) -> None:
-        """Start storing once the group or the page has been batched for long enough.
+        """Start the next commit when it is due. It follows the running one, unless that is a group waiting for room.
 
         Unless `at_once` is set, all sockets that are readable now are read first.
         """
-        loop, intake, journal = self._loop, self._server.intake, self._server.journal
-        now_s, at_s = loop.time(), math.inf
-        if not intake.is_empty:
-            self._group_since_s = self._group_since_s or now_s
-            if len(self._appending) < self._appends_in_flight_max:
-                at_s = self._group_since_s
-                if not intake.has_full_group:
-                    wait_s = max(self._commit_interval_s, self._host.gather_s())
-                    at_s = max(at_s + wait_s, self._commit_pause.ends_s(intake.open_group, at_s))
-        if not journal.is_empty:
-            self._page_since_s = self._page_since_s or now_s
-            if not self._keeping:
-                wait_s = self._host.gather_s() if journal.is_awaited else max(_RIDE_WAIT_S, self._commit_interval_s)
-                at_s = min(at_s, self._page_since_s + wait_s)
+        loop, takes_groups = self._loop, self._takes_groups
+        if self._keeping or (not takes_groups and self._host.has_room):
+            return
+        now_s = loop.time()
+        at_s = self._server.commit_due_s(now_s, takes_groups=takes_groups)
         if at_s == math.inf or (self._start_handle is not None and self._start_at_s <= max(at_s, now_s)):
             return
         if at_once and at_s <= now_s:
@@ -367,13 +365,13 @@ class MqttEndpoint:
         if self._start_handle is not None:
             self._start_handle.cancel()
             self._start_handle = None
-        self._page_since_s = None
+        server.commit_rule.started(self._loop.time())
         if not server.journal.is_empty:
             self._keeping.append(spawn(self._keep(server.journal.take())))
-        while len(self._appending) < self._appends_in_flight_max and (group := server.intake.take()) is not None:
+        while self._takes_groups and (group := server.intake.take()) is not None:
             self._appending.append(spawn(self._append(group, [*self._keeping, *self._appending])))
-        if server.intake.is_empty:
-            self._group_since_s = None
+        if not server.intake.is_empty:
+            server.commit_rule.hurry()
 
     async def _keep(self, page: Page) -> None:
         """Store a page. A failure here is permanent: the task stays in `_keeping`, and nothing more is acknowledged."""
@@ -383,7 +381,10 @@ class MqttEndpoint:
             log.error("mqtt_state_not_kept", reason=str(error))  # noqa: TRY400 - the error explains itself
             return
         self._keeping.popleft()
-        self._server.kept(page.number, self._loop.time())
+        now_s = self._loop.time()
+        if not (self._appending and self._host.has_room):
+            self._server.commit_rule.finished(now_s)
+        self._server.kept(page.number, now_s)
         self._end_turn()
 
     async def _append(self, group: Group, earlier: Iterable[asyncio.Task[None]]) -> None:
@@ -401,8 +402,8 @@ class MqttEndpoint:
             error = TidegateError("the messages' changes to sessions were not stored")
         self._appending.popleft()
         now_s = self._loop.time()
+        server.commit_rule.finished(now_s)
         if error is None:
-            self._commit_pause.committed(group, now_s)
             server.appended(group, now_s)
         elif isinstance(error, PublishRefused):
             log.warning("mqtt_publish_refused", client_ids=sorted(error.client_ids), reason=str(error))

@@ -41,7 +41,7 @@ class Host(Protocol):
 
     @property
     def has_room(self) -> bool:
-        """False while `append` waits for disk space, which may take weeks."""
+        """False while `append` waits for a disk that is full or has failed, which may take weeks."""
 
     @property
     def refuses_some(self) -> bool:
@@ -55,7 +55,7 @@ class Host(Protocol):
 
     @property
     def can_keep(self) -> bool:
-        """False while even `keep` waits for disk space. Clients are then served from memory."""
+        """False while even `keep` waits for the disk in that way. Clients are then served from memory."""
 
     @property
     def event_bytes_max(self) -> int:
@@ -70,8 +70,8 @@ class Host(Protocol):
     def take_own(self, message: ReceivedMessage, /) -> None:
         """Handle a message on one of `own_topics`. It is acknowledged with the next page, even in a full backlog."""
 
-    def gather_s(self) -> float:
-        """Return how long to batch a group or a page, to save work or to reduce the wear of the disk."""
+    def gather_s(self, *, is_awaited: bool) -> float:
+        """Return how long to delay a commit, such as for a write budget. A client waits for one that `is_awaited`."""
 
     async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
         """See `Append`. Receipts are changes of state that must be stored if and only if the messages are."""
@@ -113,7 +113,7 @@ class MemoryHost:
     def take_own(self, _message: ReceivedMessage, /) -> None:
         """It has no topics of its own."""
 
-    def gather_s(self) -> float:
+    def gather_s(self, *, is_awaited: bool) -> float:  # noqa: ARG002 - the signature of `Host`
         """See `Host`."""
         return self._gather_s()
 

@@ -95,6 +95,8 @@ class Journal:
         """The last page that is on disk."""
         self.is_awaited = False
         """Whether the current page must be stored without waiting to share a transaction with events."""
+        self.is_confirmed = False
+        """Whether an acknowledgement waits for the current page. The commit rule knows how long it can wait."""
         self.writes = 0
         """Counts the changes, so that a caller can see whether a step changed anything."""
         self.clock = StoredClock()
@@ -105,7 +107,7 @@ class Journal:
     @property
     def is_empty(self) -> bool:
         """Whether the current page has nothing to store."""
-        return not (self._changes or self.is_awaited or self._losses)
+        return not (self._changes or self.is_awaited or self.is_confirmed or self._losses)
 
     @property
     def last_written(self) -> int:
@@ -144,7 +146,7 @@ class Journal:
         self._changes = {}
         self._added.clear()
         self.page += 1
-        self.is_awaited = False
+        self.is_awaited = self.is_confirmed = False
         return page
 
     def save_clock(self) -> None:

@@ -206,11 +206,7 @@ class Downlink:
             )
 
     async def run(self, endpoint: MqttEndpoint) -> None:
-        """Deliver commands and report their outcomes, until cancelled.
-
-        Raises:
-            EventLogFailed: the log can't be written.
-        """
+        """Deliver commands and report their outcomes, until cancelled."""
         self._site.sessions, mailbox = endpoint.sessions, self.mailbox
         self._heard_s = time.monotonic()
         try:
@@ -226,13 +222,13 @@ class Downlink:
                 self._handling.cancel()
 
     async def flush(self) -> None:
-        """Wait until all changes are on disk, or the disk has no space left for them.
+        """Wait until all changes are on disk, or the disk is full or has failed.
 
         In the second case, commands continue from memory. A crash then leaves the disk like an older backup, and the
         core knows the rest.
 
         Raises:
-            EventLogFailed, EventLogClosed: the log can't be written.
+            EventLogClosed: the log is closed.
         """
         await self._written()
         if self._write is None and self.mailbox.has_changes:
@@ -268,7 +264,8 @@ class Downlink:
         if write.done():
             if self._write is write:
                 self._write = None
-            write.result()
+            if self._log.failure is None:
+                write.result()
 
     # Calls from the uplink
 

@@ -15,9 +15,9 @@ import sqlite3
 import time
 import zlib
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain
 from typing import Final, NoReturn
 
@@ -33,6 +33,7 @@ from tidegate_edge.devices.policy_check import PATIENCE_S, PolicyReport, Use
 from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.devices.screening import Screening
 from tidegate_edge.devices.table import DeviceTable
+from tidegate_edge.errors import EventLogClosed, EventLogFailed
 from tidegate_edge.event_log import Change, EventLog, LoseMessage
 from tidegate_edge.event_log.event import Event, Incoming
 from tidegate_edge.event_log.state import LogStats, LossReason
@@ -114,6 +115,9 @@ class BrokerStore:
         """The configuration that each device last reported."""
         self.on_arrivals: Callable[[Sequence[Arrival]], None] = lambda _arrivals: None
         """Called with each group of events before it is stored."""
+        self.failed_pages: list[Page] = []
+        """The pages that a failed disk did not take. The next agent's `load` stores them."""
+        self._is_state_read = False
         self._unkept: Changes = {}
         self._warnings = Warnings()
         self._downlink = downlink
@@ -135,6 +139,8 @@ class BrokerStore:
         self._releasing: asyncio.Task[None] | None = None
         self._stats = log.stats
         self._boot = BootClock()
+        self._loop = asyncio.get_running_loop()
+        self._wall_ahead_ms = 0
         self._started_s = self._now_s()
         self._forward = [topic_filter.split("/") for topic_filter in settings.forward]
         self._local = [topic_filter.split("/") for topic_filter in settings.local]
@@ -147,20 +153,17 @@ class BrokerStore:
         configured more.
         """
 
-    async def load(self) -> dict[str, list[Row]]:
-        """Load the broker's stored state, even if the disk has no room to fold the notes.
-
-        Raises:
-            EventLogFailed: it can't be read.
-        """
-        folding = spawn_awaited(self._log.change(_Fold(self._log)))
-        try:
-            while not (folding.done() or self._log.out_of_space):
-                await asyncio.wait([folding], timeout=_LOOK_INTERVAL_S)
-            is_folded = folding.done() and folding.result()
-        finally:
-            folding.cancel()
-        kept = await self._log.query(read_tables if is_folded else _fold_in_memory)
+    async def load(self, failed_pages: Sequence[Page] = ()) -> dict[str, list[Row]]:
+        """Load the broker's stored state with these later pages, even if the disk is full or has failed."""
+        folding = spawn_awaited(self._keep_and_fold(failed_pages))
+        while not (folding.done() or self._log.out_of_space):
+            await asyncio.wait([folding], timeout=_LOOK_INTERVAL_S)
+        later = [encode_note(list(page.changes.items())) for page in failed_pages]
+        is_folded = folding.done() and folding.result()
+        kept: dict[str, list[Row]] = {table: [] for table in TABLES}
+        with suppress(EventLogFailed):
+            kept = await self._log.query(read_tables if is_folded else partial(_fold_in_memory, later))
+            self._is_state_read = self._log.is_readable
         self.applied.update((device, Applied(*said)) for device, *said in kept["applied_settings"])
         policies = {stream.name: stream.intake_policy for stream in self._settings.streams}
         self.screening = Screening(policies, self._backlog, kept[withheld.TABLE])
@@ -213,16 +216,24 @@ class BrokerStore:
         else:
             self._downlink.take_answer(message)
 
-    def gather_s(self) -> float:
+    def gather_s(self, *, is_awaited: bool) -> float:
         """See `Host`."""
-        return self._log.gather_s()
+        return self._log.gather_s(is_awaited=is_awaited)
 
     async def append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
-        """See `Host`."""
-        now_ms = time.time_ns() // 1_000_000
+        """See `Host`. If the disk has failed, this waits as on a full disk, so that the clients stay connected."""
+        try:
+            await self._append(messages, receipts)
+        except (EventLogFailed, EventLogClosed):
+            if self._log.failure is None:
+                raise
+            await self._loop.create_future()
+
+    async def _append(self, messages: Sequence[ReceivedMessage], receipts: Sequence[tuple[Row, Row]]) -> None:
+        now_ms, now_s = self._read_clocks()
         arrivals = find_bursts(messages)
         self.on_arrivals(arrivals)
-        events = self._router.events(arrivals, now_ms)
+        events = self._router.events(arrivals, now_ms, now_s)
         if self.screening.is_needed:
             await self._append_screened(events, receipts, now_ms)
         else:
@@ -230,7 +241,8 @@ class BrokerStore:
             await self._log.append(events, note=self._note([*receipts, *self._devices.changes(heard, now_ms)]))
             self._devices.note(heard)
         if self._is_fold_due():
-            await self._log.change(_Fold(self._log))
+            with suppress(EventLogFailed):  # the events are stored
+                await self._log.change(_Fold(self._log))
 
     async def release_held(self) -> None:
         """Store the held events that are due, as far as their streams have room. A timer calls it.
@@ -293,13 +305,32 @@ class BrokerStore:
     async def keep(self, page: Page) -> None:
         """See `Host`."""
         changes, self._unkept = [*page.changes.items(), *self._unkept.items()], {}
+        try:
+            await self._log.change(self._keeping(changes, page.losses))
+        except (EventLogFailed, EventLogClosed):
+            # Retransmission windows must describe only what is stored, and changes fit only the state that was read.
+            usable = {key: row for key, row in changes if key[0] != "repeats" and self._is_state_read}
+            self.failed_pages.append(page._replace(changes=usable))
+            raise
+        async with self._pages_in_order:
+            await self._downlink.flush_urgent()  # answers are acknowledged with the page
+
+    def _keeping(self, changes: Collection[tuple[Row, Row | None]], losses: Iterable[Loss]) -> _KeepPage:
         notes = [
             self._note([one for one in changes if (one[0][0] in _NEWER_TABLES) == is_new]) for is_new in (False, True)
         ]
-        others: list[Change[object]] = [self._loss_record(loss) for loss in page.losses]
-        await self._log.change(_KeepPage(notes, [*others, _Fold(self._log)] if self._is_fold_due() else others))
-        async with self._pages_in_order:
-            await self._downlink.flush_urgent()  # answers are acknowledged with the page
+        others: list[Change[object]] = [self._loss_record(loss) for loss in losses]
+        return _KeepPage(notes, [*others, _Fold(self._log)] if self._is_fold_due() else others)
+
+    async def _keep_and_fold(self, pages: Sequence[Page]) -> bool:
+        try:
+            if pages:
+                await self._log.change(_KeepPage([], [self._keeping(one.changes.items(), one.losses) for one in pages]))
+                pages = ()
+            return await self._log.change(_Fold(self._log))
+        except (EventLogFailed, EventLogClosed):
+            self.failed_pages += pages
+            return False
 
     async def _append_screened(self, events: list[Incoming], receipts: Sequence[tuple[Row, Row]], now_ms: int) -> None:
         screening = self.screening
@@ -354,6 +385,13 @@ class BrokerStore:
 
     def _is_match_saved(self, stream: str, topic_filter: str) -> bool:
         return self.screening.withheld.has_matched(stream, str(Use("topics", topic_filter)))
+
+    def _read_clocks(self) -> tuple[int, float]:
+        """The wall clock and the broker's. Their difference changes only at a jump, so receive times stay in order."""
+        before_s, wall_ms, after_s = self._loop.time(), time.time_ns() / 1e6, self._loop.time()
+        if not wall_ms - 1000 * after_s - 1 <= self._wall_ahead_ms <= wall_ms - 1000 * before_s + 1:
+            self._wall_ahead_ms = round(wall_ms - 1000 * after_s)
+        return int(wall_ms), (int(wall_ms) - self._wall_ahead_ms) / 1000
 
     def _now_s(self) -> float:
         return self._boot.now_ms() / 1000
@@ -483,8 +521,8 @@ class _Fold(Change[bool]):
         return True
 
 
-def _fold_in_memory(connection: sqlite3.Connection) -> dict[str, list[Row]]:
-    """What `read_tables` would give after a fold."""
+def _fold_in_memory(later: Sequence[bytes], connection: sqlite3.Connection) -> dict[str, list[Row]]:
+    """What `read_tables` would give after a fold of the stored notes and the `later` ones."""
     with closing(sqlite3.connect(":memory:")) as copy, connection:
         connection.execute("BEGIN")
         for table, statement in connection.execute("SELECT name, sql FROM sqlite_master").fetchall():
@@ -492,7 +530,7 @@ def _fold_in_memory(connection: sqlite3.Connection) -> dict[str, list[Row]]:
                 copy.execute(statement)
                 rows = connection.execute(f"SELECT * FROM {table}")
                 copy.executemany(f"INSERT INTO {table} VALUES ({','.join('?' * len(rows.description))})", rows)
-        fold(copy, committed_notes(connection))
+        fold(copy, [*committed_notes(connection), *later])
         return read_tables(copy)
 
 

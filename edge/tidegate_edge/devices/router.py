@@ -60,15 +60,16 @@ class Router:
         stream = self._known[topic] = self._find(topic)
         return stream
 
-    def events(self, arrivals: Sequence[Arrival], now_ms: int) -> list[Incoming]:
-        """Convert a group of messages, received at `now_ms`, into the events to store.
+    def events(self, arrivals: Sequence[Arrival], now_ms: int, now_s: float = 0.0) -> list[Incoming]:
+        """Convert a group of messages into the events to store. Each stream's events stay in order.
 
-        Each stream's events stay in order.
+        `now_ms` is the wall clock, and `now_s` is the same moment by the clock of the messages' `received_s`.
         """
         events: list[Incoming] = []
         for one in arrivals:
+            received_ms = now_ms - int(1000 * (now_s - one.received_s)) if one.received_s else now_ms
             if isinstance(one, Burst):
-                events += self._by_stream(one, now_ms)
+                events += self._by_stream(one, received_ms)
             elif (stream := self.stream_of(one.topic)) is not None:
                 time_ms, headers = None, None
                 if (
@@ -77,24 +78,32 @@ class Router:
                     or one.message_expiry_interval_s is not None
                     or one.is_will
                 ):
-                    time_ms, headers = time_of_properties(one.user_properties, now_ms), device_headers(one)
+                    time_ms, headers = time_of_properties(one.user_properties, received_ms), device_headers(one)
                 elif one.retain:
                     headers = _ONLY_RETAINED
                 device, topic = one.client_id, one.topic
                 event = Event(
-                    stream, device, topic, time_ms or now_ms, now_ms, one.payload, one.packet_id, headers, one.dup
+                    stream,
+                    device,
+                    topic,
+                    time_ms or received_ms,
+                    received_ms,
+                    one.payload,
+                    one.packet_id,
+                    headers,
+                    one.dup,
                 )
                 events.append(event)
                 if time_ms:
                     self.on_own_time(event)
         return events
 
-    def _by_stream(self, burst: Burst, now_ms: int) -> Iterator[Incoming]:
+    def _by_stream(self, burst: Burst, received_ms: int) -> Iterator[Incoming]:
         streams = set(map(self.stream_of, distinct(burst.topics)))
         of_each = list(map(self.stream_of, burst.topics)) if len(streams) > 1 else []
         for stream in filter(None, streams):
             own = burst.where([name == stream for name in of_each]) if of_each else burst
-            events = EventBurst(stream, own.client_id, own.topics, now_ms, own.payloads, own.packet_ids)
+            events = EventBurst(stream, own.client_id, own.topics, received_ms, own.payloads, own.packet_ids)
             yield from (events,) if len(own.topics) >= _BURST_MIN else events.one_by_one()
 
     def _find(self, topic: str) -> str | None:

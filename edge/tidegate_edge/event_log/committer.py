@@ -116,6 +116,14 @@ class Committer:
         The next attempt counts from there.
         """
         self._is_checkpoint_due = self._has_vacuumed = self._is_shrunk = False
+
+    def prepare_files(self) -> None:
+        """Checkpoint the write-ahead log and fill it, before the first commit.
+
+        Raises:
+            EventLogFailed: the log can't be used.
+        """
+        connection, path, limits = self._connection, self._path, self.limits
         with self._if_possible():
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # a torn commit is discarded permanently
             wal_bytes = CHECKPOINT_BYTES + _LOOK_BYTES
@@ -131,14 +139,16 @@ class Committer:
         self.state = transaction.state
         return result
 
-    def draft(self, groups: Sequence[Group], changes: Sequence[Change[Any]]) -> Draft | None:
+    def draft(self, groups: Sequence[Group], changes: Sequence[Change[Any]], /) -> Draft | None:
         """Prepare the next `commit` without any I/O, if that is possible (ADR 0008)."""
         try:
             return self._work_out(None, groups, changes, has_space=True)
         except NeedsDatabase:
             return None
 
-    def commit(self, groups: Sequence[Group], changes: Sequence[Change[Any]], draft: Draft | None = None) -> Committed:
+    def commit(
+        self, groups: Sequence[Group], changes: Sequence[Change[Any]], draft: Draft | None = None, /
+    ) -> Committed:
         """Run one transaction with every change, and with as many groups as there is room for.
 
         Raises:
@@ -373,7 +383,7 @@ def failure(error: Exception, directory: Path) -> EventLogFailed:
     name = getattr(error, "sqlite_errorname", type(error).__name__)
     return EventLogFailed(
         f"the event log in {directory} can't be used: {error} ({name})",
-        hint=f"check the disk of {directory} (dmesg, df), then restart the edge; it checks the log and keeps "
+        hint=f"check the disk of {directory} (dmesg, df); once the edge can write to it, it checks the log and keeps "
         "everything that it can read",
     )
 

@@ -52,14 +52,14 @@ class Database:
         self._loop.add_reader(self._bell, self._deliver)
 
     @classmethod
-    async def open(cls, path: Path, *, read_only: bool) -> Database:
-        """Connect; creates the file unless `read_only`.
+    async def open(cls, path: Path, options: str) -> Database:
+        """Connect with the options of an SQLite URI, such as `mode=ro`.
 
         Raises:
             sqlite3.Error: the file can't be opened.
         """
         connecting = aiosqlite.connect(
-            f"file:{quote(str(path))}?mode={'ro' if read_only else 'rwc'}",
+            f"file:{quote(str(path))}?{options}",
             uri=True,
             timeout=BUSY_TIMEOUT_S,
             isolation_level=None,

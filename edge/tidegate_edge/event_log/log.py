@@ -27,11 +27,13 @@ from tidegate_edge.event_log.retention import DropExpired
 from tidegate_edge.event_log.room import HINTS, Blocked
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
 from tidegate_edge.event_log.wear import Wear
-from tidegate_edge.event_log.writer import Writer
+from tidegate_edge.event_log.writer import HUNG_S, Writer
 from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.uplink.event import CLOCK_UNSET, LOSS_STREAM
 
 EXPIRY_PAUSE_S_MAX: Final = 600.0
+_BUDGET_WARNING_INTERVAL_S: Final = 3_600.0
+_BUDGET_HINT: Final = "a device that waits for each PUBACK may fall behind; raise or remove disk_write_budget_gb_day"
 _LOSS_HINT: Final = "the stream tidegate.losses has the details; see docs/operate/troubleshooting.md"
 _STREAM_FULL_HINT: Final = (
     "its events are not acknowledged until the uplink makes room; see the stream's backlog_bytes_max and when_full"
@@ -50,10 +52,18 @@ class EventLog:
     """
 
     def __init__(
-        self, directory: Path, edge: str, lock: DirectoryLock, database: Database, committer: Committer
+        self,
+        directory: Path,
+        edge: str,
+        lock: DirectoryLock | None,
+        database: Database,
+        committer: Committer,
+        *,
+        reader: Database,
     ) -> None:
-        self.batches: tuple[RecordedBatch, ...] = tuple(sorted(committer.state.batches, key=lambda batch: batch.number))
-        """The batches that may have been in flight when the log was opened, in the order in which they were built."""
+        self.is_readable = True
+        self.halted: set[str] = set()
+        """The streams that can't be forwarded from a failed disk (see `read_only`)."""
         self.stats: LogStats = committer.state
         """The statistics as of the last commit or change."""
         self.clock: Callable[[], str] = str
@@ -82,15 +92,16 @@ class EventLog:
             if policy.backlog_bytes_max is not None and not limits.drops(name)
         }
         self._warned: set[str] = set()
+        self._budget_warning_due_s = 0.0
         self._note_refusing()
         self._edge = edge
         self._directory = directory
         self._lock = lock
         self._database = database
-        self._reader: Database
-        self._writer: Writer
+        self._reader = reader
         self._listeners: list[Callable[[LogStats], None]] = []
         self._failed: asyncio.Future[EventLogFailed] = asyncio.get_running_loop().create_future()
+        self._writer = Writer(database, committer, on_commit=self._committed, on_failure=self._fail)
 
     @classmethod
     async def open(
@@ -107,27 +118,31 @@ class EventLog:
         await asyncio.to_thread(prepare_directory, directory)
         path = directory / FILE_NAME
         lock = DirectoryLock(directory)
-        database: Database | None = None
+        database = reader = None
         try:
             lost_events = await asyncio.to_thread(check_log, path, edge, limits)
             await asyncio.to_thread(create_private_file, path)  # SQLite gives its other files the same mode
-            database = await Database.open(path, read_only=False)
+            database = await Database.open(path, "mode=rwc")
             names = (*streams, LOSS_STREAM) if LOSS_STREAM not in streams else tuple(streams)
             committer = await database.run(lambda connection: open_log(connection, path, edge, names, limits))
             committer.state.losses = {**committer.state.losses, "damaged": lost_events}
-            self = cls(directory, edge, lock, database, committer)
-            self._reader = await Database.open(path, read_only=True)
-            await self._reader.run(_configure_reader)
+            reader = await Database.open(path, "mode=ro")
+            await reader.run(_configure_reader)
         except BaseException as error:
-            if database is not None:
-                await database.close()
+            for opened in filter(None, (database, reader)):
+                await opened.close()
             lock.release()
             if isinstance(error, sqlite3.Error):
                 suspect(directory)
                 raise failure(error, directory) from error
             raise
-        self._writer = Writer(database, committer, on_commit=self._committed, on_failure=self._fail)
-        return self
+        return cls(directory, edge, lock, database, committer, reader=reader)
+
+    @property
+    def batches(self) -> tuple[RecordedBatch, ...]:
+        """The batches that may be in flight, in the order in which they were built."""
+        batches = (batch for stream in self.stats.streams.values() for batch in stream.batches)
+        return tuple(sorted(batches, key=lambda batch: batch.number))
 
     async def append(self, events: Sequence[Incoming], note: bytes = b"") -> None:
         """Wait until the events are on disk in the given order, together with the note (`Transaction.add_note`).
@@ -262,9 +277,21 @@ class EventLog:
         """
         return await self._read(read)
 
-    def gather_s(self) -> float:
+    def gather_s(self, *, is_awaited: bool) -> float:
         """How long to batch a group that begins now before it is appended, to stay within the write budget."""
-        return self._writer.budget.gather_s(time.monotonic())
+        if not self._limits.write_bytes_per_day:
+            return 0.0
+        now_s = time.monotonic()
+        delay_s = self._writer.budget.gather_s(now_s, is_awaited=is_awaited)
+        if delay_s and is_awaited and now_s >= self._budget_warning_due_s:
+            self._budget_warning_due_s = now_s + _BUDGET_WARNING_INTERVAL_S
+            log.warning(
+                "event_log.budget_delays_devices",
+                budget_gb_day=self._limits.write_bytes_per_day / 1e9,
+                delay_ms_max=self._limits.commit_interval_ms_max,
+                hint=_BUDGET_HINT,
+            )
+        return delay_s
 
     @property
     def wear(self) -> Wear:
@@ -329,7 +356,7 @@ class EventLog:
         oldest = {
             name: await self.read(name, 0, runs.UNLIMITED, _first_arrival, rows_max=1, bytes_max=1)
             for name, stream in self.stats.streams.items()
-            if stream.events
+            if stream.events and name not in self.halted
         }
         return {name: one for name, one in oldest.items() if one}
 
@@ -380,17 +407,32 @@ class EventLog:
     @property
     def blocked(self) -> Blocked:
         """Why appends are waiting, or an empty string if they are not."""
-        return self._writer.blocked
+        return "disk_failed" if self._has_failed_disk else self._writer.blocked
 
     @property
     def full(self) -> Blocked:
         """Why appends wait or the lower priorities are refused, or an empty string."""
-        return self._writer.blocked or max(self._refused.values(), default="")
+        return self.blocked or max(self._refused.values(), default="")
 
     @property
     def out_of_space(self) -> bool:
-        """Whether changes must wait too, because the disk is full and the reserve is used up."""
-        return self._writer.out_of_space
+        """Whether changes must wait too, because the disk has failed, or is full and the reserve is used up."""
+        return self._writer.out_of_space or self._has_failed_disk
+
+    @property
+    def _has_failed_disk(self) -> bool:
+        return self._writer.is_hung or self._failed.done()
+
+    @property
+    def disk_trouble(self) -> str:
+        """How the disk has failed and which events that holds up, or an empty string."""
+        if self.failure is None:
+            return f"a write has not finished for more than {HUNG_S:.0f} s" if self._writer.is_hung else ""
+        if not self.is_readable:
+            return f"{self.failure}; the log can't be read either, so its backlog is unknown"
+        if events := sum(self.stats.streams[name].events for name in self.halted):
+            return f"{self.failure}; {events:,} stored events can't be forwarded"
+        return str(self.failure)
 
     @property
     def failure(self) -> EventLogFailed | None:
@@ -409,6 +451,7 @@ class EventLog:
         """Commit what waits, as far as there is room, and end both connections."""
         await self._writer.close()
         if self._failed.done():
+            await asyncio.to_thread(suspect, self._directory)
             # Close the writer first. The last connection to close would checkpoint, but the reader can't write. No
             # checkpoint may follow a failed fsync: the next start reads the write-ahead log again, and checks it.
             await self._database.close()
@@ -416,7 +459,9 @@ class EventLog:
         else:
             await self._reader.close()
             await self._database.close()
-        self._lock.release()
+        if self._lock is not None:
+            self._lock.release()
+            self._lock = None
 
     def _age_ms(self, stream: str, sequence: int, received_ms: int) -> int:
         return self._backlog_clock.age_ms(self.stats, stream, sequence, received_ms, self._backlog_clock.now_ms())
@@ -462,7 +507,6 @@ class EventLog:
 
     def _fail(self, error: EventLogFailed) -> None:
         if not self._failed.done():
-            suspect(self._directory)
             self._failed.set_result(error)
 
 

@@ -7,7 +7,7 @@ import shutil
 from contextlib import suppress
 from typing import Final
 
-from tidegate_edge.errors import EventLogFailed
+from tidegate_edge.errors import EventLogClosed, EventLogFailed
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.event_log.settings import LogSettings
 from tidegate_runtime.observability.metric import Reading, counter, gauge, histogram
@@ -88,7 +88,7 @@ _BLOCKED: Final = {
 async def read(log: EventLog | None, settings: LogSettings) -> list[Reading]:
     """Read all metrics. Before the log is open, only the disk's are available."""
     readings = []
-    with suppress(FileNotFoundError):  # the edge is about to make it
+    with suppress(OSError):  # the edge is about to make the directory, or the disk has failed
         disk = await asyncio.to_thread(shutil.disk_usage, settings.data_dir)
         readings += [DISK_FREE.of(disk.free), DISK_SIZE.of(disk.total)]
     if log is not None:
@@ -99,8 +99,8 @@ async def read(log: EventLog | None, settings: LogSettings) -> list[Reading]:
 
 def missing(log: EventLog) -> tuple[str, ...]:
     """Why the log takes no events, for `/readyz`."""
-    if log.failure is not None:
-        return (f"the event log failed: {log.failure}",)
+    if log.disk_trouble:
+        return (f"the event log failed: {log.disk_trouble}",)
     return (_BLOCKED[log.full],) if log.full else ()
 
 
@@ -111,7 +111,7 @@ async def _oldest_age_s(log: EventLog) -> float | None:
     try:
         async with asyncio.timeout(OLDEST_TIMEOUT_S):
             age_ms = await log.backlog_age_ms()
-    except (TimeoutError, EventLogFailed):
+    except (TimeoutError, EventLogFailed, EventLogClosed):
         return None
     return (age_ms or 0) / 1000
 
@@ -134,5 +134,5 @@ def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:
         DISK_WRITE_RATE.of(wear.bytes_per_day),
         DISK_WRITE_BUDGET.of(wear.budget_bytes_per_day),
         COMMIT_INTERVAL.of(wear.commit_interval_ms / 1000),
-        TAKES_EVENTS.of(log.failure is None and not log.full),
+        TAKES_EVENTS.of(not log.full),
     ]

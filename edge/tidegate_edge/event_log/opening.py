@@ -53,14 +53,14 @@ log = structlog.get_logger()
 class DirectoryLock:
     """Keeps a second edge out of a data directory. The kernel releases the lock when the process exits."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, is_writable: bool = True) -> None:
         """Take the lock.
 
         Raises:
             EventLogInUse: another process has it.
         """
         self.path = directory / _LOCK_NAME
-        self._descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._descriptor = os.open(self.path, (os.O_RDWR | os.O_CREAT if is_writable else 0) | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -81,6 +81,15 @@ def prepare_directory(directory: Path) -> None:
         OSError: it can't be created.
     """
     make_private_directory(directory, _OWN_NAMES)
+
+
+def may_exist(directory: Path) -> bool:
+    """Whether the directory has an event log, or its disk can't tell."""
+    try:
+        (directory / FILE_NAME).stat()
+    except OSError as error:
+        return not isinstance(error, FileNotFoundError)
+    return True
 
 
 def suspect(directory: Path) -> None:
@@ -121,14 +130,26 @@ def open_log(
     A stream that is no longer configured keeps its queue, and its events are still forwarded.
     """
     _with_reserve(lambda: _prepare(connection, edge, streams), path, limits)
-    committer = Committer(connection, path, edge, begin_epochs(connection, edge, _load(connection)), limits)
+    committer = Committer(connection, path, edge, load(connection, edge), limits)
+    committer.prepare_files()
     for stream in committer.state.streams.values():
         if not committer.room.needs_size(stream.name):
             stream.stored_bytes = None
         elif stream.stored_bytes is None:
             stream.stored_bytes = runs.stored_bytes(connection, stream, 0)
+    assume_implied_batch_sets(connection, edge, committer)
+    return committer
+
+
+def load(connection: sqlite3.Connection, edge: str) -> LogState:
+    """Load the log's state, and begin a new epoch in it."""
+    return begin_epochs(connection, edge, _load(connection))
+
+
+def assume_implied_batch_sets(connection: sqlite3.Connection, edge: str, committer: Committer) -> None:
+    """Add the batch sets that the stored plans imply, because the previous process may have built and sent them."""
     for stream in committer.state.streams.values():
-        if (plan := stream.plan) is not None:  # the previous process may have built and sent this batch set
+        if (plan := stream.plan) is not None:
             rows = runs.read(connection, edge, stream, stream.first_unbatched, runs.UNLIMITED)
             if len(rows) != stream.unbatched:
                 raise Damage(f"{stream.name} has {len(rows)} of its {stream.unbatched} unbatched events")
@@ -143,7 +164,6 @@ def open_log(
                 batches=[plan.encode(partition, own) for partition, own in plan.deal(rows).items()],
             )
             committer.defer(implied)
-    return committer
 
 
 def verify(connection: sqlite3.Connection) -> int:
@@ -188,6 +208,15 @@ def owner_of(connection: sqlite3.Connection, path: Path) -> str:
     return str(owner[0])
 
 
+def check_owner(connection: sqlite3.Connection, path: Path, edge: str) -> None:
+    """Raise `WrongEdge` if the log belongs to another edge, or an error of `owner_of`."""
+    if (owner := owner_of(connection, path)) != edge:
+        raise WrongEdge(
+            f"{path} belongs to the edge {owner!r}, not to {edge!r}",
+            hint=f"start it with --id {owner}, or give {edge} a --data-dir of its own",
+        )
+
+
 def _version(connection: sqlite3.Connection) -> int:
     return int(connection.execute("PRAGMA user_version").fetchone()[0])
 
@@ -207,12 +236,7 @@ def _check(path: Path, edge: str) -> int:
     try:
         with closing(sqlite3.connect(path) if is_hot else read_only(path)) as connection:
             if connection.execute("SELECT count(*) FROM sqlite_master").fetchone() != (0,):
-                owner = owner_of(connection, path)
-                if owner != edge:
-                    raise WrongEdge(
-                        f"{path} belongs to the edge {owner!r}, not to {edge!r}",
-                        hint=f"start it with --id {owner}, or give {edge} a --data-dir of its own",
-                    )
+                check_owner(connection, path, edge)
                 if path.stat().st_size <= SMALL_BYTES_MAX or path.with_name(_SUSPECT_NAME).exists():
                     verify(connection)
                 elif _version(connection) > 1:

@@ -16,7 +16,7 @@ from typing import Final, Literal
 from tidegate_edge.event_log.state import LogLimits, LogState, LogStats, StreamState
 from tidegate_wire.uplink.event import LOSS_STREAM
 
-Blocked = Literal["", "backlog_full", "disk_full"]
+Blocked = Literal["", "backlog_full", "disk_full", "disk_failed"]
 
 HINTS: Final = {
     "backlog_full": "devices get no acknowledgements until the uplink frees space; see backlog_bytes_max and when_full",

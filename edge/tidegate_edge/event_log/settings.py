@@ -8,10 +8,14 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict, Field
 
 from tidegate_edge.event_log import LogLimits
+from tidegate_edge.event_log.card import detect_card_bytes
 from tidegate_edge.stream_policy import StreamPolicy, WhenFull
 
-COMMIT_PAUSE_MS: Final = 80
-"""At 40 events a second, this more than halves the commits and batches, and delays the median event by about 10 ms."""
+COMMIT_PAUSE_MS: Final = LogLimits().commit_interval_ms_max
+"""The longest that a device with time to spare waits for a commit. Five small commits a second write 3 GB a day."""
+
+IMPLIED_BUDGET_GB_DAY: Final = 4.0
+"""Only a budget can use a higher `commit_interval_ms_max`, so that implies one. A 32 GB card then lasts 5.5 years."""
 
 
 class LogSettings(BaseModel):
@@ -44,17 +48,25 @@ class LogSettings(BaseModel):
         le=60_000,
         description="How long events are collected for one commit. A longer time reduces SD card wear",
     )
-    disk_write_budget_gb_day: float = Field(
-        default=LogLimits().write_bytes_per_day / 1e9,
+    disk_write_budget_gb_day: float | None = Field(
+        default=None,
         ge=0,
         le=1_000_000,
-        description="Above this rate of disk writes, the edge delays commits to write less. With 0, it delays none",
+        description="Above this rate of disk writes, the edge delays commits even if devices then fall behind. No "
+        "budget if unset. With 0, every event is committed at once",
     )
     commit_interval_ms_max: int = Field(
         default=LogLimits().commit_interval_ms_max,
         ge=0,
         le=60_000,
-        description="The longest that a commit is delayed to save disk writes (see disk_write_budget_gb_day)",
+        description="The longest that a PUBACK is delayed to save disk writes. A value above the default implies "
+        "a budget of 4 GB a day, unless disk_write_budget_gb_day is set",
+    )
+    sd_card_bytes: int | None = Field(
+        default=None,
+        ge=0,
+        le=2**53,
+        description="The size of the SD card or eMMC that holds data_dir, or 0 for another disk. Detected if unset",
     )
 
     @property
@@ -64,8 +76,19 @@ class LogSettings(BaseModel):
 
     @property
     def commit_pause_ms(self) -> int:
-        """The pause after a commit in which the events of other devices are batched. It is part of the write budget."""
-        return min(COMMIT_PAUSE_MS, self.commit_interval_ms_max) if self.disk_write_budget_gb_day else 0
+        """The longest that a device with time to spare waits for a commit."""
+        return 0 if self.disk_write_budget_gb_day == 0 else min(COMMIT_PAUSE_MS, self.commit_interval_ms_max)
+
+    @property
+    def write_budget_gb_day(self) -> float:
+        """The write budget that the operator has asked for, or 0 for none."""
+        if self.disk_write_budget_gb_day is not None:
+            return self.disk_write_budget_gb_day
+        return IMPLIED_BUDGET_GB_DAY if self.commit_interval_ms_max > COMMIT_PAUSE_MS else 0.0
+
+    def card_bytes(self) -> int:
+        """Return the size of the SD card or eMMC that holds the log, or 0 if it is on another kind of disk."""
+        return detect_card_bytes(self.data_dir) if self.sd_card_bytes is None else self.sd_card_bytes
 
     @property
     def log_limits(self) -> LogLimits:
@@ -76,6 +99,6 @@ class LogSettings(BaseModel):
             when_full=self.when_full,
             policies=self.stream_policies,
             disk_free_bytes_min=self.disk_free_bytes_min,
-            write_bytes_per_day=round(self.disk_write_budget_gb_day * 1e9),
+            write_bytes_per_day=round(self.write_budget_gb_day * 1e9),
             commit_interval_ms_max=self.commit_interval_ms_max,
         )

@@ -52,11 +52,8 @@ class LogLimits:
     """
     refused_bytes_max: int = 16 * _MIB
     """The most bytes of refused batches that are kept for the operator. The oldest are deleted first."""
-    write_bytes_per_day: int = 4_000_000_000
-    """The write budget (see `wear`), or 0 for none.
-
-    At this rate a 32 GB consumer SD card lasts five and a half years.
-    """
+    write_bytes_per_day: int = 0
+    """The operator's write budget (see `wear`), or 0 for none."""
     commit_interval_ms_max: int = 200
     """The longest that a commit may be delayed for the write budget."""
     wal_bytes_max: int = 64 * _MIB

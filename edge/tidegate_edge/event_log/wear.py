@@ -1,8 +1,7 @@
-"""Measures the log's writes to the SD card, and delays commits to stay within the write budget.
+"""Measures the log's writes to the SD card, and delays commits to stay within an operator's write budget.
 
 A commit costs a block or two however little it holds, so the only way to write less is to commit less often. The budget
-is a token bucket. While it has credit, every event is synced at once. In debt, the next commit waits until the debt is
-paid.
+is a token bucket. While it has credit, it delays nothing. In debt, the next commit waits until the debt is paid.
 """
 
 from __future__ import annotations
@@ -11,24 +10,18 @@ import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-DAY_S: Final = 86_400
+from tidegate_broker.connections.pace import WINDOW_MIN
 
-ERASE_CYCLES: Final = 1_000
-WRITE_AMPLIFICATION: Final = 4
-"""An assumption for consumer SD cards, whose makers publish neither figure. A 32 GB card then lasts for 8 TB."""
+DAY_S: Final = 86_400
 
 BURST_S: Final = 3_600
 """The most credit that can be saved up, in seconds of the budget."""
 
 BURST_BYTES_PER_S_MAX: Final = 1_000_000
-"""Credit is spent no faster than this, so that it lasts through devices catching up: minutes, at the default."""
+"""Credit is spent no faster than this, so that it lasts through devices catching up."""
 
-DEVICE_WINDOW_MIN: Final = 10
-"""A device with this many events in one commit may be blocked at its in-flight limit (10 in Paho's Java client, 20 in
-mosquitto).
-
-The next commit is then not delayed, or the device would never catch up.
-"""
+DELAYING_S: Final = 60.0
+"""The budget counts as delaying devices for this long after it has delayed one."""
 
 COUNT_INTERVAL_S_MIN: Final = 0.02
 COUNT_INTERVAL_S_MAX: Final = 1.0
@@ -52,13 +45,7 @@ class Wear(NamedTuple):
     """The write budget, or 0 if there is none."""
     commit_interval_ms: int
     """How long the last commit was delayed for the write budget."""
-
-
-def card_life_years(bytes_per_day: float, card_bytes: int) -> float:
-    """Return how long a new consumer SD card lasts at this rate, or infinity if nothing is written."""
-    if bytes_per_day <= 0:
-        return math.inf
-    return card_bytes * ERASE_CYCLES / WRITE_AMPLIFICATION / bytes_per_day / 365
+    delays_devices: bool
 
 
 class WearBudget:
@@ -74,6 +61,7 @@ class WearBudget:
         self._recent_bytes = 0.0
         self._is_device_behind = False
         self._interval_s = 0.0
+        self._delayed_s = -math.inf
 
     @property
     def count_interval_s(self) -> float:
@@ -98,19 +86,22 @@ class WearBudget:
             waiting: dict[str, int] = {}
             for device, count in senders:
                 waiting[device] = waiting.get(device, 0) + count
-            self._is_device_behind = max(waiting.values(), default=0) >= DEVICE_WINDOW_MIN
+            self._is_device_behind = max(waiting.values(), default=0) >= WINDOW_MIN
 
-    def gather_s(self, now_s: float) -> float:
-        """How long to batch a group that begins now."""
+    def gather_s(self, now_s: float, *, is_awaited: bool = True) -> float:
+        """How long to batch a group that begins now. A device with a full window is not delayed, so it catches up."""
         debt = 0.0 if self._credit_bytes >= 0 or self._is_device_behind else -self._credit(now_s)
         self._interval_s = min(self._interval_s_max, debt / self._bytes_per_s) if debt > 0 else 0.0
+        if self._interval_s and is_awaited:
+            self._delayed_s = now_s
         return self._interval_s
 
     def wear(self, now_s: float) -> Wear:
         """The figures as of now."""
         seen_s = max(AVERAGE_S_MIN, -AVERAGE_S * math.expm1((self._opened_s - now_s) / AVERAGE_S))
         per_day = round(self._recent(now_s) / seen_s * DAY_S)
-        return Wear(self._written_bytes, per_day, self._bytes_per_day, round(1000 * self._interval_s))
+        is_delaying = now_s - self._delayed_s < DELAYING_S
+        return Wear(self._written_bytes, per_day, self._bytes_per_day, round(1000 * self._interval_s), is_delaying)
 
     def _credit(self, now_s: float) -> float:
         return min(self._bytes_per_s * BURST_S, self._credit_bytes + (now_s - self._written_s) * self._bytes_per_s)

@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar
 
 import structlog
 
-from tidegate_edge.errors import EventLogClosed, EventLogFailed
+from tidegate_edge.errors import EventLogClosed, EventLogFailed, WriterCrashed
 from tidegate_edge.event_log.backlog_clock import SAVE_INTERVAL_MS
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.committer import Committed, Committer, DiskFull, Group, Locked
@@ -48,6 +48,9 @@ FLUSH_AFTER_S: Final = 1.5
 The wait is limited because a restart resends what the disk does not show as stored, and Apache Kafka forgets a producer
 after a day.
 """
+
+HUNG_S: Final = 30.0
+"""A disk that has not finished a write after this long counts as failed until it does. Cheap SD cards take seconds."""
 
 T = TypeVar("T")
 
@@ -94,6 +97,9 @@ class Writer:
     ) -> None:
         self.commits = CommitStats()
         self.out_of_space = False
+        self.is_hung = False
+        self._submitted_s: float | None = None
+        """When the connection's thread got the work that it has not finished."""
         limits = committer.limits
         self._counted_s = time.monotonic()
         self.budget = WearBudget(
@@ -106,6 +112,7 @@ class Writer:
         """Whether the generator waits to be woken, so that the committer may be used from this thread."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._clock_timer = self._loop.call_later(SAVE_INTERVAL_MS / 1000, self._save_clock)
+        self._hang_timer: asyncio.TimerHandle | None = None
         self._unwritten_since_s: float | None = None
         self._database = database
         self._committer = committer
@@ -167,8 +174,11 @@ class Writer:
             self._flush_timer.cancel()
         self._wake()
         await self._ended.wait()
+        if self._hang_timer is not None:
+            self._hang_timer.cancel()
 
     def _step(self, result: object = None, error: Exception | None = None) -> None:
+        self._submitted_s, self.is_hung = None, False
         try:
             function = self._steps.send(result) if error is None else self._steps.throw(error)
         except StopIteration:
@@ -176,7 +186,20 @@ class Writer:
         if function is None:
             self._is_idle = True
         else:
+            self._submitted_s = self._loop.time()
+            if self._hang_timer is None:
+                self._check_hang()
             self._database.submit(function, self._step)
+
+    def _check_hang(self) -> None:
+        self._hang_timer = None
+        if self._submitted_s is None:
+            return
+        if (left_s := self._submitted_s + HUNG_S - self._loop.time()) > 0:
+            self._hang_timer = self._loop.call_later(left_s, self._check_hang)
+        else:
+            self.is_hung = True
+            log.error("event_log.disk_hangs", for_s=HUNG_S, hint="devices get no acknowledgements; see dmesg")
 
     def _wake(self) -> None:
         self._is_woken = True
@@ -190,7 +213,7 @@ class Writer:
 
     def _enqueue(self, queue: deque[Any], item: Any) -> asyncio.Future[Any]:
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)  # or it would grow with each call
         if self._closing:
             raise EventLogClosed("the event log is closed")
         done: asyncio.Future[Any] = self._loop.create_future()
@@ -249,7 +272,7 @@ class Writer:
             self._failure = error
             self._on_failure(error)
         except Exception as error:  # a bug: the edge must end, and not go on without a log
-            self._failure = EventLogFailed(f"the event log's writer failed: {error!r}")
+            self._failure = WriterCrashed(f"the event log's writer failed: {error!r}")
             self._on_failure(self._failure)
             raise
         finally:

@@ -130,6 +130,7 @@ class RemoteUpgrades:
         faults = {
             "it can't use the desired configuration": self._configuration.unusable,
             "it can't read the device accounts": self._accounts.stored.damage,
+            "it can't write its event log": running.log.failure,
         }
         return EdgeHealth(
             link_trouble=uplink.condition.trouble or "the core has acknowledged no event" * bool(is_unacknowledged),

@@ -62,7 +62,7 @@ class Backlog:
     """Executes the window's requests on the event log. Each method raises `EventLogFailed` if the log has failed."""
 
     def __init__(self, event_log: EventLog, edge: str) -> None:
-        self.batches = {batch.number: batch for batch in event_log.batches}
+        self.batches = {batch.number: batch for batch in event_log.batches if batch.stream not in event_log.halted}
         """The batches that are built and not settled."""
         self._log = event_log
         self._encoder = BatchEncoder(edge)

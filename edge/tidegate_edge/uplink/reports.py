@@ -101,6 +101,7 @@ def _state(report: StatusReport) -> tuple[object, ...]:
         report.watched,
         report.hears_bridge,
         report.stuck_batches,
+        report.disk_trouble,
         bool(report.twin_address),
         report.certificate_ends_ms,
         report.settings_version,
@@ -124,6 +125,8 @@ def _has_moved(last: StatusReport, now: StatusReport) -> bool:
     return (
         last.lost_events != now.lost_events
         or last.refused_streams != now.refused_streams
+        or last.budget_delay_ms != now.budget_delay_ms
+        or last.wears_card_fast != now.wears_card_fast
         or more > max(BACKLOG_EVENTS_MIN, 2 * fewer)
         or _is_behind(last) != _is_behind(now)
         or _differ(last.backlog_bytes, now.backlog_bytes, FILL_STEP * (now.backlog_bytes_max or math.inf))

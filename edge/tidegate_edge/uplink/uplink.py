@@ -124,9 +124,10 @@ class Uplink:
         self._topics = {kind: topic(options.edge, kind) for kind in UplinkKind}
         self._backlog = Backlog(event_log, options.edge)
         producer = event_log.stats.producer
+        self._streams = [name for name in event_log.stats.streams if name not in event_log.halted]
         self._window = Window(
-            streams=[(name, options.by_device.get(name, False)) for name in event_log.stats.streams],
-            in_flight=event_log.batches,
+            streams=[(name, options.by_device.get(name, False)) for name in self._streams],
+            in_flight=list(self._backlog.batches.values()),
             last_producer_id=None if producer is None else producer.producer_id,
             cluster="" if producer is None else producer.cluster,
             linger_ms=options.linger_ms,
@@ -135,7 +136,9 @@ class Uplink:
             bytes_per_s_max=options.bytes_per_s_max,
         )
         self._drain = DrainEstimate()
-        self._latest_streams = [name for name, policy in options.policies.items() if policy.latest]
+        self._latest_streams = [
+            name for name, policy in options.policies.items() if policy.latest and name in self._streams
+        ]
         self._latest = LatestSender(event_log, self._window, self._latest_streams)
         self._sending_latest: asyncio.Task[None] | None = None
         self._reporter = Reporter(
@@ -230,7 +233,7 @@ class Uplink:
         return self._drain.seconds(size_bytes)
 
     def _backlog_events(self) -> dict[str, int]:
-        return {name: stream.events for name, stream in self._log.stats.streams.items()}
+        return {name: self._log.stats.streams[name].events for name in self._streams}
 
     async def _watch_clock(self) -> None:
         """Store clock corrections as they become known.
@@ -332,7 +335,8 @@ class Uplink:
         for name, state in self._log.stats.streams.items():
             if self._unbatched.get(name) != state.unbatched:
                 self._unbatched[name] = state.unbatched
-                self._window.rows_available(now_ms, name, state.unbatched)
+                if name in self._streams:
+                    self._window.rows_available(now_ms, name, state.unbatched)
         while self._inbox:
             self._inbox.popleft()(now_ms)
 

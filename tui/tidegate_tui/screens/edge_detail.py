@@ -12,7 +12,7 @@ from textual.content import Content
 from textual.widgets import Static
 
 from tidegate_admin import units
-from tidegate_admin.state.model import WEAR_KNOWN_AFTER_MS, DeviceView, EdgeView, Health, Snapshot, Source
+from tidegate_admin.state.model import DeviceView, EdgeView, Health, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.export import device_command, edge_command
 from tidegate_tui.screens.base import DetailScreen
@@ -22,6 +22,7 @@ from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.panels import HistoryChart, facts
 from tidegate_tui.widgets.rows import Cell, Column, Row
 from tidegate_tui.widgets.table import TablePane
+from tidegate_wire.uplink.card_life import WEAR_KNOWN_AFTER_MS
 
 _STREAMS: Final = (
     Column(name="stream", title="Stream", width=14, grows=1),
@@ -46,8 +47,8 @@ class EdgeDetailScreen(DetailScreen):
     help_text: ClassVar[str] = (
         "This screen shows one edge. Every event that it received before 'complete up to' is in the core, or was "
         "reported as lost. Duplicates are retransmissions from devices that the edge recognised and did not store "
-        "again. SD card writes are projected to a whole day. An edge batches its commits as needed to stay within its "
-        "write budget, so a figure close to the budget is normal. The device table lists the most recently active "
+        "again. SD card writes are projected to a whole day. An edge that has a write budget delays commits to stay "
+        "within it. The device table lists the most recently active "
         "devices. Press Tab to move between the tables."
     )
     AUTO_FOCUS = "#devices-table"

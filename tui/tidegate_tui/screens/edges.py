@@ -8,7 +8,7 @@ from typing import ClassVar, Final, NamedTuple
 from textual.content import Content
 
 from tidegate_admin import units
-from tidegate_admin.state.model import WEAR_KNOWN_AFTER_MS, EdgeView, Health, Snapshot, Source
+from tidegate_admin.state.model import EdgeView, Health, Snapshot, Source
 from tidegate_admin.state.upgrades import upgrade_progress
 from tidegate_tui.export import edge_command
 from tidegate_tui.screens.base import TableScreen
@@ -17,6 +17,7 @@ from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
 from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
 from tidegate_tui.widgets.table import LiveTable
+from tidegate_wire.uplink.card_life import WEAR_KNOWN_AFTER_MS
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 _COLUMNS: Final = (

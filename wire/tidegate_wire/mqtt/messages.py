@@ -39,6 +39,8 @@ class ReceivedMessage:
     """The broker published it for a client whose connection was lost."""
     topic_alias: int | None = field(default=None, compare=False)
     """The alias that the client sent with the topic, or in its place."""
+    received_s: float = field(default=0.0, compare=False)
+    """When the broker accepted the message for storing, by its monotonic clock."""
 
     @property
     def has_properties(self) -> bool:
@@ -66,11 +68,19 @@ class ReceivedMessage:
 
 
 class Burst:
-    """Consecutive messages of one client without flags or properties, by column, so that they are stored compactly."""
+    """Messages of one client that arrived together without flags or properties. Its columns are stored compactly."""
 
-    __slots__ = ("client_id", "packet_ids", "payloads", "topics")
+    __slots__ = ("client_id", "packet_ids", "payloads", "received_s", "topics")
 
-    def __init__(self, client_id: str, topics: list[str], payloads: list[bytes], packet_ids: Iterable[int]) -> None:
+    def __init__(
+        self,
+        client_id: str,
+        topics: list[str],
+        payloads: list[bytes],
+        packet_ids: Iterable[int],
+        received_s: float = 0.0,
+    ) -> None:
+        self.received_s = received_s
         self.client_id = client_id
         self.topics = topics
         self.payloads = payloads
@@ -87,7 +97,7 @@ class Burst:
     def where(self, is_taken: Sequence[object]) -> Burst:
         """Return the messages at the positions where `is_taken` is true."""
         topics, payloads = list(compress(self.topics, is_taken)), list(compress(self.payloads, is_taken))
-        return Burst(self.client_id, topics, payloads, compress(self.packet_ids, is_taken))
+        return Burst(self.client_id, topics, payloads, compress(self.packet_ids, is_taken), self.received_s)
 
 
 Arrival = ReceivedMessage | Burst
@@ -97,7 +107,14 @@ BURST_MESSAGES_MIN: Final = 16
 
 _client_id: Final = attrgetter("client_id")
 _sender_and_extras: Final = attrgetter(
-    "client_id", "retain", "dup", "is_will", "user_properties", "content_type", "message_expiry_interval_s"
+    "client_id",
+    "received_s",
+    "retain",
+    "dup",
+    "is_will",
+    "user_properties",
+    "content_type",
+    "message_expiry_interval_s",
 )
 
 
@@ -108,9 +125,9 @@ def find_bursts(messages: Sequence[ReceivedMessage]) -> Sequence[Arrival]:
     arrivals: list[Arrival] = []
     for key, alike in groupby(messages, _sender_and_extras):
         run = list(alike)
-        if len(run) >= BURST_MESSAGES_MIN and key[1:] == (False, False, False, (), None, None):
+        if len(run) >= BURST_MESSAGES_MIN and key[2:] == (False, False, False, (), None, None):
             topics, payloads = [one.topic for one in run], [one.payload for one in run]
-            arrivals.append(Burst(key[0], topics, payloads, [one.packet_id for one in run]))
+            arrivals.append(Burst(key[0], topics, payloads, [one.packet_id for one in run], key[1]))
         else:
             arrivals += run
     return arrivals

@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, Final, Self
 
+from tidegate_wire.uplink.card_life import CARD_YEARS_MIN, WEAR_KNOWN_AFTER_MS, card_life_years
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
@@ -124,6 +125,12 @@ class StatusReport:
     """Bytes a day that its event log writes to the disk."""
     disk_write_budget_bytes_day: int | None = None
     """The daily write budget, which limits SD card wear."""
+    budget_delay_ms: int = 0
+    """If the write budget has delayed a device within the last minute, the longest delay that it may cause."""
+    card_bytes: int | None = None
+    """The size of the SD card or eMMC that holds the event log, or 0 for another kind of disk."""
+    disk_trouble: str = ""
+    """How its disk has failed. It then acknowledges no event."""
     certificate_ends_ms: int | None = None
     """When its certificate expires, or None if it has none."""
     clock_offset_ms: int | None = None
@@ -154,6 +161,21 @@ class StatusReport:
     devices: tuple[DeviceStatus, ...] = ()
     """The most recently seen devices first, as many as fit."""
 
+    @property
+    def card_life_years(self) -> float | None:
+        """How long a new SD card would last at the edge's rate of writes, or None if it reports no card."""
+        return card_life_years(self.disk_written_bytes_day, self.card_bytes)
+
+    @property
+    def is_wear_known(self) -> bool:
+        """Whether the edge has run long enough for its rate of writes to stand for a day."""
+        return self.time_ms - (self.started_ms or 0) >= WEAR_KNOWN_AFTER_MS
+
+    @property
+    def wears_card_fast(self) -> bool:
+        """Whether the edge is known to wear out an SD card early."""
+        return self.is_wear_known and (self.card_life_years or CARD_YEARS_MIN) < CARD_YEARS_MIN
+
     def lacks_accounts(self, *, had_accounts: bool) -> bool:
         """Return whether the edge should have device accounts, and has none."""
         return self.accounts == "damaged" or (had_accounts and self.accounts == "none")
@@ -161,7 +183,7 @@ class StatusReport:
     def encode(self, bytes_max: int = STATUS_REPORT_BYTES_MAX) -> bytes:
         """The JSON payload, of at most `bytes_max`: it names as many devices as fit."""
         fields = asdict(self)
-        for name in ("policy_trouble", "policy_note", "refused_streams"):
+        for name in ("policy_trouble", "policy_note", "refused_streams", "budget_delay_ms", "disk_trouble"):
             if not fields[name]:
                 del fields[name]
         while len(payload := to_json(fields)) > bytes_max and (devices := fields["devices"]):
@@ -215,6 +237,9 @@ class StatusReport:
             link_received_bytes_day=get_optional(fields, "link_received_bytes_day", int),
             disk_written_bytes_day=get_optional(fields, "disk_written_bytes_day", int),
             disk_write_budget_bytes_day=get_optional(fields, "disk_write_budget_bytes_day", int),
+            budget_delay_ms=get(fields, "budget_delay_ms", int, 0),
+            card_bytes=get_optional(fields, "card_bytes", int),
+            disk_trouble=get(fields, "disk_trouble", str, ""),
             certificate_ends_ms=get_optional(fields, "certificate_ends_ms", int),
             clock_offset_ms=get_optional(fields, "clock_offset_ms", int),
             address=get(fields, "address", str, ""),

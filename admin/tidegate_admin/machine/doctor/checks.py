@@ -358,9 +358,12 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
         found = list(judge_running(running, component=plan.component or "", uplink_answers=uplink_answers))
     elif plan.component == "edge":
         found = [skipped("link", "daily traffic is reported only by a running edge that has metrics_listen")]
-    budget = plan.settings.get("disk_write_budget_gb_day")
-    if plan.data_dir is not None and isinstance(budget, int | float):
-        found += judge_card(running, budget_gb_day=budget, card_bytes=measure_data_dir(plan.data_dir).total_bytes)
+    if plan.component == "edge" and plan.data_dir is not None:
+        from tidegate_edge.event_log.settings import LogSettings  # noqa: PLC0415 - a server lacks this package
+
+        with suppress(ValueError):  # another check reports wrong settings
+            log = LogSettings.model_validate({**plan.settings, "data_dir": plan.data_dir})
+            found += judge_card(running, budget_gb_day=log.write_budget_gb_day, card_bytes=log.card_bytes())
     return found
 
 

@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any, Final
 
 from tidegate_admin.machine.doctor.checks import checks, make_plan
-from tidegate_admin.machine.doctor.data_dir import measure_data_dir
 from tidegate_admin.machine.doctor.findings import Finding, ok, skipped, warning
 from tidegate_admin.machine.doctor.running import Running, judge_card, judge_running
 from tidegate_admin.machine.doctor.tls import judge_exposure
@@ -57,5 +56,4 @@ def _running(state: EdgeState) -> Iterator[Finding]:
     else:
         yield ok("backlog", backlog)
     yield ok("devices", f"{running.total('tidegate_edge_connections'):,.0f} connected")
-    card_bytes = measure_data_dir(settings.data_dir).total_bytes
-    yield from judge_card(running, budget_gb_day=settings.disk_write_budget_gb_day, card_bytes=card_bytes)
+    yield from judge_card(running, budget_gb_day=settings.write_budget_gb_day, card_bytes=settings.card_bytes())

@@ -1,6 +1,6 @@
 """Checks a running component through its `metrics_listen` endpoint, and estimates the lifetime of an edge's SD card."""
 
-# ruff: noqa: PLC0415 # a machine has only its own component's packages
+# a machine has only its own component's packages
 from __future__ import annotations
 
 import asyncio
@@ -13,12 +13,13 @@ from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from typing import Any, Final
 
-from tidegate_admin.machine.doctor.findings import EXIT_UNREACHABLE, Finding, failed, ok, warning
+from tidegate_admin.card_wear import describe_life, wear_remedy
+from tidegate_admin.machine.doctor.findings import EXIT_UNREACHABLE, Finding, failed, ok, skipped, warning
 from tidegate_admin.machine.doctor.mqtt import TIMEOUT_S, MqttAnswer, measure_mqtt
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_wire.errors import UnreachableError
+from tidegate_wire.uplink.card_life import CARD_YEARS_MIN, card_life_years
 
-CARD_YEARS_MIN: Final = 3
 CLOCK_OFFSET_S_MAX: Final = 60
 FIRST_EVENT_TOPIC: Final = "edge/joined"
 _FIRST_EVENT_S: Final = 90
@@ -86,15 +87,17 @@ def judge_running(running: Running, *, component: str, uplink_answers: bool, log
 
 def judge_card(running: Running | None, *, budget_gb_day: float, card_bytes: int) -> Iterator[Finding]:
     """Estimate the lifetime of an SD card of this size at the measured write rate, or else at the write budget."""
-    from tidegate_edge.event_log.wear import card_life_years
-
     measured = running.total("tidegate_edge_disk_write_bytes_per_day") if running else 0
-    if rate := measured or budget_gb_day * 1e9:
-        years = card_life_years(rate, card_bytes)
-        life = "more than 100" if years > 100 else f"about {years:.1f}"
+    rate = measured or budget_gb_day * 1e9
+    if not card_bytes:
+        yield ok("card", "no SD card or eMMC is detected under the event log")
+    elif (years := card_life_years(rate, card_bytes)) is None:
+        yield skipped("card", "its wear is reported only by a running edge that has metrics_listen")
+    else:
+        life = describe_life(years)
         source = "written" if measured else "at most, by its budget"
-        found = f"{rate / 1e9:.2f} GB a day {source}: a new SD card of {card_bytes / 1e9:.0f} GB lasts {life} years"
-        remedy = "lower disk_write_budget_gb_day, raise commit_interval_ms_max, or use a larger SD card"
+        found = f"{rate / 1e9:.2f} GB a day {source}: a new SD card of {card_bytes / 1e9:.0f} GB lasts {life}"
+        remedy = wear_remedy(card_bytes, has_budget=bool(budget_gb_day))
         yield ok("card", found) if years >= CARD_YEARS_MIN else warning("card", found, remedy)
 
 

@@ -1,0 +1,27 @@
+"""Describes an SD card's expected life, and how to extend it."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate_wire.uplink.card_life import card_life_years
+
+_YEARS_WANTED: Final = 5
+
+
+def describe_life(years: float) -> str:
+    """Return a life such as `about 4 months`."""
+    if years > 100:
+        return "more than 100 years"
+    if years >= 1:
+        return f"about {years:.1f} years"
+    return f"about {12 * years:.0f} months" if 12 * years >= 2 else f"about {max(2, 365 * years):.0f} days"
+
+
+def wear_remedy(card_bytes: int, *, has_budget: bool) -> str:
+    """Return what an operator can do about a card that wears too fast."""
+    budget_gb_day = (card_life_years(1e9, card_bytes) or 0) / _YEARS_WANTED
+    limit = f"set disk_write_budget_gb_day = {budget_gb_day:.2g}"
+    if has_budget:
+        limit += " or less, and raise commit_interval_ms_max"
+    return f"use an SSD or a larger card, publish fast readings at QoS 0, or {limit}, which delays PUBACKs"

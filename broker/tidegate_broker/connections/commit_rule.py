@@ -1,0 +1,127 @@
+"""Decides when the next commit starts, from who is waiting for it. No I/O.
+
+A commit costs nearly the same CPU time and disk wear whatever it holds. So it starts when the first waiting client
+would fall behind (see `pace`), and what nobody waits for goes along, or gets a commit within a second.
+
+On a slow disk, the clients of the last commit count as waiting if they are about to publish again. Otherwise busy
+clients would form two groups, and each would wait for the other's sync as well as its own (ADR 0051).
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
+
+from tidegate_broker.connections.pace import Machine, Pace
+
+UNAWAITED_S: Final = 0.9
+"""The longest that a message or a change waits for a commit if no client waits for it. A sync fits into the second."""
+
+RETURN_SHARE: Final = 0.5
+RETURN_S_MIN: Final = 0.001
+RETURN_S_MAX: Final = 0.05
+"""A commit waits this part of a commit's duration for busy clients to return, within these limits or not at all."""
+
+
+class CommitTiming(NamedTuple):
+    """The operator's limits for the rule. With the defaults, every message is committed at once."""
+
+    interval_s: float = 0.0
+    """Messages are collected at least this long, whoever waits."""
+    patience_s_max: float = 0.0
+    """A client that has time waits at most until this long after the last commit. With 0, nothing waits."""
+
+
+class Pending(NamedTuple):
+    """What the next commit would store."""
+
+    has_messages: bool = False
+    has_changes: bool = False
+    """Whether the journal has changes of sessions or retained messages."""
+    is_urgent: bool = False
+    """Whether one of these changes has no time, such as the session of a client that waits for CONNACK."""
+
+
+@dataclass(slots=True)
+class _NextCommit:
+    awaited_s: float = math.inf
+    """When the first waiting client would fall behind."""
+    are_changes_awaited: bool = False
+    messages_since_s: float = math.inf
+    changes_since_s: float = math.inf
+
+
+class CommitRule:
+    """The rule for one broker, which runs one commit at a time. Times are monotonic seconds."""
+
+    def __init__(self, timing: CommitTiming) -> None:
+        self.waiting: set[Pace] = set()
+        """The clients that wait for the next commit."""
+        self._timing = timing
+        self._machines: WeakValueDictionary[str, Machine] = WeakValueDictionary()
+        self._storing: list[Pace] = []
+        self._served: list[Pace] = []
+        """The clients of the last commit that had any."""
+        self._returning: set[Pace] = set()
+        self._return_by_s = self._started_s = -math.inf
+        self._took_s = 0.0
+        self._next = _NextCommit()
+
+    def pace(self, address: str, now_s: float) -> Pace:
+        """Return the state for a new connection from this IP address."""
+        return Pace(self._machines.setdefault(address, Machine(now_s)), now_s)
+
+    def client_waits(self, pace: Pace, now_s: float, *, for_changes: bool = False) -> None:
+        """Note that a client's acknowledgement depends on the next commit's messages, or on its changes."""
+        self._next.are_changes_awaited |= for_changes
+        if pace in self.waiting:
+            return
+        self.waiting.add(pace)
+        self._returning.discard(pace)
+        patience_s = pace.begin_wait(now_s)
+        if now_s < self._next.awaited_s:
+            is_alone = self._served == [pace]  # nobody is likely to share the commit
+            latest_s = now_s if is_alone else self._started_s + self._timing.patience_s_max
+            self._next.awaited_s = min(self._next.awaited_s, now_s + patience_s, latest_s)
+
+    def hurry(self) -> None:
+        """Note that more messages are held up until those that wait are stored."""
+        self._next.awaited_s = -math.inf
+
+    def due_s(self, now_s: float, pending: Pending, host_delay_s: float) -> float:
+        """Return when the next commit should start. The host asks for `host_delay_s`, such as for a write budget."""
+        timing, commit, due_s = self._timing, self._next, math.inf
+        if pending.has_messages:
+            commit.messages_since_s = since_s = min(commit.messages_since_s, now_s)
+            unawaited_s = self._started_s + (UNAWAITED_S if timing.patience_s_max else 0.0)
+            due_s = max(min(commit.awaited_s, unawaited_s), since_s + max(timing.interval_s, host_delay_s))
+        if pending.has_changes:
+            commit.changes_since_s = since_s = min(commit.changes_since_s, now_s)
+            wanted_s = commit.awaited_s if commit.are_changes_awaited else since_s + max(UNAWAITED_S, timing.interval_s)
+            due_s = min(due_s, max(since_s if pending.is_urgent else wanted_s, since_s + host_delay_s))
+        return max(due_s, self._return_by_s) if self._returning else due_s
+
+    def started(self, now_s: float) -> None:
+        """Note that a commit has taken what was pending."""
+        self._storing += self.waiting
+        self.waiting.clear()
+        self._started_s = now_s
+        self._next = _NextCommit()
+
+    def finished(self, now_s: float) -> None:
+        """Note that no commit is running any more."""
+        stored, self._storing = self._storing, []
+        for pace in stored:
+            pace.end_wait(now_s)
+        self._served = stored or self._served
+        took_s = now_s - self._started_s
+        return_s = min(RETURN_SHARE * min(took_s, self._took_s), RETURN_S_MAX)  # one slow commit is no slow disk
+        self._took_s, self._return_by_s = took_s, now_s + return_s
+        self._returning = {pace for pace in stored if pace.idle_s < return_s} if return_s >= RETURN_S_MIN else set()
+        self._returning -= self.waiting
+
+    def client_left(self, pace: Pace) -> None:
+        """Note that a connection has closed, so that no commit waits for its next message."""
+        self._returning.discard(pace)
