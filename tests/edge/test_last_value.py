@@ -18,7 +18,6 @@ from tidegate_edge.devices.screening import Screening
 from tidegate_edge.event_log.batches import Refusal
 from tidegate_edge.event_log.changes import RefuseEvent
 from tidegate_edge.stream_settings import StreamSettings
-from tidegate_wire.uplink.event import LOSS_STREAM
 
 
 def values(screened):
@@ -77,6 +76,33 @@ def test_the_rate_limit_delays_a_held_event_and_does_not_drop_it():
     rig = Rig(interval_s_min=1, device_events_per_s_max=0.01, device_burst_s=1)
     rig.screen(message(1), message(2))
     assert [values(rig.screen(at_s=at_s)) for at_s in (2, 50, 101)] == [[], [], [2]]
+
+
+OTHER_TOPICS = {
+    "text": lambda _: message(b"RUN", "other"),
+    "always_pass": lambda _: message({"v": 0, "action": "press"}, "other"),
+    "will": lambda _: message({"v": 0}, "other", is_will=True),
+    "cleared": lambda _: message(b"", "other"),
+    "no deadband field": lambda at_s: message({"uptime": at_s}, "other"),
+    "new topic": lambda at_s: message({"v": 0}, f"other/{at_s}"),
+    "out of phase": lambda at_s: message({"v": at_s}, f"other/{at_s % 7}"),
+}
+
+
+@pytest.mark.parametrize("kind", OTHER_TOPICS)
+def test_what_a_topic_stores_does_not_depend_on_the_other_topics_of_its_device(kind):
+    chance = seeded()
+    alone, beside = (Rig(deadband={"v": 1}, always_pass=["action"], interval_s_min=20) for _ in range(2))
+    for at_s in range(300):
+        own = [message({"v": chance.randrange(99)})] * (chance.random() < 0.3)
+        passed = beside.screen(*own, OTHER_TOPICS[kind](at_s), at_s=at_s).passed
+        assert [event for event in passed if event.topic == "t"] == alone.screen(*own, at_s=at_s).passed
+
+
+@pytest.mark.parametrize("payload", [b"unavailable", b""])
+def test_a_held_event_is_stored_before_an_event_that_passes_on_its_own_topic(payload):
+    passed = Rig(deadband={".": 1}, interval_s_min=20).screen(message(1), message(5), message(payload)).passed
+    assert [event.payload for event in passed] == [b"1", b"5", payload]
 
 
 def test_the_example_in_the_manual_filters_noise_but_no_leak_button_or_door():
@@ -168,7 +194,6 @@ def check_last_values(chance):
             site.screening.prepare_stop(lambda _: True)
             site.store([], now_s, is_last=True)
             site.start()
-            unwatched |= {min(last.get((device, topic), {"n": 0})["n"] for topic in "xy") for device in "ab"}
         oldest_ms = site.log[0].receive_time_ms if site.log else NOW_MS + round(1000 * now_s)
         complete_ms = max(complete_ms, min(oldest_ms, site.screening.oldest_late_ms("events") or oldest_ms))
     for _ in range(9):
@@ -176,7 +201,7 @@ def check_last_values(chance):
     core = [(event.device, event.topic, json.loads(event.payload)) for event in site.core + site.log]
     assert len(core) + len(dropped) + sum(n for _, n in site.lost) + site.screening.withheld.filtered("events") == sent
     for (device, topic), published in last.items():
-        numbers = [one["n"] for name, _, one in core if name == device]
+        numbers = [one["n"] for *key, one in core if key == [device, topic]]
         assert numbers == sorted(set(numbers))
         if published["n"] not in dropped and device not in dict(site.lost):
             own = [one for *key, one in core if key == [device, topic]]
@@ -245,7 +270,7 @@ async def refuse_oldest(log):
     await log.change(RefuseEvent(stream="events", read_from=first, sequence=first, partition=0, refusal=refusal))
 
 
-async def test_when_a_stored_event_is_dropped_the_last_one_that_it_stood_for_is_stored_or_recorded(tmp_path):
+async def test_when_a_stored_event_is_dropped_the_last_one_that_it_stood_for_is_stored(tmp_path):
     async with opened(tmp_path, deadband={".": 1}) as (store, log):
         await store.append([message(4.0), message(4.1), message(4.2)], [])
         await refuse_oldest(log)
@@ -255,8 +280,7 @@ async def test_when_a_stored_event_is_dropped_the_last_one_that_it_stood_for_is_
         await refuse_oldest(log)
         await store.append([message(4.2)], [])
         await store.close()
-        assert (await stored(log), store.screening.withheld.filtered("events")) == ([7, 4.2], 1)
-        assert (await stored(log, LOSS_STREAM))[-1]["reason"] == withheld.OVERTAKEN
+        assert (await stored(log), store.screening.withheld.filtered("events")) == ([7, 4.3], 2)
 
 
 async def test_a_value_passes_again_after_drop_oldest_took_it(tmp_path):

@@ -5,6 +5,8 @@ counts as filtered at once. The last one is still kept in two cases, and leaves 
 
 - It differs from the baseline, but came within `interval_s_min`. It is *held*, and is stored when the interval ends.
 - The core does not have the baseline yet. It is a *spare*, and is stored if the event log drops the baseline.
+
+Events keep their order within a device and topic. Those of other topics may overtake a held event or a spare.
 """
 
 from __future__ import annotations
@@ -81,8 +83,6 @@ class ExceptionFilter:
         self._pair_bytes = _PAIR_BYTES + _FIELD_BYTES * len(rule.deadband)
         self._pairs: OrderedDict[bytes, _Pair] = OrderedDict()
         """Ordered by sequence."""
-        self._in_line: dict[str, dict[bytes, _Pair]] = {}
-        """For each device, the pairs whose kept events can still be stored in order, the oldest first."""
         self._due: list[tuple[float, bytes]] = []
         """A heap that also has outdated entries."""
         self._number = 0
@@ -118,9 +118,8 @@ class ExceptionFilter:
             if pair:
                 pair.baseline = None
             return
-        if pair and replaces_kept:
-            self._discard_kept(pair)
-        self._make_way(event.device, outlet)
+        if pair and not replaces_kept:
+            self._release_early(pair, outlet)
         sequence = outlet.store(event)
         if pair:
             self._remove(pair)
@@ -141,18 +140,13 @@ class ExceptionFilter:
     def release_all(self, outlet: Outlet) -> None:
         """Store all held events now, even beyond their devices' rate limits."""
         for pair in list(self.held.values()):
-            if pair.kept:
-                outlet.admits(pair.kept.event, must=True)
-                self._release(pair, outlet)
+            self._release_early(pair, outlet)
 
     def note_loss(self, lost: range) -> None:
         """The event log has dropped some of these sequences. All earlier ones have reached the core, or were lost."""
         while self._pairs and (pair := next(iter(self._pairs.values()))).sequence < lost.stop:
             if pair.kept and pair.due_s is None and pair.sequence in lost:
-                if pair.key in self._in_line.get(pair.kept.event.device, ()):
-                    self._hold(pair, -math.inf)
-                else:
-                    self._withheld.count_overtaken(pair.kept.event)
+                self._hold(pair, -math.inf)
             if pair.due_s is None:
                 self._remove(pair)
             else:
@@ -161,25 +155,21 @@ class ExceptionFilter:
 
     def hold_all(self, at_risk: range) -> None:
         """Make the held events due at once, and the spares whose baseline's sequence is at risk."""
-        for line in self._in_line.values():
-            for pair in line.values():
-                if pair.due_s is not None or pair.sequence in at_risk:
-                    self._hold(pair, -math.inf)
+        for pair in self._pairs.values():
+            if pair.kept and (pair.due_s is not None or pair.sequence in at_risk):
+                self._hold(pair, -math.inf)
 
     def forget_oldest(self, outlet: Outlet) -> None:
         """Free the memory of the pair that was stored longest ago. Its held event is stored now."""
         pair = next(iter(self._pairs.values()))
-        if pair.kept and pair.due_s is not None:
-            outlet.admits(pair.kept.event, must=True)
-            self._release(pair, outlet)
+        self._release_early(pair, outlet)
         self._remove(pair)
 
     def receive_times_ms(self, first_waiting: int) -> Iterator[int]:
         """When the events that may still be stored were received. `first_waiting` is the oldest undelivered one."""
-        for line in self._in_line.values():
-            for pair in line.values():
-                if pair.kept and (pair.due_s is not None or pair.sequence >= first_waiting):
-                    yield pair.kept.event.receive_time_ms
+        for pair in self._pairs.values():
+            if pair.kept and (pair.due_s is not None or pair.sequence >= first_waiting):
+                yield pair.kept.event.receive_time_ms
 
     def _leave_out(self, pair: _Pair, event: Event, sample: Sample, outlet: Outlet, *, differs: bool) -> None:
         self._withheld.count_filtered(event)
@@ -188,7 +178,6 @@ class ExceptionFilter:
         if differs or outlet.is_waiting(event.stream, pair.sequence):
             self._number += 1
             pair.kept = _Kept(event.with_clock(outlet.clock), sample, outlet.now_s, self._number)
-            self._in_line.setdefault(event.device, {})[pair.key] = pair
             self.size_bytes += self._kept_bytes(pair.kept)
         if differs:
             pair.due_s = due_s
@@ -203,21 +192,13 @@ class ExceptionFilter:
         if len(self._due) > 2 * len(self.held) + 64:
             self._due = sorted((one.due_s, key) for key, one in self.held.items() if one.due_s is not None)
 
+    def _release_early(self, pair: _Pair, outlet: Outlet) -> None:
+        """If the pair has a held event, store it now, even beyond its device's rate limit."""
+        if pair.kept and pair.due_s is not None:
+            outlet.admits(pair.kept.event, must=True)
+            self._release(pair, outlet)
+
     def _release(self, pair: _Pair, outlet: Outlet) -> None:
-        assert pair.kept is not None
-        self._make_way(pair.kept.event.device, outlet, before=pair)
-        self._store_kept(pair, outlet)
-
-    def _make_way(self, device: str, outlet: Outlet, before: _Pair | None = None) -> None:
-        """Store the device's held events early, so that a later event does not overtake them."""
-        while (line := self._in_line.get(device)) and (pair := next(iter(line.values()))) is not before:
-            if pair.kept and pair.due_s is not None:
-                outlet.admits(pair.kept.event, must=True)
-                self._store_kept(pair, outlet)
-            else:
-                self._leave_line(device, pair)
-
-    def _store_kept(self, pair: _Pair, outlet: Outlet) -> None:
         kept, due_s = pair.kept, pair.due_s
         assert kept is not None
         assert due_s is not None
@@ -230,16 +211,10 @@ class ExceptionFilter:
 
     def _discard_kept(self, pair: _Pair) -> None:
         if kept := pair.kept:
-            self._leave_line(kept.event.device, pair)
             self.size_bytes -= self._kept_bytes(kept)
             if self.held.pop(pair.key, None):
                 self._withheld.end_hold(kept.event.stream, pair.key)
             pair.kept = pair.due_s = None
-
-    def _leave_line(self, device: str, pair: _Pair) -> None:
-        line = self._in_line.get(device, {})
-        if line.pop(pair.key, None) and not line:
-            del self._in_line[device]
 
     def _remove(self, pair: _Pair) -> None:
         self._discard_kept(pair)

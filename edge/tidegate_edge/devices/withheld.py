@@ -19,7 +19,7 @@ COLUMNS: Final = ("stream, cause, device", "events, size_bytes, topic")
 
 OVER_RATE: Final = "rate limit: the device sent more than device_events_per_s_max or device_bytes_per_s_max allows"
 OVERTAKEN: Final = "filtered: the stored event that had the same value was dropped"
-"""The reasons in loss records."""
+"""The reasons in loss records. Only version 0.3 counts events as `OVERTAKEN`, and it may have left such a count."""
 
 DEVICES_MAX: Final = 100
 """Devices whose dropped events are counted by name. Further ones share one count for each stream."""
@@ -85,11 +85,6 @@ class Withheld:
         """Count an event that its device's rate limit dropped."""
         self.over_rate[event.stream] += 1
         self._count_loss("rate", event)
-
-    def count_overtaken(self, event: Event) -> None:
-        """Count a filtered event as lost. Its baseline was dropped, and a later event of its device is stored."""
-        self._count((event.stream, _FILTERED, ""), event, "", -1)
-        self._count_loss("overtaken", event)
 
     def take_losses(self) -> list[tuple[str, Loss]]:
         """Remove the counts of dropped events, and return each with its stream."""
