@@ -18,6 +18,7 @@ from tidegate_edge.devices.screening import Screening
 from tidegate_edge.event_log.batches import Refusal
 from tidegate_edge.event_log.changes import RefuseEvent
 from tidegate_edge.stream_settings import StreamSettings
+from tidegate_wire.uplink.event import LOSS_STREAM
 
 
 def values(screened):
@@ -129,14 +130,17 @@ def test_the_example_in_the_manual_filters_noise_but_no_leak_button_or_door():
     assert not rig.screening.check.report(now_s=9_999).troubles  # although no sensor has a humidity
 
 
-def test_writing_held_events_stays_within_its_budget_and_prefers_quiet_devices():
-    rig, written = Rig(interval_s_min=9_999), []
-    for at_s in range(300):
+def test_writing_held_qos_0_events_stays_within_its_budget_and_prefers_quiet_devices():
+    rig, written, commits = Rig(interval_s_min=9_999), [], 0
+    for at_s in range(600):
         door = [message(at_s, client="door")] if at_s in (0, 200) else []
-        rig.screen(*[message([at_s] * 50, client=f"fast-{n}") for n in range(10)], *door, at_s=at_s)
-        written += [row[2] for key, row in rig.screening.changes() if key[2] == "held" and row]
-        rig.screening.commit()
-    assert sum(map(len, written)) < withheld.HELD_BURST_BYTES + 310 * withheld.HELD_BYTES_PER_S
+        rig.screen(*[message([at_s] * 200, client=f"fast-{n}") for n in range(10)], *door, at_s=at_s)
+        if rig.screening.needs_commit:
+            written += [row[2] for key, row in rig.screening.changes() if key[2] == "held" and row]
+            rig.screening.commit()
+            commits += 1
+    budget_bytes = withheld.HELD_BURST_BYTES + 600 * withheld.HELD_BYTES_PER_S
+    assert sum(map(len, written)) + commits * withheld.COMMIT_BYTES < 1.15 * budget_bytes
     assert sum(b"door" in data for data in written) == 1
 
 
@@ -155,6 +159,8 @@ class Site:
 
     def store(self, events, now_s, *, is_last=False):
         passed = self.screening.apply(events, now_s).passed
+        if not (is_last or self.screening.needs_commit or self.screening.withheld.has_losses):
+            return
         self.lost += [(loss.client_id, loss.messages) for _, loss in self.screening.withheld.take_losses()]
         self.rows.update(self.screening.changes(is_last=is_last))
         self.log += passed
@@ -177,7 +183,8 @@ def check_last_values(chance):
         if step < 0.7:
             key, sent = (chance.choice("ab"), chance.choice("xy")), sent + 1
             last[key] = {"v": chance.choice([0, 0.4, 0.8, 1.2, 5, "nan"]), "n": sent}
-            events = Router([], "events").events([message(last[key], key[1], key[0])], NOW_MS + round(1000 * now_s))
+            arrival = message(last[key], key[1], key[0], qos=1, packet_id=1)
+            events = Router([], "events").events([arrival], NOW_MS + round(1000 * now_s))
             if step < 0.02:  # the commit fails, and the device sends the message again
                 site.screening.apply(events, now_s)
                 site.screening.roll_back()
@@ -219,6 +226,50 @@ def test_last_values_order_counts_and_complete_times_hold_through_drops_and_stop
         check_last_values(chance)
 
 
+@pytest.mark.parametrize("levels", [[1], [0], [0, 1]], ids=["QoS 1", "QoS 0", "mixed"])
+def test_after_a_crash_at_any_time_each_last_value_is_stored_or_had_qos_0_and_is_in_a_loss_record(levels):
+    chance, policy = seeded(), stream(deadband={"v": 1}, interval_s_min=20).intake_policy
+    site, last, now_s = Site(policy), {}, 0
+    for number in range(400):
+        now_s += chance.choice([0.001, 0.1, 3])
+        device, topic, qos = chance.choice("abc"), chance.choice("xy"), chance.choice(levels)
+        payload = {"v": chance.randrange(3), "pad": "x" * chance.choice([0, 0, 5_000])}
+        last[device, topic] = (payload["v"], qos)
+        arrival = message(payload, topic, device, qos=qos, packet_id=qos)
+        site.store(Router([], "events").events([arrival], NOW_MS + round(1000 * now_s)), now_s)
+
+        after = Site(policy)
+        after.rows, after.log = dict(site.rows), list(site.log)
+        for _ in range(2):  # a second crash repeats neither an event nor a loss record
+            after.start()
+            after.store([], 0)
+        newest = {(event.device, event.topic): event.payload for event in after.log}
+        for key, (value, own_qos) in last.items():
+            assert json.loads(newest[key])["v"] == value or (own_qos == 0 and key[0] in dict(after.lost))
+        assert len(after.lost) == len(dict(after.lost)) * (0 in levels)
+        held_ms = site.screening.oldest_late_ms("events")
+        assert all(event.receive_time_ms >= held_ms for event in after.log[len(site.log) :])
+        counted = len(after.log) + sum(n for _, n in after.lost) + after.screening.withheld.filtered("events")
+        assert counted == number + 1 if qos else counted <= number + 1
+
+
+@pytest.mark.parametrize("then", ["crash", "stop", "budget"])
+async def test_a_qos_0_event_beyond_the_budget_is_lost_only_if_the_edge_crashes_first(tmp_path, monkeypatch, then):
+    monkeypatch.setattr(withheld, "HELD_BURST_BYTES", 0)
+    async with opened(tmp_path, interval_s_min=999) as (store, log):
+        for value in (1, 2, 3, 4):
+            await store.append([message(value)], [])
+        if then == "stop":
+            await store.close()
+        elif then == "budget":
+            monkeypatch.undo()
+            await store.release_held()
+    async with opened(tmp_path) as (store, log):
+        await store.close()
+        losses = [(one["device"], one["count"], one["reason"]) for one in await stored(log, LOSS_STREAM)]
+        assert (await stored(log), losses) == (([1], [("c", 1, withheld.CRASH)]) if then == "crash" else ([1, 4], []))
+
+
 async def test_a_held_event_is_stored_without_further_messages(tmp_path, monkeypatch):
     monkeypatch.setattr(broker_store, "RELEASE_INTERVAL_S", 0.01)
     async with opened(tmp_path, interval_s_min=0.05) as (store, log):
@@ -248,7 +299,8 @@ async def test_a_held_event_does_not_follow_events_that_an_older_version_has_sto
         await log.append(Router([], "events").events([message("open again")], NOW_MS))
     async with opened(tmp_path) as (store, log):
         await store.close()
-        assert (await stored(log), store.screening.withheld.filtered("events")) == (["open", "open again"], 1)
+        assert (await stored(log), store.screening.withheld.filtered("events")) == (["open", "open again"], 0)
+        assert [(one["reason"], one["topic"]) for one in await stored(log, LOSS_STREAM)] == [(withheld.CRASH, "t")]
 
 
 async def test_the_complete_time_waits_for_a_held_event_also_after_a_restart(tmp_path):

@@ -164,14 +164,15 @@ def test_a_reader_who_holds_the_last_value_is_never_off_by_the_deadband():
     assert stored + rig.screening.withheld.filtered("events") == sent > 2 * stored
 
 
-@pytest.mark.parametrize("values", [[1], [1, 5]], ids=["baselines", "held"])
-def test_endless_device_names_stay_within_the_memory_and_lose_no_held_event(monkeypatch, values):
+@pytest.mark.parametrize(("values", "qos"), [([1], 0), ([1, 5], 0), ([1, 5], 1)], ids=["baselines", "held", "saved"])
+def test_endless_device_names_stay_within_the_memory_and_lose_no_held_event(monkeypatch, values, qos):
     monkeypatch.setattr(screening, "MEMORY_BYTES_MAX", 300_000)
     rig, stored = Rig(deadband={"t": 1}, interval_s_min=1e6, device_field="id"), 0
     tracemalloc.start()
     try:
         for number in range(1_200):
-            stored += len(rig.screen(*[message({"id": f"{number:100}", "t": t}) for t in values]).passed)
+            sent = [message({"id": f"{number:100}", "t": t}, qos=qos, packet_id=qos) for t in values]
+            stored += len(rig.screen(*sent).passed)
             rig.screening.changes()
             rig.screening.commit()
         assert tracemalloc.get_traced_memory()[0] < 400_000

@@ -311,8 +311,6 @@ def run_edge_seed(seed, show=None):
             run.site.installed(),
             patch.object(Transaction, "append", noting_append),
             patch.object(structlog.BoundLoggerBase, "_proxy_to_logger", noting_log),
-            # Within this budget, held events survive a crash.
-            patch("tidegate_edge.devices.withheld.HELD_BURST_BYTES", 2**30),
         ):
             try:
                 loop.run(run.play())

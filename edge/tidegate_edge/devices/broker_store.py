@@ -67,6 +67,7 @@ _LOSS_KINDS: Final[dict[str, LossReason]] = {
     journal.NO_ROOM: "backlog_full",
     journal.FORBIDDEN: "refused",
     withheld.OVER_RATE: "rate_limit",
+    withheld.CRASH: "crash",
     withheld.OVERTAKEN: "backlog_full",
 }
 _SELECT_WINDOW: Final = "SELECT * FROM repeats WHERE device = ?"
@@ -250,7 +251,8 @@ class BrokerStore:
         Raises:
             EventLogFailed: the log can't be written.
         """
-        is_due = self.screening.next_due_s(self._log.refusing) < self._now_s()
+        now_s = self._now_s()
+        is_due = self.screening.next_due_s(self._log.refusing) < now_s or self.screening.withheld.needs_commit(now_s)
         if self.has_room and (is_due or self._log.has_clock_changed):
             await self._append_screened([], [], 0)
 
@@ -341,8 +343,7 @@ class BrokerStore:
                 screened = screening.apply(events, self._now_s(), clock=self._log.clock(), refusing=self._log.refusing)
                 heard = self._devices.heard_in(screened.heard)
                 changes = [*receipts, *self._devices.changes(heard, now_ms)]
-                # Withheld QoS 0 messages cause no write of their own. Their counts go with the next commit.
-                if screened.passed or changes or any(any(one.packet_ids) for one in events):
+                if changes or screening.needs_commit:
                     await self._log.append(screened.passed, self._note([*changes, *screening.changes()]))
                     screening.commit()
             except BaseException:

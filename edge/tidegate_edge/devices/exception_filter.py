@@ -224,4 +224,5 @@ class ExceptionFilter:
     def _kept_bytes(self, kept: _Kept) -> int:
         headers_bytes = sum(200 + len(name) + len(text) for name, text in kept.event.headers or ())
         contents_bytes = len(kept.event.payload) + len(kept.event.topic) + len(kept.event.device) + headers_bytes
-        return _KEPT_BYTES + contents_bytes + _FIELD_BYTES * len(kept.sample.values)
+        # `Withheld` has an encoded copy of a saved event.
+        return _KEPT_BYTES + 2 * contents_bytes + _FIELD_BYTES * len(kept.sample.values)

@@ -74,6 +74,7 @@ class _Group:
         self.now_s = now_s
         self.clock = clock
         self.events: list[Incoming] = []
+        self.is_acknowledged = False
         self._counts: Counter[str] = Counter()
         self._screening = screening
         self._limiter = limiter
@@ -146,6 +147,7 @@ class Screening:
     ) -> Screened:
         """Screen a group. `clock` is the header `edge-clock`. Held events wait while their stream is `refusing`."""
         group = self._group = _Group(self, self._limiter, now_s, clock)
+        group.is_acknowledged = any(any(one.packet_ids) for one in events)
         self._apply_losses()
         for stream in (*self._overdue, *self._filters):
             if stream not in refusing or any(one.stream == stream for one in events):
@@ -165,9 +167,17 @@ class Screening:
                     clients[event.device] = received.device
         return Screened(heard, group.events, clients)
 
+    @property
+    def needs_commit(self) -> bool:
+        """Whether the group has to be written. If not, its changes go with a later one."""
+        group = self._group
+        return bool(group.events) or group.is_acknowledged or self.withheld.needs_commit(group.now_s)
+
     def changes(self, *, is_last: bool = False) -> list[tuple[Row, Row | None]]:
         """The changes to store with the group. Before a stop, they contain all held events."""
-        self.withheld.save_held(None if is_last else self._group.now_s, self._group.next_sequence)
+        group = self._group
+        is_shared = bool(group.events) or group.is_acknowledged
+        self.withheld.save_held(None if is_last else group.now_s, group.next_sequence, is_shared=is_shared)
         return self.withheld.changes()
 
     def commit(self) -> None:

@@ -27,7 +27,8 @@ FREED: Final = counter(
 )
 LOST: Final = counter(
     "tidegate_edge_lost_events_total",
-    "Events in loss records: backlog_full, expired, rate_limit, refused (by the core or acl_file), too_large, damaged.",
+    "Events in loss records: backlog_full, expired, rate_limit, refused (by the core or acl_file), too_large, "
+    "damaged, crash.",
     "reason",
 )
 COMMIT_SECONDS: Final = histogram(

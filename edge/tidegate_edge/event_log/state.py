@@ -18,7 +18,7 @@ from tidegate_runtime.observability.metric import COUNT_BOUNDS, Histogram
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.uplink.resumption import Epoch
 
-LossReason = Literal["backlog_full", "refused", "too_large", "damaged", "expired", "rate_limit"]
+LossReason = Literal["backlog_full", "refused", "too_large", "damaged", "expired", "rate_limit", "crash"]
 
 _MIB = 1024 * 1024
 _FIRST: Final = EventSequence(1)
