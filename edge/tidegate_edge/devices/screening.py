@@ -145,8 +145,13 @@ class Screening:
     def apply(
         self, events: Sequence[Incoming], now_s: float, *, clock: str = "", refusing: Container[str] = ()
     ) -> Screened:
-        """Screen a group. `clock` is the header `edge-clock`. Held events wait while their stream is `refusing`."""
-        group = self._group = _Group(self, self._limiter, now_s, clock)
+        """Screen a group. `clock` is the header `edge-clock`. Held events wait while their stream is `refusing`.
+
+        `now_s` stands for the last event's arrival. Intervals and rate limits see the others as they arrived before it.
+        """
+        last_ms = events[-1].receive_time_ms if events else 0
+        first_s = now_s - (last_ms - events[0].receive_time_ms) / 1000 if events else now_s
+        group = self._group = _Group(self, self._limiter, first_s, clock)
         group.is_acknowledged = any(any(one.packet_ids) for one in events)
         self._apply_losses()
         for stream in (*self._overdue, *self._filters):
@@ -155,6 +160,7 @@ class Screening:
         heard: list[Incoming] = []
         clients: dict[str, str] = {}
         for incoming in events:
+            group.now_s = now_s - (last_ms - incoming.receive_time_ms) / 1000
             policy = self.policies.get(incoming.stream)
             if policy is None:
                 heard.append(incoming)

@@ -92,6 +92,11 @@ class EventBurst(NamedTuple):
         stream, device, topics, time_ms, payloads, packet_ids = self
         return EventBurst(stream, device, topics[start:end], time_ms, payloads[start:end], packet_ids[start:end])
 
+    @property
+    def receive_time_ms(self) -> int:
+        """The events have no time of their own."""
+        return self.event_time_ms
+
     def one_by_one(self) -> list[Event]:
         """Return the same events as single `Event` objects."""
         stream, device, topics, time_ms, payloads, packet_ids = self

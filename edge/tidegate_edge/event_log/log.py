@@ -155,7 +155,7 @@ class EventLog:
         """
         if clock := self.clock():
             events = list(self._marked(events, clock))
-        received_ms = [one.event_time_ms if isinstance(one, EventBurst) else one.receive_time_ms for one in events[:1]]
+        received_ms = [one.receive_time_ms for one in events[:1]]
         self._appending_ms += received_ms
         try:
             await self._writer.append(Group(events, note, count_events(events)))
