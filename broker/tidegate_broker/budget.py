@@ -56,7 +56,7 @@ def with_reserve(capacity: int) -> int:
 
 
 def connected_queue_bytes_max(limits: EndpointLimits) -> int:
-    """How far connected sessions with short queues may fill all queues, so that offline ones can't starve them."""
+    """How far connected sessions with short queues may fill all queues, so that stalled ones can't starve them."""
     total_max = limits.queued_bytes_total_max
     return max(with_reserve(total_max), total_max + 8 * limits.outbound_bytes_max)
 
@@ -118,6 +118,7 @@ class Pool:
         self.name = name
         self.capacity = capacity
         self.used = 0
+        self.share_capacity = int(capacity * share)
         self._share = share
         self._held: dict[str, int] = {}
 
@@ -126,9 +127,13 @@ class Pool:
         held, capacity = self._held.get(identity, 0) + amount, self.capacity
         if self.used + amount > (with_reserve(capacity) if held <= capacity // _SMALL_DIVISOR else capacity):
             return f"{self.name} is {capacity}"
-        if self._share < 1 and held > capacity * self._share:
+        if self.exceeds_share(identity, amount):
             return f"{self.name} is {capacity}, and one user may hold {self._share:.0%} of that"
         return None
+
+    def exceeds_share(self, identity: str, amount: int) -> bool:
+        """Whether `amount` more would take an identity beyond its share."""
+        return self._share < 1 and self._held.get(identity, 0) + amount > self.share_capacity
 
     def charge(self, identity: str, amount: int) -> None:
         """Add to what an identity holds. A negative amount gives it back."""

@@ -79,7 +79,7 @@ class EndpointLimits:
     queued_bytes_max: int = 4_194_304
     """Topic and payload bytes that wait for one session."""
     queued_bytes_total_max: int = 67_108_864
-    """The topic and payload bytes that wait for all sessions together."""
+    """The topic and payload bytes that wait for all sessions together. Beyond it, large offline queues make room."""
     queue_qos0_messages: bool = False
     """Whether QoS 0 messages are queued for a session whose client is offline. They count against the queue limits."""
     outbound_bytes_max: int = 1_048_576

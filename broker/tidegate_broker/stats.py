@@ -47,7 +47,7 @@ class EndpointStats:
     queued_bytes: int = 0
     sessions_expired: int = 0
     sessions_evicted: int = 0
-    """Sessions dropped for `sessions_max`, with their queues."""
+    """Sessions dropped with their queues, for `sessions_max` or because others needed what they held."""
     messages_received: int = 0
     bytes_received: int = 0
     bytes_sent: int = 0
@@ -87,6 +87,8 @@ class EndpointStats:
     retained_bytes: int = 0
     retained_dropped: int = 0
     """Messages that were delivered but not retained, because a limit was reached."""
+    queue_evicted: int = 0
+    """Messages dropped from the queue of an offline session, to make room for another session."""
 
 
 @dataclass(slots=True)

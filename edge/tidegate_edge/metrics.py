@@ -50,7 +50,8 @@ READ_PAUSES: Final = counter(
 DELIVERED: Final = counter("tidegate_edge_delivered_messages_total", "PUBLISH packets sent to local subscribers.")
 DELIVERY_DROPS: Final = counter(
     "tidegate_edge_undelivered_messages_total",
-    "Messages dropped for a local subscriber: it did not read, its queue was full, they expired, or its session ended.",
+    "Messages dropped for a local subscriber: it did not read, its queue was full, they expired, its session ended, "
+    "or it was offline and another subscriber needed the room.",
     "reason",
 )
 OVERSIZED: Final = counter(
@@ -72,7 +73,8 @@ ID_CONFLICTS: Final = counter(
 )
 SESSIONS: Final = gauge("tidegate_edge_sessions", "MQTT sessions, connected or not.")
 SESSIONS_DROPPED: Final = counter(
-    "tidegate_edge_dropped_sessions_total", "Sessions dropped with their queues because sessions_max was reached."
+    "tidegate_edge_dropped_sessions_total",
+    "Offline sessions dropped with their queues, at the limit of sessions, subscriptions or QoS 2 exchanges.",
 )
 QUEUED: Final = gauge(
     "tidegate_edge_queued_messages", "QoS 1 and 2 messages that local subscribers have not acknowledged."
@@ -224,6 +226,7 @@ def _of_endpoint(stats: EndpointStats) -> list[Reading]:
     drops = {
         "not_read": stats.qos0_dropped,
         "queue_full": stats.queue_dropped,
+        "evicted": stats.queue_evicted,
         "expired": stats.queue_expired,
         "session_ended": stats.queue_discarded,
     }

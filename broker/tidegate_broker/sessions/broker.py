@@ -12,10 +12,12 @@ from itertools import groupby
 from operator import attrgetter
 
 from tidegate_broker.access import Access, Client
-from tidegate_broker.budget import filter_memory_bytes, session_memory_bytes
+from tidegate_broker.budget import Pool, filter_memory_bytes, session_memory_bytes
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.delivery import Delivery
 from tidegate_broker.sessions.fan_out import Run
+from tidegate_broker.sessions.offline_holders import OfflineHolders
+from tidegate_broker.sessions.queue_room import QueueRoom
 from tidegate_broker.sessions.retained import RetainedMessages
 from tidegate_broker.sessions.session import Qos2, Scan, Session
 from tidegate_broker.sessions.subscriptions import Grant, Subscriptions
@@ -52,7 +54,10 @@ class Broker:
         """The offline sessions with their expiry times. The one that has been offline longest comes first."""
         self._next_end_s = math.inf
         self._subscriptions: Subscriptions[Session] = Subscriptions()
-        self.retained = RetainedMessages(context)
+        self._queue_room = QueueRoom(context)
+        self._holders = {pool: OfflineHolders() for pool in (self._budget.subscriptions, self._budget.topic_memory)}
+        self._qos2_holders = OfflineHolders()
+        self.retained = RetainedMessages(context, partial(self._reclaim, self._budget.topic_memory))
 
     def restore(self, kept: Kept, now_s: float) -> None:
         """Load the stored state. A session whose listener no longer exists gets the first listener's access rules."""
@@ -60,6 +65,7 @@ class Broker:
         self.wills.restore(kept["wills"], now_s)
         sessions: dict[int, Session] = {}
         last_sent: dict[int, int | None] = {}
+        absences: list[tuple[float, int, float]] = []
         for number, client_id, username, name, interval_s, ends_ms, sent in kept["sessions"]:
             rules = name if name in self._rules else ""
             sessions[number] = session = self._begin(number, Client(client_id, username), rules)
@@ -68,7 +74,8 @@ class Broker:
             session.is_kept = True
             session.expiry_interval_s = min(interval_s, self._limits.session_expiry_max_s)
             ends_at_s = self._journal.clock.from_stored_ms(ends_ms) or math.inf
-            self._put_away(session, min(ends_at_s, now_s + session.expiry_interval_s))
+            left_at_s = ends_at_s - interval_s
+            absences.append((left_at_s, number, min(ends_at_s, now_s + session.expiry_interval_s)))
         for number, topic_filter, qos, no_local, as_published, identifier in self._of(sessions, kept, "subscriptions"):
             grant = Grant(qos, bool(no_local), bool(as_published), (identifier,) if identifier else ())
             self._grant(sessions[number], topic_filter, grant)
@@ -79,12 +86,14 @@ class Broker:
         for number, topic_filter, start in self._of(sessions, kept, "retained_scans"):
             if topic_filter in sessions[number].subscriptions:
                 sessions[number].scans[topic_filter] = Scan(start, None)
-        for number, session in sessions.items():
+        for _, number, ends_at_s in sorted(absences):
+            session = sessions[number]
             self._restore_shares(session)
-            if (
-                last_sent[number] is None
-            ):  # it was connected, so its expiry counts from this start and not from later ones
-                session.detach(self._away[session])
+            if (sent := last_sent[number]) is None:
+                session.detach(ends_at_s)  # it was connected, so its expiry counts from this start and not a later one
+            else:
+                session.restore_numbering(sent)
+            self._put_away(session, ends_at_s)
         self.tick(now_s)
 
     def _restore_shares(self, session: Session) -> None:
@@ -138,7 +147,7 @@ class Broker:
             self._make_room(client, size, now_s)
             session = self._begin(self._last_number + 1, client, rules)
         else:
-            del self._away[session]  # a client that takes over has closed the previous connection
+            self._end_absence(session)  # a client that takes over has closed the previous connection
         self._charge(session, size)
         while self._away and self._budget.session_memory.used > self._budget.session_memory.capacity:
             self._evict(next(iter(self._away)), self._budget.session_memory.name, now_s)
@@ -164,6 +173,31 @@ class Broker:
             )
         if is_full:
             self._evict(next(iter(self._away)), "sessions_max", now_s)
+
+    def _reclaim(self, pool: Pool, identity: str, amount: int, now_s: float) -> str | None:
+        """Drop offline sessions until an identity may take `amount` of a pool. Returns the refusal, if one remains."""
+        while (refusal := pool.refusal(identity, amount)) is not None:
+            if pool.exceeds_share(identity, amount):
+                victim = self._holders[pool].victim(pool.share_capacity, identity)
+            else:
+                victim = self._holders[pool].victim(pool.capacity)
+            if victim is None:
+                break
+            self._evict_within_packet(victim, pool.name, now_s)
+        return refusal
+
+    def make_room_for_qos2(self, exchanges_max: int, now_s: float) -> bool:
+        """Drop offline sessions until fewer QoS 2 exchanges than this are unfinished. Returns whether that worked."""
+        while self._stats.qos2_now >= exchanges_max:
+            if (victim := self._qos2_holders.victim(self._limits.qos2_total_max)) is None:
+                return False
+            self._evict_within_packet(victim, "the limit of QoS 2 exchanges", now_s)
+        return True
+
+    def _evict_within_packet(self, session: Session, limit: str, now_s: float) -> None:
+        """Drop a session while another client's packet is half handled, which is no time to publish a will."""
+        self.wills.defer_to_tick(session.client_id, now_s)
+        self._evict(session, limit, now_s)
 
     def _evict(self, session: Session, limit: str, now_s: float) -> None:
         self._stats.sessions_evicted += 1
@@ -192,9 +226,9 @@ class Broker:
                 message = delivery.message
                 qos, retain = min(grant.qos, message.qos), message.retain and grant.retain_as_published
                 copy = Delivery(message, qos, retain, grant.identifiers, delivery.expires_at_s)
-                if member.has_room_for(copy):
-                    copy.share, member.may_hold_shared = group.name, True
-                    member.deliver([copy], now_s)
+                copy.share = group.name
+                if member.offer(copy, now_s):
+                    member.may_hold_shared = True
                     return True
         return False
 
@@ -214,8 +248,9 @@ class Broker:
         """End the sessions and retained messages, and publish the wills, that are due."""
         if now_s >= self._next_end_s:
             for session in [session for session, ends_at_s in self._away.items() if ends_at_s <= now_s]:
-                self._stats.sessions_expired += 1
-                self._end(session, now_s, "the session expired")
+                if session in self._away:  # the retained will of an earlier one may have needed its memory
+                    self._stats.sessions_expired += 1
+                    self._end(session, now_s, "the session expired")
             self._next_end_s = min(self._away.values(), default=math.inf)
         self.retained.expire(now_s)
         self.wills.tick(now_s)
@@ -303,14 +338,15 @@ class Broker:
         if topic_filter in session.subscriptions:
             return None
         size = filter_memory_bytes(topic_filter)
-        reason = budget.subscriptions.refusal(session.identity, 1) or budget.topic_memory.refusal(
-            session.identity, size
-        )
+        reason: str | None
         if (
             len(session.subscriptions) >= limits.subscriptions_per_session_max
             or session.filter_bytes + size > budget.topic_memory.capacity // 2
         ):
             reason = "the session has reached its limit of subscriptions"
+        else:
+            reason = self._reclaim(budget.subscriptions, session.identity, 1, now_s)
+            reason = reason or self._reclaim(budget.topic_memory, session.identity, size, now_s)
         if reason is None:
             return None
         self._warnings.add("mqtt_subscription_refused", session.client_id, now_s, reason=reason)
@@ -333,7 +369,8 @@ class Broker:
 
     def _begin(self, number: int, client: Client, rules: str) -> Session:
         self._last_number = number
-        session = self._sessions[client.client_id] = Session(number, client, rules, self._rules[rules], self._context)
+        session = Session(number, client, rules, self._rules[rules], self._context, room=self._queue_room)
+        self._sessions[client.client_id] = session
         self._stats.sessions_now = len(self._sessions)
         if client.username and self._limits.user_connections_max is not None:
             self._of_users.setdefault(client.username, {})[session] = None
@@ -342,6 +379,16 @@ class Broker:
     def _put_away(self, session: Session, ends_at_s: float) -> None:
         self._away[session] = ends_at_s
         self._next_end_s = min(self._next_end_s, ends_at_s)
+        self._queue_room.track(session)
+        self._holders[self._budget.subscriptions].add(session, len(session.subscriptions))
+        self._holders[self._budget.topic_memory].add(session, session.filter_bytes)
+        self._qos2_holders.add(session, session.qos2_count)
+
+    def _end_absence(self, session: Session) -> None:
+        self._away.pop(session, None)
+        self._queue_room.forget(session)
+        for holders in (*self._holders.values(), self._qos2_holders):
+            holders.remove(session)
 
     def _end(self, session: Session, now_s: float, reason: str) -> None:
         self.unsubscribe(session, tuple(session.subscriptions))
@@ -355,7 +402,7 @@ class Broker:
             del self._of_users[username][session]
             if not self._of_users[username]:
                 del self._of_users[username]
-        self._away.pop(session, None)
+        self._end_absence(session)
         del self._sessions[session.client_id]
         self._stats.sessions_now = len(self._sessions)
         self.wills.session_ended(session.client_id, now_s)

@@ -7,7 +7,7 @@ which advances as the client takes the messages. One turn does a bounded amount 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
@@ -45,9 +45,11 @@ class RetainedMessages:
     """All retained messages. One that does not fit the budget is logged and counted.
 
     The host's own messages, whose client id is empty, are not charged and do not survive a restart.
+    `reclaim_memory` is like `topic_memory.refusal`, but first takes memory back from offline sessions.
     """
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, reclaim_memory: Callable[[str, int, float], str | None]) -> None:
+        self._reclaim_memory = reclaim_memory
         self._limits, self._stats = context.limits, context.stats
         self._journal, self._warnings = context.journal, context.warnings
         self._budget = context.budget
@@ -142,10 +144,10 @@ class RetainedMessages:
             reason = (
                 budget.retained_messages.refusal(identity, 1)
                 or budget.retained_bytes.refusal(identity, size)
-                or budget.topic_memory.refusal(identity, size + retained_index_bytes(message.topic))
+                or self._reclaim_memory(identity, size + retained_index_bytes(message.topic), now_s)
             )
         elif (growth := size - old.content_bytes) > 0:
-            reason = budget.retained_bytes.refusal(identity, growth) or budget.topic_memory.refusal(identity, growth)
+            reason = budget.retained_bytes.refusal(identity, growth) or self._reclaim_memory(identity, growth, now_s)
         if reason is not None:
             self._stats.retained_dropped += 1
             self._warnings.add("mqtt_not_retained", message.client_id, now_s, topic=message.topic, reason=reason)

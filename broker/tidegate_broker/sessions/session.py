@@ -13,12 +13,13 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from itertools import compress
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 
 from tidegate_broker.access import Access, Client
-from tidegate_broker.budget import connected_queue_bytes_max
 from tidegate_broker.context import Context
 from tidegate_broker.sessions.delivery import Delivery
+from tidegate_broker.sessions.output import SessionOutput
+from tidegate_broker.sessions.queue_room import QueueRoom
 from tidegate_broker.sessions.subscriptions import Grant
 from tidegate_broker.storage.journal import Row
 from tidegate_wire.mqtt.encode import TopicAliases, encode, publish_head
@@ -36,28 +37,6 @@ _RELEASED: Final = (None,) * 9
 
 Receipt = Callable[[ReasonCode | None], None]
 """Gets the PUBACK's reason code, or PACKET_TOO_LARGE. It gets None if the connection ended or the message expired."""
-
-
-class SessionOutput(Protocol):
-    """What a session needs of its client's connection. `connections.output.Output` documents the members."""
-
-    version: ProtocolVersion
-    send_window: int
-    packet_bytes_max: int
-    writable: bool
-
-    @property
-    def waiting_bytes(self) -> int:
-        """Bytes that were sent and are not written to the socket yet."""
-
-    def send(self, data: bytes) -> None:
-        """Send encoded packets."""
-
-    def flush(self) -> None:
-        """Write to the socket now."""
-
-    def wait_for_journal(self, page: int | None = None) -> None:
-        """Hold back what is sent from now on until a page of the journal is on disk."""
 
 
 class Qos2(Enum):
@@ -84,13 +63,15 @@ class Session:
 
     # Without slots, CPython reads attributes more slowly once an object has more than 30.
     __slots__ = (
-        "_aliases", "_assured_bytes", "_buffers", "_bytes", "_inflight", "_journal", "_limits", "_next_number",
-        "_qos0_queued", "_qos2", "_qos2_crcs", "_queue", "_receipts", "_retained_queued", "_stats", "_to_resend",
-        "_warnings", "access", "client", "client_id", "expiry_interval_s", "filter_bytes", "identity", "is_kept",
-        "may_hold_shared", "memory_bytes", "number", "output", "rules", "scans", "subscriptions", "will",
+        "_aliases", "_assured_bytes", "_buffers", "_inflight", "_journal", "_limits", "_next_number", "_qos0_queued",
+        "_qos2", "_qos2_crcs", "_queue", "_receipts", "_retained_queued", "_room", "_stats", "_to_resend", "_warnings",
+        "access", "client", "client_id", "expiry_interval_s", "filter_bytes", "identity", "is_kept", "may_hold_shared",
+        "memory_bytes", "number", "output", "queued_bytes", "rules", "scans", "subscriptions", "will",
     )  # fmt: skip
 
-    def __init__(self, number: int, client: Client, rules: str, access: Access | None, context: Context) -> None:
+    def __init__(
+        self, number: int, client: Client, rules: str, access: Access | None, context: Context, *, room: QueueRoom
+    ) -> None:
         self.number = number
         """The session's key on disk. The client's next session gets another one."""
         self.client = client
@@ -129,7 +110,9 @@ class Session:
         self._receipts: dict[int, Receipt] = {}
         """The callbacks of the messages from `hand`, by number."""
         self._next_number = 0
-        self._bytes = 0
+        self._room = room
+        self.queued_bytes = 0
+        """The size of the messages that are queued or in flight."""
         self._assured_bytes = min(self._limits.queued_bytes_max, self._limits.outbound_bytes_max)
         """How much the session may hold while it is connected, whatever other sessions hold."""
         self._retained_queued = 0
@@ -201,6 +184,7 @@ class Session:
 
         A QoS 2 message that was already sent must not go to another client [MQTT-4.8.2-5].
         """
+        self._room.forget(self)  # `is_taken` must not make room in this queue
         for packet_id, (number, delivery) in list(self._inflight.items()):
             if delivery is not None and delivery.share and delivery.qos == 1 and is_taken(delivery):
                 del self._inflight[packet_id]
@@ -212,6 +196,23 @@ class Session:
             else:
                 self._queue.append((number, delivery))
         self.may_hold_shared = any(delivery.share for delivery in self.deliveries())
+        if self.output is None:
+            self._room.track(self)
+
+    def drop_newest(self) -> None:
+        """Drop the newest message of an offline session, even if it is in flight."""
+        if self._queue:
+            self._drop(*self._queue.pop())
+            return
+        for packet_id, (number, delivery) in reversed(self._inflight.items()):
+            if delivery is None:
+                continue
+            if delivery.qos == 2:  # without PUBREL, the client could take a later message with this id for a duplicate
+                self._release(packet_id)
+            else:
+                del self._inflight[packet_id]
+                self._drop(number, delivery)
+            return
 
     def set_scan(self, topic_filter: str, scan: Scan | None, *, is_stored: bool = True) -> None:
         """Begin or advance the scan of a subscription, or end it with None."""
@@ -223,6 +224,10 @@ class Session:
         elif self.scans.pop(topic_filter, None) is not None and self.is_kept:
             self._journal.delete(key)
 
+    def restore_numbering(self, last_sent: int) -> None:
+        """Number new messages after `last_sent`, which may have been dropped, so that they do not count as sent."""
+        self._next_number = max(self._next_number, last_sent + 1)
+
     def restore_delivery(self, row: Row, last_sent: int | None) -> None:
         """Load a row of `deliveries`. Without `last_sent`, the client was connected and may have had a full window."""
         _, number, qos, retain, identifiers, *columns = row
@@ -233,7 +238,7 @@ class Session:
             return
         message, expires_at_s = self._journal.message(columns, retain=bool(retain))
         delivery = Delivery(message, qos, bool(retain), tuple(map(int, identifiers.split())), expires_at_s)
-        self._bytes += delivery.size_bytes
+        self.queued_bytes += delivery.size_bytes
         self._stats.queued_bytes += delivery.size_bytes
         self._stats.queued_now += 1
         self._qos0_queued += not qos
@@ -305,26 +310,29 @@ class Session:
     def takes_retained(self) -> bool:
         """Whether a scan may send another message. Scans leave half of the session's room to live messages."""
         output = self.output
-        if output is None or not output.writable or self._to_resend:
-            return False
-        if self._stats.queued_bytes >= connected_queue_bytes_max(self._limits):
+        if output is None or not output.writable or self._to_resend or self._room.is_exhausted:
             return False
         waiting = self._retained_queued
-        return not waiting or (waiting < output.send_window and self._bytes < self._assured_bytes // 2)
+        return not waiting or (waiting < output.send_window and self.queued_bytes < self._assured_bytes // 2)
 
     def deliver_retained(self, delivery: Delivery, now_s: float) -> None:
         """Send a retained message to a new subscription. Check `takes_retained` first."""
         assert self.output is not None
         if delivery.qos:
+            self._room.make(self, delivery.size_bytes, now_s, is_online=True)
             self._enqueue([delivery], delivery.size_bytes)
             self.send_queued(now_s)
         else:
             packet = b"".join(delivery.parts(self.output.version, now_s)[1:])
             self.deliver_qos0([packet], [len(delivery.message.payload)])
 
-    def has_room_for(self, delivery: Delivery) -> bool:
-        """Whether `deliver` would accept a message."""
-        return self._limit_met(1, delivery.size_bytes) is None
+    def offer(self, delivery: Delivery, now_s: float) -> bool:
+        """Like `deliver`, but return False if there is no room for the message."""
+        if self._make_room(1, delivery.size_bytes, now_s) is not None:
+            return False
+        self._enqueue([delivery], delivery.size_bytes)
+        self.send_queued(now_s)
+        return True
 
     def deliver_qos0(self, packets: Sequence[bytes], payloads_bytes: Sequence[int]) -> None:
         """Send encoded PUBLISH packets if the client's socket takes them, or drop them."""
@@ -366,13 +374,16 @@ class Session:
                 return False
             delivery = Delivery(message, 1, False, (), None)
             size = delivery.size_bytes
-            if self._bytes + size > self._assured_bytes or stats.queued_bytes > self._limits.queued_bytes_total_max:
+            if (
+                self.queued_bytes + size > self._assured_bytes
+                or stats.queued_bytes > self._limits.queued_bytes_total_max
+            ):
                 return False
             if self.is_kept:
                 self._keep(number, delivery)
             inflight[packet_id] = (number, delivery)
             self._next_number += 1
-            self._bytes += size
+            self.queued_bytes += size
             stats.queued_bytes += size
             stats.queued_now += 1
             head += packet_id.to_bytes(2)
@@ -388,7 +399,7 @@ class Session:
     def deliver(self, deliveries: Sequence[Delivery], now_s: float) -> None:
         """Queue messages, and send as many as possible. Those that exceed a limit are dropped, logged and counted."""
         size = sum([delivery.size_bytes for delivery in deliveries])
-        limit = self._limit_met(len(deliveries), size)
+        limit = self._make_room(len(deliveries), size, now_s)
         if limit is None:
             self._enqueue(deliveries, size)
             self.send_queued(now_s)
@@ -447,19 +458,24 @@ class Session:
         """
         output = self.output
         assert output is not None
-        number, delivery = self._inflight.get(packet_id, (0, None))
+        _, delivery = self._inflight.get(packet_id, (0, None))
         if delivery is not None:
             if delivery.qos != 2:
                 raise ProtocolViolationError(f"PUBREC for packet id {packet_id}, which was sent with QoS 1")
-            self._drop(number, delivery)
-            self._inflight[packet_id] = (number, None)
+            self._release(packet_id)
             if self.is_kept:
-                self._journal.put(("deliveries", self.number, number), _RELEASED)
                 output.wait_for_journal()
         if reason.is_error:
             self.complete(packet_id, now_s)
             return
         output.send(encode(Pubrel(packet_id=packet_id), output.version))
+
+    def _release(self, packet_id: int) -> None:
+        number, delivery = self._inflight[packet_id]
+        self._drop(number, delivery)
+        self._inflight[packet_id] = (number, None)
+        if self.is_kept:
+            self._journal.put(("deliveries", self.number, number), _RELEASED)
 
     def complete(self, packet_id: int, now_s: float) -> None:
         """Handle the client's PUBCOMP, and send further queued messages."""
@@ -526,23 +542,20 @@ class Session:
                 self._stats.payload_bytes_delivered += len(delivery.message.payload)
         return parts
 
-    def _limit_met(self, count: int, size: int) -> str | None:
-        """Return the name of the edge's setting that leaves no room for these messages, or None if they fit."""
-        limits, stats = self._limits, self._stats
+    def _make_room(self, count: int, size: int, now_s: float) -> str | None:
+        """Return None if there is room, or else the edge's setting that leaves none. Only one message takes others'."""
+        limits, room, is_online = self._limits, self._room, self.output is not None
         if len(self._queue) + count > limits.queued_messages_max:
             return "queue_messages_max"
-        if self._bytes + size > limits.queued_bytes_max and (self._bytes or count > 1):
+        if self.queued_bytes + size > limits.queued_bytes_max and (self.queued_bytes or count > 1):
             return "queue_bytes_max"
-        is_modest = self.output is not None and self._bytes + size <= limits.outbound_bytes_max
-        if stats.queued_bytes + size > (
-            connected_queue_bytes_max(self._limits) if is_modest else limits.queued_bytes_total_max
-        ):
-            return "queue_total_bytes_max"
-        return None
+        if room.fits(self, size, is_online=is_online):
+            return None
+        return None if count == 1 and room.make(self, size, now_s, is_online=is_online) else "queue_total_bytes_max"
 
     def _enqueue(self, deliveries: Sequence[Delivery], size: int) -> None:
         stats = self._stats
-        self._bytes += size
+        self.queued_bytes += size
         stats.queued_bytes += size
         stats.queued_now += len(deliveries)
         number = self._next_number
@@ -556,6 +569,8 @@ class Session:
                 self._keep(number, delivery)
             number += 1
         self._next_number = number
+        if self.output is None:
+            self._room.track(self)
 
     def _keep(self, number: int, delivery: Delivery) -> None:
         journal = self._journal
@@ -571,7 +586,7 @@ class Session:
             self._journal.delete(("deliveries", self.number, number))
         if delivery is not None:
             stats, size = self._stats, delivery.size_bytes
-            self._bytes -= size
+            self.queued_bytes -= size
             stats.queued_bytes -= size
             stats.queued_now -= 1
             self._qos0_queued -= not delivery.qos

@@ -29,8 +29,8 @@ class _Pending(NamedTuple):
     client: Client
     rules: str
     due_s: float
-    has_failed: bool
-    """False if the connection ended because the broker stopped."""
+    is_due_with_session: bool
+    """Whether the session's end publishes it. False if the broker's stop ended the connection, or if it is deferred."""
 
 
 class Wills:
@@ -58,7 +58,7 @@ class Wills:
                 Client(client_id, username),
                 rules if rules in self._rules else "",
                 now_s + wait_s if due_s is None else min(due_s, now_s + wait_s),
-                has_failed=due_s is not None,
+                is_due_with_session=due_s is not None,
             )
             if due_s is None:
                 self._awaited.setdefault(message.topic, {})[client_id] = self._pending[client_id]
@@ -104,9 +104,17 @@ class Wills:
         if self._pending.pop(client_id, None) is not None:
             self._erase(client_id)
 
+    def defer_to_tick(self, client_id: str, now_s: float) -> None:
+        """Have the next `tick` publish the delayed will of a session that is about to end."""
+        if (pending := self._pending.get(client_id)) is not None and pending.is_due_with_session:
+            self._pending[client_id] = _Pending(
+                pending.message, pending.client, pending.rules, now_s, is_due_with_session=False
+            )
+            self._next_due_s = min(self._next_due_s, now_s)
+
     def session_ended(self, client_id: str, now_s: float) -> None:
         """Publish a delayed will now, because its session has ended."""
-        if client_id in self._pending and self._pending[client_id].has_failed:
+        if client_id in self._pending and self._pending[client_id].is_due_with_session:
             self._execute(client_id, now_s)
 
     def tick(self, now_s: float) -> None:
