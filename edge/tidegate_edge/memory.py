@@ -5,26 +5,19 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import mmap
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-import structlog
-
-from tidegate_broker.budget import memory_plan, with_reserve
-from tidegate_broker.limits import EndpointLimits
-from tidegate_broker.storage.journal import Row
+from tidegate_broker.budget import memory_plan
 from tidegate_edge.settings import EdgeSettings
 
 DEFAULT_PEAK_BYTES: Final = 480 * 2**20
 """The resident memory of an edge with all default limits reached at once, with a margin. A long test measures it."""
 
-_FORMER_DEFAULTS: Final = {"sessions_max": 20_000, "retained_messages_max": 100_000, "retained_bytes_max": 32 * 2**20}
 _CHECK_INTERVAL_S: Final = 0.25
 _GROWTH_BYTES: Final = 8 * 2**20
 _M_ARENA_MAX: Final = -8
-
-log = structlog.get_logger()
 
 
 def peak_bytes(limits: Mapping[str, Any]) -> int:
@@ -33,30 +26,6 @@ def peak_bytes(limits: Mapping[str, Any]) -> int:
         sum(memory_plan(EdgeSettings.model_construct(**one).endpoint_limits).values()) for one in (limits, {})
     )
     return DEFAULT_PEAK_BYTES + own - usual
-
-
-def limits_for_stored_state(settings: EdgeSettings, kept: Mapping[str, Sequence[Row]]) -> EndpointLimits:
-    """Return the broker's limits. Where a site has stored more than a default now allows, it keeps the former default.
-
-    An upgrade therefore drops no session, and no retained message.
-    """
-    limits = settings.endpoint_limits
-    retained_bytes = sum(len(topic) + len(payload) for topic, _, _, payload, *_ in kept["retained"])
-    is_exceeded = {
-        "sessions_max": len(kept["sessions"]) > limits.sessions_max
-        or len(kept["subscriptions"]) > with_reserve(limits.subscriptions_max),
-        "retained_messages_max": len(kept["retained"]) > with_reserve(limits.retained_messages_max),
-        "retained_bytes_max": retained_bytes > with_reserve(limits.retained_bytes_max),
-    }
-    former = {
-        name: value
-        for name, value in _FORMER_DEFAULTS.items()
-        if is_exceeded[name] and name not in settings.model_fields_set
-    }
-    if former:
-        hint = "the site has stored more than today's defaults allow, and may need more than 512 MB; set these limits"
-        log.warning("edge.former_limits_kept", **former, hint=hint)
-    return settings.model_copy(update=former).endpoint_limits
 
 
 async def keep_returning_freed_memory() -> None:

@@ -20,7 +20,7 @@ from tests.support.ports import free_port
 from tidegate_admin.machine.doctor.checks import make_plan
 from tidegate_broker.password_file import PasswordHash
 from tidegate_edge.configuration.accounts import StoredAccounts
-from tidegate_edge.memory import DEFAULT_PEAK_BYTES, limits_for_stored_state
+from tidegate_edge.memory import DEFAULT_PEAK_BYTES
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.files import allow_open_files
 from tidegate_wire.uplink.device_accounts import ACCOUNTS_MAX, Account, AccountUpdate
@@ -166,7 +166,7 @@ class Site:
             publish(hub, [(f"cmd/device-{n % sessions:06}/{n % 5}", os.urandom(8)) for n in range(count)])
             self.measure("queues")
         assert self.logged("mqtt_not_retained")
-        assert self.logged("mqtt_queue_full")
+        assert self.logged("mqtt_queue_trimmed")
 
     def fill_the_rest(self, stack: ExitStack) -> None:
         """Fill the tables of stream policies, births, QoS 2 exchanges, connections and buffers, and drain a backlog."""
@@ -230,14 +230,3 @@ def test_doctor_and_the_manual_use_the_measured_figure():
     assert needed(sessions_max=1_000) < DEFAULT_PEAK_BYTES
     for page in ("reference/mqtt", "install/sizing"):
         assert f"needs up to {DEFAULT_PEAK_BYTES // 2**20} MiB" in manual(page)
-
-
-def test_a_site_that_has_stored_more_than_a_default_allows_keeps_the_former_default():
-    def limits(settings, sessions, retained):
-        rows = {"sessions": [()] * sessions, "retained": [("t", "d", 0, bytes(350))] * retained, "subscriptions": []}
-        found = limits_for_stored_state(settings, rows)
-        return found.sessions_max, found.retained_messages_max, found.retained_bytes_max // 2**20
-
-    assert limits(DEFAULTS, 10_000, 52_000) == (10_000, 50_000, 16)
-    assert limits(DEFAULTS, 10_001, 90_000) == (20_000, 100_000, 32)
-    assert limits(DEFAULTS.model_copy(update={"sessions_max": 5_000}), 10_001, 0) == (5_000, 50_000, 16)

@@ -47,7 +47,7 @@ class ComponentCall:
         return replace(gathered, notices=notices)
 
     def effective(self) -> GatheredSettings[BaseModel]:
-        """As `gather`, but an edge's stored desired configuration overrides its local settings."""
+        """As `gather`, but with an edge's stored desired configuration, and the former defaults that its site keeps."""
         gathered: GatheredSettings[Any] = self.gather()
         if self.component.name != "edge" or gathered.settings is None:
             return gathered
@@ -55,10 +55,10 @@ class ComponentCall:
 
         found = DesiredConfiguration(gathered.settings)
         if found.unusable:
-            return replace(gathered, notices=[Notice("warning", found.unusable)])
+            return _with_kept_defaults(replace(gathered, notices=[Notice("warning", found.unusable)]))
         source = Provenance(Origin.DESIRED, f"version {found.stored.kept.version}, in {found.path}")
         provenance = {**gathered.provenance, **{TODAYS_NAMES[name]: source for name in found.stored.kept.settings}}
-        return replace(gathered, settings=found.settings, provenance=provenance)
+        return _with_kept_defaults(replace(gathered, settings=found.settings, provenance=provenance))
 
     def _from_context(self, notices: list[Notice], values: Mapping[str, Any]) -> tuple[str, Mapping[str, str]]:
         """Return the context's name, and the address and login that it adds to a sink's settings."""
@@ -74,6 +74,22 @@ class ComponentCall:
             return "", {}
         saved = {"core": context.core, **found.login.given}
         return context.name, {name: value for name, value in saved.items() if name not in values}
+
+
+def _with_kept_defaults(gathered: GatheredSettings[Any]) -> GatheredSettings[BaseModel]:
+    from tidegate_edge.former_defaults import FORMER_DEFAULTS, read_kept_defaults  # noqa: PLC0415 # only edges have its extra
+
+    settings = gathered.valid()
+    kept = read_kept_defaults(settings)
+    if kept is None:
+        doubt = (
+            f"the event log in {settings.data_dir} can't be read; if the site began on 0.3.0 or earlier, these "
+            f"defaults are twice as high: {', '.join(FORMER_DEFAULTS)}"
+        )
+        return replace(gathered, notices=[*gathered.notices, Notice("warning", doubt)])
+    source = Provenance(Origin.DEFAULT, "the default of a site that began on 0.3.0 or earlier")
+    provenance = {**gathered.provenance, **dict.fromkeys(kept, source)}
+    return replace(gathered, settings=settings.model_copy(update=kept), provenance=provenance)
 
 
 def config_file_from_environment(component: Component) -> Path | None:

@@ -102,7 +102,7 @@ def _source(provenance: Provenance) -> str:
         Origin.ENVIRONMENT: f"environment variable {provenance.name}",
         Origin.FILE: f"file {provenance.name}",
         Origin.CONTEXT: f"the saved {provenance.name}",
-        Origin.DEFAULT: "its default",
+        Origin.DEFAULT: provenance.name or "its default",
     }
     return words[provenance.origin]
 

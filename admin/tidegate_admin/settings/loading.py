@@ -174,7 +174,7 @@ class Provenance:
 
     origin: Origin
     name: str
-    """The flag, the variable, or `FILE:LINE: key`; empty for a default."""
+    """The flag, the variable, or `FILE:LINE: key`; empty for the model's own default."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,7 +34,7 @@ _PAYLOAD: Final = 5
 
 def migrate(connection: sqlite3.Connection, edge: str) -> None:
     """Migrate the log to the current format, within the caller's transaction."""
-    schema.create(connection, edge)
+    schema.create(connection, edge, is_new_site=False)
     connection.execute("DROP VIEW IF EXISTS all_events")
     for queue, (name,) in enumerate(connection.execute("SELECT name FROM streams").fetchall(), start=1):
         connection.execute(f'ALTER TABLE "stream_{name}" RENAME TO format1_{queue}')

@@ -71,7 +71,7 @@ def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> i
                 f"PRAGMA journal_mode = MEMORY; PRAGMA page_size = {schema.PAGE_BYTES};"
                 " PRAGMA auto_vacuum = INCREMENTAL; BEGIN"
             )
-            schema.create(new, edge)
+            schema.create(new, edge, is_new_site=False)
             _copy_tables(old, new, with_hosts=not is_stale)
             # The loss records that follow belong to none of the old epochs, and a stale table may lack the newest.
             unsure = f"epochs {'*' if is_stale else LOSS_STREAM}"

@@ -78,13 +78,22 @@ def configure(connection: sqlite3.Connection) -> None:
         connection.execute(f"PRAGMA {pragma}").fetchall()
 
 
-def create(connection: sqlite3.Connection, edge: str) -> None:
-    """Make the tables, within the caller's transaction."""
+def create(connection: sqlite3.Connection, edge: str, *, is_new_site: bool = True) -> None:
+    """Make the tables, within the caller's transaction. A log that is migrated or salvaged is not a new site's."""
     for statement in _TABLES.split(";\n"):
         connection.execute(statement)
     connection.execute(f"PRAGMA application_id = {APPLICATION_ID}")
     connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
     connection.execute("INSERT OR IGNORE INTO meta VALUES ('edge', ?), ('lost_events', 0)", (edge,))
+    if is_new_site:
+        connection.execute("INSERT INTO meta VALUES ('small_defaults', 1)")
+
+
+def has_small_defaults(connection: sqlite3.Connection) -> bool:
+    """Whether the site began with the default limits that fit 512 MB, or has not begun yet."""
+    if not has_table(connection, "meta"):
+        return True
+    return bool(connection.execute("SELECT 1 FROM meta WHERE key = 'small_defaults'").fetchall())
 
 
 def create_queue(connection: sqlite3.Connection, row: tuple[int, str, str, int]) -> None:
