@@ -28,8 +28,8 @@ from tidegate_edge.event_log.card import is_disk_fault
 from tidegate_edge.event_log.committer import failure
 from tidegate_edge.event_log.opening import may_exist
 from tidegate_edge.event_log.read_only import ReadOnlyLog
+from tidegate_edge.former_defaults import kept_defaults
 from tidegate_edge.listener_settings import ListenerSettings
-from tidegate_edge.memory import limits_for_stored_state
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
@@ -237,11 +237,17 @@ class Agent:
         self, store: BrokerStore, rules: Mapping[str, DeviceAccess | None], downlink: Downlink
     ) -> tuple[MqttEndpoint, dict[str, Address]]:
         settings = self._settings
+        assert self._log is not None
+        former = {}
+        with suppress(EventLogFailed):  # `wait` handles it
+            former = await self._log.query(partial(kept_defaults, settings))
+        if former:
+            log.info("edge.former_limits_kept", **former, hint="on a machine with 512 MB, set each to half of this")
         kept = await store.load(self._recovery.unkept)
         self._recovery.unkept = store.failed_pages
         self._endpoint = endpoint = MqttEndpoint(
             store,
-            limits=replace(limits_for_stored_state(settings, kept), reserved_topics=(COMMAND_TOPICS,)),
+            limits=replace(settings.model_copy(update=former).endpoint_limits, reserved_topics=(COMMAND_TOPICS,)),
             on_connect=downlink.look_at,
             on_subscribe=downlink.look_at,
             commit_interval_ms=settings.commit_interval_ms,

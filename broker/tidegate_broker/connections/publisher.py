@@ -348,7 +348,7 @@ class Publisher:
             self._refuse_forbidden(message, now_s)
             return False
         if qos:
-            self._check_quotas(qos)
+            self._check_quotas(qos, now_s)
         if content_bytes > self._ingress.small_bytes and (excess := self._ingress.excess(message)) is not None:
             self._refuse_oversized(message, len(message.payload), excess, ReasonCode.QUOTA_EXCEEDED, now_s)
             return False
@@ -481,15 +481,16 @@ class Publisher:
 
     # Refusals
 
-    def _check_quotas(self, qos: int) -> None:
+    def _check_quotas(self, qos: int, now_s: float) -> None:
         limits = self._limits
         if self._is_v5 and self._unacknowledged + self._session.qos2_count >= limits.receive_maximum:
             raise ProtocolViolationError(
                 f"more than {limits.receive_maximum} messages without acknowledgement",
                 ReasonCode.RECEIVE_MAXIMUM_EXCEEDED,
             )
-        if qos == 2 and self._stats.qos2_now >= (
-            with_reserve(limits.qos2_total_max) if self._session.qos2_count < _FEW_QOS2 else limits.qos2_total_max
+        if qos == 2 and not self._broker.make_room_for_qos2(
+            with_reserve(limits.qos2_total_max) if self._session.qos2_count < _FEW_QOS2 else limits.qos2_total_max,
+            now_s,
         ):
             raise ProtocolViolationError(
                 f"{limits.qos2_total_max} QoS 2 messages of all clients wait for PUBREL", ReasonCode.QUOTA_EXCEEDED

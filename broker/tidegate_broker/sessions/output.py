@@ -22,6 +22,12 @@ class SessionOutput(Protocol):
     def send(self, data: bytes) -> None:
         """Send encoded packets."""
 
+    def acknowledge(self, data: bytes) -> None:
+        """Send packets after the acknowledgements that are held back."""
+
+    def hold_acks(self) -> bool:
+        """Hold back further acknowledgements until the latest change is on disk."""
+
     def flush(self) -> None:
         """Write to the socket now."""
 

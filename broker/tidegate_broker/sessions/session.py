@@ -464,11 +464,11 @@ class Session:
                 raise ProtocolViolationError(f"PUBREC for packet id {packet_id}, which was sent with QoS 1")
             self._release(packet_id)
             if self.is_kept:
-                output.wait_for_journal()
+                self._journal.is_awaited |= output.hold_acks()
         if reason.is_error:
             self.complete(packet_id, now_s)
             return
-        output.send(encode(Pubrel(packet_id=packet_id), output.version))
+        output.acknowledge(encode(Pubrel(packet_id=packet_id), output.version))
 
     def _release(self, packet_id: int) -> None:
         number, delivery = self._inflight[packet_id]

@@ -236,7 +236,7 @@ def _uncached_options(path: Path) -> str:
 async def _connect(path: Path, edge: str, options: str) -> tuple[Database, _MemoryCommitter]:
     def begin(connection: sqlite3.Connection) -> _MemoryCommitter:
         if options == _IN_MEMORY:
-            schema.create(connection, edge)
+            schema.create(connection, edge, is_new_site=False)
         state = load(connection, edge)
         check_owner(connection, path, edge)
         committer = _MemoryCommitter(connection, path, edge, state, LogLimits())  # no limit may drop an event

@@ -12,6 +12,7 @@ from tidegate_admin.machine.doctor.running import Running, judge_card, judge_run
 from tidegate_admin.machine.doctor.tls import judge_exposure
 from tidegate_admin.units import size
 from tidegate_edge.diagnostics.doctor import EdgeState
+from tidegate_edge.former_defaults import read_kept_defaults
 from tidegate_runtime.observability.endpoint import render
 from tidegate_wire.errors import TidegateError
 
@@ -20,7 +21,7 @@ _POLICY_REMEDY: Final = "compare the stream's settings with the events that `tid
 
 def run_checks(state: EdgeState) -> list[dict[str, Any]]:
     """Return the findings as JSON objects. Ports and the uplink are not tried, because the edge is using them."""
-    plan = make_plan("edge", state.settings.model_dump(mode="json"))
+    plan = make_plan("edge", state.settings.model_dump(mode="json") | (read_kept_defaults(state.settings) or {}))
     findings = [_settings(state), *(warning("stream policy", text, _POLICY_REMEDY) for text in state.policy.troubles)]
     findings += [ok("stream policy", text) for text in state.policy.notes]
     for check in checks(replace(plan, listens={}, mqtt={}), asks_running=False):
