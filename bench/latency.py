@@ -29,16 +29,15 @@ LOADS = (
 )
 """The rows' prefix, core nodes, events a second, and devices."""
 SECONDS = 12
-WARM_UP_S = 2
+WARM_UP_S = 4
 PAYLOAD_BYTES = 100
 
-LIMIT = """At 40 events/s, an event may wait up to 80 ms to share a commit with those of other devices.
+LIMIT = """At 40 events/s, an event may wait up to 200 ms to share a commit with those of other devices.
 
 At 1,000 events/s, no timer runs out on the way, and garbage collections do not show. An event waits for the running
 commit and for its own, then for the ack of the batch before, and then travels through bridge and core, which syncs.
 One small batch of a stream is on its way at a time, since each costs edge, bridge, core and consumer some
-milliseconds of processor time; here they share two cores and one disk. The run is shorter than the credit of the
-wear budget, some three minutes at this rate; beyond it events may gather, unless the budget is 0.
+milliseconds of processor time; here they share two cores and one disk.
 """
 
 

@@ -15,6 +15,7 @@ from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 
 from tests.support.certificates import Authority, tls_options
+from tests.support.injection import SYNCS
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import Process, TidegatePart, accepts_connections, mosquitto_broker, wait_until
@@ -49,6 +50,9 @@ SITE_LOADS = (
     SiteLoad(devices=200, is_retained=True),  # last, or the subscriber would get these messages too
 )
 
+SLOW_SYNC_MS = 10
+"""What an SD card adds to each sync."""
+
 STORED_BYTES = 115
 """The size of one such event in the log, including the data that detects its retransmission."""
 
@@ -60,7 +64,7 @@ writes and syncs it, and each thread has to wake the other. With many devices, t
 
 
 def run(directory: Path) -> list[Measurement]:
-    rows = [*site_rows(directory / "site"), _sqlite_alone(directory)]
+    rows = [*site_rows(directory / "site"), *slow_card_rows(directory / "card"), _sqlite_alone(directory)]
     for is_varied in (False, True):
         for clients in CLIENTS:
             folder = directory / "servers"
@@ -78,12 +82,12 @@ def site_rows(directory: Path) -> list[Measurement]:
     identity = Authority(directory / "ca").identity("bench")
     tls, edge_tls, mosquitto_tls = ssl.create_default_context(cafile=identity.authorities), free_port(), free_port()
     options = [*tls_options(identity), "--tls-listen", f"127.0.0.1:{edge_tls}"]
-    env = {"TLS_REQUIRE_CERTIFICATE": "false", "DISK_WRITE_BUDGET_GB_DAY": "0", "CONNECTIONS_MAX": "3000"}
+    env = {"TLS_REQUIRE_CERTIFICATE": "false"}
     config = f"user root\nset_tcp_nodelay true\nlog_dest none\nlistener {mosquitto_tls} 127.0.0.1\n"
     config += f"certfile {identity.certificate}\nkeyfile {identity.key}"
     rows = []
     with (
-        _edge(directory, options, env) as edge,
+        offline_edge(directory, options, env) as edge,
         mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config) as mosquitto,
         _nats(directory, "always") if NATS.exists() else nullcontext() as nats,
     ):
@@ -100,6 +104,24 @@ def site_rows(directory: Path) -> list[Measurement]:
     return rows
 
 
+def slow_card_rows(directory: Path) -> list[Measurement]:
+    """strace delays the syncs of both servers. Its seccomp filter leaves their other system calls alone."""
+    if not NATS.exists():
+        return []
+    directory.mkdir()
+    calls = ",".join(SYNCS)
+    slowly = [require_peer("strace"), "-D", "-f", "--seccomp-bpf", "-o", "/dev/null", f"--trace={calls}"]
+    slowly.append(f"--inject={calls}:delay_enter={SLOW_SYNC_MS}ms")
+    servers = [(name, "synced before each PUBACK") for name in ("tidegate edge", "NATS")]
+    rows = []
+    with offline_edge(directory, wrapper=slowly) as edge, _nats(directory, "always", slowly) as nats:
+        for load in SYNCED_PEER_LOADS:
+            ports = [Address.parse(address).port for address in (edge, nats)]
+            rates = [pubacks_per_second(load, port, None, seconds=3 * TURN_S, warm_up_s=TURN_S) for port in ports]
+            rows += _compared(f"{load}, syncs of {SLOW_SYNC_MS} ms", servers, rates)
+    return rows
+
+
 def _compared(load: str, servers: Iterable[tuple[str, str]], rates: Sequence[float]) -> list[Measurement]:
     """`servers` are names and notes, with the edge first. Each peer's row is followed by the edge's ratio to it."""
     rows = []
@@ -113,7 +135,7 @@ def _compared(load: str, servers: Iterable[tuple[str, str]], rates: Sequence[flo
 def _in_turns(directory: Path, clients: int, *, is_varied: bool) -> list[Measurement]:
     """Run the servers in turns, so that a drift in the machine's speed affects all of them equally."""
     servers = {
-        ("tidegate edge, SQLite FULL", "on disk before each PUBACK; the uplink is down"): _edge(directory),
+        ("tidegate edge, SQLite FULL", "on disk before each PUBACK; the uplink is down"): offline_edge(directory),
         ("mosquitto, persistence off", "in memory"): _mosquitto(directory / "off", persistence=False),
     }
     if not is_varied:
@@ -144,11 +166,13 @@ def _sqlite_alone(directory: Path) -> Measurement:
 
 
 @contextmanager
-def _edge(directory: Path, options: Sequence[str] = (), settings: Mapping[str, str] | None = None) -> Iterator[str]:
+def offline_edge(
+    directory: Path, options: Sequence[str] = (), settings: Mapping[str, str] | None = None, wrapper: Sequence[str] = ()
+) -> Iterator[str]:
     arguments = ["edge", "--id", "bench", "--listen", "127.0.0.1:0", "--data-dir", str(directory / "edge")]
     arguments += ["--uplink", f"mqtt://127.0.0.1:{free_port()}", *options]
-    env = {f"TIDEGATE_EDGE_{name}": value for name, value in {"LOG_LEVEL": "error", **(settings or {})}.items()}
-    with TidegatePart(arguments, directory, env=env) as edge:
+    env = {f"TIDEGATE_EDGE_{name}": value for name, value in (settings or {}).items()}
+    with TidegatePart(arguments, directory, env=env, wrapper=wrapper) as edge:
         yield edge.wait_ready()["listen"]
 
 
@@ -163,7 +187,7 @@ def _mosquitto(directory: Path, *, persistence: bool) -> Iterator[str]:
 
 
 @contextmanager
-def _nats(directory: Path, sync_interval: str) -> Iterator[str]:
+def _nats(directory: Path, sync_interval: str, wrapper: Sequence[str] = ()) -> Iterator[str]:
     """NATS takes MQTT too, and keeps a QoS 1 message in JetStream if a session is subscribed to it."""
     port, store = free_port(), directory / f"nats-{sync_interval}"
     config = store.with_suffix(".conf")
@@ -171,7 +195,7 @@ def _nats(directory: Path, sync_interval: str) -> Iterator[str]:
         f'server_name: bench\nlisten: "127.0.0.1:{free_port()}"\nmqtt {{ listen: "127.0.0.1:{port}" }}\n'
         f'jetstream {{ store_dir: "{store}", sync_interval: {sync_interval} }}\n'
     )
-    with Process([str(NATS), "-c", str(config)], store.with_suffix(".log")):
+    with Process([*wrapper, str(NATS), "-c", str(config)], store.with_suffix(".log")):
         wait_until(lambda: accepts_connections(port), 10, "nats-server listens")
         _leave_a_subscription(port)
         yield f"127.0.0.1:{port}"

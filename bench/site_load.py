@@ -53,7 +53,9 @@ class SiteLoad:
         return ProtocolVersion.V5 if self.has_properties else ProtocolVersion.V311
 
 
-def pubacks_per_second(load: SiteLoad, port: int, tls: ssl.SSLContext, *, seconds: float, warm_up_s: float) -> float:
+def pubacks_per_second(
+    load: SiteLoad, port: int, tls: ssl.SSLContext | None, *, seconds: float, warm_up_s: float
+) -> float:
     """Send the load to a broker on 127.0.0.1. `tls` is used if the load has TLS."""
     with ExitStack() as stack:
         poller = stack.enter_context(select.epoll())

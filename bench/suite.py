@@ -25,13 +25,14 @@ from bench import (
     sdk,
     sink,
     startup,
+    sustained,
     wear,
 )
 
 BENCHMARKS: Final[dict[str, ModuleType]] = {
     module.__name__.removeprefix("bench.").replace("_", "-"): module
     for module in (
-        *(puback, fanout, drain, wear, link),
+        *(puback, sustained, fanout, drain, wear, link),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
         *(latency, commands, sdk, sink, startup, memory, monitor, fleet),
     )

@@ -20,14 +20,13 @@ from tidegate_devtools.local import topology
 
 DEVICES = 20
 EVENTS_PER_S = 40
-WARM_UP_S = 3
+WARM_UP_S = 5
 SECONDS = 10
 RUNS = 5
 
 EDGES = {
     "default settings": (),
-    "a commit for each event": ("--disk-write-budget-gb-day", "0"),
-    "commits batched for 100 ms": ("--commit-interval-ms", "100"),
+    "disk_write_budget_gb_day = 0": ("--disk-write-budget-gb-day", "0"),
 }
 
 LIMIT = """An event that is committed alone pays for a whole commit, batch and acknowledgement. The edge wakes up four

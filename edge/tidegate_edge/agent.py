@@ -15,7 +15,8 @@ import structlog
 from tidegate_broker import MqttEndpoint
 from tidegate_edge.commands.downlink import Downlink, Handler
 from tidegate_edge.devices.access import DeviceAccess, device_access
-from tidegate_edge.devices.broker_store import BrokerStore, consumed
+from tidegate_edge.devices.broker_store import BrokerStore
+from tidegate_edge.devices.broker_tables import consumed
 from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_edge.devices.sparkplug_certificates import SparkplugCertificates
 from tidegate_edge.devices.sys_topics import publish_sys_topics

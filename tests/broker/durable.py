@@ -9,7 +9,7 @@ import weakref
 from tests.broker.bench import Bench
 from tidegate_broker.storage.clock import Boot
 from tidegate_broker.storage.host import MemoryHost
-from tidegate_edge.devices.broker_store import encode_note, fold, read_tables
+from tidegate_edge.devices.broker_tables import encode_note, fold, read_tables
 
 
 class Disk(MemoryHost):

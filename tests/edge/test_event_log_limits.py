@@ -16,7 +16,8 @@ from tests.edge.support import event, open_log, small_disk, stored
 from tests.edge.test_event_log import cut
 from tests.support import tmpfs
 from tests.support.waiting import until
-from tidegate_edge.devices.broker_store import _Fold, encode_note
+from tidegate_edge.devices.broker_store import _Fold
+from tidegate_edge.devices.broker_tables import encode_note
 from tidegate_edge.errors import EventLogClosed
 from tidegate_edge.event_log import Change, EventLog, SettleBatchSet
 from tidegate_edge.event_log.opening import FILE_NAME

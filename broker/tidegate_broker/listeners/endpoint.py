@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import secrets
 import socket
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import replace
 from functools import cached_property, partial
@@ -20,24 +18,23 @@ from tidegate_broker.access import Access, Login
 from tidegate_broker.budget import FREE_BUFFER_BYTES, READ_BYTES, handshakes_max
 from tidegate_broker.connections.commit_rule import CommitTiming
 from tidegate_broker.connections.connection import ServerConnection
-from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.listeners.accepting import listen
+from tidegate_broker.listeners.commits import Commits
 from tidegate_broker.listeners.poller import Poller
 from tidegate_broker.listeners.refusal import explain_refusal
 from tidegate_broker.sessions.delivery import Delivery
 from tidegate_broker.sessions.session import Receipt, Session
 from tidegate_broker.stats import EndpointStats
 from tidegate_broker.storage.clock import Boot
-from tidegate_broker.storage.host import Append, Host, MemoryHost, PublishRefused
-from tidegate_broker.storage.journal import Kept, Page
+from tidegate_broker.storage.host import Append, Host, MemoryHost
+from tidegate_broker.storage.journal import Kept
 from tidegate_runtime.address import Address
 from tidegate_runtime.boot_clock import BootClock
-from tidegate_runtime.tasks import closing_timeout, spawn, spawn_for_client
+from tidegate_runtime.tasks import closing_timeout, spawn_for_client
 from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
 from tidegate_runtime.tls.identity import ServerTls, peer_certificate
-from tidegate_wire.errors import TidegateError
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.states import State
@@ -83,11 +80,6 @@ class MqttEndpoint:
         self._limits = limits
         self._host: Host = MemoryHost(append) if callable(append) else append
         self._appends_in_flight_max = appends_in_flight_max
-        self._appending: deque[asyncio.Task[None]] = deque()
-        self._keeping: deque[asyncio.Task[None]] = deque()
-        self._start_handle: asyncio.Handle | None = None
-        self._start_at_s = 0.0
-        """0 means as soon as possible."""
         self._is_round_open = False
         self._is_work_scheduled = False
         self._closing = False
@@ -121,6 +113,10 @@ class MqttEndpoint:
     def _loop(self) -> asyncio.AbstractEventLoop:
         """The event loop, which is kept because asyncio makes a system call to find it."""
         return asyncio.get_running_loop()
+
+    @cached_property
+    def _commits(self) -> Commits:
+        return Commits(self._server, self._end_turn, self._appends_in_flight_max)
 
     def restore(self, kept: Kept) -> None:
         """Load the state that the host stored for an earlier run."""
@@ -214,10 +210,7 @@ class MqttEndpoint:
         self._server.publish(replace(message, retain=True), self._loop.time())
         is_retained = self.stats.retained_dropped == not_retained
         self._server.flush()
-        self._start()
-        while self._host.can_keep and (pending := [task for task in self._keeping if not task.done()]):
-            if not (await asyncio.wait(pending, timeout=_TICK_S))[1]:
-                break
+        await self._commits.keep_now(_TICK_S)
         return is_retained
 
     @property
@@ -251,15 +244,14 @@ class MqttEndpoint:
         for protocol in self._protocols:
             protocol.pause_reading()
         deadline_s = loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else _TICK_S)
-        await self._drain(deadline_s)
+        await self._commits.drain(deadline_s)
         for protocol in list(self._protocols):
             protocol.connection.shut_down(loop.time())
         self._server.ingress.shed_waiting(loop.time())
-        await _finish(self._appending, deadline_s)  # only now: a client whose append fails has its will published
+        await self._commits.finish_groups(deadline_s)  # only now: a client whose append fails has its will published
         self._server.ingress.write_down_shed()
         self._server.journal.save_clock()
-        self._start()
-        await _finish(self._keeping, loop.time() + (_CLOSE_TIMEOUT_S if self._host.can_keep else 0.0))
+        await self._commits.finish_pages(_CLOSE_TIMEOUT_S)
         with contextlib.suppress(TimeoutError):
             async with closing_timeout(deadline_s - loop.time()):
                 await self._all_gone.wait()
@@ -271,16 +263,6 @@ class MqttEndpoint:
         for listener in self._listeners:
             await listener.wait_closed()
 
-    async def _drain(self, deadline_s: float) -> None:
-        """Append the waiting groups until the deadline, and start no more after it."""
-        loop = self._loop
-        while (self._appending or not self._server.intake.is_empty) and loop.time() < deadline_s:
-            self._start()
-            if not self._appending:
-                break
-            await asyncio.wait(self._appending, timeout=deadline_s - loop.time())
-        self._appends_in_flight_max = 0
-
     # Turns: after each event, every connection writes once
 
     def _end_turn(self, *, at_once: bool = False) -> None:
@@ -289,9 +271,8 @@ class MqttEndpoint:
         if server.yielded and not self._is_work_scheduled:
             self._is_work_scheduled = True
             self._loop.call_soon(self._work)
-        is_starting = self._start_handle is not None and not self._start_at_s
-        if not is_starting and not (server.intake.is_empty and server.journal.is_empty):
-            self._schedule(at_once=at_once)
+        if not (server.intake.is_empty and server.journal.is_empty):
+            self._commits.schedule(at_once=at_once)
 
     def _work(self) -> None:
         self._is_work_scheduled = False
@@ -327,92 +308,6 @@ class MqttEndpoint:
             protocol.connection.tick(now_s)
         self._server.tick(now_s)
         self._end_turn()
-
-    # Groups and pages
-
-    @property
-    def _takes_groups(self) -> bool:
-        """Without a working disk, not even a retransmission is acknowledged: its original may be only in the cache."""
-        return len(self._appending) < self._appends_in_flight_max and self._host.can_keep
-
-    def _schedule(self, *, at_once: bool) -> None:
-        """Start the next commit when it is due. It follows the running one, unless that is a group waiting for room.
-
-        Unless `at_once` is set, all sockets that are readable now are read first.
-        """
-        loop, takes_groups = self._loop, self._takes_groups
-        if self._keeping or (not takes_groups and self._host.has_room):
-            return
-        now_s = loop.time()
-        at_s = self._server.commit_due_s(now_s, takes_groups=takes_groups)
-        if at_s == math.inf or (self._start_handle is not None and self._start_at_s <= max(at_s, now_s)):
-            return
-        if at_once and at_s <= now_s:
-            self._start()
-            return
-        if self._start_handle is not None:
-            self._start_handle.cancel()
-        self._start_at_s = at_s if at_s > now_s else 0.0
-        self._start_handle = loop.call_soon(self._start) if at_s <= now_s else loop.call_at(at_s, self._start)
-
-    def _start(self) -> None:
-        """Give the host the waiting page and groups.
-
-        The page goes first. A message whose receipt is on disk is not delivered again, so its copies in the queues of
-        sessions must be on disk too.
-        """
-        server = self._server
-        if self._start_handle is not None:
-            self._start_handle.cancel()
-            self._start_handle = None
-        server.commit_rule.started(self._loop.time())
-        if not server.journal.is_empty:
-            self._keeping.append(spawn(self._keep(server.journal.take())))
-        while self._takes_groups and (group := server.intake.take()) is not None:
-            self._appending.append(spawn(self._append(group, [*self._keeping, *self._appending])))
-        if not server.intake.is_empty:
-            server.commit_rule.hurry()
-
-    async def _keep(self, page: Page) -> None:
-        """Store a page. A failure here is permanent: the task stays in `_keeping`, and nothing more is acknowledged."""
-        try:
-            await self._host.keep(page)
-        except TidegateError as error:
-            log.error("mqtt_state_not_kept", reason=str(error))  # noqa: TRY400 - the error explains itself
-            return
-        self._keeping.popleft()
-        now_s = self._loop.time()
-        if not (self._appending and self._host.has_room):
-            self._server.commit_rule.finished(now_s)
-        self._server.kept(page.number, now_s)
-        self._end_turn()
-
-    async def _append(self, group: Group, earlier: Iterable[asyncio.Task[None]]) -> None:
-        """Store a group, and acknowledge it once the earlier groups and pages are done."""
-        server = self._server
-        error: BaseException | None = None
-        try:
-            if group.messages or group.receipts:
-                await self._host.append(group.messages, group.receipts)
-        except (Exception, asyncio.CancelledError) as raised:
-            error = raised
-        if not isinstance(error, asyncio.CancelledError) and (pending := [task for task in earlier if not task.done()]):
-            await asyncio.wait(pending)
-        if error is None and self._keeping and self._keeping[0].done():
-            error = TidegateError("the messages' changes to sessions were not stored")
-        self._appending.popleft()
-        now_s = self._loop.time()
-        server.commit_rule.finished(now_s)
-        if error is None:
-            server.appended(group, now_s)
-        elif isinstance(error, PublishRefused):
-            log.warning("mqtt_publish_refused", client_ids=sorted(error.client_ids), reason=str(error))
-            server.refused(group, error.client_ids, now_s)
-        else:
-            trace = None if isinstance(error, TidegateError | asyncio.CancelledError) else error
-            log.error("mqtt_append_failed", messages=len(group.messages), reason=str(error), exc_info=trace)
-            server.failed(group, now_s)
-        self._end_turn(at_once=True)  # what has waited does not wait for further reads
 
     # Connections
 
@@ -480,15 +375,6 @@ class MqttEndpoint:
         self.stats.connections_now = len(self._protocols)
         if not self._protocols:
             self._all_gone.set()
-
-
-async def _finish(tasks: Iterable[asyncio.Task[None]], deadline_s: float) -> None:
-    """Wait for tasks, and cancel them at the deadline."""
-    if pending := set(tasks):
-        _, pending = await asyncio.wait(pending, timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
-    for task in pending:
-        task.cancel()
-    await asyncio.gather(*pending, return_exceptions=True)
 
 
 class _ClientProtocol(asyncio.BufferedProtocol):

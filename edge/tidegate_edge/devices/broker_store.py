@@ -1,34 +1,23 @@
-"""Implements the broker's `Host` at an edge: stores events in the event log, and the broker's state beside them.
-
-Each table that a transaction touches costs the SD card a page write. So changes are first appended as notes, which
-share the events' page. The notes are folded into the tables from time to time and at each start. Short-lived state,
-such as a message that its subscriber has acknowledged, never reaches the tables.
-"""
+"""Implements the broker's `Host` at an edge: stores events in the event log, and the broker's state beside them."""
 
 from __future__ import annotations
 
 import asyncio
-import io
 import math
-import pickle
-import sqlite3
 import time
-import zlib
-from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
-from itertools import chain
 from typing import Final, NoReturn
 
 import structlog
 
-from tidegate_broker.connections.retransmissions import merge_rows
 from tidegate_broker.stats import Warnings
 from tidegate_broker.storage import journal
 from tidegate_broker.storage.journal import Changes, Loss, Page, Row
 from tidegate_edge.commands.downlink import Downlink
 from tidegate_edge.devices import withheld
+from tidegate_edge.devices.broker_tables import TABLES, encode_note, fold, fold_in_memory, read_tables
 from tidegate_edge.devices.policy_check import PATIENCE_S, PolicyReport, Use
 from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.devices.screening import Screening
@@ -37,7 +26,7 @@ from tidegate_edge.errors import EventLogClosed, EventLogFailed
 from tidegate_edge.event_log import Change, EventLog, LoseMessage
 from tidegate_edge.event_log.event import Event, Incoming
 from tidegate_edge.event_log.state import LogStats, LossReason
-from tidegate_edge.event_log.transaction import Transaction, committed_notes
+from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
 from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.tasks import spawn, spawn_awaited
@@ -50,17 +39,6 @@ from tidegate_wire.uplink.desired_config import APPLIED_TOPICS, Applied
 from tidegate_wire.uplink.event import batch_bytes
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
-TABLES: Final = {
-    **journal.TABLES,
-    "devices": ("device", "last_event_time_ms"),
-    "applied_settings": ("device", "version, error"),
-    withheld.TABLE: withheld.COLUMNS,
-}
-_SHAPES: Final = {
-    table: ((key.count(",") + 2, columns.count(",") + 1), (key.count(",") + 2, 0))
-    for table, (key, columns) in TABLES.items()
-}
-"""The lengths of key and row of a change that sets a row, and of one that removes it."""
 _NEWER_TABLES: Final = ("clock", "retained_scans")
 """Earlier versions skip a whole note that names a table they don't know, so these get a note of their own."""
 _LOSS_KINDS: Final[dict[str, LossReason]] = {
@@ -70,13 +48,10 @@ _LOSS_KINDS: Final[dict[str, LossReason]] = {
     withheld.CRASH: "crash",
     withheld.OVERTAKEN: "backlog_full",
 }
-_SELECT_WINDOW: Final = "SELECT * FROM repeats WHERE device = ?"
 
 NOTES_BYTES_MAX: Final = 2 * 1024 * 1024
 """The most bytes of notes between two folds. More means a longer pause and a longer start, and less means more wear."""
 _NOTES_SHARE_OF_BACKLOG: Final = 32
-_ROWS_PER_STATEMENT: Final = 256
-"""Rows are written in bulk, because sqlite3 waits for the GIL after each statement."""
 APPLIED_MAX: Final = 10_000
 """The most devices whose reported configuration is kept. It is more than a document can name."""
 _TOPICS_REMEMBERED: Final = 8_192
@@ -88,12 +63,6 @@ _LOSS_PAUSE_S_MIN: Final = 5.0
 _LOSS_PAUSE_S_MAX: Final = 600.0
 _CLOSE_TIMEOUT_S: Final = 5.0
 _OVER_RATE_HINT: Final = "repair the device, or raise the stream's rate limit or its device_burst_s"
-
-_DEFLATED: Final = b"z"
-_DEFLATED_BYTES_MAX: Final = 512
-"""Notes up to this size are compressed. They are mostly names and framing, and decide how many events share a page."""
-_DICTIONARY: Final = b"\x80\x04\x95\0\0\0\0\0\0\0]\x94\x8c\x07repeats\x94\x8c\x94\x86\x94(\0\0\x94t\x94\x86\x94a."
-"""The compression dictionary. It is part of the stored format, so it must not change."""
 
 log = structlog.get_logger()
 
@@ -163,7 +132,7 @@ class BrokerStore:
         is_folded = folding.done() and folding.result()
         kept: dict[str, list[Row]] = {table: [] for table in TABLES}
         with suppress(EventLogFailed):
-            kept = await self._log.query(read_tables if is_folded else partial(_fold_in_memory, later))
+            kept = await self._log.query(read_tables if is_folded else partial(fold_in_memory, later))
             self._is_state_read = self._log.is_readable
         self.applied.update((device, Applied(*said)) for device, *said in kept["applied_settings"])
         policies = {stream.name: stream.intake_policy for stream in self._settings.streams}
@@ -462,38 +431,6 @@ class BrokerStore:
         )
 
 
-def encode_note(changes: list[tuple[Row, Row | None]]) -> bytes:
-    """Encode a note with pickle's protocol 4, using plain values only.
-
-    Pickle stores a payload once, however many sessions have queued it.
-    """
-    note = pickle.dumps(changes, protocol=4)
-    if len(note) > _DEFLATED_BYTES_MAX:
-        return note
-    deflater = zlib.compressobj(wbits=-10, memLevel=1, zdict=_DICTIONARY)
-    return _DEFLATED + deflater.compress(note) + deflater.flush()
-
-
-def decode_note(note: bytes) -> list[tuple[Row, Row | None]]:
-    """Decode what `encode_note` wrote.
-
-    Raises:
-        Exception: the bytes are not a note. The type of the exception varies.
-    """
-    if note.startswith(_DEFLATED):
-        note = zlib.decompressobj(wbits=-10, zdict=_DICTIONARY).decompress(note[1:])
-    changes: list[tuple[Row, Row | None]] = _PlainUnpickler(io.BytesIO(note)).load()
-    shapes = {(key[0], len(key), len(row or ())) for key, row in changes}
-    if any((key_length, row_length) not in _SHAPES[table] for table, key_length, row_length in shapes):
-        raise ValueError("a change does not fit its table")
-    return changes
-
-
-class _PlainUnpickler(pickle.Unpickler):
-    def find_class(self, module_name: str, global_name: str, /) -> NoReturn:
-        raise pickle.UnpicklingError(f"a note names {module_name}.{global_name}")
-
-
 class _KeepPage(Change[None]):
     def __init__(self, notes: Sequence[bytes], others: Sequence[Change[object]]) -> None:
         self._notes = notes
@@ -520,104 +457,3 @@ class _Fold(Change[bool]):
             return False
         fold(transaction.connection, transaction.take_notes())
         return True
-
-
-def _fold_in_memory(later: Sequence[bytes], connection: sqlite3.Connection) -> dict[str, list[Row]]:
-    """What `read_tables` would give after a fold of the stored notes and the `later` ones."""
-    with closing(sqlite3.connect(":memory:")) as copy, connection:
-        connection.execute("BEGIN")
-        for table, statement in connection.execute("SELECT name, sql FROM sqlite_master").fetchall():
-            if table in (*TABLES, "repeat_windows", "repeat_journal"):
-                copy.execute(statement)
-                rows = connection.execute(f"SELECT * FROM {table}")
-                copy.executemany(f"INSERT INTO {table} VALUES ({','.join('?' * len(rows.description))})", rows)
-        fold(copy, [*committed_notes(connection), *later])
-        return read_tables(copy)
-
-
-def fold(connection: sqlite3.Connection, notes: Iterable[bytes]) -> None:
-    """Apply the notes to the tables, and create the tables that are missing."""
-    for table, (key_columns, columns) in TABLES.items():
-        connection.execute(
-            f"CREATE TABLE IF NOT EXISTS {table} ({key_columns}, {columns}, PRIMARY KEY ({key_columns}))"
-        )
-    _upgrade_repeats(connection)
-    changes: Changes = {}
-    windows: dict[Row, list[Row]] = {}
-    for key, row in chain.from_iterable(map(_readable, notes)):
-        if key[0] != "repeats":
-            changes[key] = row
-        elif row is None:
-            windows[key] = []
-        else:
-            if key not in windows:
-                windows[key] = [kept[1:] for kept in connection.execute(_SELECT_WINDOW, key[1:])]
-            windows[key].append(row)
-    changes.update((key, merge_rows(rows) if rows else None) for key, rows in windows.items())
-    _write(connection, changes)
-
-
-def _readable(note: bytes) -> list[tuple[Row, Row | None]]:
-    """Read the notes. A corrupted note must not prevent the edge from starting, because no event depends on it."""
-    try:
-        return decode_note(note)
-    except Exception as error:
-        log.error("broker_state_damaged", reason=repr(error), hint="a session or retained message may be out of date")  # noqa: TRY400
-        return []
-
-
-def _write(connection: sqlite3.Connection, changes: Changes) -> None:
-    statements: defaultdict[tuple[str, bool], list[Row]] = defaultdict(list)
-    for key, row in changes.items():
-        statements[key[0], row is None].append(key[1:] + (row or ()))
-    for (table, is_removal), rows in statements.items():
-        for start in range(0, len(rows), _ROWS_PER_STATEMENT):
-            part = rows[start : start + _ROWS_PER_STATEMENT]
-            values = "VALUES " + ",".join([f"({','.join('?' * len(part[0]))})"] * len(part))
-            removal = f"DELETE FROM {table} WHERE ({TABLES[table][0]}) IN (SELECT * FROM ({values}))"
-            connection.execute(
-                removal if is_removal else f"REPLACE INTO {table} {values}", [*chain.from_iterable(part)]
-            )
-
-
-def read_tables(connection: sqlite3.Connection) -> dict[str, list[Row]]:
-    """Read all rows as of the last fold. A payload, topic or name that several rows have is held in memory once."""
-    shared: dict[bytes | str, bytes | str] = {}
-    return {
-        table: [
-            tuple([shared.setdefault(value, value) if isinstance(value, bytes | str) else value for value in row])
-            for row in connection.execute(f"SELECT {key}, {columns} FROM {table} ORDER BY {key}")
-        ]
-        for table, (key, columns) in TABLES.items()
-    }
-
-
-def consumed(rows: list[Row]) -> Iterator[Row]:
-    """Yield the rows and remove them from the list, so that what is built from them can reuse their memory."""
-    rows.reverse()
-    while rows:
-        yield rows.pop()
-
-
-def _upgrade_repeats(connection: sqlite3.Connection) -> None:
-    """Migrate the retransmission windows of a format 1 log.
-
-    That format does not record how far a device kept publishing, so assume that it did to the end.
-    """
-    if not connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'repeat_journal'").fetchall():
-        return
-    windows: defaultdict[str, bytearray] = defaultdict(bytearray)
-    for device, entries in connection.execute("SELECT device, entries FROM repeat_windows").fetchall():
-        windows[device] += entries
-    for devices, entries in connection.execute(
-        "SELECT devices, entries FROM repeat_journal ORDER BY number"
-    ).fetchall():
-        for number, device in enumerate(devices.split("\0")):
-            windows[device] += entries[8 * number : 8 * number + 8]
-    rows: Changes = {}
-    for device, entries in windows.items():
-        last = len(entries) // 8 - 1
-        rows["repeats", device] = (0, last, last, False, 0, bytes(entries))
-    _write(connection, rows)
-    connection.execute("DROP TABLE repeat_windows")
-    connection.execute("DROP TABLE repeat_journal")
