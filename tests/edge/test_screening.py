@@ -27,7 +27,7 @@ from tidegate_edge.event_log.event import EventEncoder
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.stream_settings import StreamSettings
 from tidegate_wire.mqtt import ReceivedMessage
-from tidegate_wire.mqtt.messages import Burst
+from tidegate_wire.mqtt.messages import Burst, find_bursts
 from tidegate_wire.uplink.event import LOSS_STREAM, batch_bytes, property_name
 
 NOW_MS = 1_800_000_000_000
@@ -461,3 +461,10 @@ async def test_each_setting_for_rare_events_is_only_a_note_until_it_has_matched_
     async with opened(tmp_path, **policy) as (store, _):
         await store.append([message({"t": 1})] * 10, [])
         assert store.policy_report() == ([], ["topics 'flood' of the stream events has not matched an event yet"])
+
+
+def test_a_second_of_messages_in_one_group_keeps_its_times_and_is_no_burst_to_a_rate_limit():
+    messages = [message(number, received_s=100 + number / 32) for number in range(33)]
+    events = Router([], "events").events(find_bursts(messages), NOW_MS, 101)
+    passed = Rig(device_events_per_s_max=40, device_burst_s=0.1).screening.apply(events, 101).passed
+    assert [NOW_MS - one.event_time_ms for one in reversed(passed)] == [1000 * number // 32 for number in range(33)]

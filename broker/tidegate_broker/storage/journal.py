@@ -36,7 +36,7 @@ TABLES: Final[dict[str, tuple[str, str]]] = {
 """The key columns and the other columns of each table. A change replaces its row, except in `repeats` (`merge_rows`).
 """
 
-NO_ROOM: Final = "backlog full: no room for a message of QoS 0 or a will"
+NO_ROOM: Final = "backlog full: no room for a message of QoS 0 or a will, or the disk had failed"
 FORBIDDEN: Final = "the client may not publish on this topic"
 """With `NO_ROOM`, the reasons of the losses that are not caused by size."""
 LOSSES_MAX: Final = 100

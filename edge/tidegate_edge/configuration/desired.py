@@ -33,6 +33,7 @@ from pydantic import AliasChoices, TypeAdapter, ValidationError
 from pydantic_core import ErrorDetails
 
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed, EventLogInUse, EventLogTooNew, WrongEdge
+from tidegate_edge.former_defaults import FORMER_DEFAULTS
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import hide_password
 from tidegate_runtime.files import replace_file
@@ -403,7 +404,9 @@ class DesiredConfiguration:
             raise RefusedError(f"version {document.version} is not above {stored.kept.version}, which the edge has")
         settings = overlaid(self._own, document.settings)
         _check_room_for_devices(document, settings)
-        if dict(settings) == dict(self._kept_settings):
+        # Giving one of these its usual default changes it at a site that has kept a former one.
+        given_or_removed = settings.model_fields_set ^ self._kept_settings.model_fields_set
+        if dict(settings) == dict(self._kept_settings) and given_or_removed.isdisjoint(FORMER_DEFAULTS):
             await self._keep(document, running)
             return
         attempts = stored.attempts if is_known else 0

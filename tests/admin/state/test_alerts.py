@@ -81,6 +81,8 @@ def test_an_edge_of_which_nothing_is_known_is_offline_without_a_guess(world: Fee
         ({"clock_offset_ms": -HOUR_MS, **QUIET}, "its clock is at least 1 h behind"),
         ({"certificate_ends_ms": NOW_MS + 20 * DAY_MS}, "its certificate expires 2026-05-24"),
         ({"disk_written_bytes_day": 9 * 2**30, "disk_write_budget_bytes_day": 2**31}, "writes 9.0 GiB a day"),
+        ({"disk_written_bytes_day": 60 * 10**9, "card_bytes": 2**35}, "SD card of 32 GiB in about 5 months"),
+        ({"budget_delay_ms": 200}, "write budget delays devices by up to 200 ms"),
         ({"backlog_events": 5_000, "oldest_event_time_ms": NOW_MS}, "backlog of 5,000 events is not draining"),
     ],
 )
@@ -352,3 +354,15 @@ def test_a_sink_that_lags_and_has_stopped_reporting_is_stuck(world: FeedState) -
     assert _only(world, NOW_MS + 3 * MINUTE_MS).kind == "sink stuck"
     world.groups.annotated("dashboards", None)
     assert "unknown" in [alert.kind for alert in _alerts(world, NOW_MS + 4 * MINUTE_MS)]
+
+
+@pytest.mark.parametrize(
+    "fields", [{"card_bytes": 0}, {"card_bytes": 2**40}, {"card_bytes": 2**35, "started_ms": NOW_MS - MINUTE_MS}]
+)
+def test_an_ssd_a_large_card_or_a_first_minute_gets_no_wear_warning(world: FeedState, fields: dict[str, Any]) -> None:
+    writes = {"disk_written_bytes_day": 60 * 10**9, "disk_write_budget_bytes_day": 10**9}
+    report(world, status_report("oslo-3", **writes, **fields), NOW_MS)
+    report(world, status_report("oslo-4", **writes, card_bytes=2**35), NOW_MS)
+    alert = _only(world)
+    assert alert.subject == "edge:oslo-4"
+    assert "disk_write_budget_gb_day = 4.7" in alert.hint

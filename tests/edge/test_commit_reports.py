@@ -1,0 +1,72 @@
+"""What an edge reports while its commits wait: for more messages, for a write budget, or for a disk that hangs."""
+
+import asyncio
+import threading
+import time
+from contextlib import asynccontextmanager
+
+from structlog.testing import capture_logs
+
+from tests.support.device import Device
+from tests.support.ports import free_port
+from tidegate_edge.agent import Agent
+from tidegate_edge.devices.table import DeviceTable
+from tidegate_edge.event_log import Change
+from tidegate_edge.settings import EdgeSettings
+from tidegate_edge.status import EdgeStatus
+from tidegate_wire.mqtt.packets import Pingreq, Pingresp
+
+
+@asynccontextmanager
+async def edge(directory, **given):
+    uplink = f"mqtt://127.0.0.1:{free_port()}"
+    settings = EdgeSettings(id="e", listen="127.0.0.1:0", uplink=uplink, data_dir=directory, **given)
+    agent = Agent(settings)
+    try:
+        with Device((await agent.start()).port, "sensor") as device:
+            yield device, EdgeStatus(settings, agent.running.log, agent.running.endpoint, DeviceTable())
+    finally:
+        await agent.close()
+
+
+async def test_a_site_is_not_complete_beyond_a_message_that_waits_for_its_commit(tmp_path):
+    async with edge(tmp_path, commit_interval_ms=60_000) as (device, status):
+        await asyncio.to_thread(device.connect)
+        device.publish(b"1", 0, qos=0)
+        device.send(Pingreq())
+        await asyncio.to_thread(device.receive, Pingresp)
+        received_by_ms = 1000 * time.time()
+        await asyncio.sleep(0.05)
+        report = await status.online("")
+        assert (report.backlog_events, report.complete_ms <= received_by_ms) == (0, True)
+
+
+async def test_a_budget_that_delays_a_device_is_logged_once_and_reported(tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate_edge.event_log.writer.written_bytes", lambda: None)  # tmpfs counts no writes
+    with capture_logs() as lines:
+        async with edge(tmp_path, disk_write_budget_gb_day=1e-6, commit_interval_ms_max=20) as (device, status):
+            assert (await status.online("")).budget_delay_ms == 0
+            await asyncio.to_thread(device.connect)
+            for _ in range(3):
+                await asyncio.to_thread(device.publish_acknowledged, [b"1"])
+            assert (await status.online("")).budget_delay_ms == 20
+    assert [line["event"] for line in lines].count("event_log.budget_delays_devices") == 1
+
+
+async def test_a_disk_that_hangs_is_reported_and_clients_connect_meanwhile(tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate_edge.event_log.writer.HUNG_S", 0.5)
+    returned = threading.Event()
+
+    class Hang(Change):
+        def apply(self, transaction):
+            assert transaction.connection  # so that it runs on the writer's thread
+            returned.wait(60)
+
+    async with edge(tmp_path) as (device, status):
+        hanging = asyncio.create_task(status.log.change(Hang()))
+        await asyncio.to_thread(device.connect)
+        assert "has not finished" in (await status.online("")).disk_trouble
+        returned.set()
+        await hanging
+        await asyncio.to_thread(device.publish_acknowledged, [b"1"])
+        assert not (await status.online("")).disk_trouble
