@@ -81,7 +81,7 @@ def test_an_edge_of_which_nothing_is_known_is_offline_without_a_guess(world: Fee
         ({"clock_offset_ms": -HOUR_MS, **QUIET}, "its clock is at least 1 h behind"),
         ({"certificate_ends_ms": NOW_MS + 20 * DAY_MS}, "its certificate expires 2026-05-24"),
         ({"disk_written_bytes_day": 9 * 2**30, "disk_write_budget_bytes_day": 2**31}, "writes 9.0 GiB a day"),
-        ({"disk_written_bytes_day": 60 * 10**9, "card_bytes": 2**35}, "SD card of 32 GiB in about 5 months"),
+        ({"disk_written_bytes_day": 60 * 10**9, "card_bytes": 2**35}, "SD card of 32.0 GiB in about 5 months"),
         ({"budget_delay_ms": 200}, "write budget delays devices by up to 200 ms"),
         ({"backlog_events": 5_000, "oldest_event_time_ms": NOW_MS}, "backlog of 5,000 events is not draining"),
     ],
