@@ -185,7 +185,7 @@ async def test_a_quiet_edge_reports_while_it_is_watched_and_is_missed_when_its_l
                 feed, lambda seen: any(not edge.quiet and len(edge.history_in) >= 3 for edge in seen.edges)
             )
             assert picture.edges[0].link_sent_bytes_day > 0
-            assert picture.edges[0].disk_write_budget_bytes_day > 0
+            assert picture.edges[0].disk_write_budget_bytes_day is None
             relay.swallow(up=True, down=True)
             await see(feed, lambda seen: any(alert.kind in ("silent", "offline") for alert in seen.alerts))
 
