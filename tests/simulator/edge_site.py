@@ -369,8 +369,8 @@ class Site:
         socket = SimpleNamespace(getsockname=lambda: ("10.0.0.1", 1883))
         return SimpleNamespace(sockets=[socket], close=lambda: None, wait_closed=partial(asyncio.sleep, 0))
 
-    async def _open_database(self, path, *, read_only):
-        self._databases.append(VirtualDatabase(path, "ro" if read_only else "rwc"))
+    async def _open_database(self, path, options):
+        self._databases.append(VirtualDatabase(path, options.removeprefix("mode=")))
         return self._databases[-1]
 
     async def _dial(self, *_):
