@@ -58,6 +58,34 @@ def test_a_sleeping_device_gets_its_commands_beside_full_queues(apps, total_byte
     assert len(subscriber(site, "valve").payloads()) == 10
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("topic_filter", ["sensors", "#"])
+@pytest.mark.parametrize("apps", [12, 60])
+def test_abandoned_sessions_do_not_push_out_what_a_sleeping_device_has_stored(apps, topic_filter, restarts):
+    site = Site(LIMITS)
+    subscriber(site, "valve", "valve").drop()
+    send(site, "valve", 100)  # the largest queue, of the session that has been offline longest
+    for wave in range(3):
+        for number in range(apps):
+            subscriber(site, f"app-{wave}-{number}", topic_filter).drop()
+        send(site, "sensors", 60)
+        assert site.stats.queue_dropped
+        site.commit()
+        if restarts:
+            site.restart()
+    assert len(subscriber(site, "valve").payloads()) == 100
+
+
+def test_a_sleeping_device_gets_commands_that_abandoned_sessions_get_too():
+    site = Site(LIMITS)
+    subscriber(site, "valve", "valve").drop()
+    for number in range(100):
+        subscriber(site, f"explorer-{number}", "#").drop()
+    send(site, "sensors", 20)
+    send(site, "valve", 15)
+    assert len(subscriber(site, "valve").payloads()) == 15
+
+
 @pytest.mark.parametrize("apps", [3, 100])
 def test_full_queues_take_nothing_back_and_cause_no_writes(apps):
     site = crowded(apps)

@@ -379,7 +379,7 @@ class Broker:
     def _put_away(self, session: Session, ends_at_s: float) -> None:
         self._away[session] = ends_at_s
         self._next_end_s = min(self._next_end_s, ends_at_s)
-        self._queue_room.track(session)
+        self._queue_room.add(session, session.subscriptions)
         self._holders[self._budget.subscriptions].add(session, len(session.subscriptions))
         self._holders[self._budget.topic_memory].add(session, session.filter_bytes)
         self._qos2_holders.add(session, session.qos2_count)

@@ -6,11 +6,16 @@ The broker can't know whether an offline client will return, so it goes by the q
 - A larger offline queue drops its newest messages when another session needs the room.
 - A queue that has lost a message this way, or was refused one, has overflowed. Until its client returns, it takes room
   from others only up to its share. So full queues do not keep replacing each other's messages on the disk.
+- Overflowed queues make room before those that are still complete.
+- An app that keeps changing its client id leaves sessions with the same subscriptions. Beyond their shares, they ask
+  for room as one large queue, so they can't push out what a sleeping device has stored.
 """
 
 from __future__ import annotations
 
 import heapq
+from collections import Counter
+from collections.abc import Iterable
 from typing import Final, Protocol
 
 from tidegate_broker.budget import connected_queue_bytes_max
@@ -65,25 +70,36 @@ class QueueRoom:
         self._modest_bytes = context.limits.outbound_bytes_max
         self._with_reserve_bytes = connected_queue_bytes_max(context.limits)
         self._intact, self._overflowed = _BySize(), _BySize()
+        self._kinds: dict[int, int] = {}
+        """For each offline session, a hash of its topic filters."""
+        self._sessions_of_kind: Counter[int] = Counter()
+
+    def add(self, queue: Queue, topic_filters: Iterable[str]) -> None:
+        """Note that a session has gone offline."""
+        self._forget_kind(queue)
+        self._kinds[queue.number] = kind = hash(frozenset(topic_filters))
+        self._sessions_of_kind[kind] += 1
+        self.track(queue)
 
     def track(self, queue: Queue) -> None:
-        """Note that a session has gone offline, or that the size of an offline session's queue has changed."""
+        """Note that the size of an offline session's queue has changed."""
         if queue.number in self._overflowed.queues:
             self._overflowed.put(queue)
         elif queue.queued_bytes:
             self._intact.put(queue)
         else:
-            self.forget(queue)
+            self._intact.queues.pop(queue.number, None)
 
     def forget(self, queue: Queue) -> None:
         """Note that a session is connected, or has ended."""
         self._intact.queues.pop(queue.number, None)
         self._overflowed.queues.pop(queue.number, None)
+        self._forget_kind(queue)
 
     @property
     def is_exhausted(self) -> bool:
         """Whether even a connected session with an empty queue can't get room."""
-        return self._stats.queued_bytes >= self._with_reserve_bytes and self._largest_above(self._share_bytes) is None
+        return self._stats.queued_bytes >= self._with_reserve_bytes and self._victim(self._share_bytes) is None
 
     def fits(self, queue: Queue, size: int, *, is_online: bool) -> bool:
         """Whether a queue may grow by `size` without taking room from another."""
@@ -99,8 +115,8 @@ class QueueRoom:
             return False
         goal = max(ceiling, stats.queued_bytes) - size
         self._intact.queues.pop(queue.number, None)  # it must not be its own victim
-        share = self._share_bytes
-        while stats.queued_bytes > goal and (victim := self._victim(queue, share, is_online)) is not None:
+        spared_bytes = self._share_bytes if is_online else self._spared_bytes(queue, size)
+        while stats.queued_bytes > goal and (victim := self._victim(spared_bytes)) is not None:
             victim.drop_newest()
             self._overflow(victim)
             stats.queue_evicted += 1
@@ -124,16 +140,21 @@ class QueueRoom:
             return self._with_reserve_bytes if queue.queued_bytes + size <= self._modest_bytes else self._total_bytes
         return self._total_bytes - (self._total_bytes // _HEADROOM_DIVISOR if self._is_held_back(queue, size) else 0)
 
-    def _victim(self, queue: Queue, share: int, is_online: bool) -> Queue | None:
-        if not is_online:
-            larger = self._largest_above(max(share, queue.queued_bytes))
-            if larger is not None or queue.queued_bytes > self._total_bytes // _SHORT_DIVISOR:
-                return larger
-        return self._overflowed.largest_above(share) or self._intact.largest_above(share)
+    def _spared_bytes(self, queue: Queue, size: int) -> int:
+        """The size up to which other queues lose nothing to this offline queue."""
+        share, kind = self._share_bytes, self._kinds.get(queue.number)
+        together = queue.queued_bytes * (1 if kind is None else self._sessions_of_kind[kind])
+        is_short = queue.queued_bytes + size <= share or together <= self._total_bytes // _SHORT_DIVISOR
+        return share if is_short else max(share, together)
 
-    def _largest_above(self, size_bytes: int) -> Queue | None:
-        overflowed = self._overflowed.largest_above(size_bytes)
-        return self._intact.largest_above(overflowed.queued_bytes if overflowed else size_bytes) or overflowed
+    def _victim(self, spared_bytes: int) -> Queue | None:
+        return self._overflowed.largest_above(spared_bytes) or self._intact.largest_above(spared_bytes)
+
+    def _forget_kind(self, queue: Queue) -> None:
+        if (kind := self._kinds.pop(queue.number, None)) is not None:
+            self._sessions_of_kind[kind] -= 1
+            if not self._sessions_of_kind[kind]:
+                del self._sessions_of_kind[kind]
 
     def _overflow(self, queue: Queue) -> None:
         self._intact.queues.pop(queue.number, None)
