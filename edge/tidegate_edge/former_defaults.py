@@ -39,8 +39,7 @@ def read_kept_defaults(settings: EdgeSettings) -> dict[str, int] | None:
         if wal_of(path).exists():
             with suppress(sqlite3.OperationalError), closing(read_only(path)) as connection:
                 return kept_defaults(settings, connection)
-        # Unless the file is opened as immutable, even a reader creates a write-ahead log and its index.
-        with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro&immutable=1", uri=True)) as connection:
+        with closing(read_only(path, is_immutable=True)) as connection:
             return kept_defaults(settings, connection)
     except (FileNotFoundError, NotADirectoryError):
         return {}

@@ -16,6 +16,7 @@ from tidegate_edge.event_log.database import read_only
 from tidegate_edge.event_log.epochs import disown_epochs
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of, prepare_directory, verify
 from tidegate_edge.event_log.space import replace_database, sync
+from tidegate_edge.event_log.wal import wal_of
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.errors import ConfigError
@@ -53,7 +54,8 @@ def back_up(data_dir: Path, target: Path) -> Backup:
                 f"{target} is a file name that the event log itself uses", hint="name a file on another disk"
             )
         create_private_file(partial)
-        with closing(read_only(path)) as source, closing(sqlite3.connect(partial)) as copy:
+        is_immutable = bool(os.statvfs(path).f_flag & os.ST_RDONLY) and not wal_of(path).exists()
+        with closing(read_only(path, is_immutable=is_immutable)) as source, closing(sqlite3.connect(partial)) as copy:
             source.backup(copy)
             copy.execute("PRAGMA journal_mode = DELETE")  # one file, which can be read on a read-only medium
             with suppress(FileNotFoundError), copy:

@@ -30,9 +30,14 @@ Done = Callable[[Any, Exception | None], None]
 """A callback that gets a function's result, or its exception."""
 
 
-def read_only(path: Path) -> sqlite3.Connection:
-    """A connection for the caller's thread that changes nothing in the file, not even when it is closed."""
-    return sqlite3.connect(f"file:{quote(str(path))}?mode=ro", uri=True, isolation_level=None)
+def read_only(path: Path, *, is_immutable: bool = False) -> sqlite3.Connection:
+    """A connection for the caller's thread that changes nothing in the file, not even when it is closed.
+
+    Even a reader creates a write-ahead log and its index, unless the file `is_immutable`. Then it ignores them.
+    """
+    return sqlite3.connect(
+        f"file:{quote(str(path))}?mode=ro&immutable={is_immutable:d}", uri=True, isolation_level=None
+    )
 
 
 class Database:
