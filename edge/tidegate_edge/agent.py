@@ -134,6 +134,7 @@ class Agent:
             self._devices,
             lambda: (self.settings_version, self.settings_trouble),
             filtered=store.screening.withheld.filtered,
+            held=store.screening.held_events,
             policy_report=store.policy_report,
             accounts=self.accounts_state,
             upgrade=self.upgrade_state,

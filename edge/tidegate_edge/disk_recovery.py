@@ -31,7 +31,7 @@ class DiskRecovery:
     def failed(self, now_s: float) -> None:
         """Note that the event log has failed. The first attempt needs no pause."""
         is_repeat = now_s - self._attempted_s < STEADY_S
-        self._pause_s = min(max(PROBE_INTERVAL_S, 4 * self._pause_s), PAUSE_S_MAX) if is_repeat else 0.0
+        self._pause_s = min(max(PROBE_INTERVAL_S, 2 * self._pause_s), PAUSE_S_MAX) if is_repeat else 0.0
         self._due_s = now_s + self._pause_s
 
     async def may_reopen(self, now_s: float) -> bool:

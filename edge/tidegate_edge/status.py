@@ -23,6 +23,7 @@ from tidegate_wire.uplink.upgrade import UpgradeReport
 
 SOFTWARE: Final = f"tidegate-edge {version('tidegate')}"
 TROUBLE_LENGTH_MAX: Final = 500
+EVICTIONS_REPORTED_S: Final = 3_600
 _ROUNDING_MS: Final = 2
 """A receive time comes from two clocks, and can be this much too early."""
 
@@ -39,6 +40,7 @@ class EdgeStatus:
         desired: Callable[[], tuple[int, str]] = lambda: (0, ""),
         *,
         filtered: Callable[[str], int] = lambda _stream: 0,
+        held: Callable[[], int] = lambda: 0,
         policy_report: Callable[[], PolicyReport] = PolicyReport,
         accounts: Callable[[], tuple[str, str]] = lambda: ("", ""),
         upgrade: Callable[[], UpgradeReport | None] = lambda: None,
@@ -46,6 +48,7 @@ class EdgeStatus:
         self._upgrade = upgrade
         self._accounts = accounts
         self._filtered = filtered
+        self._held = held
         self._policy_report = policy_report
         self._desired = desired
         self._settings = settings
@@ -55,6 +58,7 @@ class EdgeStatus:
         self._endpoint = endpoint
         self._devices = devices
         self._started_ms = _now_ms()
+        self._evicted, self._evicted_s = (0, 0), -math.inf
 
     async def online(self, session: str) -> StatusReport:
         """Return the current status, without the fields that the uplink adds.
@@ -71,6 +75,7 @@ class EdgeStatus:
         report, wear = self.offline(session), self.log.wear
         accounts, accounts_digest = self._accounts()
         policy = self._policy_report()
+        evicted_messages, evicted_sessions = self._recent_evictions()
         refused = self.log.stats.streams.keys() - {LOSS_STREAM} if self.log.blocked else self.log.refusing
         return replace(
             report,
@@ -80,7 +85,9 @@ class EdgeStatus:
             streams=tuple(replace(stream, complete_ms=oldest_ms.get(stream.name)) for stream in report.streams),
             disk_free_bytes=free_bytes,
             disk_total_bytes=total_bytes,
-            disk_trouble=self.log.disk_trouble[:TROUBLE_LENGTH_MAX],
+            disk_trouble=self._disk_trouble(),
+            evicted_messages=evicted_messages,
+            evicted_sessions=evicted_sessions,
             card_bytes=self._card_bytes,
             budget_delay_ms=self._settings.commit_interval_ms_max if wear.delays_devices else 0,
             disk_written_bytes_day=round(wear.bytes_per_day),
@@ -122,6 +129,19 @@ class EdgeStatus:
     def will(self, session: str) -> StatusReport:
         """Return the last will, which the broker publishes if the edge disconnects unexpectedly."""
         return StatusReport(edge=self._settings.id, online=False, session=session, software=SOFTWARE)
+
+    def _disk_trouble(self) -> str:
+        """Held events are not in the backlog, so an operator would otherwise discard them with the disk."""
+        held = self._held() if self.log.failure else 0
+        stuck = f"; held events that can't be forwarded: {held:,}" if held else ""
+        return self.log.disk_trouble[: TROUBLE_LENGTH_MAX - len(stuck)] + stuck
+
+    def _recent_evictions(self) -> tuple[int, int]:
+        """The evicted messages and sessions since the start, or zeros if there were none lately."""
+        stats, now_s = self._endpoint.stats, time.monotonic()
+        if (evicted := (stats.queue_evicted, stats.sessions_evicted)) != self._evicted:
+            self._evicted, self._evicted_s = evicted, now_s
+        return evicted if now_s - self._evicted_s < EVICTIONS_REPORTED_S else (0, 0)
 
     def _disk_bytes(self) -> tuple[int, int] | tuple[None, None]:
         try:

@@ -70,3 +70,14 @@ async def test_a_disk_that_hangs_is_reported_and_clients_connect_meanwhile(tmp_p
         await hanging
         await asyncio.to_thread(device.publish_acknowledged, [b"1"])
         assert not (await status.online("")).disk_trouble
+
+
+async def test_an_evicted_session_is_reported_for_an_hour(tmp_path, monkeypatch):
+    async with edge(tmp_path, sessions_max=2, connections_max=2) as (device, status):
+        assert (await status.online("")).evicted_sessions == 0
+        for number in range(4):
+            device.client_id = f"app-{number}"
+            await asyncio.to_thread(device.connect)
+        assert (await status.online("")).evicted_sessions
+        monkeypatch.setattr("tidegate_edge.status.EVICTIONS_REPORTED_S", 0)
+        assert (await status.online("")).evicted_sessions == 0

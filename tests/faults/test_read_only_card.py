@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import sys
 
 import pytest
 
@@ -11,13 +10,17 @@ from tests.support.gateway import Gateway, Wiring
 from tests.support.injection import failing_syncs
 from tests.support.power_cut import PowerCutDisks
 from tests.support.processes import wait_until
+from tidegate_devtools.local.processes import TIDEGATE
 from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subscription
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("mkfs.xfs", "mkfs.ext4", "strace")]
 
 SETTINGS = """
 local = ["home/#"]
-streams = [{name = "alarms", topics = ["alarms/#"], partition_by = "device", age_s_max = 3600, latest = true}]
+streams = [
+    {name = "alarms", topics = ["alarms/#"], partition_by = "device", age_s_max = 3600, latest = true},
+    {name = "climate", topics = ["climate/#"], interval_s_min = 3600},
+]
 """
 READINGS = [b"reading %05d " % number + bytes(200) for number in range(3_000)]
 ALARMS = [b"alarm %d" % number for number in range(12)]
@@ -52,7 +55,7 @@ def stored(gateway, stream="events"):
 
 
 def wait_for_status(gateway, text):
-    command = [sys.executable, "-m", "tidegate", "status", "--core", gateway.address("core")]
+    command = [*TIDEGATE, "status", "--core", gateway.address("core")]
     wait_until(lambda: text in subprocess.run(command, capture_output=True, text=True, check=False).stdout, 60, text)
 
 
@@ -114,6 +117,35 @@ def test_devices_stay_connected_when_the_file_system_aborts(gateway):
     assert_backlog_arrives(gateway)
     wait_for_status(gateway, "SD card or disk has failed")
     gateway.stop("edge")
+
+
+def back_up(gateway, copy):
+    subprocess.run([*TIDEGATE, "edge", "backup", copy, "--data-dir", gateway.data_dir("edge")], check=True)
+
+
+@pytest.mark.parametrize("end", [Gateway.stop, Gateway.kill])
+def test_a_stopped_edges_read_only_card_can_be_backed_up(gateway, tmp_path, end, capfd):
+    end(gateway, "edge")
+    remount(gateway, "ro")
+    back_up(gateway, tmp_path / "copy.db")
+    assert f"{len(READINGS + ALARMS):,} events" in capfd.readouterr().err
+
+
+def test_held_events_on_a_dead_card_are_reported_and_a_backup_rescues_them(gateway, tmp_path):
+    values = [b'{"value": %d}' % number for number in range(3)]
+    publish(gateway, "freezer", values, "climate/freezer")
+    remount(gateway, "abort")
+    gateway.start("core", "bridge")
+    assert_backlog_arrives(gateway)
+    wait_for_status(gateway, "held events that can't be forwarded: 1")
+    copy, card = tmp_path / "copy.db", tmp_path / "new-card"
+    back_up(gateway, copy)
+    gateway.stop("edge")
+    subprocess.run([*TIDEGATE, "edge", "restore", copy, "--data-dir", card], check=True)
+    gateway.wiring.data_dirs["edge"] = card
+    gateway.start("edge")
+    wait_until(lambda: stored(gateway, "climate") == [values[0], values[-1]], 60, "the last value arrives")
+    assert stored(gateway) == READINGS
 
 
 def test_damage_halts_only_its_own_stream_after_the_events_before_it(gateway):

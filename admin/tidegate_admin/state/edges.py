@@ -227,6 +227,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
     troubles = list(_certificate_troubles(own, now_ms))
     if online and not silent:
         troubles += [*_uplink_troubles(edge.own or edge.newest), *_disk_troubles(edge, own, now_ms)]
+        troubles += _session_troubles(own)
     elif own.twin_address:  # the two edges keep disconnecting each other, so each is offline half of the time
         troubles.append(_duplicate_id(own))
     if own.lacks_accounts(had_accounts=edge.had_accounts):
@@ -385,12 +386,23 @@ def _uplink_troubles(report: EdgeReport) -> Iterator[EdgeProblem]:
         yield EdgeProblem("clock", f"its clock is {side} the bridge's.")
 
 
+def _session_troubles(own: StatusReport) -> Iterator[EdgeProblem]:
+    dropped = ((own.evicted_messages, "queued messages"), (own.evicted_sessions, "sessions"))
+    if what := " and ".join(number_of(number, noun) for number, noun in dropped if number):
+        hint = (
+            f"`tidegate site logs {own.edge}` names the clients. Give an app that leaves sessions behind a fixed "
+            "client id or a clean session, or raise queue_total_bytes_max or sessions_max."
+        )
+        yield EdgeProblem("sessions", f"it has dropped {what} of offline clients to make room for others.", hint=hint)
+
+
 def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[EdgeProblem]:
     if own.disk_trouble:
         disk = "SD card" if own.card_bytes else "SD card or disk"
         text = f"its {disk} has failed, so it acknowledges no events: {own.disk_trouble}."
         hint = (
-            f"Local topics still work. Let its backlog drain, and then replace the {disk}. `dmesg` there has the cause."
+            "The edge resumes if the disk does, and loses QoS 0 events until then. `dmesg` there has the cause. "
+            f"Before you replace the {disk}, let the backlog drain, and save the rest with `tidegate edge backup`."
         )
         yield EdgeProblem("disk failed", text, Health.DOWN, hint)
         return
@@ -420,9 +432,8 @@ def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[Edge
     if own.wears_card_fast and own.card_bytes:
         life = describe_life(own.card_life_years or 0)
         text = f"it writes {size(written)} a day, which wears out its SD card of {size(own.card_bytes)} in {life}."
-        yield EdgeProblem(
-            "card wear", text, hint=f"To spare it, {wear_remedy(own.card_bytes, has_budget=bool(budget))}."
-        )
+        remedy = wear_remedy(own.card_bytes, budget_gb_day=(budget or 0) / 1e9)
+        yield EdgeProblem("card wear", text, hint=f"To spare it, {remedy}.")
     elif own.card_bytes is None and written and budget and own.is_wear_known and written > WEAR_TOLERANCE * budget:
         yield EdgeProblem(
             "card wear", f"it writes {size(written)} a day to its SD card, over the budget of {size(budget)}."

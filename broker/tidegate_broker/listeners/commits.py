@@ -140,7 +140,8 @@ class Commits:
             server.refused(group, error.client_ids, now_s)
         else:
             trace = None if isinstance(error, TidegateError | asyncio.CancelledError) else error
-            log.error("mqtt_append_failed", messages=len(group.messages), reason=str(error), exc_info=trace)
+            reason = "the broker closed first" if isinstance(error, asyncio.CancelledError) else str(error)
+            log.error("mqtt_append_failed", messages=len(group.messages), reason=reason, exc_info=trace)
             server.failed(group, now_s)
         self._end_turn(at_once=True)  # what has waited does not wait for further reads
 

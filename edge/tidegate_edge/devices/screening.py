@@ -136,6 +136,10 @@ class Screening:
             self._filtered[stream] = max(self._filtered[stream], self._filtered_for_good(stream) - before)
         return self._filtered
 
+    def held_events(self) -> int:
+        """Return how many events all streams hold back for `interval_s_min`."""
+        return sum(map(self._held_count, {*self._filters, *self._overdue}))
+
     def next_due_s(self, refusing: Container[str] = ()) -> float:
         """When `apply` may next have something to store without being given any event. It is infinite for never."""
         if self._lost or any(stream not in refusing for stream in self._overdue):

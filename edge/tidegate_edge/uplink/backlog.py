@@ -274,7 +274,7 @@ class Resumption:
                     behind_sequence=behind.reached,
                     already_delivered=dropped,
                     renumbered=renumbered,
-                    reason="the core has later events from this edge id than this log: a backup was restored, or the "
-                    "SD card is new or a copy",
+                    reason="the core has later events from this edge id than this log: a backup was restored, the "
+                    "SD card is new or a copy, or the edge forwarded them while its disk had failed",
                 )
         self.is_busy = False

@@ -126,6 +126,7 @@ def _has_moved(last: StatusReport, now: StatusReport) -> bool:
         last.lost_events != now.lost_events
         or last.refused_streams != now.refused_streams
         or last.budget_delay_ms != now.budget_delay_ms
+        or bool(last.evicted_messages or last.evicted_sessions) != bool(now.evicted_messages or now.evicted_sessions)
         or last.wears_card_fast != now.wears_card_fast
         or more > max(BACKLOG_EVENTS_MIN, 2 * fewer)
         or _is_behind(last) != _is_behind(now)

@@ -82,6 +82,8 @@ def test_an_edge_of_which_nothing_is_known_is_offline_without_a_guess(world: Fee
         ({"certificate_ends_ms": NOW_MS + 20 * DAY_MS}, "its certificate expires 2026-05-24"),
         ({"disk_written_bytes_day": 9 * 2**30, "disk_write_budget_bytes_day": 2**31}, "writes 9.0 GiB a day"),
         ({"disk_written_bytes_day": 60 * 10**9, "card_bytes": 2**35}, "SD card of 32.0 GiB in about 5 months"),
+        ({"evicted_messages": 1_058}, "dropped 1,058 queued messages of offline clients"),
+        ({"evicted_messages": 1, "evicted_sessions": 2}, "dropped 1 queued message and 2 sessions of offline"),
         ({"budget_delay_ms": 200}, "write budget delays devices by up to 200 ms"),
         ({"backlog_events": 5_000, "oldest_event_time_ms": NOW_MS}, "backlog of 5,000 events is not draining"),
     ],
@@ -365,4 +367,11 @@ def test_an_ssd_a_large_card_or_a_first_minute_gets_no_wear_warning(world: FeedS
     report(world, status_report("oslo-4", **writes, card_bytes=2**35), NOW_MS)
     alert = _only(world)
     assert alert.subject == "edge:oslo-4"
-    assert "disk_write_budget_gb_day = 4.7" in alert.hint
+    assert "or raise commit_interval_ms_max" in alert.hint
+
+
+@pytest.mark.parametrize("budget", [None, 50 * 10**9])
+def test_the_remedy_for_wear_is_a_budget_that_suits_the_card(world: FeedState, budget: int | None) -> None:
+    writes = {"disk_written_bytes_day": 60 * 10**9, "disk_write_budget_bytes_day": budget}
+    report(world, status_report("oslo-4", **writes, card_bytes=2**35), NOW_MS)
+    assert "disk_write_budget_gb_day = 4.7" in _only(world).hint

@@ -31,6 +31,11 @@ A larger one leaves devices out.
 DEVICES_MAX: Final = 200
 """The most devices in one report. They fill a screen or two, and cost 20 kB on an uplink that may be slow."""
 
+_LEFT_OUT_IF_EMPTY: Final = (
+    *("policy_trouble", "policy_note", "refused_streams"),
+    *("budget_delay_ms", "disk_trouble", "evicted_messages", "evicted_sessions"),
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StreamStatus:
@@ -131,6 +136,9 @@ class StatusReport:
     """The size of the SD card or eMMC that holds the event log, or 0 for another kind of disk."""
     disk_trouble: str = ""
     """How its disk has failed. It then acknowledges no event."""
+    evicted_messages: int = 0
+    evicted_sessions: int = 0
+    """What offline sessions have lost to make room for other clients. Both are 0 after an hour without such a loss."""
     certificate_ends_ms: int | None = None
     """When its certificate expires, or None if it has none."""
     clock_offset_ms: int | None = None
@@ -183,7 +191,7 @@ class StatusReport:
     def encode(self, bytes_max: int = STATUS_REPORT_BYTES_MAX) -> bytes:
         """The JSON payload, of at most `bytes_max`: it names as many devices as fit."""
         fields = asdict(self)
-        for name in ("policy_trouble", "policy_note", "refused_streams", "budget_delay_ms", "disk_trouble"):
+        for name in _LEFT_OUT_IF_EMPTY:
             if not fields[name]:
                 del fields[name]
         while len(payload := to_json(fields)) > bytes_max and (devices := fields["devices"]):
@@ -240,6 +248,8 @@ class StatusReport:
             budget_delay_ms=get(fields, "budget_delay_ms", int, 0),
             card_bytes=get_optional(fields, "card_bytes", int),
             disk_trouble=get(fields, "disk_trouble", str, ""),
+            evicted_messages=get(fields, "evicted_messages", int, 0),
+            evicted_sessions=get(fields, "evicted_sessions", int, 0),
             certificate_ends_ms=get_optional(fields, "certificate_ends_ms", int),
             clock_offset_ms=get_optional(fields, "clock_offset_ms", int),
             address=get(fields, "address", str, ""),

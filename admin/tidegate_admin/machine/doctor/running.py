@@ -1,6 +1,5 @@
 """Checks a running component through its `metrics_listen` endpoint, and estimates the lifetime of an edge's SD card."""
 
-# a machine has only its own component's packages
 from __future__ import annotations
 
 import asyncio
@@ -97,7 +96,7 @@ def judge_card(running: Running | None, *, budget_gb_day: float, card_bytes: int
         life = describe_life(years)
         source = "written" if measured else "at most, by its budget"
         found = f"{rate / 1e9:.2f} GB a day {source}: a new SD card of {card_bytes / 1e9:.0f} GB lasts {life}"
-        remedy = wear_remedy(card_bytes, has_budget=bool(budget_gb_day))
+        remedy = wear_remedy(card_bytes, budget_gb_day=budget_gb_day)
         yield ok("card", found) if years >= CARD_YEARS_MIN else warning("card", found, remedy)
 
 
