@@ -34,7 +34,7 @@ async def test_a_log_that_keeps_failing_on_a_writable_disk_is_reopened_ever_more
         if await recovery.may_reopen(now_s):
             attempts_s.append(now_s)
             recovery.failed(now_s)
-    assert attempts_s == [0, 2, 10, 42, 170, 682, 2_730, 6_330, 9_930]
+    assert attempts_s == [0, 2, 6, 14, 30, 62, 126, 254, 510, 1_022, 2_046, 4_094, 7_694]
     recovery.failed(11_000)
     assert await recovery.may_reopen(11_000)
     assert not os.listdir(tmp_path)  # noqa: PTH208
