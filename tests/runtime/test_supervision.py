@@ -192,10 +192,11 @@ class Planter:
             return asyncio.Task(coroutine, loop=loop, **options)
         task = asyncio.Task(self._run(coroutine), loop=loop, **options)
         task.add_done_callback(lambda _: coroutine.close())  # it may be cancelled before it begins
-        self._names[task] = getattr(coroutine, "__qualname__", "")
         return task
 
     async def _run(self, coroutine):
+        """A task is listed only once it has begun, because an earlier cancellation could not become an error."""
+        self._names[asyncio.current_task()] = getattr(coroutine, "__qualname__", "")
         try:
             return await coroutine
         except asyncio.CancelledError:
@@ -282,7 +283,7 @@ async def test_an_error_in_any_task_ends_the_core(tmp_path):
 @pytest.mark.slow
 async def test_an_error_in_any_task_ends_the_edge(tmp_path):
     settings = edge_settings(tmp_path, free_port(), streams=[{"name": "fresh", "topics": ["a"], "age_s_max": 60}])
-    brief = ("Uplink._", "MqttEndpoint._", "EventLog.change")
+    brief = ("Uplink._", "Commits._", "EventLog.change")
     await check_every_task(lambda: edge.run(settings), settings.ready_file, at_least=9, brief=brief)
 
 

@@ -146,6 +146,7 @@ class Gateway:
             entries = read_ledger(self.directory / f"ledger-{name}.jsonl")
             return {(entry.device, entry.sequence) for entry in entries if entry.state == state}
 
+        wait_until(lambda: self.published(name) > 0, 60, "the fleet has started")
         published = events("published")
         wait_until(lambda: events("acknowledged") > published, 60, "all that was published is acknowledged")
         assert fleet.terminate() == 0, fleet.output()
