@@ -35,12 +35,21 @@ def test_at_a_quiet_site_nothing_waits():
 
 
 @pytest.mark.parametrize("think_s", [0.0002, 0.004, 0.02, 0.06, 0.3, 1])
-@pytest.mark.parametrize(("connections", "share"), [(1, 0.9), (3, 0.8), (20, 0.75)])
+@pytest.mark.parametrize(("connections", "share"), [(1, 0.9), (3, 0.8), (20, 0.8)])
 @pytest.mark.parametrize("machine", [None, "gateway"])
 def test_a_program_that_waits_for_each_puback_keeps_its_rate_beside_sensors(think_s, connections, share, machine):
     site, seconds = VirtualSite(), 10 + 300 * think_s
     site.start(site.loop(think_s, connections=connections), *sensors(site, machine)).run(5).run(seconds)
     assert site.stored["loop"] > share * seconds / (think_s + site.sync_s)
+
+
+@pytest.mark.parametrize(("period_s", "step_s", "devices"), [(1, 0.002, 20), (1, 0.04, 20), (5, 0.02, 100)])
+@pytest.mark.parametrize("machine", [None, "gateway"])
+@pytest.mark.parametrize("has_sensors", [False, True])
+def test_devices_that_are_polled_in_turn_keep_their_cycle(period_s, step_s, devices, machine, has_sensors):
+    site = VirtualSite()
+    site.start(site.cycle(period_s, step_s, connections=devices, machine=machine), *sensors(site) * has_sensors)
+    assert 0 < site.run(400).wait_s_max["whole cycle"] < period_s + 1.5
 
 
 def test_qos_0_gets_about_one_commit_a_second():

@@ -114,6 +114,16 @@ class VirtualSite:
             yield clients[number % connections]
             yield think_s
 
+    def cycle(self, period_s, step_s, *, connections, machine=None):
+        """Polls its devices in turn once in each period, and waits for each PUBACK. It catches up when it is late."""
+        clients = [self.connect("cycle", machine) for _ in range(connections)]
+        for due_s in count(self.now_s + period_s, period_s):
+            yield due_s - self.now_s
+            for client in clients:
+                yield step_s
+                yield client
+            self.wait_s_max["whole cycle"] = max(self.wait_s_max["whole cycle"], self.now_s - due_s)
+
     def visitor(self, pause_s, *, name, messages=1, machine=None):
         """Connects, publishes, and disconnects."""
         while True:

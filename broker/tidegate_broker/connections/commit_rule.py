@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from tidegate_broker.connections.pace import Machine, Pace
+from tidegate_broker.connections.pace import Allowance, Pace
 
 UNAWAITED_S: Final = 0.9
 """The longest that a message or a change waits for a commit if no client waits for it. A sync fits into the second."""
@@ -60,7 +60,8 @@ class CommitRule:
         self.waiting: set[Pace] = set()
         """The clients that wait for the next commit."""
         self._timing = timing
-        self._machines: WeakValueDictionary[str, Machine] = WeakValueDictionary()
+        self._allowances: WeakValueDictionary[str | None, Allowance] = WeakValueDictionary()
+        """By IP address, and under None for the whole site."""
         self._storing: list[Pace] = []
         self._served: list[Pace] = []
         """The clients of the last commit that had any."""
@@ -71,7 +72,8 @@ class CommitRule:
 
     def pace(self, address: str, now_s: float) -> Pace:
         """Return the state for a new connection from this IP address."""
-        return Pace(self._machines.setdefault(address, Machine(now_s)), now_s)
+        machine, site = (self._allowances.setdefault(key, Allowance(now_s)) for key in (address, None))
+        return Pace(machine, site, now_s)
 
     def client_waits(self, pace: Pace, now_s: float, *, for_changes: bool = False) -> None:
         """Note that a client's acknowledgement depends on the next commit's messages, or on its changes."""
@@ -105,6 +107,8 @@ class CommitRule:
 
     def started(self, now_s: float) -> None:
         """Note that a commit has taken what was pending."""
+        if len(self.waiting) == 1:
+            next(iter(self.waiting)).waited_alone(now_s)
         self._storing += self.waiting
         self.waiting.clear()
         self._started_s = now_s
