@@ -47,3 +47,26 @@ def test_disconnect_stays_the_last_packet():
     site.commit()
     assert [type(packet) for packet in lamp.read()] == [Puback, Disconnect]
     assert lamp.closed
+
+
+def test_pingresp_overtakes_a_qos_2_delivery_that_waits_for_the_disk():
+    site = Site()
+    lamp, switch = site.connect("lamp", clean_start=False), site.connect("switch")
+    lamp.subscribe("local/set", 2)
+    switch.publish("local/set", b"on", 2)
+    lamp.send(Pingreq())
+    assert lamp.read() == [Pingresp()]
+    site.commit()
+    assert lamp.payloads() == [b"on"]
+
+
+def test_a_new_message_before_the_retransmissions_does_not_make_duplicates_of_them():
+    """paho-mqtt sends what is published while it waits for CONNACK, and retransmits afterwards."""
+    site = Site()
+    for packet_ids in ([20, 21], [22, 20, 21]):
+        meter = site.connect("meter", clean_start=False)
+        for number in packet_ids:
+            meter.publish("state", b"%d" % number, 1, packet_id=number, dup=number < packet_ids[0])
+    site.commit()
+    assert site.stats.messages_appended == 3
+    assert meter.read() == [Puback(packet_id=number) for number in packet_ids]

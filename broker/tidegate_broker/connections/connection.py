@@ -451,7 +451,7 @@ class ServerConnection:
                 self._session.complete(packet.packet_id, now_s)
             case Pingreq():
                 self._publisher.on_pingreq()
-                self.output.send(PINGRESP)
+                self.output.send_ahead(PINGRESP)
             case Subscribe():
                 self._on_subscribe(packet, now_s)
             case Unsubscribe():

@@ -2,6 +2,7 @@
 
 A packet that confirms a change of state, such as SUBACK, is held back until the change is on disk. Later packets wait
 with it, except that they overtake the acknowledgements of messages. So a slow disk does not hold up deliveries.
+PINGRESP waits only for CONNACK, so that a client does not give up its connection.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class Output:
         self._outputs = outputs
         self._link = link
         self._on_release = on_release
-        self._is_socket_full = False
+        self._is_socket_full = self._has_begun = False
         self._gathered: list[bytes] = []
         self._held: deque[tuple[int, list[bytes]]] = deque()
         """The packets that wait for the journal, with the number of the page that they wait for."""
@@ -81,8 +82,16 @@ class Output:
             self._held[-1][1].append(data)
             self._held_bytes += len(data)
             self._update()
-            return
+        else:
+            self._gather(data)
+
+    def send_ahead(self, data: bytes) -> None:
+        """Send a packet before those that are held back, unless CONNACK is among them."""
+        (self._gather if self._has_begun else self.send)(data)
+
+    def _gather(self, data: bytes) -> None:
         if not self._gathered:
+            self._has_begun = True
             self._outputs.unflushed.append(self)
         self._gathered.append(data)
         self.gathered_bytes += len(data)

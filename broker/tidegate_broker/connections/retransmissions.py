@@ -220,11 +220,12 @@ class Window:
         """Handle a connection whose first message is new, so that no duplicates will follow.
 
         The exception is paho-mqtt, which sends messages that are published while it connects before its
-        retransmissions. A gap in the packet ids shows this.
+        retransmissions. A gap in the packet ids shows this. Without a gap, only the entries stay that a slow disk has
+        not stored yet, because those were never acknowledged.
         """
         step = packet_id - (self.entries[-1] >> 32) if self.entries else 0
         if step == 1 and packet_id > FIRST_ID_MAX:
-            self._trim(self.end)  # the ids continue; the disk keeps the last id until it has this one
+            self._trim(self.stored)  # the ids continue; the disk keeps the last id until it has this one
             return
         self._began = self.end
         if step <= 1 or dup:
