@@ -67,7 +67,7 @@ def test_abandoned_sessions_do_not_push_out_what_a_sleeping_device_has_stored(ap
     send(site, "valve", 100)  # the largest queue, of the session that has been offline longest
     for wave in range(3):
         for number in range(apps):
-            subscriber(site, f"app-{wave}-{number}", topic_filter).drop()
+            subscriber(site, f"app-{wave}-{number}", topic_filter, f"reply/{wave}-{number}").drop()
         send(site, "sensors", 60)
         assert site.stats.queue_dropped
         site.commit()
@@ -194,6 +194,15 @@ def test_abandoned_subscriptions_make_room_for_new_ones_and_for_retained_message
     assert len(site.connect("lamp").subscribe("state")) == 1
     assert subscriber(site, "valve").connack.session_present
     assert not subscriber(site, "app-0").connack.session_present
+
+
+def test_a_scripts_empty_sessions_do_not_end_a_sleeping_devices_session():
+    site = Site(EndpointLimits(sessions_max=12))
+    subscriber(site, "valve", "valve").drop()
+    send(site, "valve")
+    for number in range(30):
+        subscriber(site, f"script-{number}").drop()
+    assert len(subscriber(site, "valve").payloads()) == 1
 
 
 def test_a_greedy_connected_client_does_not_end_a_sleeping_devices_session():

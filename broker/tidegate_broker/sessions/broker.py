@@ -52,9 +52,11 @@ class Broker:
         self._last_number = 0
         self._away: dict[Session, float] = {}
         """The offline sessions with their expiry times. The one that has been offline longest comes first."""
+        self._empty: dict[Session, None] = {}
+        """Those of them that have no subscription, message or QoS 2 exchange, in the same order."""
         self._next_end_s = math.inf
         self._subscriptions: Subscriptions[Session] = Subscriptions()
-        self._queue_room = QueueRoom(context)
+        self._queue_room = QueueRoom(context, self._crowd)
         self._holders = {pool: OfflineHolders() for pool in (self._budget.subscriptions, self._budget.topic_memory)}
         self._qos2_holders = OfflineHolders()
         self.retained = RetainedMessages(context, partial(self._reclaim, self._budget.topic_memory))
@@ -150,7 +152,7 @@ class Broker:
             self._end_absence(session)  # a client that takes over has closed the previous connection
         self._charge(session, size)
         while self._away and self._budget.session_memory.used > self._budget.session_memory.capacity:
-            self._evict(next(iter(self._away)), self._budget.session_memory.name, now_s)
+            self._evict(self._most_abandoned(), self._budget.session_memory.name, now_s)
         return session, is_present
 
     def _check_user_connections(self, client: Client) -> None:
@@ -172,7 +174,14 @@ class Broker:
                 f"{len(self._sessions)} sessions are connected, which is the limit", ReasonCode.QUOTA_EXCEEDED
             )
         if is_full:
-            self._evict(next(iter(self._away)), "sessions_max", now_s)
+            self._evict(self._most_abandoned(), "sessions_max", now_s)
+
+    def _most_abandoned(self) -> Session:
+        """A script with random client ids leaves empty sessions. If most are such, the oldest of them makes room."""
+        return next(iter(self._empty if 2 * len(self._empty) > len(self._away) else self._away))
+
+    def _crowd(self, client_id: str, topic: str) -> int:
+        return self._subscriptions.crowd(self._sessions[client_id], topic)
 
     def _reclaim(self, pool: Pool, identity: str, amount: int, now_s: float) -> str | None:
         """Drop offline sessions until an identity may take `amount` of a pool. Returns the refusal, if one remains."""
@@ -379,13 +388,16 @@ class Broker:
     def _put_away(self, session: Session, ends_at_s: float) -> None:
         self._away[session] = ends_at_s
         self._next_end_s = min(self._next_end_s, ends_at_s)
-        self._queue_room.add(session, session.subscriptions)
+        if not (session.subscriptions or session.queued_bytes or session.qos2_count):
+            self._empty[session] = None
+        self._queue_room.track(session)
         self._holders[self._budget.subscriptions].add(session, len(session.subscriptions))
         self._holders[self._budget.topic_memory].add(session, session.filter_bytes)
         self._qos2_holders.add(session, session.qos2_count)
 
     def _end_absence(self, session: Session) -> None:
         self._away.pop(session, None)
+        self._empty.pop(session, None)
         self._queue_room.forget(session)
         for holders in (*self._holders.values(), self._qos2_holders):
             holders.remove(session)

@@ -7,15 +7,14 @@ The broker can't know whether an offline client will return, so it goes by the q
 - A queue that has lost a message this way, or was refused one, has overflowed. Until its client returns, it takes room
   from others only up to its share. So full queues do not keep replacing each other's messages on the disk.
 - Overflowed queues make room before those that are still complete.
-- An app that keeps changing its client id leaves sessions with the same subscriptions. Beyond their shares, they ask
-  for room as one large queue, so they can't push out what a sleeping device has stored.
+- An app that keeps changing its client id leaves sessions that get messages through the same topic filter. Beyond their
+  shares, they ask for room as one large queue, so they can't push out what a sleeping device has stored.
 """
 
 from __future__ import annotations
 
 import heapq
-from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from tidegate_broker.budget import connected_queue_bytes_max
@@ -62,27 +61,21 @@ class _BySize:
 
 
 class QueueRoom:
-    """The room that `queued_bytes_total_max` gives to the queues of one broker."""
+    """The room that `queued_bytes_total_max` gives to the queues of one broker.
 
-    def __init__(self, context: Context) -> None:
+    `crowd(client_id, topic)` returns how many sessions get a topic through the same filter as that client.
+    """
+
+    def __init__(self, context: Context, crowd: Callable[[str, str], int]) -> None:
+        self._crowd = crowd
         self._stats, self._warnings = context.stats, context.warnings
         self._total_bytes = context.limits.queued_bytes_total_max
         self._modest_bytes = context.limits.outbound_bytes_max
         self._with_reserve_bytes = connected_queue_bytes_max(context.limits)
         self._intact, self._overflowed = _BySize(), _BySize()
-        self._kinds: dict[int, int] = {}
-        """For each offline session, a hash of its topic filters."""
-        self._sessions_of_kind: Counter[int] = Counter()
-
-    def add(self, queue: Queue, topic_filters: Iterable[str]) -> None:
-        """Note that a session has gone offline."""
-        self._forget_kind(queue)
-        self._kinds[queue.number] = kind = hash(frozenset(topic_filters))
-        self._sessions_of_kind[kind] += 1
-        self.track(queue)
 
     def track(self, queue: Queue) -> None:
-        """Note that the size of an offline session's queue has changed."""
+        """Note that a session has gone offline, or that the size of its queue has changed since."""
         if queue.number in self._overflowed.queues:
             self._overflowed.put(queue)
         elif queue.queued_bytes:
@@ -94,7 +87,6 @@ class QueueRoom:
         """Note that a session is connected, or has ended."""
         self._intact.queues.pop(queue.number, None)
         self._overflowed.queues.pop(queue.number, None)
-        self._forget_kind(queue)
 
     @property
     def is_exhausted(self) -> bool:
@@ -105,7 +97,7 @@ class QueueRoom:
         """Whether a queue may grow by `size` without taking room from another."""
         return self._stats.queued_bytes + size <= self._ceiling_bytes(queue, size, is_online)
 
-    def make(self, queue: Queue, size: int, now_s: float, *, is_online: bool) -> bool:
+    def make(self, queue: Queue, size: int, topic: str, now_s: float, *, is_online: bool) -> bool:
         """Drop messages of offline sessions until a queue may grow by `size`. Returns whether it may.
 
         If more is stored than the limit now allows, only `size` is freed, because the others' clients may still return.
@@ -115,7 +107,7 @@ class QueueRoom:
             return False
         goal = max(ceiling, stats.queued_bytes) - size
         self._intact.queues.pop(queue.number, None)  # it must not be its own victim
-        spared_bytes = self._share_bytes if is_online else self._spared_bytes(queue, size)
+        spared_bytes = self._share_bytes if is_online else self._spared_bytes(queue, size, topic)
         while stats.queued_bytes > goal and (victim := self._victim(spared_bytes)) is not None:
             victim.drop_newest()
             self._overflow(victim)
@@ -140,21 +132,14 @@ class QueueRoom:
             return self._with_reserve_bytes if queue.queued_bytes + size <= self._modest_bytes else self._total_bytes
         return self._total_bytes - (self._total_bytes // _HEADROOM_DIVISOR if self._is_held_back(queue, size) else 0)
 
-    def _spared_bytes(self, queue: Queue, size: int) -> int:
+    def _spared_bytes(self, queue: Queue, size: int, topic: str) -> int:
         """The size up to which other queues lose nothing to this offline queue."""
-        share, kind = self._share_bytes, self._kinds.get(queue.number)
-        together = queue.queued_bytes * (1 if kind is None else self._sessions_of_kind[kind])
+        share, together = self._share_bytes, queue.queued_bytes * self._crowd(queue.client_id, topic)
         is_short = queue.queued_bytes + size <= share or together <= self._total_bytes // _SHORT_DIVISOR
         return share if is_short else max(share, together)
 
     def _victim(self, spared_bytes: int) -> Queue | None:
         return self._overflowed.largest_above(spared_bytes) or self._intact.largest_above(spared_bytes)
-
-    def _forget_kind(self, queue: Queue) -> None:
-        if (kind := self._kinds.pop(queue.number, None)) is not None:
-            self._sessions_of_kind[kind] -= 1
-            if not self._sessions_of_kind[kind]:
-                del self._sessions_of_kind[kind]
 
     def _overflow(self, queue: Queue) -> None:
         self._intact.queues.pop(queue.number, None)

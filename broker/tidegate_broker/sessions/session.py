@@ -319,7 +319,7 @@ class Session:
         """Send a retained message to a new subscription. Check `takes_retained` first."""
         assert self.output is not None
         if delivery.qos:
-            self._room.make(self, delivery.size_bytes, now_s, is_online=True)
+            self._room.make(self, delivery.size_bytes, delivery.message.topic, now_s, is_online=True)
             self._enqueue([delivery], delivery.size_bytes)
             self.send_queued(now_s)
         else:
@@ -328,7 +328,7 @@ class Session:
 
     def offer(self, delivery: Delivery, now_s: float) -> bool:
         """Like `deliver`, but return False if there is no room for the message."""
-        if self._make_room(1, delivery.size_bytes, now_s) is not None:
+        if self._make_room([delivery], delivery.size_bytes, now_s) is not None:
             return False
         self._enqueue([delivery], delivery.size_bytes)
         self.send_queued(now_s)
@@ -399,7 +399,7 @@ class Session:
     def deliver(self, deliveries: Sequence[Delivery], now_s: float) -> None:
         """Queue messages, and send as many as possible. Those that exceed a limit are dropped, logged and counted."""
         size = sum([delivery.size_bytes for delivery in deliveries])
-        limit = self._make_room(len(deliveries), size, now_s)
+        limit = self._make_room(deliveries, size, now_s)
         if limit is None:
             self._enqueue(deliveries, size)
             self.send_queued(now_s)
@@ -542,16 +542,17 @@ class Session:
                 self._stats.payload_bytes_delivered += len(delivery.message.payload)
         return parts
 
-    def _make_room(self, count: int, size: int, now_s: float) -> str | None:
+    def _make_room(self, deliveries: Sequence[Delivery], size: int, now_s: float) -> str | None:
         """Return None if there is room, or else the edge's setting that leaves none. Only one message takes others'."""
-        limits, room, is_online = self._limits, self._room, self.output is not None
+        limits, room, is_online, count = self._limits, self._room, self.output is not None, len(deliveries)
         if len(self._queue) + count > limits.queued_messages_max:
             return "queue_messages_max"
         if self.queued_bytes + size > limits.queued_bytes_max and (self.queued_bytes or count > 1):
             return "queue_bytes_max"
         if room.fits(self, size, is_online=is_online):
             return None
-        return None if count == 1 and room.make(self, size, now_s, is_online=is_online) else "queue_total_bytes_max"
+        has_room = count == 1 and room.make(self, size, deliveries[0].message.topic, now_s, is_online=is_online)
+        return None if has_room else "queue_total_bytes_max"
 
     def _enqueue(self, deliveries: Sequence[Delivery], size: int) -> None:
         stats = self._stats

@@ -186,6 +186,13 @@ class Subscriptions(Generic[S]):
         shared = split_shared(topic_filter)
         return None if shared is None else (self._shared.get(shared.topic_filter) or {}).get(shared.group)
 
+    def crowd(self, subscriber: S, topic: str) -> int:
+        """Return how many subscribers, including this one, get a topic through the same filter."""
+        return max((len(members) for members in self._matching(topic) if subscriber in members), default=1)
+
+    def _matching(self, topic: str) -> tuple[dict[S, Grant], ...]:
+        return (self._exact.get(topic, {}), *(self._plain.matching(topic) if self._plain else ()))
+
     def _forget_routes_of(self, topic_filter: str) -> None:
         if _is_exact(topic_filter):
             self._routes.pop(topic_filter, None)
@@ -194,7 +201,7 @@ class Subscriptions(Generic[S]):
 
     def _find(self, topic: str) -> Route[S]:
         grants: dict[S, list[Grant]] = {}
-        for members in (self._exact.get(topic, {}), *(self._plain.matching(topic) if self._plain else ())):
+        for members in self._matching(topic):
             for subscriber, grant in members.items():
                 if subscriber.may_hear(topic):
                     grants.setdefault(subscriber, []).append(grant)
