@@ -125,10 +125,11 @@ def back_up(gateway, copy):
 
 @pytest.mark.parametrize("end", [Gateway.stop, Gateway.kill])
 def test_a_stopped_edges_read_only_card_can_be_backed_up(gateway, tmp_path, end, capfd):
+    publish(gateway, "freezer", [b'{"value": 1}', b'{"value": 2}'], "climate/freezer")  # the second one is held
     end(gateway, "edge")
     remount(gateway, "ro")
     back_up(gateway, tmp_path / "copy.db")
-    assert f"{len(READINGS + ALARMS):,} events" in capfd.readouterr().err
+    assert f"{len(READINGS + ALARMS) + 2:,} events" in capfd.readouterr().err
 
 
 def test_held_events_on_a_dead_card_are_reported_and_a_backup_rescues_them(gateway, tmp_path):

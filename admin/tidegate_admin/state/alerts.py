@@ -33,7 +33,7 @@ class AlertTracker:
     def look(self, snapshot: Snapshot) -> tuple[Alert, ...]:
         """Return the current alerts.
 
-        Components that are down come first and groups last. Otherwise the oldest alert comes first.
+        Components that are down come first, then offline sites, and groups last. Otherwise the oldest comes first.
         """
         since: dict[tuple[str, str], int] = {}
         alerts: list[Alert] = []
@@ -53,11 +53,13 @@ class AlertTracker:
                 )
             )
         self._since = since
+        offline = {alert.subject for alert in alerts if alert.kind == "offline"}
         alerts.sort(
             key=lambda alert: (
                 alert.health is not Health.DOWN,
                 not alert.subject.startswith(("status:", "bridge:")),  # these explain other alerts
                 alert.subject.startswith("group:"),
+                alert.subject in offline,  # a large fleet always has some, and they keep their events
                 alert.since_ms,
                 alert.subject,
                 alert.text,

@@ -220,9 +220,12 @@ class EdgeView:
 
     @property
     def urgency(self) -> int:
-        """Orders edges by health, and then by backlog. A few events that are merely in flight don't count."""
-        held = self.held_events
-        return (SEVERITY[self.health] << 64) + (held if held >= BACKLOG_EVENTS_MIN else 0)
+        """Orders edges by health, and then by backlog. A few events that are merely in flight don't count.
+
+        An edge that is down although it is online, as with a failed disk, comes before those that are only offline.
+        """
+        held, severity = self.held_events, SEVERITY[self.health] + (self.online and self.health is Health.DOWN)
+        return (severity << 64) + (held if held >= BACKLOG_EVENTS_MIN else 0)
 
     @property
     def held_since_ms(self) -> int | None:

@@ -201,10 +201,11 @@ def _prepare_image(installation: Installation, token: str, given: dict[str, str]
 def backup(file: File, *, data_dir: DataDir = None, config: Config = _CONFIG) -> None:
     """Back up the event log."""
     from tidegate_admin.machine.edge import data_dir_of
+    from tidegate_edge.devices.broker_tables import held_events_in
     from tidegate_edge.event_log.backup import back_up
 
     made = back_up(data_dir or data_dir_of(config), file)
-    say(f"{file}: {made.events:,} events of {made.edge}, {made.size_bytes:,} bytes")
+    say(f"{file}: {made.events + held_events_in(file):,} events of {made.edge}, {made.size_bytes:,} bytes")
 
 
 def restore(
@@ -219,11 +220,12 @@ def restore(
 ) -> None:
     """Restore the event log from a backup."""
     from tidegate_admin.machine.edge import data_dir_of
+    from tidegate_edge.devices.broker_tables import held_events_in
     from tidegate_edge.event_log.backup import restore
 
     directory = data_dir or data_dir_of(config)
     made = restore(file, directory, replace=replace, resend=resend)
-    say(f"{directory}: {made.events:,} events of {made.edge} restored; start the edge")
+    say(f"{directory}: {made.events + held_events_in(file):,} events of {made.edge} restored; start the edge")
 
 
 def monitoring(

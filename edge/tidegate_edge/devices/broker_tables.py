@@ -15,6 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from itertools import chain
+from pathlib import Path
 from typing import Final, NoReturn
 
 import structlog
@@ -23,6 +24,8 @@ from tidegate_broker.connections.retransmissions import merge_rows
 from tidegate_broker.storage import journal
 from tidegate_broker.storage.journal import Changes, Row
 from tidegate_edge.devices import withheld
+from tidegate_edge.event_log.database import read_only
+from tidegate_edge.event_log.schema import has_table
 from tidegate_edge.event_log.transaction import committed_notes
 
 TABLES: Final = {
@@ -92,6 +95,14 @@ def fold_in_memory(later: Sequence[bytes], connection: sqlite3.Connection) -> di
                 copy.executemany(f"INSERT INTO {table} VALUES ({','.join('?' * len(rows.description))})", rows)
         fold(copy, [*committed_notes(connection), *later])
         return read_tables(copy)
+
+
+def held_events_in(backup: Path) -> int:
+    """Return how many events a backup holds back for `interval_s_min`. They are not part of its backlog."""
+    with closing(read_only(backup)) as connection:
+        if not has_table(connection, withheld.TABLE):
+            return 0
+        return withheld.count_held(fold_in_memory((), connection)[withheld.TABLE])
 
 
 def fold(connection: sqlite3.Connection, notes: Iterable[bytes]) -> None:

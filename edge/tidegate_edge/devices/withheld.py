@@ -272,6 +272,11 @@ class Withheld:
                 self._saved.setdefault(stream, set()).add(name)
 
 
+def count_held(rows: Iterable[Row]) -> int:
+    """Return how many of the table's rows are held events."""
+    return sum(row[1] == _HELD for row in rows)
+
+
 def _encode(event: Event) -> bytes:
     facts = (event.device, event.topic, event.event_time_ms, event.receive_time_ms, event.packet_id, event.headers)
     return json.dumps(facts, separators=(",", ":")).encode() + b"\n" + event.payload

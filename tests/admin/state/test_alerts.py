@@ -375,3 +375,10 @@ def test_the_remedy_for_wear_is_a_budget_that_suits_the_card(world: FeedState, b
     writes = {"disk_written_bytes_day": 60 * 10**9, "disk_write_budget_bytes_day": budget}
     report(world, status_report("oslo-4", **writes, card_bytes=2**35), NOW_MS)
     assert "disk_write_budget_gb_day = 4.7" in _only(world).hint
+
+
+def test_offline_sites_do_not_hide_a_failed_card(world: FeedState) -> None:
+    for number in range(ALERTS_MAX + 10):
+        report(world, status_report(f"farm-{number}", online=False), NOW_MS - 60_000)
+    report(world, status_report("oslo-4", disk_trouble="disk I/O error"), NOW_MS)
+    assert _alerts(world, NOW_MS)[0].kind == "disk failed"
