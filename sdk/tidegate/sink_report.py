@@ -22,6 +22,20 @@ PROBLEM_LENGTH_MAX: Final = 200
 """Kafka allows 4,096 characters of metadata, and JSON may need twelve for one."""
 
 
+@dataclass(frozen=True, slots=True)
+class SinkNotice:
+    """Something that a sink leaves out of its destination, and that an operator can fix."""
+
+    kind: str
+    """`series` for a site's series limit, or the kind of a payload's `Problem`, such as `ambiguous`."""
+    edge: str
+    """Empty if the notice concerns all sites."""
+    topic: str
+    """The MQTT topic. Empty if the notice concerns the whole site."""
+    detail: str
+    """A whole sentence. Like the topic, it may contain a device's text."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SinkReport:
     """The status of one sink process. Its times are by the sink's clock."""

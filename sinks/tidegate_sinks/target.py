@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple, Protocol
 from tidegate import Event, StreamPartition
 from tidegate.errors import UnreachableError
 from tidegate.gap import Gap
+from tidegate.sink_report import SinkNotice
 
 StartOffset = int | Literal["earliest", "latest"]
 
@@ -105,6 +106,9 @@ class Target(Protocol):
 
     async def write(self, batch: Batch) -> None:
         """Return when the destination has stored the batch."""
+
+    def notices(self) -> Sequence[SinkNotice]:
+        """What needs attention now, the most important first. It does no I/O."""
 
     async def close(self) -> None:
         """Release the connections."""

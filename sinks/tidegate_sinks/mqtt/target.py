@@ -27,6 +27,7 @@ import structlog
 
 from tidegate import Event, StreamPartition
 from tidegate.errors import RefusedError
+from tidegate.sink_report import SinkNotice
 from tidegate_runtime.address import MqttUrl
 from tidegate_sinks.mqtt.connection import BROKER_TROUBLE, Connection, ConnectionLostError, ProtocolRefusedError
 from tidegate_sinks.mqtt.messages import Message, message_of, without_expired
@@ -140,6 +141,10 @@ class MqttTarget:
             self.counts.outdated += expired
         await asyncio.to_thread(self._flush)
         self._batch = None
+
+    def notices(self) -> Sequence[SinkNotice]:
+        """Return none, because this sink reads no values from payloads."""
+        return ()
 
     async def close(self) -> None:
         """See `Target`."""

@@ -18,6 +18,7 @@ import structlog
 
 from tidegate import Event, StreamPartition
 from tidegate.errors import IntegrityError
+from tidegate.sink_report import SinkNotice
 from tidegate_sinks.parquet.files import encode_file, row_count
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.stores import Store, open_store
@@ -141,6 +142,10 @@ class ParquetTarget:
     async def open(self) -> None:
         """See `Target`."""
         await asyncio.to_thread(self._store.check)
+
+    def notices(self) -> Sequence[SinkNotice]:
+        """Return none, because this sink reads no values from payloads."""
+        return ()
 
     async def close(self) -> None:
         """See `Target`."""
