@@ -21,6 +21,7 @@ from tidegate_sinks.postgres.definitions import (
     VIEWS,
 )
 from tidegate_sinks.postgres.rows import COLUMNS, unnest_of
+from tidegate_sinks.postgres.summary_definitions import SUMMARY_UPGRADE
 
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_hypertable}"
@@ -68,7 +69,8 @@ class Schema:
 
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
-        templates = [*EVENT_TABLES.values(), _MAKE_HYPERTABLE, *ADDED_TABLES.values(), ADD_COLUMN, *VIEWS.values()]
+        templates = [*EVENT_TABLES.values(), _MAKE_HYPERTABLE, *ADDED_TABLES.values(), ADD_COLUMN]
+        templates += [*SUMMARY_UPGRADE, *VIEWS.values()]
         lines = ["BEGIN;", self._joined([*templates, TRIGGER, SET_REPLICA_IDENTITIES]).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
         if writer is not None:
@@ -104,7 +106,9 @@ class Schema:
         if created:
             hypertable = [_MAKE_HYPERTABLE] if "events" in created else []
             await connection.execute(self._joined([*map(EVENT_TABLES.__getitem__, created), *hypertable]))
-        additions = [_RELATIONS[relation] for relation in missing if relation not in created]
+        additions = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
+        additions += SUMMARY_UPGRADE if additions else []
+        additions += [VIEWS[relation] for relation in missing if relation in VIEWS]
         if await fetch(connection, self.statement(_HAS_COLUMN)) == [(False,)]:
             additions.append(ADD_COLUMN)
         if "events" in created:

@@ -21,6 +21,7 @@ from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
 from tidegate_sinks.postgres.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
+from tidegate_sinks.postgres.summaries import catch_up, forget
 from tidegate_sinks.postgres.value_writer import ValueWriter
 
 INTERVAL_S: Final = 2.0
@@ -96,7 +97,7 @@ _DELETE_HOURS: Final = _DELETE_BY_SERIES.replace("TABLE", "{hours}").replace(
 _DELETE_SERIES: Final = """
     DELETE FROM {series} AS s WHERE id = ANY($1::bigint[])
     AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
-    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL
+    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL RETURNING id
 """
 _DELETE_LOSSES: Final = f"DELETE FROM {{losses}} WHERE to_time < {_CUTOFF}"
 _NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer"
@@ -209,6 +210,12 @@ class Upkeep:
                 _log.info("sink_adding_values", reached_event_time=reached)
         while await self._take_pending(connection):
             pass
+        while await self._catch_up(connection):
+            pass
+
+    async def _catch_up(self, connection: Connection) -> bool:
+        async with self._turn(connection):
+            return await catch_up(connection, self._schema)
 
     async def _scan_page(self, connection: Connection) -> str | None:
         async with self._turn(connection):
@@ -277,4 +284,5 @@ class Upkeep:
             if await fetch(connection, self._statement(f"SELECT pg_try_advisory_xact_lock({SERIES_LOCK})")) == [
                 (True,)
             ]:
-                await connection.execute(self._statement(_DELETE_SERIES), [page])
+                deleted = await fetch(connection, self._statement(_DELETE_SERIES), page)
+                await forget(connection, self._schema, [row[0] for row in deleted])

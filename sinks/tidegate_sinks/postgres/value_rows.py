@@ -1,13 +1,11 @@
-"""Encodes the values of events, and their hourly summaries, as rows of the binary COPY format. It does no I/O."""
+"""Encodes the values of events as rows of the binary COPY format. It does no I/O."""
 
 from __future__ import annotations
 
 import hashlib
-import math
 import struct
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator
-from decimal import Decimal
+from collections.abc import Container, Iterable
 from typing import Final
 
 from tidegate import Event
@@ -24,17 +22,6 @@ VALUE_COLUMNS: Final = {
     "bad_quality": "text",
     "text": "text",
 }
-HOUR_COLUMNS: Final = {
-    "series": "bigint",
-    "hour": "timestamptz",
-    "count": "bigint",
-    "minimum": "float8",
-    "maximum": "float8",
-    "first_received": "timestamptz",
-    "last_received": "timestamptz",
-    "sum": "text",
-}
-HOUR_MS: Final = 3_600_000
 TEXT_CHARS_MAX: Final = 1_000
 
 _ID_MASK: Final = 2**63 - 1
@@ -43,13 +30,9 @@ _GOLDEN_RATIO: Final = 0x9E37_79B9_7F4A_7C15
 
 _start_with_number = struct.Struct("!hiqiqiqid").pack
 _start_without_number = struct.Struct("!hiqiqiq").pack
-_start_of_hour = struct.Struct("!hiqiqiqidid").pack
 
 Point = tuple[int, int, float, int]
 """What a summary needs of a good value: its id, its time in ms, its number, and its receive time in ms."""
-
-Hours = dict[tuple[int, int], list[Point]]
-"""Points by the id of their series, and by their hour since 1970."""
 
 
 class Series:
@@ -134,27 +117,6 @@ class ValueEncoder:
             series.rows = self.ready
         self.series.append(series)
         return series
-
-
-def by_hour(all_series: Iterable[Series]) -> Hours:
-    """Group the points of the series."""
-    hours: Hours = defaultdict(list)
-    for series in all_series:
-        for point in series.points:
-            hours[series.id, point[1] // HOUR_MS].append(point)
-    return hours
-
-
-def hour_rows(hours: Hours) -> Iterator[bytes]:
-    """The summary of each hour that has points."""
-    for (series, hour), points in hours.items():
-        if points:
-            _, _, numbers, received_ms = zip(*points, strict=True)
-            total = sum(numbers)
-            total_text = repr(total) if math.isfinite(total) else str(sum(map(Decimal, numbers)))
-            hour_us = hour * HOUR_MS * 1000 - POSTGRES_EPOCH_US
-            start = _start_of_hour(8, 8, series, 8, hour_us, 8, len(numbers), 8, min(numbers), 8, max(numbers))
-            yield start + time_field(min(received_ms)) + time_field(max(received_ms)) + text_field(total_text)
 
 
 def _quality_and_text(value: Value) -> bytes:

@@ -1,8 +1,7 @@
 """Writes the values of events, their series and their hourly summaries, inside the caller's transaction.
 
 Writing an event again changes nothing. The primary key keeps a value out that the table has, and only a value that was
-inserted is added to its hour. A value that was deleted, by anyone, is inserted again, but not added again: its hour has
-then counted more values than the table holds, and has seen a receive time that is at least as late.
+inserted is added to its hour.
 
 Series and hours are locked in the order of their keys, so that several sinks don't deadlock.
 """
@@ -21,15 +20,8 @@ from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, encoded, storable_text, unnest_of
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.value_rows import (
-    HOUR_COLUMNS,
-    VALUE_COLUMNS,
-    Hours,
-    Series,
-    ValueEncoder,
-    by_hour,
-    hour_rows,
-)
+from tidegate_sinks.postgres.summaries import add_points
+from tidegate_sinks.postgres.value_rows import VALUE_COLUMNS, Series, ValueEncoder
 
 NAMES_BYTES_MAX: Final = 2_600
 """The most bytes in the edge, device and field of a series. An index entry holds no more."""
@@ -78,25 +70,6 @@ _STORE_UNITS: Final = """
     UPDATE {series} AS s SET unit = given.unit FROM unnest($1::bigint[], $2::text[]) AS given (id, unit)
     WHERE s.id = given.id AND s.id IN (SELECT id FROM {series} WHERE id = ANY($1) FOR UPDATE SKIP LOCKED)
 """
-_HOUR_KEY: Final = "series, (extract(epoch FROM hour) / 3600)::bigint"
-_ADD_TO_HOURS: Final = f"""
-    INSERT INTO {{hours}} AS old ({", ".join(HOUR_COLUMNS)})
-    SELECT series, hour, count, minimum, maximum, first_received, last_received, sum::numeric
-    FROM {unnest_of(HOUR_COLUMNS)} ORDER BY 1, 2
-    ON CONFLICT (series, hour) DO UPDATE SET
-        count = old.count + excluded.count, sum = old.sum + excluded.sum,
-        minimum = least(old.minimum, excluded.minimum), maximum = greatest(old.maximum, excluded.maximum),
-        first_received = least(old.first_received, excluded.first_received),
-        last_received = greatest(old.last_received, excluded.last_received)
-"""
-_ADD_IF_LATER: Final = f"{_ADD_TO_HOURS} WHERE excluded.first_received > old.last_received RETURNING {_HOUR_KEY}"
-_COMPARE_HOURS: Final = f"""
-    SELECT {_HOUR_KEY}, (extract(epoch FROM h.last_received) * 1000)::bigint, h.count - (
-        SELECT count(value) FROM {{values}} AS v
-        WHERE v.series = h.series AND event_time >= h.hour AND event_time < h.hour + interval '1 hour'
-    )
-    FROM {unnest_of(HOUR_COLUMNS)} JOIN {{hours}} AS h USING (series, hour)
-"""
 
 _log = structlog.get_logger()
 
@@ -105,6 +78,7 @@ class ValueWriter:
     """Writes values for one connection. What it remembers is only a hint, so a rollback or restore does no harm."""
 
     def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
+        self._schema = schema
         self._statement = schema.statement
         self._settings = settings
         self._admitted: set[int] = set()
@@ -139,7 +113,7 @@ class ValueWriter:
                     await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
             if keys := encoder.sparkplug_keys:
                 await connection.execute(self._statement(_INSERT_TIMES), as_arrays(keys, _KEY_COLUMNS))
-            await self._summarize(connection, by_hour(series), is_retry=is_retry)
+            await add_points(connection, self._schema, series, is_retry=is_retry)
         return had_duplicates
 
     async def _copy_while_encoding(
@@ -209,23 +183,6 @@ class ValueWriter:
             self._logged.add(owner)
             hint = "further fields are stored only in the raw events"
             _log.warning("sink_series_limit_reached", edge=owner[0], device=owner[1], limit=limit, hint=hint)
-
-    async def _summarize(self, connection: Connection, hours: Hours, *, is_retry: bool) -> None:
-        if hours and not is_retry:
-            # This also locks the hours that it does not change.
-            for series, hour in await fetch(connection, self._statement(_ADD_IF_LATER), *_hour_arrays(hours)):
-                del hours[series, hour]
-            compared = await fetch(connection, self._statement(_COMPARE_HOURS), *_hour_arrays(hours)) if hours else []
-            for series, hour, last_received_ms, surplus in compared:
-                points = hours[series, hour]
-                if surplus + len(points) > 0:  # some of the hour's values were deleted
-                    hours[series, hour] = [point for point in points if point[3] > last_received_ms]
-        if any(hours.values()):
-            await connection.execute(self._statement(_ADD_TO_HOURS), _hour_arrays(hours))
-
-
-def _hour_arrays(hours: Hours) -> Sequence[object]:
-    return as_arrays(list(hour_rows(hours)), HOUR_COLUMNS)
 
 
 def _ids(series: Iterable[Series]) -> list[int]:
