@@ -37,6 +37,8 @@ from tidegate_wire.uplink.event import (
 if TYPE_CHECKING:
     from confluent_kafka import Message
 
+    from tidegate.mappings import TopicMappings
+
 Header = tuple[str, bytes | None]
 
 _OWN_HEADERS: Final = frozenset(
@@ -156,6 +158,8 @@ class Event(_LazyHeaders):
     """Whether the record is a tombstone, which has a null value and deletes its key."""
     sparkplug_context: Context | None = field(default=None, repr=False, compare=False)
     """What `sparkplug()` needs to resolve aliases. A consumer with `sparkplug=True` sets it in Sparkplug events."""
+    mappings: TopicMappings | None = field(default=None, repr=False, compare=False)
+    """The gateway's mappings when the event was read, which `values_of` applies. A consumer sets them."""
 
     @property
     def id(self) -> str:
@@ -378,6 +382,7 @@ class _Draft(_LazyHeaders):
     headers: Sequence[Header]
     deleted: bool
     sparkplug_context: Context | None
+    mappings: TopicMappings | None
 
 
 def metadata_bytes(event: Event) -> int:
@@ -388,7 +393,9 @@ def metadata_bytes(event: Event) -> int:
     return len(event.device) + len("".join(by_name)) + sum(map(len, filter(None, by_name.values())))
 
 
-def to_event(message: Message[Any, Any], stream: str, partition: int, offset: int) -> Event:
+def to_event(
+    message: Message[Any, Any], stream: str, partition: int, offset: int, mappings: TopicMappings | None = None
+) -> Event:
     """Build the event for a Kafka message, whose stream, partition and offset the caller already has."""
     key, value = message.key(), message.value()
     draft: Any = _Draft()
@@ -402,6 +409,7 @@ def to_event(message: Message[Any, Any], stream: str, partition: int, offset: in
     draft._by_name = None
     draft.deleted = value is None
     draft.sparkplug_context = None
+    draft.mappings = mappings
     draft.__class__ = Event
     event: Event = draft
     return event

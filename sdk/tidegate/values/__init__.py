@@ -12,16 +12,32 @@ from pydantic_core import from_json
 
 from tidegate.errors import PayloadError
 from tidegate.event import Event, has_protobuf
+from tidegate.values.model import (
+    LEVELS_MAX,
+    NAME_CHARS_MAX,
+    PAYLOAD_BYTES_MAX,
+    TEXT_CHARS_MAX,
+    VALUES_MAX,
+    WHOLE_PAYLOAD,
+    PayloadValues,
+    Problem,
+    Value,
+)
 from tidegate_wire.sparkplug.message import Message, Metric, Quality, quality_named
 
-VALUES_MAX: Final = 10_000
-LEVELS_MAX: Final = 32
-NAME_CHARS_MAX: Final = 512
-PAYLOAD_BYTES_MAX: Final = 4 * 1024 * 1024
-TEXT_CHARS_MAX: Final = 80
-"""A longer payload that is only text is a log line or a document, and not a value."""
-WHOLE_PAYLOAD: Final = "value"
-"""The name of a payload that is a single value."""
+__all__ = [
+    "LEVELS_MAX",
+    "NAME_CHARS_MAX",
+    "PAYLOAD_BYTES_MAX",
+    "TEXT_CHARS_MAX",
+    "VALUES_MAX",
+    "WHOLE_PAYLOAD",
+    "PayloadValues",
+    "Problem",
+    "Value",
+    "read_values",
+    "values_of",
+]
 
 _STATES: Final = {
     **dict.fromkeys(("true", "on", "yes", "open", "online"), 1.0),
@@ -49,24 +65,12 @@ _CBOR_BYTES_MAX: Final = 256 * 1024
 _NOTHING: Final = object()
 
 
-class Value(NamedTuple):
-    """One named value of an event."""
-
-    name: str
-    """A path such as `motor.rpm` or `phases.0`, a SenML name, or `DEVICE/METRIC`. A bare payload is named `value`."""
-    number: float | None
-    """The finite number to plot or average: 1 for `true` or `ON`. None if there is none, or the quality is not good."""
-    time_ms: int
-    """The time of the Sparkplug metric or SenML record, or else of the event."""
-    quality: Quality
-    raw: str | int | float | bool | None
-    """The value as the device sent it. Bytes are in hexadecimal."""
-    unit: str | None = None
-    metric: Metric | None = None
-    """The Sparkplug B metric that the value comes from."""
-
-
 _new: Final = tuple.__new__  # half the cost of `Value(...)`
+
+
+def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
+    """Return the values in an event's payload, with its problems."""
+    return PayloadValues(values_of(event, values_max=values_max))
 
 
 def values_of(event: Event, *, values_max: int = VALUES_MAX) -> list[Value]:

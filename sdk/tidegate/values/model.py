@@ -1,0 +1,78 @@
+"""What is read from a payload, and the limits on it."""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+from tidegate_wire.sparkplug.message import Metric, Quality
+
+VALUES_MAX: Final = 10_000
+LEVELS_MAX: Final = 32
+NAME_CHARS_MAX: Final = 512
+PAYLOAD_BYTES_MAX: Final = 4 * 1024 * 1024
+TEXT_CHARS_MAX: Final = 80
+"""A longer payload that is only text is a log line or a document, and not a value."""
+WHOLE_PAYLOAD: Final = "value"
+"""The name of a payload that is a single value."""
+
+ProblemKind = Literal[
+    "ambiguous", "quality", "document", "limit", "mapping", "waveform", "time", "number", "unreadable"
+]
+_NEEDS_ATTENTION: Final = frozenset({"ambiguous", "quality", "document", "limit", "mapping"})
+
+
+class Value(NamedTuple):
+    """One named value of an event."""
+
+    name: str
+    """A path such as `motor.rpm` or `phases.0`, a record's name, or `DEVICE/METRIC`. A bare payload is `value`."""
+    number: float | None
+    """The finite number to plot or average: 1 for `true` or `ON`. None if there is none, or the quality is not good."""
+    time_ms: int
+    """The time that the payload gives the value, or else that of the event. It lies in the years 1970 to 2099."""
+    quality: Quality
+    raw: str | int | float | bool | None
+    """The value as the device sent it. Bytes are in hexadecimal."""
+    unit: str | None = None
+    metric: Metric | None = None
+    """The Sparkplug B metric that the value comes from."""
+
+    @property
+    def device(self) -> str | None:
+        """The device that a mapping gives the value, in place of the event's. It is not an element of the tuple."""
+        return None
+
+
+class DeviceValue(Value):
+    """A value with a device. Programs unpack the seven elements of a value, so the device can't be an eighth."""
+
+    device: str = ""
+
+
+class Problem(NamedTuple):
+    """A reason why some numbers of a payload are not among its values, or lack their own time."""
+
+    kind: ProblemKind
+    detail: str
+    """A whole sentence. It may quote the names in the payload."""
+
+    @property
+    def needs_attention(self) -> bool:
+        """Whether readings are missing that a mapping can bring back."""
+        return self.kind in _NEEDS_ATTENTION
+
+
+class PayloadValues:
+    """The values of one event, and what else was learned from its payload."""
+
+    values: list[Value]
+    problems: tuple[Problem, ...] = ()
+    """At most one of each kind."""
+    source: str = ""
+    """The sensor that the payload as a whole names. If it varies within a topic, the topic carries several sensors."""
+    doubt: str = ""
+    """Fields that may either name a sensor or count messages, as `id=41`. Only a sensor's name keeps returning."""
+    is_mapped: bool = False
+
+    def __init__(self, values: list[Value]) -> None:
+        self.values = values
