@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
 
 from tidegate import Event
+from tidegate.mappings import TopicMappings
 from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN
 from tidegate_wire.sparkplug.message import Context, Declared, Definitions
 from tidegate_wire.sparkplug.topics import parse_topic
@@ -43,7 +44,7 @@ class StoredEvent(Event):
         return self.stored_id
 
     @classmethod
-    def of(cls, row: tuple[Any, ...]) -> StoredEvent:
+    def of(cls, row: tuple[Any, ...], mappings: TopicMappings | None = None) -> StoredEvent:
         """The event of a row that begins with `STORED_COLUMNS`."""
         stored_id, stream, device, payload, time_ms, edge, topic, sequence, receive_ms, decoded, *_ = row
         headers = {HEADER_EDGE: edge, HEADER_TOPIC: topic, HEADER_SEQUENCE: sequence, HEADER_RECEIVED: receive_ms}
@@ -57,12 +58,14 @@ class StoredEvent(Event):
             payload=payload,
             headers=[(name, str(value).encode()) for name, value in headers.items() if value is not None],
             sparkplug_context=_context_of(decoded) if parse_topic(topic) else None,
+            mappings=mappings,
         )
 
 
-def as_stored(events: Iterable[Event], rows: Iterable[tuple[Any, ...]]) -> list[Event]:
+def as_stored(events: Sequence[Event], rows: Iterable[tuple[Any, ...]]) -> list[Event]:
     """The events of the rows, in the order of `events`. An unchanged one keeps its headers, such as a content type."""
-    stored = {row[0]: StoredEvent.of(row) for row in rows}
+    mappings = events[-1].mappings if events else None
+    stored = {row[0]: StoredEvent.of(row, mappings) for row in rows}
     ordered = [
         event if _content_of(event) == _content_of(found) else found
         for event in events

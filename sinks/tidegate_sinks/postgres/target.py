@@ -29,6 +29,7 @@ from psycopg import errors
 
 from tidegate import Event, StreamPartition
 from tidegate.errors import RefusedError
+from tidegate.sink_report import SinkNotice
 from tidegate_sinks.postgres.completeness import withdraw_times
 from tidegate_sinks.postgres.database import Connection, Database, fetch, is_row_error, reason_of, transaction
 from tidegate_sinks.postgres.gaps import gaps_before_start, store_gaps
@@ -170,6 +171,7 @@ class PostgresTarget:
         self._offsets: dict[StreamPartition, int] = {}  # the stored next offsets, as last seen
         self._expects_duplicates = False
         self._accepts_nothing = False
+        self._notices: Sequence[SinkNotice] = ()
 
     @property
     def name(self) -> str:
@@ -210,6 +212,10 @@ class PostgresTarget:
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
             await self._check_table(connection)
+
+    def notices(self) -> Sequence[SinkNotice]:
+        """See `Target`."""
+        return self._notices
 
     async def close(self) -> None:
         """See `Target`."""
