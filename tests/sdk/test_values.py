@@ -33,7 +33,7 @@ def numbers(payload, **more):
     [
         ({"a": {"b": 1}, "l": [2.5, {"c": False}], "t": "x"}, {"a.b": 1, "l.0": 2.5, "l.1.c": 0, "t": None}),
         ([1, 2], {"0": 1, "1": 2}),
-        ([{"n": "a", "v": 1, "rssi": 2}], {"0.n": None, "0.v": 1, "0.rssi": 2}),
+        ([{"n": "a", "v": 1, "rssi": 2}], {"a": 1, "a/rssi": 2}),
         (b"21.5\r\n", {"value": 21.5}),
         (b"+021.", {"value": 21}),
         (b"ON", {"value": 1}),
@@ -109,7 +109,7 @@ def test_values_beyond_a_limit_are_left_out_and_the_others_stay():
         deep = [deep]
     assert numbers({"deep": deep, "x" * (NAME_CHARS_MAX + 1): 1, "c": 2}) == {"c": 2}
     assert len(values(deep)) == 1
-    assert len(values(list(range(2 * VALUES_MAX)))) == VALUES_MAX
+    assert len(values({f"tag{n}": n for n in range(2 * VALUES_MAX)})) == VALUES_MAX
     endless = []
     endless += [endless] * 20
     assert numbers(cbor2.dumps({"c": 2, "endless": endless}, value_sharing=True), content_type="cbor")["c"] == 2

@@ -1,0 +1,189 @@
+"""Collects the values of one event, within the limits, and keeps implausible times and numbers out."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import Any, Final, NamedTuple
+from zoneinfo import ZoneInfo
+
+from tidegate.event import Event
+from tidegate.mappings import EVENT_TIME, TopicMapping, name_pattern
+from tidegate.values.keys import spelling_of
+from tidegate.values.model import (
+    NAME_CHARS_MAX,
+    TEXT_CHARS_MAX,
+    DeviceValue,
+    PayloadValues,
+    Problem,
+    ProblemKind,
+    Value,
+)
+from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_of, number_with_unit, time_ms_of
+from tidegate_wire.sparkplug.message import Metric, Quality
+from tidegate_wire.uplink.device_time import AGE_MS_MAX, SKEW_MS_MAX
+
+TIME_MS_END: Final = 4_102_444_800_000
+"""The start of the year 2100."""
+_SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
+"""The start of 2020. An edge's clock that shows an earlier time was not set, so it can't judge a device's time."""
+_DAY_MS: Final = 86_400_000
+_RECORD_AGE_MS_MAX: Final = 5 * 366 * _DAY_MS
+_ITEMS_PER_VALUE: Final = 10
+"""Containers and labels count towards a limit too, so that a payload of empty ones is not searched to its end."""
+
+new: Final = tuple.__new__  # half the cost of `Value(...)`
+
+
+class Scope(NamedTuple):
+    """What the enclosing objects say about the values inside them."""
+
+    time_ms: int
+    is_timed: bool = False
+    """Whether the time comes from the payload."""
+    quality: Quality = "good"
+    unit: str | None = None
+    field_units: tuple[tuple[str, str], ...] = ()
+    """Units by the start of a field's key."""
+    device: str | None = None
+    metric: Metric | None = None
+    withheld: Problem | None = None
+    """Why the numbers are left out."""
+
+    def withholding(self, kind: ProblemKind, detail: str) -> Scope:
+        """The scope for numbers that must be left out. That is reported only if there are any."""
+        return self if self.withheld else self._replace(withheld=Problem(kind, detail))
+
+
+def quoted(name: str) -> str:
+    """A name from a payload, for a problem's detail."""
+    return repr(name[:TEXT_CHARS_MAX]) if name else "the payload"
+
+
+class Collector(PayloadValues):
+    """The values so far."""
+
+    mapping: TopicMapping | None = None
+    is_full = False
+    """Whether a limit on the number of values has left something out."""
+
+    def __init__(self, event: Event, mapping: TopicMapping | None, values_max: int) -> None:
+        self.values = []
+        self.event = event
+        self.values_max = values_max
+        self.items_left = _ITEMS_PER_VALUE * values_max
+        time_ms = event.event_time_ms
+        if mapping is not None:
+            self.mapping, self.is_mapped = mapping, True
+        if not 0 <= time_ms < TIME_MS_END:
+            time_ms = min(max(event.receive_time_ms or 0, 0), TIME_MS_END - 1)
+            self.report("time", "The event's time is implausible, so its values have the time of its arrival.")
+        self.time_ms = time_ms
+
+    def report(self, kind: ProblemKind, detail: str) -> None:
+        """Note a problem, unless there is one of its kind."""
+        if all(problem.kind != kind for problem in self.problems):
+            self.problems += (Problem(kind, detail),)
+
+    def keeps(self, name: str) -> bool:
+        """Whether the mapping's `keep` and `ignore` let a field pass."""
+        if (mapping := self.mapping) is None:
+            return True
+        is_kept = not mapping.keep or name_pattern(mapping.keep).match(name) is not None
+        return is_kept and not (mapping.ignore and name_pattern(mapping.ignore).match(name))
+
+    def add(self, name: str, raw: Any, scope: Scope) -> None:
+        """Add one value that is not a container."""
+        if isinstance(raw, bytes):
+            raw = raw.hex() if len(raw) <= TEXT_CHARS_MAX else f"{raw[:TEXT_CHARS_MAX].hex()}..."
+        if not (raw is None or isinstance(raw, str | int | float)) or not self.keeps(name):
+            return
+        number, unit = self._number_and_unit(name, raw, scope)
+        if scope.withheld is not None:
+            if number is not None:
+                self.report(*scope.withheld)
+        elif len(name) > NAME_CHARS_MAX:
+            if number is not None:
+                self.report("limit", f"The name {quoted(name)} has more than {NAME_CHARS_MAX} characters.")
+        elif len(self.values) >= self.values_max:
+            self.is_full = True
+        else:
+            quality = scope.quality
+            if number is not None and not -NUMBER_END < number < NUMBER_END:
+                self.report("number", f"The number {number:g} of {quoted(name)} is implausible, so its quality is bad.")
+                quality = "bad"
+            number = None if quality != "good" else 0.0 if number and abs(number) < NUMBER_TINY else number
+            fields = (name, number, scope.time_ms, quality, raw, unit, scope.metric)
+            if scope.device is None:
+                self.values.append(new(Value, fields))
+            else:
+                self.values.append(value := new(DeviceValue, fields))
+                value.device = scope.device
+
+    @staticmethod
+    def _number_and_unit(name: str, raw: Any, scope: Scope) -> tuple[float | None, str | None]:
+        number, unit = number_of(raw), scope.unit
+        if number is None and isinstance(raw, str):
+            number, own_unit = number_with_unit(raw) if scope.metric is None else (None, None)
+            if own_unit is not None or not scope.field_units:
+                return number, own_unit or unit
+        elif unit is None and scope.field_units:
+            key = spelling_of(name.rpartition(".")[2].rpartition("/")[2])
+            unit = next((unit for start, unit in scope.field_units if key.startswith(start)), None)
+        return number, unit
+
+    def withhold_clashes(self, start: int) -> None:
+        """Of the values from `start` on, remove the fields that have two different numbers at the same time."""
+        seen: dict[tuple[object, ...], set[float]] = defaultdict(set)
+        for value in self.values[start:]:
+            if value.number is not None:
+                seen[value.name, value.unit, value.device, value.time_ms].add(value.number)
+        if clashing := {key[:3] for key, numbers in seen.items() if len(numbers) > 1}:
+            self.values[start:] = [
+                one for one in self.values[start:] if (one.name, one.unit, one.device) not in clashing
+            ]
+            name = min(str(key[0]) for key in clashing)
+            self.report("ambiguous", f"Several records give {quoted(name)} different numbers for the same time.")
+
+    # --- times
+
+    @property
+    def uses_own_times(self) -> bool:
+        """Whether a time in the payload counts."""
+        return self.mapping is None or self.mapping.time != EVENT_TIME
+
+    def time_in(self, raw: object) -> int | None:
+        """Return the time in a field, in the mapping's zone and format."""
+        if (mapping := self.mapping) is None:
+            return time_ms_of(raw)
+        return time_ms_of(raw, ZoneInfo(mapping.time_zone) if mapping.time_zone else None, mapping.time_format)
+
+    def is_plausible(self, time_ms: int, *, is_record: bool) -> bool:
+        """Whether a device can have measured at this time.
+
+        The time of arrival serves a whole payload well, so its own time must be close. A record has nothing else.
+        """
+        ahead_ms = time_ms - self.time_ms
+        if is_record and -_RECORD_AGE_MS_MAX <= ahead_ms <= 0:
+            return time_ms >= 0
+        if -AGE_MS_MAX <= ahead_ms <= 0:
+            return time_ms >= 0
+        arrival_ms = self.event.receive_time_ms or self.time_ms
+        if arrival_ms < _SET_CLOCK_MS_MIN:
+            return _SET_CLOCK_MS_MIN <= time_ms < TIME_MS_END
+        age_ms_max, skew_ms_max = (_RECORD_AGE_MS_MAX, _DAY_MS) if is_record else (AGE_MS_MAX, SKEW_MS_MAX)
+        return -age_ms_max <= time_ms - arrival_ms <= skew_ms_max and time_ms < TIME_MS_END
+
+    def declared_time_ms(self, time_ms: float | None) -> int:
+        """Return the time that a format or a mapping declares, unless it lies in the future or before 1970."""
+        if time_ms is None:
+            return self.time_ms
+        if 0 <= time_ms <= self.time_ms or (
+            0 <= time_ms < TIME_MS_END and self.is_plausible(round(time_ms), is_record=True)
+        ):
+            return round(time_ms)
+        self.report_time("a record")
+        return self.time_ms
+
+    def report_time(self, owner: str) -> None:
+        """Note that a time in the payload was not used."""
+        self.report("time", f"The time of {owner} is implausible, so its values have the event's time.")

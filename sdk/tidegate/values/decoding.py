@@ -1,0 +1,65 @@
+"""Decodes a payload that is not plain JSON: CBOR, JSON as small firmware writes it, line protocol, or a short text."""
+
+from __future__ import annotations
+
+import io
+import re
+from typing import Any, Final
+
+import cbor2
+from pydantic_core import from_json
+
+from tidegate.event import Event
+from tidegate.values.line_protocol import points_of
+from tidegate.values.model import TEXT_CHARS_MAX
+from tidegate.values.standards import is_senml
+
+_CBOR_MAGIC: Final = b"\xd9\xd9\xf7"
+_CBOR_COSTLY_TAGS: Final = (2, 3, 5, 29, 30, 35, 36)
+"""These are read as null, because they can take minutes to build: big numbers, references, patterns and MIME."""
+_CBOR_BYTES_MAX: Final = 256 * 1024
+"""CBOR allows keys whose hashes collide, so the time to decode a map can grow with the square of its size."""
+_STRING_OR_NOT_A_NUMBER: Final = re.compile(
+    r'"(?:[^"\\]++|\\.)*+"?|(?<=[:,\[])\s*+([-+]?(?:nan(?:\(ind\))?|inf(?:inity)?|ovf))(?=\s*+[,}\]])', re.IGNORECASE
+)
+"""What printf and Arduino's print make of a failed reading."""
+NOTHING: Final = object()
+
+
+def other_document(event: Event) -> Any:
+    """Return the decoded payload, or `NOTHING`."""
+    if (document := cbor_document(event)) is not NOTHING:
+        return document
+    text = event.payload.rstrip(b"\0").decode("utf-8-sig", "replace").strip()
+    try:
+        return from_json(_STRING_OR_NOT_A_NUMBER.sub(lambda found: "NaN" if found[1] else found[0], text))
+    except ValueError:
+        is_value = 0 < len(text) <= TEXT_CHARS_MAX and text.isprintable() and "\ufffd" not in text
+        return points_of(text) or (text if is_value else NOTHING)
+
+
+def cbor_document(event: Event) -> Any:
+    """Most short byte strings are valid CBOR. So without a content type, only named values count as CBOR."""
+    payload = event.payload.removeprefix(_CBOR_MAGIC)
+    is_declared = len(payload) < len(event.payload) or "cbor" in (event.content_type or "").lower()
+    is_container = b"\x80" < payload[:1] <= b"\xbf"
+    if not (is_declared or is_container) or len(payload) > _CBOR_BYTES_MAX:
+        return NOTHING
+    stream = io.BytesIO(payload)
+    try:
+        document = cbor2.CBORDecoder(stream, semantic_decoders=_CBOR_DECODERS).decode()
+    except (cbor2.CBORError, ValueError, OverflowError, RecursionError):
+        return NOTHING
+    is_named = isinstance(document, dict) and all(isinstance(key, str) and key.isprintable() for key in document)
+    is_whole = not stream.read(1)
+    return document if is_whole and (is_declared or is_named or is_senml(document, event)) else NOTHING
+
+
+def _decimal_fraction(parts: Any, _immutable: bool) -> float | None:
+    match parts:
+        case [int(exponent), int(mantissa)] if exponent.bit_length() <= 64 >= mantissa.bit_length():
+            return float(f"{mantissa:d}e{exponent:d}")
+    return None
+
+
+_CBOR_DECODERS: Final[dict[int, Any]] = {**dict.fromkeys(_CBOR_COSTLY_TAGS, lambda *_: None), 4: _decimal_fraction}

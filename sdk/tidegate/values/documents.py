@@ -1,0 +1,350 @@
+"""The built-in rules, which read a decoded payload without any setting.
+
+A member of an object is named by its key. An object in a list is a record: it is named by its own id, and has its own
+time, unit and quality. Its position counts only if it has neither an id nor a time. Where the rules can't tell which
+sensor or which moment a number belongs to, they leave it out and report that.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from itertools import pairwise
+from typing import Any, Final, NamedTuple
+
+from tidegate.values import tables
+from tidegate.values.collector import Collector, Scope, new, quoted
+from tidegate.values.descriptions import rated, timed, unit_in, with_field_units
+from tidegate.values.identity import Label, enveloped_source, free_texts, label_of, source_and_doubt
+from tidegate.values.keys import LAYOUTS, Layout, cleaned
+from tidegate.values.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
+from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, is_local_time, number_of
+
+WAVEFORM_ITEMS_MIN: Final = 128
+"""A shorter array may be the cells of a battery, or the 125 registers of a Modbus request."""
+DOCUMENT_LEVEL_MIN: Final = 4
+DOCUMENT_FIELDS_MAX: Final = 1_000
+"""A payload without a time that has more fields at that depth describes devices, and does not measure anything."""
+
+_WAVEFORM_NAME: Final = re.compile(r"(?:^|[./_])(?:samples|wave|waveform|spectrum|fft|history)$", re.IGNORECASE)
+_REGISTER_TEXT: Final = re.compile(r"\[([^\[\],]{1,40})\]")
+_COUNTER_MIN: Final = 256
+"""Small consecutive ids are those of a bus. Larger ones that rise with the time may count rows."""
+_NO_LABEL: Final = Label("", ())
+
+
+class _Record(NamedTuple):
+    members: dict[str, Any]
+    layout: Layout
+    label: Label
+    scope: Scope
+    has_time: bool
+
+
+class Reader(Collector):
+    """Adds the values of objects and lists."""
+
+    deep_fields = 0
+    """How many fields look like those of a document."""
+    levels_max = LEVELS_MAX
+    _is_in_list = False
+    _has_objects = False
+
+    def read_payload(self, document: Any, scope: Scope) -> None:
+        """Add the values of a whole payload."""
+        if document.__class__ is not dict:
+            self.read("" if isinstance(document, list | tuple) else WHOLE_PAYLOAD, document, 0, scope)
+            return
+        layout = LAYOUTS[tuple(document)]
+        if layout.is_plain:
+            self._read_members(document, layout, "", 1, scope)
+        else:
+            if not layout.is_clean:
+                layout = LAYOUTS[tuple(document := cleaned(document))]
+            if layout.has_names:
+                self.source, self.doubt = source_and_doubt(document, layout)
+            self._read_object(document, layout, "", 1, scope)
+        if self._has_objects and not self.source:
+            self.source = enveloped_source(document)
+
+    def read(self, name: str, raw: Any, level: int, scope: Scope) -> None:
+        """Add one value, or all values in a container. `level` is that of the container around it."""
+        if isinstance(raw, dict):
+            self._has_objects = True
+            if level < self.levels_max:
+                members, layout = self.usable(raw)
+                self._read_object(members, layout, f"{name}." if name else "", level + 1, scope)
+        elif not isinstance(raw, list | tuple):
+            self.add(name, raw, scope)
+        elif level < self.levels_max and raw:
+            self._read_list(name, raw, level + 1, scope)
+
+    @staticmethod
+    def usable(members: dict[Any, Any]) -> tuple[dict[str, Any], Layout]:
+        """Return an object with keys that can be names, and its layout."""
+        layout = LAYOUTS[tuple(members)]
+        if not layout.is_clean:
+            layout = LAYOUTS[tuple(members := cleaned(members))]
+        return members, layout
+
+    def _is_time(self, raw: object) -> bool:
+        time_ms = self.time_in(raw)
+        return is_local_time(raw) if time_ms is None else self.is_plausible(time_ms, is_record=True)
+
+    # --- objects
+
+    def _read_object(self, members: dict[str, Any], layout: Layout, prefix: str, level: int, scope: Scope) -> None:
+        value_key = layout.bare_value
+        if (layout.times or layout.headers) and (level > 1 or self._has_no_chosen_time(scope)):
+            scope = timed(self, members, layout, scope, is_record=level > 1 and value_key is not None)
+        if level >= DOCUMENT_LEVEL_MIN and value_key is None and not scope.is_timed:
+            self.deep_fields += len(members)
+        if layout.has_descriptions:
+            scope = with_field_units(members, layout, scope)
+            if value_key is None:
+                scope = rated(self, members, layout, scope, is_beside_value=False)
+                value_key = self._only_number(members, layout)
+        if value_key is None or not layout.has_descriptions:
+            self._read_members(members, layout, prefix, level, scope)
+            return
+        described = rated(self, members, layout, scope, is_beside_value=True) if layout.bare_value else scope
+        if unit := unit_in(members, layout):
+            described = described._replace(unit=unit)
+        self._read_members(members, layout, prefix, level, scope, described=(value_key, described))
+
+    def _has_no_chosen_time(self, scope: Scope) -> bool:
+        """The time that the edge or a mapping was told to take from the payload wins over a guess."""
+        return not scope.is_timed and self.event.receive_time_ms in {None, self.event.event_time_ms}
+
+    @staticmethod
+    def _only_number(members: dict[str, Any], layout: Layout) -> str | None:
+        """The key that a unit describes in `{"celsius": 21.5, "unit": "C"}`."""
+        keys = [key for key in layout.unknown if members[key].__class__ in {int, float}] if layout.units else ()
+        return keys[0] if len(keys) == 1 else None
+
+    def _read_members(
+        self,
+        members: dict[str, Any],
+        layout: Layout,
+        prefix: str,
+        level: int,
+        scope: Scope,
+        *,
+        described: tuple[str, Scope] | None = None,
+    ) -> None:
+        """This loop takes most of the time, so it handles plain numbers itself."""
+        values, time_ms = self.values, scope[0]
+        self.items_left -= len(members) + 1
+        if self.items_left < 0 and level > 1:
+            self.is_full = True
+            return
+        if layout.may_be_table and (members := self._untabled(members, layout, prefix, level, scope)) is None:
+            return
+        is_simple = (
+            described is None
+            and scope[2:] == _PLAIN
+            and self.mapping is None
+            and len(values) + len(members) <= self.values_max
+            and len(prefix) + layout.key_chars_max <= NAME_CHARS_MAX
+        )
+        for key, raw in members.items():
+            kind = raw.__class__
+            if (
+                is_simple
+                and (kind is float or kind is int)
+                and (NUMBER_TINY < raw < NUMBER_END or -NUMBER_END < raw < -NUMBER_TINY or not raw)
+            ):
+                values.append(new(Value, (prefix + key, float(raw), time_ms, "good", raw, None, None)))
+            elif kind is list or kind is dict or kind is tuple:
+                own = described[1] if described and key == described[0] else scope
+                self.read(prefix + key, raw, level, self._unless_stepped(members, layout, prefix + key, raw, own))
+                is_simple = is_simple and len(values) + len(members) <= self.values_max
+            else:
+                self.add(prefix + key, raw, described[1] if described and key == described[0] else scope)
+
+    def _untabled(self, members: dict[str, Any], layout: Layout, prefix: str, level: int, scope: Scope) -> Any:
+        """Return the members with their tables as records, or None if the whole object was a table."""
+        if layout.starts_with_time and (records := tables.records_of_times(members, self._is_time)):
+            self._read_list(prefix[:-1], records, level, scope)
+            return None
+        return tables.with_records(members, layout, self._is_time)
+
+    @staticmethod
+    def _unless_stepped(members: dict[str, Any], layout: Layout, name: str, raw: Any, scope: Scope) -> Scope:
+        """Beside an interval, a list of numbers is probably one sensor's samples. Nothing tells the interval's unit."""
+        is_numbers = isinstance(raw, list) and 0 < len(raw) < WAVEFORM_ITEMS_MIN and not isinstance(raw[0], dict)
+        if is_numbers and (step := next((key for key in layout.steps if number_of(members.get(key))), None)):
+            return scope.withholding("ambiguous", f"{quoted(name)} may be samples that are {quoted(step)} apart.")
+        return scope
+
+    # --- lists
+
+    def _read_list(self, name: str, items: Sequence[Any], level: int, scope: Scope) -> None:
+        if len(items) > self.items_left:
+            self.is_full |= isinstance(items[0], dict)
+            items = items[: max(self.items_left, WAVEFORM_ITEMS_MIN)]
+        self.items_left -= len(items)
+        items = tables.records_of_rows(items, self._is_time) or items
+        records = {index: self._record(one, scope) for index, one in enumerate(items) if isinstance(one, dict)}
+        if any(record.label.text or record.has_time or _stamp(record) is not None for record in records.values()):
+            start, was_in_list, self._is_in_list = len(self.values), self._is_in_list, True
+            self._read_records(name, items, records, level, scope)
+            self._is_in_list = was_in_list
+            if not was_in_list:
+                self.withhold_clashes(start)
+        elif _count(items) >= WAVEFORM_ITEMS_MIN or _WAVEFORM_NAME.search(name):
+            if self.keeps(name):
+                self.report("waveform", f"{quoted(name)} is a waveform, which stays only in the raw event.")
+        else:
+            self._read_positions(name, items, level, _unless_texts_differ(name, records.values(), scope))
+
+    def _read_positions(self, name: str, items: Sequence[Any], level: int, scope: Scope) -> None:
+        for index, item in enumerate(items):
+            self.read(f"{name}.{index}" if name else str(index), item, level, scope)
+
+    def _record(self, raw: dict[Any, Any], scope: Scope) -> _Record:
+        members, layout = self.usable(raw)
+        own = timed(self, members, layout, scope, is_record=True)
+        label = label_of(members, layout) if layout.has_names or layout.bare_value else _NO_LABEL
+        return _Record(members, layout, label, own, own is not scope)
+
+    def _read_records(
+        self, name: str, items: Sequence[Any], records: dict[int, _Record], level: int, scope: Scope
+    ) -> None:
+        groups: dict[str, list[_Record]] = defaultdict(list)
+        for record in records.values():
+            groups[record.label.text].append(record)
+        if len(groups) == 1 and _are_channels(unnamed := groups.get("", ())):
+            self._read_positions(name, items, level, _unless_texts_differ(name, unnamed, scope))
+            return
+        if _may_count_rows(records.values()):
+            scope = scope.withholding("ambiguous", f"The ids in {quoted(name)} may name sensors or count rows.")
+        scopes = {label: _unless_texts_differ(name, group, scope) for label, group in groups.items()}
+        for index, item in enumerate(items):
+            if (record := records.get(index)) is None:
+                self.read(f"{name}.{index}" if name else str(index), item, level, scope)
+                continue
+            label, own = record.label.text, record.scope
+            if withheld := scopes[label].withheld:
+                own = own._replace(withheld=withheld)
+            if not record.has_time and (problem := self._lacks_time(name, record, len(groups[label]))):
+                own = own.withholding("ambiguous", problem)
+            full_name = f"{name}.{label}" if name and label else name or label
+            self.read_record(full_name, record.members, record.label.keys, level, own, separator="/" if label else ".")
+
+    def _lacks_time(self, name: str, record: _Record, count: int) -> str | None:
+        """Return why a record without a usable time can't take that of its surroundings."""
+        stamp = _stamp(record)
+        if stamp is None:
+            return None if record.label.text else f"A record in {quoted(name)} has neither a name nor a time."
+        if count == 1:
+            if is_local_time(stamp) and self.uses_own_times:
+                self.report("time", f"The times in {quoted(name)} have no zone, so its values have the event's time.")
+            return None
+        reason = "have no time zone" if is_local_time(stamp) else "are relative or implausible"
+        return f"The times of the samples in {quoted(name)} {reason}."
+
+    def read_record(
+        self,
+        name: str,
+        members: dict[str, Any],
+        used: Collection[str],
+        level: int,
+        scope: Scope,
+        *,
+        separator: str = "/",
+    ) -> None:
+        """Add a record's values. Its value has the record's name, and its other fields have that name as a prefix.
+
+        The keys in `used`, and those that describe the value, give no values themselves.
+        """
+        layout = LAYOUTS[tuple(members)]
+        self.items_left -= len(members)
+        if level >= self.levels_max or self.items_left < 0:
+            self.is_full |= self.items_left < 0
+            return
+        value_key = next((key for key in layout.values if key not in used and _is_value(key, members[key])), None)
+        if level + 1 >= DOCUMENT_LEVEL_MIN and value_key is None and not scope.is_timed:
+            self.deep_fields += len(members)
+        scope = with_field_units(members, layout, scope)
+        is_beside_value = value_key is not None
+        described = rated(self, members, layout, scope, is_beside_value=is_beside_value)
+        scope = scope if is_beside_value else described
+        only_key = value_key or self._only_number(members, layout)
+        if only_key and not scope.unit and (unit := unit_in(members, layout)):
+            described = described._replace(unit=unit)
+        skipped = {*used, *(key for key in layout.times if self._is_time(members[key]) or _is_stamp_key(key))}
+        skipped -= {key for key in layout.times if isinstance(members[key], list)}
+        skipped |= {*layout.qualities, *layout.statuses, *layout.units} if is_beside_value else set()
+        prefix = f"{name}{separator}" if name else ""
+        others = {key: raw for key, raw in members.items() if key not in skipped and key != value_key}
+        if value_key is not None:
+            self.read_value(name, prefix, members[value_key], level, described)
+        exception = (only_key, described) if only_key and not value_key else None
+        self._read_members(others, LAYOUTS[tuple(others)], prefix, level + 1, scope, described=exception)
+
+    def read_value(self, name: str, prefix: str, raw: Any, level: int, scope: Scope) -> None:
+        """Add the value of a record, which may be an object with several."""
+        if isinstance(raw, dict):
+            members, layout = self.usable(raw)
+            self._read_object(members, layout, prefix, level + 2, scope)
+        elif isinstance(raw, list | tuple):
+            self.read(name, raw, level + 1, scope)
+        else:
+            register = _REGISTER_TEXT.fullmatch(raw) if isinstance(raw, str) else None
+            self.add(name or WHOLE_PAYLOAD, register[1] if register else raw, scope)
+
+
+_PLAIN: Final = Scope(0)[2:]
+
+
+def _is_value(key: str, raw: object) -> bool:
+    """A text under `data` or `measurement` is more often an encoded frame or a name."""
+    if isinstance(raw, str) and key.lower() in {"data", "measurement"}:
+        return number_of(raw) is not None or _REGISTER_TEXT.fullmatch(raw) is not None
+    return True
+
+
+def _is_stamp_key(key: str) -> bool:
+    return len(key) > 1
+
+
+def _stamp(record: _Record) -> object:
+    """The record's time as it is written, also if it is of no use."""
+    layout = record.layout
+    keys = [key for key in layout.times if _is_stamp_key(key) or layout.values or record.has_time]
+    stamps = (record.members[key] for key in (*keys, *layout.relative_times))
+    return next((one for one in stamps if one is not None and not isinstance(one, list)), None)
+
+
+def _are_channels(records: Sequence[_Record]) -> bool:
+    """Whether unnamed records are the channels of one device, because they are alike and are from the same moment."""
+    stamps = [_stamp(record) for record in records]
+    if len(stamps) == 1:
+        return not stamps[0]
+    return bool(stamps) and all(
+        stamp == stamps[0] and record.layout is records[0].layout for stamp, record in zip(stamps, records, strict=True)
+    )
+
+
+def _may_count_rows(records: Collection[_Record]) -> bool:
+    ids = [(record.members.get("id"), record.scope.time_ms) for record in records if record.label.keys == ("id",)]
+    if len(ids) < 2 or not all(isinstance(number, int) and number >= _COUNTER_MIN for number, _ in ids):
+        return False
+    return all(b[0] == a[0] + 1 and b[1] > a[1] for a, b in pairwise(sorted(ids)))  # type: ignore[operator]
+
+
+def _unless_texts_differ(name: str, records: Collection[_Record], scope: Scope) -> Scope:
+    """Records that would share a series, or be told apart only by position, must not differ in a text like a name."""
+    seen: dict[str, str] = {}
+    for record in records if len(records) > 1 else ():
+        for key, text in free_texts(record.members, record.layout).items():
+            if seen.setdefault(key, text) != text:
+                return scope.withholding("ambiguous", f"{quoted(key)} may name the records in {quoted(name)}.")
+    return scope
+
+
+def _count(items: Sequence[Any]) -> int:
+    """The number of elements, with those of the lists inside."""
+    return sum(len(item) if isinstance(item, list | tuple) else 1 for item in items[:WAVEFORM_ITEMS_MIN])

@@ -1,0 +1,173 @@
+"""Finds the fields with which an object says which sensor it is from."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final, NamedTuple
+
+from tidegate.values.keys import LAYOUTS, Layout, spelling_of
+from tidegate.values.scalars import number_of, time_ms_of
+
+_PART_CHARS_MAX: Final = 200
+_DEPTH_MAX: Final = 2
+_SERIAL_TEXT: Final = re.compile(
+    r"[0-9]*|[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f-]{12,}|[0-9a-z]{20,}|(?:msg|message|evt|event|req|request)[-_:].*",
+    re.IGNORECASE,
+)
+"""As an `id`, such a text may be that of the message: a counter, a UUID or a random string."""
+_DATA_TYPE: Final = re.compile(
+    r"u?(?:int|float|real|double|long|short|word|dword|dint|lreal|bool|boolean|string|number|integer|byte)[0-9]*",
+    re.IGNORECASE,
+)
+_KINDS_OF_MESSAGE: Final = frozenset({"type", "kind", "source", "topic", "group", "index", "idx"})
+
+
+class Label(NamedTuple):
+    """The name of a record, and the keys that it is made of."""
+
+    text: str
+    keys: tuple[str, ...]
+
+
+def label_of(members: dict[str, Any], layout: Layout) -> Label:
+    """Name an object in a list. There, every field that can tell two objects apart counts."""
+    has_value = bool(layout.values)
+    parts = _sensor_parts(members, layout, 0, has_value=has_value)
+    names = {key: text for key in layout.names if (text := _name(members, key, has_value=has_value))}
+    for key in layout.places:
+        is_text = isinstance(members[key], str)
+        is_redundant = bool(names) and spelling_of(key) in {"address", "addr", "register", "reg"}
+        is_remark = not has_value and spelling_of(key) in {"type", "kind", "source"} and not (parts or names)
+        is_remark |= spelling_of(key) in {"index", "idx"} and bool(layout.times) and not is_text
+        if not (is_redundant or is_remark) and (text := _place(members[key])):
+            parts[key] = text
+    if parts or len(names) > 1:  # beside a real name, a long id is that of the row
+        names = {key: text for key, text in names.items() if not _is_row_id(key, text)}
+    parts |= names
+    if not parts and layout.bare_value and len(texts := free_texts(members, layout)) == 1:
+        parts = {key: _part(text) for key, text in texts.items()}
+    return Label(_joined(parts, layout), tuple(parts))
+
+
+def source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]:
+    """Return the sensor that a whole payload names, and the fields that only may name one."""
+    has_value = layout.bare_value is not None and not isinstance(members[layout.bare_value], dict)
+    parts = _sensor_parts(members, layout, 0, has_value=has_value)
+    doubts = []
+    for key in layout.places:
+        if text := _place(members[key]):
+            if has_value or key == "model" or (key == "channel" and "model" in parts):
+                parts[key] = text
+            elif spelling_of(key) not in _KINDS_OF_MESSAGE:
+                doubts.append(f"{key}={text}")
+    for key in layout.names:
+        if text := _name(members, key, has_value=has_value):
+            if key.lower() != "id" or "model" in parts or not _SERIAL_TEXT.fullmatch(text):
+                parts[key] = text
+            else:
+                doubts.append(f"{key}={text}")
+    if has_value and not parts:
+        doubts += [f"{key}={_part(text)}" for key, text in free_texts(members, layout).items()]
+    return _joined(parts, layout), ",".join(doubts)[:_PART_CHARS_MAX] if doubts else ""
+
+
+def enveloped_source(members: dict[str, Any]) -> str:
+    """Return the sensor that is named inside the only object of a payload, as in `{"data": {"sensor": "a", ...}}`."""
+    inner = [one for one in members.values() if one.__class__ is dict]
+    if len(inner) != 1 or not (layout := LAYOUTS[tuple(inner[0])]).has_names:
+        return ""
+    parts = _sensor_parts(inner[0], layout, 0, has_value=False)
+    return ",".join(text for key, text in parts.items() if key in layout.devices or _is_sensor_key(key))
+
+
+def free_texts(members: dict[str, Any], layout: Layout) -> dict[str, str]:
+    """Return the texts that no rule understands, and that might be names."""
+    return {
+        key: text
+        for key in layout.unknown
+        if isinstance(text := members[key], str)
+        and 0 < len(text) <= _PART_CHARS_MAX
+        and not text[0].isdigit()
+        and number_of(text) is None
+        and text.lower() not in {"nan", "null", "none", "n/a"}
+    }
+
+
+def text_of(raw: object) -> str:
+    """Return a field as a part of a name, or an empty text if it can't be one."""
+    if isinstance(raw, str):
+        return _part(raw)
+    if isinstance(raw, float) and raw.is_integer() and abs(raw) < 2**53:
+        raw = int(raw)
+    return str(raw) if raw.__class__ is int and raw.bit_length() <= 128 else ""
+
+
+def _sensor_parts(members: dict[str, Any], layout: Layout, depth: int, *, has_value: bool) -> dict[str, str]:
+    """The fields that name a sensor beyond doubt. Of a device's several ids, only the most stable one counts."""
+    parts: dict[str, str] = {}
+    for key in layout.devices:
+        if text := text_of(members[key]) if key.lower() != "sn" or isinstance(members[key], str) else "":
+            parts[key] = text
+            break
+    for key in layout.headers if depth < _DEPTH_MAX else ():
+        if (header := members[key]).__class__ is dict and (inner := LAYOUTS[tuple(header)]).has_names:
+            found = [*_sensor_parts(header, inner, depth + 1, has_value=False).items()]
+            found = [(name, text) for name, text in found if name in inner.devices or _is_sensor_key(name)]
+            if not found and spelling_of(key) not in {"header", "meta", "metadata"}:
+                found = [(name, text) for name in inner.names[:1] if (text := text_of(header[name]))]
+            if found:
+                parts[key] = ",".join(text for _, text in found)
+    for key in layout.sensors:
+        # In {"sensor": 512}, the number is the measurement.
+        is_name = isinstance(raw := members[key], str) and number_of(raw) is None
+        if (is_name or has_value or spelling_of(key).endswith(("id", "name"))) and (text := text_of(raw)):
+            parts[key] = text
+    for key in layout.tags:
+        if isinstance(tags := members[key], dict) and (text := _tag_set(tags)):
+            parts[key] = text
+    return parts
+
+
+def _tag_set(tags: dict[Any, Any]) -> str:
+    """Tags are texts. A PLC's `tags` may instead be its measurements."""
+    if not all(isinstance(key, str) and isinstance(one, str) for key, one in tags.items()):
+        return ""
+    if all(number_of(one) is not None and not _is_key_of_name(key) for key, one in tags.items()):
+        return ""
+    return ",".join(f"{_part(key)}={_part(tags[key])}" for key in sorted(tags))
+
+
+def _is_key_of_name(key: str) -> bool:
+    return LAYOUTS[(key,)].has_names
+
+
+def _is_sensor_key(key: str) -> bool:
+    return spelling_of(key).startswith(("sensor", "node", "meter", "asset", "machine", "station"))
+
+
+def _name(members: dict[str, Any], key: str, *, has_value: bool) -> str:
+    raw = members[key]
+    if key.lower() == "n" and not (has_value and isinstance(raw, str)):
+        return ""
+    return text_of(raw)
+
+
+def _place(raw: object) -> str:
+    text = text_of(raw) if not isinstance(raw, float) else ""
+    return "" if _DATA_TYPE.fullmatch(text) else text
+
+
+def _is_row_id(key: str, text: str) -> bool:
+    if key.lower() != "id":
+        return False
+    return time_ms_of(text) is not None if text.isdecimal() else _SERIAL_TEXT.fullmatch(text) is not None
+
+
+def _joined(parts: dict[str, str], layout: Layout) -> str:
+    if not layout.tags:
+        return ",".join(parts.values())
+    return ",".join(parts[key] for key in sorted(parts, key=layout.tags.__contains__))  # as in line protocol
+
+
+def _part(text: str) -> str:
+    return text.replace("\0", "\\x00") if "\0" in text else text

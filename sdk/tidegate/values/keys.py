@@ -1,0 +1,168 @@
+"""Knows the usual spellings of the keys that describe a measurement: its value, name, time, unit and quality.
+
+Devices repeat the same keys in every message, so the roles of an object's keys are worked out once, as a `Layout`.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import Any, Final
+
+from tidegate.values.model import NAME_CHARS_MAX
+
+
+def _ranks(words: str) -> dict[str, int]:
+    """The words of one role. Of several keys with that role, the one with the earlier word counts."""
+    return {word: rank for rank, word in enumerate(words.split())}
+
+
+_VALUE: Final = _ranks("value v val values fields presentvalue tagvalue reading measurement data")
+_BARE_VALUE: Final = frozenset({"value", "v", "val", "presentvalue", "tagvalue"})
+_TIME: Final = _ranks("""
+    sourcetimestamp sourcetime measuredat sampledat observedat recordedat sampletime measurementtime eventtime
+    timestamp ts time tst t datetime timems timestampms tsms timens timestampns timeus timestampus times timestamps
+    unixtime unixtimestamp epoch epochms epochtime utc timeutc timestamputc utctime timeiso phenomenontime dateobserved
+    date servertimestamp createdat receivedat
+""")
+_RELATIVE_TIME: Final = _ranks("dt timeoffset offsetms deltat uptime millis age")
+_STEP: Final = _ranks("""
+    interval intervalms intervals intervalsec intervalseconds sampleinterval samplinginterval samplerate samplingrate
+    sampleratehz sampleperiod periodms step stepms dt
+""")
+_QUALITY: Final = _ranks("quality q qc qual qualitycode opcquality dataquality tagquality valid isvalid")
+_STATUS: Final = _ranks("statuscode status")
+_UNIT: Final = _ranks("unit units u uom unitofmeasure unitofmeasurement engineeringunit engineeringunits engunit eu")
+_TAGS: Final = _ranks("tags labels dimensions")
+_HEADER: Final = _ranks("header meta metadata deviceinfo enddeviceids device source sensor asset origin")
+_COLUMNS: Final = _ranks("columns cols header headers fields names dsnames keys tags labels")
+
+_DEVICE: Final = _ranks("""
+    deveui deviceeui eui deviceid devid mac macaddress imei serialnumber serialno serial sn deviceserial devicesn
+    device dev devicename devname thingid thingname thing
+""")
+_SENSOR: Final = _ranks("""
+    sensor node asset machine meter station equipment probe tag point datapoint metric measurement measurand parameter
+    param variable property obis signal item alias propertyalias path tagpath fqn
+""")
+_NAME: Final = _ranks("id key name n label")
+_PLACE: Final = _ranks("""
+    model type kind quantity group source host channel ch address addr register reg slave port index idx phase line
+    axis location room zone area floor topic instance objecttype objectinstance
+""")
+_NOT_A_SENSOR: Final = _ranks("""
+    message msg uplink downlink event request req response trace span correlation transaction session packet frame
+    deduplication record row sample reading batch order job recipe operator user shift lot product program part cycle
+    run boot sequence seq type schema error alarm status state mode command cmd client file version firmware bss ss display
+""")
+"""A key such as `order_id` names something that passes while the sensor stays."""
+_REMARK: Final = _ranks("""
+    state status mode event message msg error reason cause source note comment description raw data payload hex crc
+    context level severity result direction trend alarm type datatype valuetype messagetype text condition
+""")
+"""Keys whose text varies between the samples of one sensor."""
+_RADIO: Final = frozenset({"rssi", "snr", "lorasnr"})
+_AIR_OR_SIGNAL: Final = re.compile(r"pm[0-9]|co2|voc|aqi|iaq|air|rssi|signal|snr")
+_NAMING_END: Final = re.compile(r"(.+?)(?:[-_ ](?i:ids?|name)|(?<=[a-z0-9])(?:Id|ID|Name))")
+_UNIT_END: Final = re.compile(r"(.{3,}?)(?:[-_ ](?i:units?|uom)|(?<=[a-z0-9])Units?)")
+_TIME_START: Final = re.compile(r"[0-9]{4}[-0-9]{6}")
+_SEPARATORS: Final = re.compile(r"[\W_]+")
+
+_REMEMBERED_CHARS_MAX: Final = 1_000_000
+
+
+@lru_cache(maxsize=20_000)
+def _short_spelling_of(key: str) -> str:
+    return _SEPARATORS.sub("", key).lower()
+
+
+def spelling_of(key: str) -> str:
+    """The key without case and separators, so that `device_id` and `deviceId` are the same. A long key has none."""
+    return _short_spelling_of(key) if len(key) <= 64 else ""
+
+
+class Layout:
+    """The keys of an object by their roles, each with the most telling key first."""
+
+    def __init__(self, keys: tuple[Any, ...]) -> None:
+        self.is_clean = all(key.__class__ is str and "\0" not in key and len(key) <= NAME_CHARS_MAX for key in keys)
+        """If not, read the object that `cleaned` returns."""
+        spelled = {key: spelling_of(key) for key in keys} if self.is_clean else {}
+
+        def having(ranks: dict[str, int]) -> tuple[str, ...]:
+            found = [(ranks[word], key) for key, word in spelled.items() if word in ranks]
+            return tuple(key for _, key in sorted(found))
+
+        self.key_chars_max = max(map(len, spelled), default=0)
+        # In capitals, these are volts, degrees, reactive power and the like.
+        for key in {"V", "T", "Q", "U", "N"} & spelled.keys():
+            if "V" not in spelled or not spelled.keys() & {"T", "TS", "ID"} or {"I", "A", "P"} & spelled.keys():
+                spelled[key] = ""
+        self.values = having(_VALUE)
+        self.bare_value = next((key for key in self.values if spelled[key] in _BARE_VALUE), None)
+        """The key of the one value that a unit or quality in the same object describes."""
+        self.times = having(_TIME)
+        self.relative_times = having(_RELATIVE_TIME)
+        self.steps = having(_STEP)
+        self.qualities = having(_QUALITY)
+        self.statuses = having(_STATUS)
+        self.units = having(_UNIT)
+        self.field_units = tuple((spelling_of(end[1]), key) for key in spelled if (end := _UNIT_END.fullmatch(key)))
+        """The start of the names that a key such as `TempUnit` describes, and that key."""
+        self.tags = having(_TAGS)
+        self.headers = having(_HEADER)
+        self.columns = having(_COLUMNS)
+        self.devices = having(_DEVICE)
+        self.names = having(_NAME)
+        stems = {key: spelling_of(end[1]) for key in spelled if (end := _NAMING_END.fullmatch(key))}
+        stems |= {key: word for key, word in spelled.items() if word.removesuffix("id").removesuffix("name") in _SENSOR}
+        self.sensors = tuple(
+            sorted(
+                (key for key, stem in stems.items() if stem not in _NOT_A_SENSOR and key not in self.devices),
+                key=lambda key: (spelled[key], key),
+            )
+        )
+        """Keys such as `sensor`, `pumpId` and `tag_name`."""
+        is_radio = not _RADIO.isdisjoint(spelled.values())
+        self.places = tuple(key for key in having(_PLACE) if not (is_radio and spelled[key] in {"channel", "ch"}))
+        """Keys such as `channel`, which tell records apart, but may also change for one sensor."""
+        self.may_rate_air_or_signal = any(map(_AIR_OR_SIGNAL.match, spelled.values()))
+        self.has_names = bool(self.devices or self.sensors or self.names or self.places or self.tags or self.headers)
+        self.has_descriptions = bool(self.qualities or self.statuses or self.units or self.field_units)
+        self.starts_with_time = bool(spelled) and _TIME_START.match(keys[0]) is not None
+        self.may_be_table = bool(self.starts_with_time or self.columns or self.times)
+        self.is_plain = self.is_clean and not (self.has_names or self.has_descriptions or self.times)
+        known = {*self.values, *self.times, *self.qualities, *self.units, *self.names, *self.places, *stems}
+        self.unknown = tuple(key for key, word in spelled.items() if key not in known and word not in _REMARK)
+        """The keys that could name a sensor in a way that no rule knows."""
+
+
+class _Layouts(dict[tuple[Any, ...], Layout]):
+    """Remembers the layouts by their keys, in bounded memory."""
+
+    _chars = 0
+
+    def __missing__(self, keys: tuple[Any, ...]) -> Layout:
+        layout = Layout(keys)
+        if layout.is_clean:
+            self._chars += 100 + sum(map(len, keys)) + 8 * len(keys)
+            if self._chars > _REMEMBERED_CHARS_MAX:
+                self._chars = 0
+                self.clear()
+            else:
+                self[keys] = layout
+        return layout
+
+
+LAYOUTS: Final = _Layouts()
+"""`LAYOUTS[tuple(members)]` is the layout of an object."""
+
+
+def cleaned(members: dict[Any, Any]) -> dict[str, Any]:
+    """Return the members whose keys can be part of a name. CBOR allows any key, and SQL allows no NUL."""
+    usable = (
+        (str(key).replace("\0", "\\x00"), raw)
+        for key, raw in members.items()
+        if key.__class__ is str or (key.__class__ is int and key.bit_length() <= 64)
+    )
+    return {key: raw for key, raw in usable if len(key) <= NAME_CHARS_MAX}
