@@ -105,9 +105,10 @@ test-machines: $(VENV)/installed
 build/nats/nats-server:
 	-GOBIN=$(CURDIR)/build/nats go install github.com/nats-io/nats-server/v2@v2.15.0
 
-# With BESIDE=COMMIT that commit's edge, bridge and core are measured too, and the ratios shown.
-bench: $(VENV)/installed build/nats/nats-server
-	$(BIN)/python -m bench $(if $(BESIDE),--beside $(BESIDE))
+# With BESIDE=COMMIT that commit's components, sink and SDK are measured too, and the ratios shown.
+# ONLY chooses benchmarks, such as ONLY='sink sdk'.
+bench: $(VENV)/installed $(if $(filter puback,$(or $(ONLY),puback)),build/nats/nats-server)
+	$(BIN)/python -m bench $(if $(BESIDE),--beside $(BESIDE)) $(ONLY)
 
 # Generates the pages on settings, commands and metrics, and builds the manual as a site that needs no server or network.
 # A broken link, or a page that no index lists, fails the build.

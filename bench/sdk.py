@@ -1,98 +1,64 @@
-"""Compares the SDK with a plain confluent-kafka loop at reading events with their edge, topic and sequence."""
+"""Compares the SDK with a plain confluent-kafka loop at reading events with their edge, topic and sequence. It also
+measures reading their values, which are four numbers in flat JSON."""
 
 from __future__ import annotations
 
-import asyncio
-import gc
-import time
-from collections.abc import Callable
+import json
+import os
+import subprocess
+import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import confluent_kafka
+from tests.sdk.streams import Core
+from tests.sinks.rig import create_stream
+from tests.support.commits import CHECKOUT
+from tests.support.processes import TidegatePart
 
 from bench.parts import bench_gateway
 from bench.report import Measurement, medians, ratio
-from tidegate import BlockingConsumer, Consumer
+from bench.sdk_loops import EVENTS, PLAIN, STREAM, TIMED_STREAM
 
-EVENTS = 60_000
-ROUNDS = 7
-STREAM = "sdk"
+RUNS = 5
+START_S = 1_700_000_000
 
-LIMIT = """The SDK builds an `Event` for each record, and reads each attribute through a property. Rates are events per
-second of the reading process's CPU time, librdkafka's threads included. The aim is 0.7 in batches."""
+LIMIT = """The SDK builds an `Event` for each record, and reads each attribute through a property. CPU time is that of
+the reading process, librdkafka's threads included. The ratios are of events per second of CPU time, and the aim is 0.7
+in batches."""
 
 
 def run(directory: Path) -> list[Measurement]:
-    loops = {
-        "plain confluent-kafka": _plain,
-        "Consumer": lambda core: asyncio.run(_single(core)),
-        "Consumer.batches": lambda core: asyncio.run(_batches(core)),
-        "BlockingConsumer": _blocking,
-    }
-    rounds = []
     with bench_gateway(directory) as gateway:
         gateway.start("core")
-        _fill(gateway.core)
-        for _ in range(ROUNDS):
-            plain, *ours = (_rate(name, loop, gateway.core) for name, loop in loops.items())
-            rounds.append([plain, *ours, *(ratio(f"{one.subject} / plain", one.value, plain.value) for one in ours)])
-    return medians(rounds)
+        _fill(gateway.core, STREAM)
+        _fill(gateway.core, TIMED_STREAM)
+        command = [sys.executable, "-m", "bench.sdk_loops", gateway.core]
+        rounds = json.loads(subprocess.check_output(command, cwd=CHECKOUT, env=os.environ | TidegatePart.source))
+    return medians([_rows(seconds) for seconds in rounds])
 
 
-def _rate(name: str, loop: Callable[[str], int], core: str) -> Measurement:
-    gc.collect()  # otherwise one loop pays for a full collection that the others have caused
-    began_s = time.process_time()
-    assert loop(core) == EVENTS * (EVENTS + 1) // 2
-    return Measurement(subject=name, value=EVENTS / (time.process_time() - began_s), unit="events/s")
+def _rows(seconds: dict[str, list[float]]) -> list[Measurement]:
+    rows = []
+    for name, (wall_s, cpu_s) in seconds.items():
+        rows.append(Measurement(subject=name, value=EVENTS / wall_s, unit="events/s"))
+        rows.append(Measurement(subject=f"{name}: CPU time", value=1e6 * cpu_s / EVENTS, unit="us/event"))
+        if name != PLAIN:
+            rows.append(ratio(f"{name} / plain", seconds[PLAIN][1], cpu_s))
+    return rows
 
 
-def _fill(core: str) -> None:
+def _fill(core: str, stream: str) -> None:
+    # With further, empty partitions, the first fetch may wait half a second for those.
+    create_stream(Core(core), stream)
     producer = confluent_kafka.Producer({"bootstrap.servers": core, "queue.buffering.max.messages": EVENTS})
     for number in range(1, EVENTS + 1):
-        headers = {"edge": "plant-7", "topic": "plant/7/boiler", "sequence": str(number), "received": "1700000000000"}
-        producer.produce(STREAM, b"x" * 100, b"boiler", partition=0, headers=list(headers.items()))
+        time_s = START_S + number
+        reading: dict[str, float | str] = {"starts": number, "celsius": 20 + number % 97 / 10, "bar": 3.61, "rssi": -70}
+        if stream == TIMED_STREAM:
+            reading["time"] = datetime.fromtimestamp(time_s, UTC).isoformat()
+        headers = {"edge": "plant-7", "topic": "plant/7/boiler", "sequence": str(number), "received": f"{time_s}000"}
+        producer.produce(
+            stream, json.dumps(reading), b"boiler", partition=0, timestamp=1000 * time_s, headers=list(headers.items())
+        )
     assert producer.flush(60) == 0
-
-
-def _plain(core: str) -> int:
-    settings = {"bootstrap.servers": core, "group.id": "plain", "check.crcs": True, "fetch.queue.backoff.ms": 5}
-    consumer = confluent_kafka.Consumer(settings | {"enable.auto.commit": False})
-    consumer.assign([confluent_kafka.TopicPartition(STREAM, 0, 0)])
-    total = count = 0
-    while count < EVENTS:
-        messages = consumer.consume(min(1000, EVENTS - count), 0.1)
-        count += len(messages)
-        for message in messages:
-            assert message.error() is None
-            headers = dict(message.headers())
-            _ = message.key().decode(), message.value(), headers["edge"].decode(), headers["topic"].decode()
-            total += int(headers["sequence"])
-    consumer.close()
-    return total
-
-
-async def _single(core: str) -> int:
-    total = 0
-    async with Consumer(STREAM, core=core, until_end=True) as consumer:
-        async for event in consumer:
-            _ = event.device, event.payload, event.edge, event.topic
-            total += event.sequence or 0
-    return total
-
-
-async def _batches(core: str) -> int:
-    total = 0
-    async with Consumer(STREAM, core=core, until_end=True) as consumer:
-        async for events in consumer.batches():
-            for event in events:
-                _ = event.device, event.payload, event.edge, event.topic
-                total += event.sequence or 0
-    return total
-
-
-def _blocking(core: str) -> int:
-    total = 0
-    for event in BlockingConsumer(STREAM, core=core, until_end=True):
-        _ = event.device, event.payload, event.edge, event.topic
-        total += event.sequence or 0
-    return total

@@ -1,7 +1,6 @@
-"""The PostgreSQL sink draining a stream, beside a bare COPY of all the rows that it writes. Then a dashboard's queries,
-beside a narrow table made by hand, and again with ten times the history.
+"""The PostgreSQL sink draining a stream of flat JSON, beside a bare COPY of all the rows that it writes.
 
-100 sensors at four sites each send four numbers a minute. TIDEGATE_BENCH_SINK_EVENTS sets the length of the history.
+100 sensors at four sites each send four numbers a minute. The stream has a tenth of TIDEGATE_BENCH_SINK_EVENTS.
 """
 
 from __future__ import annotations
@@ -9,6 +8,8 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,49 +19,18 @@ from tests.sdk.streams import Core
 from tests.sinks.rig import running_core, sink
 from tests.support.postgres import Postgres, postgres_programs, query, row_count
 
-from bench.report import Measurement, Skipped, medians, ratio
+from bench.report import Measurement, Skipped, ratio
 
 EVENTS = int(os.environ.get("TIDEGATE_BENCH_SINK_EVENTS", "3000000"))
 FIRST_EVENTS = EVENTS // 10
 SENSORS = 100
 SITES = 4
-ROUNDS = 5
-QUERY_ROUNDS = 25
+RUNS = 5
 START_S = 1_700_006_400  # midnight in UTC
-TABLES = ("readings", "readings_values", "readings_series", "readings_hours", "readings_last")
 
 LIMIT = """\
 The sink decodes events and encodes rows while the server inserts, so its ratio depends on a free core for each. It also
 checks each value for a duplicate and updates the hourly summaries, which the bare COPY gets ready-made.
-"""
-
-# Both histories contain this period: the first day, or in a short run as much of it as the shorter history has.
-_PERIOD_S = min(86_400, max(FIRST_EVENTS // SENSORS // 60, 1) * 3600)
-_IN_PERIOD = f"BETWEEN to_timestamp({START_S}) AND to_timestamp({START_S + _PERIOD_S - 1})"
-_SENSOR = "edge = 'plant-1' AND device = 'sensor-5' AND field = 'celsius'"
-_NARROW = "narrow JOIN narrow_series ON id = series"
-QUERIES = {
-    "one sensor's day": (
-        f"SELECT event_time, value FROM readings_fields WHERE {_SENSOR} AND event_time {_IN_PERIOD} ORDER BY 1",
-        f"SELECT time, value FROM {_NARROW} WHERE {_SENSOR} AND time {_IN_PERIOD} ORDER BY 1",
-    ),
-    "a site's hourly means": (
-        f"""SELECT hour, device, mean FROM readings_hourly
-        WHERE edge = 'plant-1' AND field = 'celsius' AND hour {_IN_PERIOD} ORDER BY 1, 2""",
-        f"""SELECT date_trunc('hour', time, 'UTC'), device, avg(value) FROM {_NARROW}
-        WHERE edge = 'plant-1' AND field = 'celsius' AND time {_IN_PERIOD} GROUP BY 1, 2 ORDER BY 1, 2""",
-    ),
-}
-"""The query on the sink's view, and the one with the same answer on the narrow table."""
-
-_MAKE_NARROW = """
-    DROP TABLE IF EXISTS narrow, narrow_series;
-    CREATE TABLE narrow_series AS
-    SELECT row_number() OVER ()::integer AS id, id AS theirs, edge, device, field FROM readings_series;
-    CREATE TABLE narrow AS SELECT event_time AS time, s.id AS series, value
-    FROM readings_values JOIN narrow_series AS s ON theirs = series ORDER BY 1, 2;
-    CREATE INDEX ON narrow (series, time) INCLUDE (value);
-    CREATE INDEX ON narrow_series (edge, device, field)
 """
 
 
@@ -71,23 +41,28 @@ class _Took(NamedTuple):
 
 
 def run(directory: Path) -> list[Measurement]:
+    with core_and_database(directory) as (core, postgres):
+        stream, dsn = core.new_stream(), postgres.new_database()
+        produce(core, stream, range(FIRST_EVENTS))
+        return _rate_rows(_drain(core, stream, dsn, directory, FIRST_EVENTS), _copy(dsn))
+
+
+@contextmanager
+def core_and_database(directory: Path) -> Iterator[tuple[Core, Postgres]]:
     if postgres_programs() is None:
         raise Skipped("PostgreSQL is not installed")
     with Postgres() as postgres, running_core(directory) as core:
-        stream = core.new_stream()
-        _produce(core, stream, range(FIRST_EVENTS))
-        rates = []
-        for _ in range(ROUNDS):
-            dsn = postgres.new_database()
-            rates.append(_rate_rows(_drain(core, stream, dsn, directory, FIRST_EVENTS), _copy(dsn)))
-        short = _query_times_ms(dsn)
-        _produce(core, stream, range(FIRST_EVENTS, EVENTS))
-        _drain(core, stream, dsn, directory, EVENTS)
-        long = _query_times_ms(dsn)
-    rows = medians(rates)
-    for name in QUERIES:
-        rows += medians([_query_rows(name, *now, then[0]) for now, then in zip(long[name], short[name], strict=True)])
-    return rows
+        yield core, postgres
+
+
+def copy_all(core: Core, stream: str, dsn: str, directory: Path) -> None:
+    with sink("postgres", core, stream, directory, "--dsn", dsn, "--until-end") as process:
+        assert process.wait(3600) == 0, process.output()
+
+
+def tables_of(dsn: str) -> list[str]:
+    """The sink's tables, which differ between versions."""
+    return [name for (name,) in query(dsn, "SELECT tablename FROM pg_tables WHERE tablename LIKE 'readings%'")]
 
 
 def _rate_rows(ours: _Took, bare: _Took) -> list[Measurement]:
@@ -98,29 +73,24 @@ def _rate_rows(ours: _Took, bare: _Took) -> list[Measurement]:
         ratio("sink / COPY", bare.wall_s, ours.wall_s, "the aim is at least 0.5"),
     ]
     cpu_s = {"the sink": ours.sink_cpu_s, "PostgreSQL for the sink": ours.server_cpu_s}
+    cpu_s["both together"] = ours.sink_cpu_s + ours.server_cpu_s
     for name, seconds in (cpu_s | {"PostgreSQL for the bare COPY": bare.server_cpu_s}).items():
         rows.append(Measurement(subject=f"CPU time of {name}", value=1e6 * seconds / FIRST_EVENTS, unit="us/event"))
     return rows
 
 
-def _query_rows(name: str, ours_ms: float, narrow_ms: float, short_ms: float) -> list[Measurement]:
-    return [
-        Measurement(subject=name, value=ours_ms, unit="ms", note=f"{_PERIOD_S // 3600} hours out of {EVENTS:,} events"),
-        Measurement(subject=f"{name} from a narrow table", value=narrow_ms, unit="ms"),
-        ratio(f"{name} / narrow table", ours_ms, narrow_ms, "the aim is at most 3"),
-        ratio(f"{name} / a tenth of the history", ours_ms, short_ms, "the aim is about 1"),
-    ]
+def flat_reading(number: int) -> dict[str, float]:
+    return {"celsius": 20 + number % 97 / 10, "humidity": number % 61, "battery": 3.61, "rssi": -70}
 
 
-def _produce(core: Core, stream: str, numbers: range) -> None:
+def produce(core: Core, stream: str, numbers: range, reading: Callable[[int], dict[str, float]] = flat_reading) -> None:
     producer = core.producer()
     for number in numbers:
         minute, sensor = divmod(number, SENSORS)
         device, time_ms = f"sensor-{sensor}", 1000 * (START_S + 60 * minute) + sensor
-        fields = {"celsius": 20 + number % 97 / 10, "humidity": number % 61, "battery": 3.61, "rssi": -70}
         headers = {"edge": f"plant-{sensor % SITES}", "topic": f"sensors/{device}"}
         headers |= {"sequence": str(number // SITES + 1), "received": str(time_ms)}
-        producer.produce(stream, json.dumps(fields), device, timestamp=time_ms, headers=headers)
+        producer.produce(stream, json.dumps(reading(number)), device, timestamp=time_ms, headers=headers)
         if number % 50_000 == 0:
             assert producer.flush(60) == 0
     assert producer.flush(60) == 0
@@ -151,7 +121,7 @@ def _copy(dsn: str) -> _Took:
     """The time to copy the rows of the sink's tables, already encoded, into tables with the same indexes."""
     took_s = cpu_s = 0.0
     with psycopg.connect(dsn, autocommit=True) as connection, connection.cursor() as cursor:
-        for table in TABLES:
+        for table in tables_of(dsn):
             with cursor.copy(f"COPY {table} TO STDOUT (FORMAT binary)") as copy:
                 content = b"".join(map(bytes, copy))
             cursor.execute(f"CREATE TABLE bare (LIKE {table} INCLUDING ALL)")
@@ -175,22 +145,3 @@ def _server_cpu_s(connection: psycopg.Connection) -> float:
         WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
     """
     return sum(_cpu_s(pid) for (pid,) in connection.execute(others))
-
-
-def _query_times_ms(dsn: str) -> dict[str, list[list[float]]]:
-    """For each query and round, the time on the sink's views and on the narrow table, including its planning."""
-    query(dsn, _MAKE_NARROW)
-    query(dsn, "VACUUM ANALYZE")
-    with psycopg.connect(dsn, autocommit=True, prepare_threshold=None) as connection:
-
-        def time_ms(statement: str) -> float:
-            began_s = time.perf_counter()
-            connection.execute(statement)
-            return 1000 * (time.perf_counter() - began_s)
-
-        times_ms = {}
-        for name, statements in QUERIES.items():
-            ours, narrow = ([(*row[:-1], round(row[-1], 6)) for row in query(dsn, one)] for one in statements)
-            assert ours == narrow != []
-            times_ms[name] = [[time_ms(one) for one in statements] for _ in range(QUERY_ROUNDS)]
-    return times_ms

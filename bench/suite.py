@@ -24,6 +24,8 @@ from bench import (
     restart,
     sdk,
     sink,
+    sink_queries,
+    sink_size,
     startup,
     sustained,
     wear,
@@ -34,7 +36,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     for module in (
         *(puback, sustained, fanout, drain, wear, link),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
-        *(latency, commands, sdk, sink, startup, memory, monitor, fleet),
+        *(latency, commands, sdk, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
     )
 }
 """The benchmark modules.
@@ -43,7 +45,7 @@ Each has `run(directory)`, which returns measurements. The first paragraph of it
 its optional `LIMIT` names the bottleneck. Its optional `RUNS` is the default for `--runs`.
 """
 
-COMPARED: Final = ("puback", "drain", "wear", "kafka", "cluster", "latency", "startup", "memory")
-"""The benchmarks that can also run on the edge, bridge and node of an earlier commit."""
+COMPARED: Final = ("puback", "drain", "wear", "kafka", "cluster", "latency", "sdk", "sink", "startup", "memory")
+"""The benchmarks that can also run on the components, the sink and the SDK of an earlier commit."""
 
 RESULTS: Final = Path(__file__).parent / "results"
