@@ -69,6 +69,17 @@ _NOT_ABOUT_A_ROW: Final = frozenset("08 0A 25 26 28 3B 3D 3F 40 42 53 55 57 58 7
 """The classes of SQLSTATE for the connection, the server, the privileges and the statement itself."""
 
 
+_TRANSACTION_TIMEOUT: Final = "25P04"
+
+
+class TimedOutError(TargetUnavailableError):
+    """A statement or a transaction took too long. A smaller one may succeed."""
+
+
+class _BrokenError(psycopg.OperationalError):
+    """The sink has closed the connection, because its transaction took too long."""
+
+
 class _ArrayDumper(Dumper):
     format = psycopg.pq.Format.BINARY
 
@@ -94,7 +105,8 @@ class Database:
         """Yield the open connection, or a new one.
 
         Raises:
-            TargetUnavailableError: the server is down, or a statement failed for a reason that may pass.
+            TimedOutError: a statement or a transaction took too long.
+            TargetUnavailableError: the server is down, or a statement failed for another reason that may pass.
             RefusedError: the server refuses the login or a statement.
         """
         if self._connection is None:
@@ -103,6 +115,10 @@ class Database:
         try:
             yield connection
         except psycopg.Error as error:
+            is_slow = isinstance(error, errors.QueryCanceled | errors.IdleInTransactionSessionTimeout | _BrokenError)
+            if is_slow or error.sqlstate == _TRANSACTION_TIMEOUT:
+                await self.close()
+                raise TimedOutError(reason_of(error), hint="check PostgreSQL's load, locks and timeouts") from error
             if isinstance(error, _OUTAGES) or connection.closed:
                 await self.close()
                 raise TargetUnavailableError(reason_of(error), hint="check that PostgreSQL is running") from error
@@ -143,7 +159,8 @@ class Database:
 @asynccontextmanager
 async def transaction(connection: Connection, *, rolls_back: bool = False) -> AsyncIterator[None]:
     """A transaction with time limits. The caller waits for nothing but the database inside it."""
-    timer = asyncio.get_running_loop().call_later(TRANSACTION_TIMEOUT_S, _break, connection)
+    loop = asyncio.get_running_loop()
+    timer = loop.call_later(TRANSACTION_TIMEOUT_S, _break, connection)
     async with AsyncExitStack() as stack:
         stack.callback(timer.cancel)
         try:
@@ -152,7 +169,12 @@ async def transaction(connection: Connection, *, rolls_back: bool = False) -> As
         except psycopg.OperationalError as error:
             # A plain error makes the sink reconnect. After a failed BEGIN, psycopg miscounts its transactions.
             raise psycopg.OperationalError(reason_of(error)) from error
-        yield
+        try:
+            yield
+        except psycopg.OperationalError as error:
+            if loop.time() >= timer.when():
+                raise _BrokenError(f"a transaction took more than {TRANSACTION_TIMEOUT_S:g} s") from error
+            raise
 
 
 def _break(connection: Connection) -> None:
@@ -170,6 +192,13 @@ def is_row_error(error: psycopg.Error) -> bool:
     """Whether one row's content can cause the error. A trigger that a user added may raise any SQLSTATE."""
     is_fatal = error.diag.severity_nonlocalized in {"FATAL", "PANIC"}
     return error.sqlstate is not None and error.sqlstate[:2] not in _NOT_ABOUT_A_ROW and not is_fatal
+
+
+def about_a_row(error: psycopg.Error) -> psycopg.Error:
+    """Return an error that a row can cause, and raise any other."""
+    if not is_row_error(error):
+        raise error
+    return error
 
 
 async def fetch(connection: Connection, statement: sql.Composed, *parameters: object) -> list[tuple[Any, ...]]:

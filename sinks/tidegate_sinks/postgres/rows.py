@@ -12,7 +12,7 @@ from typing import Final
 from psycopg.postgres import types
 
 from tidegate import Event
-from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, is_historical, json_of, storable_sequence, storable_time_ms
+from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, json_of, storable_sequence, storable_time_ms
 
 COLUMNS: Final = {
     "edge": "text",
@@ -85,8 +85,6 @@ class RowEncoder:
     """Encodes the events of one statement, in one or more calls."""
 
     def __init__(self, *, with_json: bool = True) -> None:
-        self.last_rows: dict[SeriesKey, bytes] = {}
-        """The last row of each edge, stream, device and topic."""
         self.size_bytes = 0
         """The size of all rows so far."""
         self._with_json = with_json
@@ -127,8 +125,6 @@ class RowEncoder:
                 json_start = _length_and_version(len(json) + 1, _JSONB_VERSION)
             row = b"".join((beginning, _length(len(event_id)), event_id, numbers, payload, json_start, json))
             rows.append(row)
-            if event.sparkplug_context is None or b'"historical":' not in json or not is_historical(event):
-                self.last_rows[key] = row
             size_bytes += len(row)
             if size_bytes >= bytes_max:
                 break

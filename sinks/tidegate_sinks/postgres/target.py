@@ -5,9 +5,8 @@ separates them. The transaction first locks the offsets and drops the events bef
 former owner of a partition still writes. Offsets mean nothing on another cluster. There, the unique index on the
 event's id keeps duplicates out.
 
-A row that the table refuses is set aside only if the table accepts a control row, and then refuses that row again. The
-control is rolled back. So a trigger that enforces a quota, and refuses every row, only makes the sink wait.
-A row whose key is taken in a user's unique index needs no control, because a copy of a stored row would fail there too.
+A batch with too many values takes several transactions, as `BatchLimit` decides. A row that the table refuses is set
+aside if `Refusals` finds that it is to blame.
 
 If a user's trigger may change or drop rows, the values come from the rows that the table holds. `Upkeep` reads the same
 rows, so it finds the same values and does not add them again.
@@ -16,9 +15,8 @@ rows, so it finds the same values and does not add them again.
 from __future__ import annotations
 
 import asyncio
-import random
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, islice, tee
 from typing import Final
@@ -30,11 +28,23 @@ from psycopg import errors
 from tidegate import Event, StreamPartition
 from tidegate.errors import RefusedError
 from tidegate.sink_report import SinkNotice
+from tidegate_sinks.postgres.batch_limit import BatchLimit
 from tidegate_sinks.postgres.completeness import withdraw_times
-from tidegate_sinks.postgres.database import Connection, Database, fetch, is_row_error, reason_of, transaction
+from tidegate_sinks.postgres.database import (
+    Connection,
+    Database,
+    TimedOutError,
+    about_a_row,
+    fetch,
+    is_row_error,
+    reason_of,
+    transaction,
+)
 from tidegate_sinks.postgres.gaps import gaps_before_start, store_gaps
 from tidegate_sinks.postgres.holes import FORGET_SEEN, source_key, was_seen_last
+from tidegate_sinks.postgres.last_values import UPDATE_LAST, store_last
 from tidegate_sinks.postgres.marker import Marker, TableLostError
+from tidegate_sinks.postgres.refusals import Refusals
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -58,19 +68,8 @@ _CHUNK_BYTES: Final = 128 * 1024
 _STATEMENT_BYTES: Final = 8 * 1024 * 1024
 """A statement takes rows up to about this size, because decoded Sparkplug B can be far larger than its payload."""
 
-_CONTROLS_MAX: Final = 16
-"""How many later events of a batch are tried as the control for one refused row."""
-
-_CURRENT_MS: Final = range(-86_400_000, 3_600_000)
-"""An event time this close to now, or to a receive time of the last year, is not wrong. If no partition of the table
-covers it, the sink waits for one."""
-_YEAR_MS: Final = 366 * 86_400_000
-
 IDLE_CHECK_INTERVAL_S: Final = 5.0
 """While no event comes, the sink checks this often that the database still has what it wrote."""
-
-_SIZE_ERRORS: Final = (errors.OutOfMemory, errors.QueryCanceled)
-"""Errors that a smaller batch may avoid: too many chunks of a hypertable to lock, or the statement timeout."""
 
 _COPY_TO_EVENTS: Final = "COPY {events} ({columns}) FROM STDIN (FORMAT binary)"
 _ADVANCE_OFFSETS: Final = """
@@ -99,17 +98,7 @@ _READ_ROWS: Final = f"""
 _INSERT_REJECTED: Final = """
     INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
 """
-_PARSE_ROWS: Final = "SELECT count(json) FROM {given_rows}"
-_READ_CONTROLS: Final = f"""
-    SELECT {STORED_COLUMNS} FROM (
-        SELECT edge, stream, device, topic, id || '/control' AS id, sequence, event_time, now() AS receive_time,
-            payload, json
-        FROM (
-            (SELECT * FROM {{last}} ORDER BY receive_time DESC NULLS LAST LIMIT 1)
-            UNION ALL (SELECT * FROM {{last}} ORDER BY random() LIMIT 8)
-        ) AS stored
-    ) AS controls
-"""
+_HAS_SERIES: Final = "SELECT 1 FROM {series} LIMIT 1"
 _READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
 _LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequence"
 _TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
@@ -127,30 +116,8 @@ _BEGIN_WRITING: Final = f"""
     SELECT {_MAY_CHANGE_ROWS}, {_FORBIDS_COPY},
         set_config('tidegate.writes_values', 'on', true), pg_advisory_xact_lock_shared({SERIES_LOCK})
 """
-_STORE_LAST: Final = """
-    INSERT INTO {last} AS old (key, {columns})
-    SELECT DISTINCT ON (1) sha256(
-        convert_to(edge, 'UTF8') || decode('00', 'hex') || convert_to(device, 'UTF8') || decode('00', 'hex')
-        || convert_to(topic, 'UTF8')
-    ), {columns}
-    FROM {given_rows} ORDER BY 1, receive_time DESC
-    ON CONFLICT (key) DO UPDATE SET
-        stream = excluded.stream, sequence = excluded.sequence, id = excluded.id, event_time = excluded.event_time,
-        receive_time = excluded.receive_time, payload = excluded.payload, json = excluded.json
-"""
-# Within a stream the sequence decides, because an edge's clock can jump back. The receive time decides between streams,
-# and for a replaced edge that starts its sequences again.
-_UPDATE_LAST: Final = f"""
-    {_STORE_LAST} WHERE (
-        excluded.receive_time > old.receive_time OR excluded.stream = old.stream AND excluded.sequence > old.sequence
-    ) IS NOT FALSE
-"""
-# A replay refills a table of last values that was emptied. It replaces only a row that is older by both measures.
-_REFILL_LAST: Final = f"""
-    {_STORE_LAST} WHERE excluded.receive_time >= old.receive_time
-    AND (excluded.stream <> old.stream OR excluded.sequence > old.sequence)
-"""
 
+_TOO_HEAVY: Final = "The database did not store the values of an event in time, so they are only in the raw event."
 _UPGRADE_HINT: Final = "have the tables' owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints"
 
 _log = structlog.get_logger()
@@ -165,6 +132,9 @@ class PostgresTarget:
         self._schema = Schema(settings.table)
         self._values = ValueWriter(self._schema, settings)
         self._marker = Marker(self._schema)
+        self._refusals = Refusals(self._schema, self._store_one)
+        self._limit = BatchLimit()
+        self._unwritten: tuple[Batch, Sequence[Event]] | None = None  # a batch that failed midway, and its rest
         self._is_current = True  # otherwise the tables are those of an earlier version, and get only the events
         self._checked_s = 0.0
         self._prepared: Connection | None = None
@@ -251,9 +221,9 @@ class PostgresTarget:
         try:
             async with connection.transaction():
                 await connection.execute(statement(_INSERT_NEW), no_rows)
-                await connection.execute(statement(_UPDATE_LAST), no_rows)
+                await connection.execute(statement(UPDATE_LAST), no_rows)
         except psycopg.Error as error:  # a statement's trigger may refuse all for now
-            _about_a_row(error)
+            about_a_row(error)
         await connection.execute(statement(_INSERT_REJECTED), [*no_rows, ""])
         await self._advance_offsets(connection, {}, {})
         return created
@@ -266,6 +236,8 @@ class PostgresTarget:
             await self._prepare_once(connection)
             async with transaction(connection):
                 stored = await self._advance_offsets(connection, sources, dict.fromkeys(partitions, 0))
+                if self._is_current and await fetch(connection, self._schema.statement(_HAS_SERIES)):
+                    self._expects_duplicates = True  # a replay may bring events of which only the values are left
         self._offsets |= stored
         return {partition: offset or "earliest" for partition, offset in stored.items()}
 
@@ -288,23 +260,60 @@ class PostgresTarget:
         self._offsets |= offsets
 
     async def write(self, batch: Batch) -> None:
-        """Store the batch in one transaction, unless PostgreSQL rejects one of its rows."""
+        """Store the batch, in as few transactions as its values and the rows that PostgreSQL rejects allow."""
         moved = {key: offset for key, offset in batch.next_offsets.items() if offset > self._offsets.get(key, 0)}
-        is_check_due = time.monotonic() - self._checked_s > IDLE_CHECK_INTERVAL_S
-        if moved or is_check_due:
+        if time.monotonic() - self._checked_s > IDLE_CHECK_INTERVAL_S:
             async with self._database.connection() as connection:
                 await self._prepare_once(connection)
-                if is_check_due:
-                    await self._check(connection, batch)
-                if moved:
-                    gaps = [*batch.gaps, *gaps_before_start(batch, self._offsets)]
-                    try:
-                        await self._write_or_split(connection, replace(batch, next_offsets=moved, gaps=gaps), ())
-                    except TableLostError:
-                        await self._check_table(connection)
-                        raise OffsetsRewoundError("the table is being loaded again") from None
+                await self._check(connection, batch)
         if not moved:
             self.counts.duplicates += len(batch.events)
+            return
+        gaps = [*batch.gaps, *gaps_before_start(batch, self._offsets)]
+        unwritten = self._unwritten[1] if self._unwritten and self._unwritten[0] is batch else batch.events
+        rest = replace(batch, events=unwritten, next_offsets=moved, gaps=gaps)
+        while True:
+            count = self._limit.fitting(rest.events, time.monotonic())
+            part, later = _first_part(rest, count), rest.events[count:]
+            if await self._write_in_time(part, later):
+                self._unwritten = (batch, later) if later else None
+                if not later:
+                    return
+                rest = replace(rest, events=later)
+
+    async def _write_in_time(self, batch: Batch, later: Sequence[Event]) -> bool:
+        """Write a batch. Return False if it timed out, and the next attempt will be a lighter one."""
+        has_begun = False
+        try:
+            async with self._database.connection() as connection:
+                await self._prepare_once(connection)
+                has_begun = True
+                try:
+                    await self._write_or_split(connection, batch, later)
+                except TableLostError:
+                    await self._check_table(connection)
+                    raise OffsetsRewoundError("the table is being loaded again") from None
+        except TimedOutError as error:
+            if not has_begun:
+                raise
+            self._limit.timed_out(batch.events, time.monotonic())
+            if len(batch.events) > 1:
+                _log.warning("sink_batch_split", events=len(batch.events), reason=str(error))
+            elif self._is_current and self._limit.suspects(batch.events):
+                await self._blame_values(batch.events[0])
+            else:
+                raise
+            return False
+        return True
+
+    async def _blame_values(self, event: Event) -> None:
+        """Leave the event's values out, unless one value alone times out too, as it does in a table that is locked."""
+        async with self._database.connection() as connection, transaction(connection, rolls_back=True):
+            await connection.execute(self._schema.statement(_BEGIN_WRITING))
+            control = replace(event, payload=b"1", mappings=None, sparkplug_context=None)
+            await self._values.write(connection, [control], expects_duplicates=True)
+        self._limit.blame(event, time.monotonic())
+        _log.warning("sink_values_left_out", id=event.id, topic=event.topic[:200], reason=_TOO_HEAVY)
 
     async def _check(self, connection: Connection, batch: Batch) -> None:
         """Notice a failover, a reload, an emptied table or an upgrade, also in a partition that has no new events."""
@@ -334,7 +343,7 @@ class PostgresTarget:
         try:
             await self._commit(connection, batch)
         except psycopg.Error as error:
-            if not is_row_error(error) and not isinstance(error, _SIZE_ERRORS):
+            if not is_row_error(error) and not isinstance(error, errors.OutOfMemory):  # too many chunks to lock
                 raise
             if isinstance(error, errors.UniqueViolation) and not self._expects_duplicates:
                 self._expects_duplicates = True
@@ -347,9 +356,8 @@ class PostgresTarget:
                 raise
 
     async def _split(self, connection: Connection, batch: Batch, later: Sequence[Event], index: int) -> None:
-        first, second = batch.events[:index], batch.events[index:]
-        offsets = {StreamPartition(event.stream, event.partition): event.offset + 1 for event in first}
-        await self._write_or_split(connection, replace(batch, events=first, next_offsets=offsets), [*second, *later])
+        second = batch.events[index:]
+        await self._write_or_split(connection, _first_part(batch, index), [*second, *later])
         await self._write_or_split(connection, replace(batch, events=second), later)
 
     async def _write_refused(
@@ -361,86 +369,35 @@ class PostgresTarget:
             NothingAcceptedError: nothing shows that it is to blame.
         """
         (event,) = batch.events
-        with_json = await self._is_jsonb(connection, event)
+        with_json = await self._refusals.is_jsonb(connection, event)
         if not with_json:
             self._expects_duplicates = True
             try:
                 return await self._commit(connection, batch, with_json=False)
             except psycopg.Error as other:
-                error = _about_a_row(other)
-        is_consistent = await self._is_key_taken(connection, event, error, with_json=with_json)
-        if not is_consistent:
-            control = await self._accepted_control(connection, event, later, error)
-            if control is None:
-                self._accepts_nothing = True
-                raise NothingAcceptedError(f"the table accepts no row for now: {reason_of(error)}") from error
-            # A table that refuses writes at random, or every other one, does not keep to this pattern.
-            is_consistent = [
-                await self._refusal(connection, one, with_json=with_json or one is control) is None
-                for one in (event, event, control) * 2
-            ] == [False, False, True] * 2
+                error = about_a_row(other)
+        try:
+            is_consistent = await self._refusals.is_to_blame(connection, event, later, error, with_json=with_json)
+        except NothingAcceptedError:
+            self._accepts_nothing = True
+            raise
         self._expects_duplicates = True
         try:
             await self._commit(connection, batch, with_json=with_json)
         except psycopg.Error as again:
-            _about_a_row(again)
+            about_a_row(again)
             if not is_consistent:
                 raise TargetUnavailableError(f"the table refuses rows on and off: {reason_of(again)}") from again
             await self._commit(connection, batch, with_json=with_json, rejection=reason_of(again))
             _log.warning("sink_event_rejected", id=event.id, sqlstate=again.sqlstate)
         return None
 
-    async def _is_key_taken(
-        self, connection: Connection, event: Event, error: psycopg.Error, *, with_json: bool
-    ) -> bool:
-        """Whether an index refuses the same key again. A key from a sequence or in a trigger is not the event's own."""
-        if not isinstance(error, errors.UniqueViolation | errors.ExclusionViolation) or not error.diag.message_detail:
-            return False
-        again = await self._refusal(connection, event, with_json=with_json)
-        return again is not None and not again.diag.context and again.diag.message_detail == error.diag.message_detail
-
-    async def _is_jsonb(self, connection: Connection, event: Event) -> bool:
-        """Whether the type jsonb can hold the event's JSON, whatever the table. `1e999999` is too large for it."""
-        parse = self._schema.statement(_PARSE_ROWS)
-        async with transaction(connection, rolls_back=True):
-            await connection.execute(parse, as_arrays(RowEncoder(with_json=False).encode([event])))  # the control
-            try:
-                await connection.execute(parse, as_arrays(RowEncoder().encode([event])))
-            except (psycopg.DataError, errors.ProgramLimitExceeded, errors.StatementTooComplex):
-                return False
-        return True
-
-    async def _accepted_control(
-        self, connection: Connection, refused: Event, later: Sequence[Event], error: psycopg.Error
-    ) -> Event | None:
-        """Another event that the table accepts now: a copy of a stored one, or one of the later events."""
-        controls: list[Event] = []
-        lacks_partition = error.diag.source_function == "ExecFindPartition"  # the message depends on the locale
-        if not lacks_partition:  # otherwise a stored row only shows that its own partition exists
-            async with transaction(connection):
-                rows = await fetch(connection, self._schema.statement(_READ_CONTROLS))
-            controls += map(StoredEvent.of, dict.fromkeys(rows))
-        elif _has_plausible_time(refused):
-            return None
-        controls += random.sample(later, min(len(later), _CONTROLS_MAX))  # the next attempt tries others
-        for control in controls:
-            if await self._refusal(connection, control, with_json=True) is None:
-                return control
-        return None
-
-    async def _refusal(self, connection: Connection, event: Event, *, with_json: bool) -> psycopg.Error | None:
-        """The error with which the tables refuse the event now, if any. Nothing of the event stays."""
+    async def _store_one(self, connection: Connection, event: Event, with_json: bool) -> None:
         rows = RowEncoder(with_json=with_json).encode([event])
-        try:
-            async with transaction(connection, rolls_back=True):
-                await connection.execute(self._schema.statement(_INSERT), as_arrays(rows))
-                await self._update_last_values(connection, rows)
-                if self._is_current:
-                    await self._values.write(connection, [event], expects_duplicates=True)
-                await connection.execute("SET CONSTRAINTS ALL IMMEDIATE")
-        except psycopg.Error as error:
-            return _about_a_row(error)
-        return None
+        for template in (_INSERT, UPDATE_LAST):
+            await connection.execute(self._schema.statement(template), as_arrays(rows))
+        if self._is_current:
+            await self._write_values(connection, [event], expects_duplicates=True)
 
     async def _commit(
         self, connection: Connection, batch: Batch, *, with_json: bool = True, rejection: str | None = None
@@ -484,14 +441,23 @@ class PostgresTarget:
                 count, held = await self._insert_new(connection, rest, with_json=with_json, reads_back=reads_back)
                 inserted += count
                 stored += held
+        if can_copy:
+            await store_last(connection, self._schema, events, with_json=with_json)
         if self._is_current and stored:
-            had_values = await self._values.write(
+            had_values = await self._write_values(
                 connection, stored, expects_duplicates=not can_copy, is_retry=is_retry
             )
             if not is_retry:
                 await self._marker.move_to(connection, stored[-1])
         self._expects_duplicates = had_values or inserted < len(events)
         return inserted
+
+    async def _write_values(
+        self, connection: Connection, events: Sequence[Event], *, expects_duplicates: bool, is_retry: bool = False
+    ) -> bool:
+        if self._limit.too_heavy(events, time.monotonic()):
+            events = [event for event in events if not self._limit.is_too_heavy(event)]
+        return await self._values.write(connection, events, expects_duplicates=expects_duplicates, is_retry=is_retry)
 
     async def _copy(self, connection: Connection, events: Iterator[Event], *, with_json: bool) -> int:
         encoder, count = RowEncoder(with_json=with_json), 0
@@ -502,7 +468,6 @@ class PostgresTarget:
                 await asyncio.sleep(0)
                 count += len(rows)
             await copy.write(COPY_TRAILER)
-        await self._update_last_values(connection, encoder.last_rows.values())
         return count
 
     async def _insert_new(
@@ -522,14 +487,10 @@ class PostgresTarget:
             new_ids = {row[0] for row in await fetch(connection, statement(_INSERT_NEW), *arrays)}
         if self._is_current and new_ids:  # a replay has brought an event that was set aside before
             await connection.execute(statement(_FORGET_REJECTED), [list(new_ids)])
-        for template, is_new in ((_REFILL_LAST, False), (_UPDATE_LAST, True)):
-            encoder = RowEncoder(with_json=with_json)
-            if encoder.encode(event for event in held if (event.id in new_ids) == is_new):
-                await connection.execute(statement(template), as_arrays(list(encoder.last_rows.values())))
+        for is_replay in (True, False):
+            chosen = (event for event in held if (event.id in new_ids) != is_replay)
+            await store_last(connection, self._schema, chosen, with_json=with_json, is_replay=is_replay)
         return len(new_ids), held
-
-    async def _update_last_values(self, connection: Connection, rows: Iterable[bytes]) -> None:
-        await connection.execute(self._schema.statement(_UPDATE_LAST), as_arrays(list(rows)))
 
     async def _advance_offsets(
         self, connection: Connection, sources: Mapping[str, Source], offsets: Mapping[StreamPartition, int]
@@ -565,10 +526,10 @@ class PostgresTarget:
             try:
                 async with transaction(connection):
                     events = list(map(StoredEvent.of, await fetch(connection, statement(_TAKE_REJECTED), event_id)))
-                    with_json = all([await self._is_jsonb(connection, event) for event in events])
+                    with_json = all([await self._refusals.is_jsonb(connection, event) for event in events])
                     inserted = await self._insert(connection, events, with_json=with_json, is_retry=True)
             except psycopg.Error as error:
-                reason = reason_of(_about_a_row(error))
+                reason = reason_of(about_a_row(error))
                 async with transaction(connection):
                     await connection.execute(statement(_UPDATE_REASON), [event_id, reason])
                 self.counts.rejected += 1
@@ -577,16 +538,10 @@ class PostgresTarget:
                 self.counts.duplicates += len(events) - inserted
 
 
-def _about_a_row(error: psycopg.Error) -> psycopg.Error:
-    """Return an error that a row can cause, and raise any other."""
-    if not is_row_error(error):
-        raise error
-    return error
-
-
-def _has_plausible_time(event: Event) -> bool:
-    now_ms, receive_ms = round(time.time() * 1000), event.receive_time_ms or 0
-    is_recent = receive_ms - now_ms in range(-_YEAR_MS, _CURRENT_MS.stop)
-    return event.event_time_ms - now_ms in _CURRENT_MS or (
-        is_recent and event.event_time_ms - receive_ms in _CURRENT_MS
-    )
+def _first_part(batch: Batch, count: int) -> Batch:
+    """The batch that ends after its first `count` events."""
+    if count == len(batch.events):
+        return batch
+    events = batch.events[:count]
+    offsets = {StreamPartition(event.stream, event.partition): event.offset + 1 for event in events}
+    return replace(batch, events=events, next_offsets=offsets)
