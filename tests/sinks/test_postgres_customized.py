@@ -4,11 +4,10 @@ import pytest
 
 from tests.sinks.rig import PARTITION, SOURCES, batch_of, event
 from tests.sinks.test_postgres import add_trigger, opened, sequences
+from tests.sinks.test_postgres_values import keep_up
 from tests.support.postgres import PASSWORD, query, row_count
 from tidegate_sinks.postgres.marker import TableLostError
 from tidegate_sinks.postgres.repair import rewind
-from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.upkeep import Upkeep
 from tidegate_sinks.target import NothingAcceptedError
 
 pytestmark = pytest.mark.peer("postgres")
@@ -24,9 +23,7 @@ async def reload(dsn, events=EVENTS):
         await target.start_offsets([PARTITION], SOURCES)
         for one in events:
             await target.write(batch_of([one]))
-    upkeep = Upkeep(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn))
-    assert await upkeep.run_once()
-    await upkeep.aclose()
+    assert await keep_up(dsn)
 
 
 @pytest.mark.parametrize(

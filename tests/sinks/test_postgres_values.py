@@ -15,6 +15,7 @@ from tests.sinks.test_postgres import opened, timescale
 from tests.sinks.test_sparkplug import data
 from tests.support.postgres import query, row_count
 from tidegate import StreamPartition
+from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres import upkeep
 from tidegate_sinks.postgres.repair import rewind
 from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, RowEncoder
@@ -37,8 +38,12 @@ def reading(offset, number, time_ms, receive_ms=None):
     return replace(one, headers=[*one.headers[:3], ("received", b"%d" % (receive_ms or time_ms))])
 
 
-async def keep_up(dsn, **settings):
-    async with aclosing(upkeep.Upkeep(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings))) as work:
+async def keep_up(dsn, mappings=(), **settings):
+    async def read_mappings():
+        return TopicMappings(mappings)
+
+    all_settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)
+    async with aclosing(upkeep.Upkeep(all_settings, read_mappings)) as work:
         return await work.run_once()
 
 
@@ -76,7 +81,8 @@ async def test_extreme_numbers_fail_neither_a_write_nor_a_query(dsn):
     async with opened(dsn) as target:
         await target.write(batch_of([event(0, payloads[0]), event(1, payloads[1])]))
         await target.write(batch_of([event(2, payloads[1])]))
-    assert query(dsn, HOURLY) == [(3, 1.7e308, 1.7e308, 1.7e308), (3, 0, 5e-324, 0)]
+    assert query(dsn, HOURLY) == [(3, 0, 0, 0)]
+    assert query(dsn, "SELECT avg(value), count(*) FILTER (WHERE field = 'big') FROM readings_fields") == [(0, 3)]
 
 
 async def test_a_sparkplug_metric_has_one_summary_for_its_births_and_data(dsn):
@@ -90,15 +96,14 @@ async def test_a_sparkplug_metric_has_one_summary_for_its_births_and_data(dsn):
 
 
 async def test_a_query_for_a_few_minutes_reads_a_small_part_of_the_history(dsn):
-    events = [
-        replace(data(n, Metric(None, "Int16", 1, n * 60_000, alias=1), Metric("b", "Int16", 2, 1)), event_time_ms=n)
-        for n in range(1, 3001)
-    ]
+    start_ms = 1_699_000_000_000
+    metrics = [(n, Metric(None, "Int16", 1, start_ms + n * 60_000, alias=1)) for n in range(1, 3001)]
+    events = [replace(data(n, one, Metric("b", "Int16", 2, start_ms)), event_time_ms=n) for n, one in metrics]
     async with opened(dsn) as target:
         await target.write(batch_of(events))
     query(dsn, "VACUUM ANALYZE")
     for view, column in (("fields", "event_time"), ("metrics", "time")):
-        statement = f"SELECT * FROM readings_{view} WHERE {column} > to_timestamp(2995 * 60)"
+        statement = f"SELECT * FROM readings_{view} WHERE {column} > to_timestamp({start_ms // 1000} + 2995 * 60)"
         plan = query(dsn, f"EXPLAIN (ANALYZE, BUFFERS, FORMAT JSON) {statement}")[0][0][0]["Plan"]
         assert (plan["Actual Rows"], plan["Shared Hit Blocks"] + plan["Shared Read Blocks"] < 40) == (5, True)
     assert row_count(dsn, "readings_metrics") == 6000

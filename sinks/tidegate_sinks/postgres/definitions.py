@@ -48,7 +48,7 @@ CREATE TABLE IF NOT EXISTS {complete} (
 """The tables that every version has. They are enough to store events."""
 
 ADDED_TABLES: Final = {
-    # The id is a hash of the names, so it is the same after a restore, and on a logical replica.
+    # The id is a hash of the names, so it is the same after a restore, and on a logical replica. See `series.py`.
     "series": """
 CREATE TABLE IF NOT EXISTS {series} (
     id bigint PRIMARY KEY,
@@ -96,10 +96,47 @@ CREATE TABLE IF NOT EXISTS {state} (
     scan_time timestamptz, scan_id text NOT NULL DEFAULT '',
     offsets_before_reload jsonb NOT NULL DEFAULT '{{}}'
 )""",
+    # A row for a `reload` or `remap` that is running. It holds retention back, and all sinks count a reload's events.
+    "repairs": """
+CREATE TABLE IF NOT EXISTS {repairs} (
+    command text PRIMARY KEY, alive_until timestamptz NOT NULL,
+    written bigint NOT NULL DEFAULT 0, duplicates bigint NOT NULL DEFAULT 0, rejected bigint NOT NULL DEFAULT 0
+)""",
+    # The key stands for the topic and the kind. `mapping` and `limits` stand for the settings that were in force.
+    "findings": """
+CREATE TABLE IF NOT EXISTS {findings} (
+    edge text, key bigint, device text NOT NULL, topic text NOT NULL, kind text NOT NULL, detail text NOT NULL,
+    count bigint NOT NULL, first_time timestamptz NOT NULL, last_time timestamptz NOT NULL,
+    is_open boolean NOT NULL, mapping bigint NOT NULL, limits text NOT NULL, noticed_time timestamptz NOT NULL,
+    PRIMARY KEY (edge, key)
+) WITH (fillfactor = 50)""",
+    # The checksums of the recent values of a field that may name sensors, and the position of the last event.
+    "doubts": """
+CREATE TABLE IF NOT EXISTS {doubts} (
+    key bigint PRIMARY KEY, recent bytea NOT NULL, receive_ms bigint NOT NULL, sequence bigint NOT NULL,
+    noticed_time timestamptz NOT NULL
+) WITH (fillfactor = 50)""",
+    # The mappings under which values were written, so that those values are found after a mapping has changed.
+    "mappings": """
+CREATE TABLE IF NOT EXISTS {mappings} (
+    key bigint PRIMARY KEY, settings text NOT NULL, first_used timestamptz NOT NULL
+)""",
 }
-"""The tables for values and gaps, which the sink of commit 8fcca39 did not have."""
+"""The tables for values, gaps and problems, which tables 1 (commit 8fcca39) lack."""
 
-ADD_COLUMN: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
+TABLES_2: Final = ("series", "values", "hours", "times", "losses", "seen", "progress", "pending", "state")
+"""Those that tables 2 (commit 518f5a8) have. They are enough to store values and gaps."""
+
+# The defaults describe a series that a sink of tables 2 has added, or adds later.
+ADD_COLUMNS: Final = """
+ALTER TABLE {series} ADD COLUMN IF NOT EXISTS source text NOT NULL DEFAULT '',
+    ADD COLUMN IF NOT EXISTS is_shared boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS is_unit_open boolean NOT NULL DEFAULT true,
+    ADD COLUMN IF NOT EXISTS may_be_mixed boolean NOT NULL DEFAULT true;
+ALTER TABLE {state} ADD COLUMN IF NOT EXISTS copies_all_streams boolean NOT NULL DEFAULT false"""
+ADD_HAS_GAPS: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
+
+NEEDS_ATTENTION: Final = "(is_open AND (kind = 'mixed' OR noticed_time > now() - interval '1 day'))"
 
 PRIVILEGES: Final = {
     "events": "SELECT, INSERT",
@@ -125,12 +162,19 @@ SELECT time, edge,
     ) AS quality
 FROM {times} JOIN {events} AS e USING (event_time, id),
     jsonb_array_elements(coalesce(metrics, json->'metrics')) AS metric""",
+    # Tables 2 may hold numbers that overflow `avg`, and times that clients can't represent.
     "fields": """
 CREATE OR REPLACE VIEW {fields} AS
-SELECT event_time, edge, device, topic, field, value, stream, receive_time,
-    coalesce(bad_quality, 'good') AS quality, unit
+SELECT event_time, edge, device, topic, field, CASE WHEN abs(value) < 1e38 THEN value END AS value, stream,
+    CASE WHEN receive_time >= 'epoch' AND receive_time < '2100-01-01 00:00+00' THEN receive_time END AS receive_time,
+    coalesce(bad_quality, CASE WHEN abs(value) >= 1e38 THEN 'bad' ELSE 'good' END) AS quality, unit
 FROM {series} AS s JOIN {values} AS v ON v.series = s.id
-WHERE text IS NULL""",
+WHERE text IS NULL AND event_time >= 'epoch' AND event_time < '2100-01-01 00:00+00'""",
+    "problems": f"""
+CREATE OR REPLACE VIEW {{problems}} AS
+SELECT edge, device, topic, kind, detail, count, first_time, last_time,
+    {NEEDS_ATTENTION} AS needs_attention
+FROM {{findings}}""",
     **SUMMARY_VIEWS,
     # The core lost the events of a hole that the edge did not drop, unless they may be in another partition. Gaps that
     # one hole spans form a group. Its holes count only if they fit into it, and what they leave over has no edge.

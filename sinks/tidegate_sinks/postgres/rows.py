@@ -75,6 +75,11 @@ def as_arrays(rows: Sequence[bytes], kinds: Mapping[str, str] = COLUMNS) -> list
     return [EncodedArray(b"".join(column)) for column in columns]
 
 
+def as_lists(rows: Iterable[Sequence[object]]) -> list[list[object]]:
+    """One or more rows as one list for each column."""
+    return list(map(list, zip(*rows, strict=True)))
+
+
 def unnest_of(kinds: Mapping[str, str]) -> str:
     """The SQL for the rows that a statement gets from `as_arrays`."""
     arrays = ", ".join(f"${number}::{kind}[]" for number, kind in enumerate(kinds.values(), 1))

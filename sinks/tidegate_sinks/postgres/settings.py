@@ -58,9 +58,13 @@ class PostgresSettings(SinkSettings):
     device_series_max: int = Field(
         default=20_000,
         ge=0,
-        description="The most series (pairs of topic and field) of one device. Further fields are only in raw events.",
+        description="The most series (topic, field and unit) of one device. Further fields are only in raw events.",
     )
-    edge_series_max: int = Field(default=200_000, ge=0, description="The most series of all devices of one edge.")
+    edge_series_max: int = Field(
+        default=200_000,
+        ge=0,
+        description="The most series of all devices of one edge. The last tenth is kept for topics with few series.",
+    )
 
     @field_validator("dsn")
     @classmethod

@@ -13,11 +13,18 @@ from datetime import timedelta
 from typing import Any, Final
 
 import structlog
+from psycopg import errors
 
 from tidegate.errors import TidegateError
+from tidegate.mapping_store import read_mappings
+from tidegate.mappings import TopicMappings
+from tidegate_sinks.postgres.client_ids import find_churn, report_churn
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.definitions import TRIGGER, TRIGGER_NAME, VIEWS
+from tidegate_sinks.postgres.doubts import DELETE_OLD_DOUBTS
+from tidegate_sinks.postgres.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.problems import expire_problems
 from tidegate_sinks.postgres.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
@@ -27,6 +34,7 @@ from tidegate_sinks.postgres.value_writer import ValueWriter
 INTERVAL_S: Final = 2.0
 SLOW_INTERVAL_S: Final = 60.0
 """The least time between two rounds of retention, and between two attempts to change a table that is in use."""
+_MAPPINGS_AGE_S_MAX: Final = 2.0
 PAGE_EVENTS: Final = 2_000
 PAGE_SERIES: Final = 100
 _PAGE_BYTES: Final = 8 * 1024 * 1024
@@ -72,6 +80,7 @@ _IS_VIEW_CURRENT: Final = """
 _VIEW_SIGNS: Final = {"fields": ("values", "quality"), "metrics": ("events", "quality"), "gaps": ("events", "cause")}
 """A table that the current form of a view reads, and a column that it has."""
 _IS_BEHIND: Final = "SELECT 1 FROM {state} WHERE scan_time IS NOT NULL OR EXISTS (SELECT FROM {pending})"
+_IS_REPAIRING: Final = "SELECT 1 FROM {repairs} WHERE alive_until > now()"
 
 # A row is deleted when both its own time and its receive time have passed, so a wrong clock deletes nothing early.
 # The second range of times is the far future, which would never pass.
@@ -118,7 +127,13 @@ async def series_pages(connection: Connection, schema: Schema) -> AsyncIterator[
 class Upkeep:
     """Runs beside the runner, on a connection of its own. A failure is logged, and never holds up the events."""
 
-    def __init__(self, settings: PostgresSettings) -> None:
+    def __init__(
+        self, settings: PostgresSettings, mappings: Callable[[], Awaitable[TopicMappings]] | None = None
+    ) -> None:
+        """`mappings` returns the gateway's mappings. By default, it reads them from the core."""
+        self._read_mappings = mappings or (lambda: read_mappings(",".join(settings.core), settings.login()))
+        self._mappings = TopicMappings()
+        self._mappings_due_s = 0.0
         self._settings = settings
         self._database = Database(settings)
         self._schema = Schema(settings.table)
@@ -133,15 +148,17 @@ class Upkeep:
             await asyncio.sleep(INTERVAL_S)
             if (began_s := time.monotonic()) < full_round_s:
                 await self._attempt(self._add_values)
+                await self._attempt(self._summarize)
             elif await self.run_once():
                 ended_s = time.monotonic()
                 full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
 
     async def run_once(self) -> bool:
         """Do all that is due. Return False if the tables can't be used yet."""
-        if await self._attempt(self._add_trigger) is None:
+        if await self._attempt(self._upgrade) is None:
             return False
-        for step in (self._set_replica_identities, self._add_values, self._replace_views, self._apply_retention):
+        steps = [self._add_trigger, self._set_replica_identities, self._add_values, self._summarize]
+        for step in (*steps, self._replace_views, self._review_problems, self._apply_retention):
             await self._attempt(step)
         return True
 
@@ -176,6 +193,20 @@ class Upkeep:
 
     # --- the upgrade
 
+    async def _upgrade(self, connection: Connection) -> None:
+        """Try again to upgrade tables 2, which may have been in use when the sink started."""
+        schema = self._schema
+        if schema.version > 2 or isinstance(schema.upgrade_error, errors.InsufficientPrivilege):
+            return
+        async with self._turn(connection):
+            await schema.create(connection)
+            await schema.is_current(connection)
+        if schema.version > 2:
+            _log.info("sink_tables_upgraded")
+        elif self._logged_reasons.get("tables") != schema.upgrade_advice:
+            self._logged_reasons["tables"] = schema.upgrade_advice
+            _log.warning("sink_tables_not_upgraded", reason=schema.upgrade_advice)
+
     async def _add_trigger(self, connection: Connection) -> None:
         """The trigger reports every later row, and the scan finds every earlier one."""
         async with transaction(connection):
@@ -194,7 +225,7 @@ class Upkeep:
                     connection, self._statement(_IS_VIEW_CURRENT), quoted(view), quoted(table), column
                 )
                 if not is_current and not await fetch(connection, self._statement(_READ_SCAN)):
-                    await connection.execute(self._statement(VIEWS[view]))
+                    await connection.execute(self._schema.keeping_rights([VIEWS[view]]))
                     _log.info("sink_view_replaced", view=quoted(view))
 
     async def _set_replica_identities(self, connection: Connection) -> None:
@@ -203,6 +234,9 @@ class Upkeep:
 
     async def _add_values(self, connection: Connection) -> None:
         """Add the values of the rows that were stored without them."""
+        async with transaction(connection):
+            if not await fetch(connection, self._statement(_IS_BEHIND)):
+                return
         logged_s = 0.0
         while reached := await self._scan_page(connection):
             if time.monotonic() - logged_s > SLOW_INTERVAL_S:
@@ -210,14 +244,21 @@ class Upkeep:
                 _log.info("sink_adding_values", reached_event_time=reached)
         while await self._take_pending(connection):
             pass
-        while await self._catch_up(connection):
-            pass
 
-    async def _catch_up(self, connection: Connection) -> bool:
-        async with self._turn(connection):
-            return await catch_up(connection, self._schema)
+    async def _summarize(self, connection: Connection) -> None:
+        has_more = self._schema.version > 2
+        while has_more:
+            async with self._turn(connection):
+                has_more = await catch_up(connection, self._schema)
+
+    async def _refresh_mappings(self) -> None:
+        """Call this outside any transaction. If the core does not answer, no event is read without its mapping."""
+        if time.monotonic() >= self._mappings_due_s:
+            self._mappings = await self._read_mappings()
+            self._mappings_due_s = time.monotonic() + _MAPPINGS_AGE_S_MAX
 
     async def _scan_page(self, connection: Connection) -> str | None:
+        await self._refresh_mappings()
         async with self._turn(connection):
             if not (position := await fetch(connection, self._statement(_READ_SCAN))):
                 return None
@@ -230,6 +271,7 @@ class Upkeep:
         return reached
 
     async def _take_pending(self, connection: Connection) -> bool:
+        await self._refresh_mappings()
         async with self._turn(connection):
             if not await fetch(connection, self._statement("SELECT 1 FROM {pending} LIMIT 1")):
                 return False
@@ -242,8 +284,25 @@ class Upkeep:
     async def _write_page(self, connection: Connection, template: str, *position: str) -> list[tuple[Any, ...]]:
         rows = await fetch(connection, self._statement(template), PAGE_EVENTS, *position)
         await connection.execute("SET LOCAL lock_timeout = '30s'")  # a writer may hold an hour
-        await self._values.write(connection, map(StoredEvent.of, rows), expects_duplicates=True)
+        events = [StoredEvent.of(row, self._mappings) for row in rows]
+        await self._values.write(connection, events, expects_duplicates=True)
         return rows
+
+    # --- problems
+
+    async def _review_problems(self, connection: Connection) -> None:
+        if self._schema.version < 3:
+            return
+        async with self._turn(connection):
+            await expire_problems(connection, self._schema, self._settings)
+            for template in (DELETE_OLD_DOUBTS, DELETE_OLD_MAPPINGS):
+                await connection.execute(self._statement(template))
+        async with transaction(connection):
+            found = await find_churn(connection, self._schema, self._settings.edge_series_max)
+        if found:
+            await self._refresh_mappings()
+        async with self._turn(connection):
+            await report_churn(connection, self._schema, found, self._mappings)
 
     # --- retention
 
@@ -271,12 +330,16 @@ class Upkeep:
             statement, count = self._statement(template.replace("RANGE", times).replace("TIME", column)), 1
             while count:
                 async with self._turn(connection):
-                    is_behind = await fetch(connection, self._statement(_IS_BEHIND))  # some values are not stored yet
-                    if is_behind or (is_of_events and await marker.is_lost(connection)):
+                    if await self._is_retention_held(connection) or (is_of_events and await marker.is_lost(connection)):
                         return
                     count = (await connection.execute(statement, [age, *parameters])).rowcount
                     if count and is_of_events:
                         await connection.execute(self._statement(CHOOSE_ANOTHER))
+
+    async def _is_retention_held(self, connection: Connection) -> bool:
+        """Whether some values are not stored yet, or a reload or remap is running."""
+        template = f"{_IS_BEHIND} UNION ALL {_IS_REPAIRING}" if self._schema.version > 2 else _IS_BEHIND
+        return bool(await fetch(connection, self._statement(template)))
 
     async def _delete_empty_series(self, connection: Connection, page: list[int]) -> None:
         """Make room below the limits on series. If a sink is writing, the next round does it."""

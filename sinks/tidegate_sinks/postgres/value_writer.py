@@ -1,35 +1,35 @@
-"""Writes the values of events, their series and their hourly summaries, inside the caller's transaction.
+"""Writes the values of events, with their series, summaries and problems, inside the caller's transaction.
 
 Writing an event again changes nothing. The primary key keeps a value out that the table has, and only a value that was
-inserted is added to its hour.
+inserted is added to its hour. An event that was read differently before keeps the values that it has.
 
-Series and hours are locked in the order of their keys, so that several sinks don't deadlock.
+Rows are locked in the order of their keys, so that several sinks don't deadlock.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
-import structlog
+from psycopg import Rollback
 
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection, fetch
-from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, encoded, storable_text, unnest_of
+from tidegate_sinks.postgres.doubts import check_doubts
+from tidegate_sinks.postgres.earlier_values import read_otherwise, remember_mappings
+from tidegate_sinks.postgres.problems import Findings
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
 from tidegate_sinks.postgres.schema import Schema
+from tidegate_sinks.postgres.series import SeriesCatalog
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.summaries import add_points
-from tidegate_sinks.postgres.value_rows import VALUE_COLUMNS, Series, ValueEncoder
-
-NAMES_BYTES_MAX: Final = 2_600
-"""The most bytes in the edge, device and field of a series. An index entry holds no more."""
+from tidegate_sinks.postgres.value_rows import VALUE_COLUMNS, Series, ValueEncoder, event_key
 
 _CHUNK_VALUES: Final = 1_500
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
 _STATEMENT_VALUES: Final = 150_000
-_REMEMBERED_MAX: Final = 500_000
 
 _COPY: Final = f"COPY {{values}} ({', '.join(VALUE_COLUMNS)}) FROM STDIN (FORMAT binary)"
 _INSERT_NEW: Final = f"""
@@ -54,24 +54,6 @@ _INSERT_TIMES: Final = f"""
     ) AS t
     ON CONFLICT DO NOTHING
 """
-_FIND_SERIES: Final = "SELECT id, unit FROM {series} WHERE id = ANY($1::bigint[])"
-_COUNT_SERIES: Final = """
-    SELECT edge, NULL, count(*) FROM {series} WHERE edge = ANY($1::text[]) GROUP BY 1
-    UNION ALL
-    SELECT edge, device, count(*) FROM {series}
-    WHERE (edge, device) IN (SELECT * FROM unnest($1::text[], $2::text[])) GROUP BY 1, 2
-"""
-_STORE_SERIES: Final = """
-    INSERT INTO {series} AS old (id, edge, stream, device, topic, field, unit)
-    SELECT * FROM unnest($1::bigint[], $2::text[], $3::text[], $4::text[], $5::text[], $6::text[], $7::text[])
-    ORDER BY 1 ON CONFLICT DO NOTHING
-"""
-_STORE_UNITS: Final = """
-    UPDATE {series} AS s SET unit = given.unit FROM unnest($1::bigint[], $2::text[]) AS given (id, unit)
-    WHERE s.id = given.id AND s.id IN (SELECT id FROM {series} WHERE id = ANY($1) FOR UPDATE SKIP LOCKED)
-"""
-
-_log = structlog.get_logger()
 
 
 class ValueWriter:
@@ -81,8 +63,7 @@ class ValueWriter:
         self._schema = schema
         self._statement = schema.statement
         self._settings = settings
-        self._admitted: set[int] = set()
-        self._logged: set[tuple[str, str | None]] = set()
+        self._catalog = SeriesCatalog(schema, settings)
 
     async def write(
         self, connection: Connection, events: Iterable[Event], *, expects_duplicates: bool, is_retry: bool = False
@@ -95,30 +76,75 @@ class ValueWriter:
             expects_duplicates: Without it the faster COPY is used, and a duplicate raises `UniqueViolation`.
             is_retry: The events were set aside, so no hour has counted them.
         """
-        remaining, has_more, had_duplicates = iter(events), True, False
-        while has_more:
-            if len(self._admitted) > _REMEMBERED_MAX:
-                self._admitted.clear()
-            encoder = ValueEncoder(() if expects_duplicates else self._admitted)
-            if expects_duplicates:
-                has_more = encoder.add(remaining, _STATEMENT_VALUES)
-            else:
-                has_more = await self._copy_while_encoding(connection, encoder, remaining)
-            series = await self._admit(connection, encoder.series)
-            rows = [row for one in series for row in one.rows]
-            if rows and expects_duplicates:
-                had_duplicates |= await self._insert_new(connection, series, rows)
-            elif rows:
-                async with connection.cursor().copy(self._statement(_COPY)) as copy:
-                    await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
-            if keys := encoder.sparkplug_keys:
-                await connection.execute(self._statement(_INSERT_TIMES), as_arrays(keys, _KEY_COLUMNS))
+        await self._notice_upgrade(connection)
+        remaining, had_duplicates = iter(events), False
+        for first in remaining:  # each statement takes as many of the remaining events as fit
+            encoder = self._encoder({} if expects_duplicates else self._catalog.known)
+            async with connection.transaction() as savepoint:
+                if expects_duplicates:
+                    encoder.add(chain([first], remaining), _STATEMENT_VALUES)
+                else:
+                    await self._copy_while_encoding(connection, encoder, chain([first], remaining))
+                findings = Findings()
+                ids = await self._catalog.admit(connection, encoder.series, findings)
+                again = await self._to_encode_again(connection, encoder, ids, expects_duplicates=expects_duplicates)
+                if again is not None:
+                    raise Rollback(savepoint)
+            if again is not None:
+                had_duplicates |= len(again) < len(encoder.events)
+                await self._store_times(connection, encoder)
+                encoder, ids, findings = await self._admit(connection, again)
+            series = _merged(encoder, ids)
+            had_duplicates |= await self._store_rows(connection, series, expects_duplicates=expects_duplicates)
             await add_points(connection, self._schema, series, is_retry=is_retry)
+            await self._store_remarks(connection, encoder, ids, findings, may_repeat=expects_duplicates)
         return had_duplicates
+
+    async def resolve(self, connection: Connection, events: Iterable[Event]) -> list[Series]:
+        """Store all that `write` stores, except the values and their summaries. Return the series with their rows."""
+        await self._notice_upgrade(connection)
+        encoder, ids, findings = await self._admit(connection, events)
+        await self._store_remarks(connection, encoder, ids, findings, may_repeat=True)
+        return _merged(encoder, ids)
+
+    async def _notice_upgrade(self, connection: Connection) -> None:
+        if self._schema.version < 3:
+            await self._schema.is_current(connection)
+
+    def _encoder(self, known: Mapping[int, tuple[int, int]]) -> ValueEncoder:
+        return ValueEncoder(known, separates_sources=self._schema.version > 2)
+
+    async def _admit(
+        self, connection: Connection, events: Iterable[Event]
+    ) -> tuple[ValueEncoder, dict[int, int], Findings]:
+        encoder, findings, remaining = self._encoder({}), Findings(), iter(events)
+        while encoder.add(remaining, _STATEMENT_VALUES):
+            pass
+        return encoder, await self._catalog.admit(connection, encoder.series, findings), findings
+
+    async def _to_encode_again(
+        self, connection: Connection, encoder: ValueEncoder, ids: Mapping[int, int], *, expects_duplicates: bool
+    ) -> list[Event] | None:
+        """If a remembered id was wrong, or some events must be left out, return the events that are to be written."""
+        if not expects_duplicates:
+            is_stale = any(one.rows is encoder.ready and ids.get(one.key) != one.id for one in encoder.series)
+            return encoder.events if is_stale else None
+        rows = [row for one in _admitted(encoder, ids) for row in one.rows]
+        keys = await read_otherwise(connection, self._schema, encoder.events, rows) if encoder.series else None
+        return [event for event in encoder.events if event_key(event) not in keys] if keys else None
+
+    async def _store_rows(self, connection: Connection, series: Sequence[Series], *, expects_duplicates: bool) -> bool:
+        rows = [row for one in series for row in one.rows]
+        if rows and expects_duplicates:
+            return await self._insert_new(connection, series, rows)
+        if rows:
+            async with connection.cursor().copy(self._statement(_COPY)) as copy:
+                await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
+        return False
 
     async def _copy_while_encoding(
         self, connection: Connection, encoder: ValueEncoder, events: Iterator[Event]
-    ) -> bool:
+    ) -> None:
         has_more = True
         async with connection.cursor().copy(self._statement(_COPY)) as copy:
             await copy.write(COPY_HEADER)
@@ -128,7 +154,6 @@ class ValueWriter:
                 encoder.ready.clear()
                 await asyncio.sleep(0)
             await copy.write(COPY_TRAILER)
-        return has_more
 
     async def _insert_new(self, connection: Connection, series: Sequence[Series], rows: Sequence[bytes]) -> bool:
         """Insert the rows that the table lacks, and keep only their points. Return whether it had any."""
@@ -140,54 +165,48 @@ class ValueWriter:
             one.points = list({point[0]: point for point in one.points if (one.id, point[0]) in new}.values())
         return True
 
-    async def _admit(self, connection: Connection, series: Sequence[Series]) -> list[Series]:
-        """Add the series that the table lacks, within the limits. Return those that it has now."""
-        if not series:
-            return []
-        units = {row[0]: row[1] for row in await fetch(connection, self._statement(_FIND_SERIES), _ids(series))}
-        if missing := [one for one in series if one.id not in units]:
-            added = await self._within_limits(connection, missing)
-            rows = [(one.id, *map(storable_text, one.names), _unit(one)) for one in added]
-            if rows:
-                await connection.execute(self._statement(_STORE_SERIES), list(map(list, zip(*rows, strict=True))))
-            units |= {row[0]: row[-1] for row in rows}
-        admitted = [one for one in series if one.id in units]
-        if changed := [one for one in admitted if one.unit is not None and _unit(one) != units[one.id]]:
-            await connection.execute(self._statement(_STORE_UNITS), [_ids(changed), list(map(_unit, changed))])
-        self._admitted.update(units)
-        return admitted
+    async def _store_times(self, connection: Connection, encoder: ValueEncoder) -> None:
+        if keys := encoder.sparkplug_keys:
+            await connection.execute(self._statement(_INSERT_TIMES), as_arrays(keys, _KEY_COLUMNS))
 
-    async def _within_limits(self, connection: Connection, missing: Sequence[Series]) -> list[Series]:
-        owners = [(storable_text(one.names[0]), storable_text(one.names[2])) for one in missing]
-        edges, devices = map(list, zip(*set(owners), strict=True))
-        found = await fetch(connection, self._statement(_COUNT_SERIES), edges, devices)
-        counts = Counter({(edge, device): count for edge, device, count in found})
-        added = []
-        for one, (edge, device) in zip(missing, owners, strict=True):
-            if one.id in self._admitted:  # its rows are already copied
-                added.append(one)
-            elif len(encoded(edge + device + one.names[4])) > NAMES_BYTES_MAX:
-                self._log_limit(edge, device, f"{NAMES_BYTES_MAX} bytes of names")
-            elif counts[edge, device] >= self._settings.device_series_max:
-                self._log_limit(edge, device, "device_series_max")
-            elif counts[edge, None] >= self._settings.edge_series_max:
-                self._log_limit(edge, None, "edge_series_max")
-            else:
-                counts.update([(edge, device), (edge, None)])
-                added.append(one)
-        return added
-
-    def _log_limit(self, edge: str, device: str | None, limit: str) -> None:
-        owner = (edge[:200], device and device[:200])
-        if owner not in self._logged and len(self._logged) < 1_000:
-            self._logged.add(owner)
-            hint = "further fields are stored only in the raw events"
-            _log.warning("sink_series_limit_reached", edge=owner[0], device=owner[1], limit=limit, hint=hint)
+    async def _store_remarks(
+        self,
+        connection: Connection,
+        encoder: ValueEncoder,
+        ids: Mapping[int, int],
+        findings: Findings,
+        *,
+        may_repeat: bool,
+    ) -> None:
+        """Store what the events have shown beside their values."""
+        await self._store_times(connection, encoder)
+        if self._schema.version < 3:
+            return
+        doubts, mapped = [], []
+        for event, read, series in encoder.remarkable:
+            if read.problems or read.is_mapped:
+                findings.add_payload(event, read)
+            if read.doubt and series is not None and series.key in ids:
+                doubts.append((event, read.doubt, series))
+            if read.is_mapped:
+                mapped.append(event)
+        await remember_mappings(connection, self._schema, mapped)
+        await check_doubts(connection, self._schema, doubts, findings)
+        await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
 
 
-def _ids(series: Iterable[Series]) -> list[int]:
-    return [one.id for one in series]
+def _admitted(encoder: ValueEncoder, ids: Mapping[int, int]) -> Iterator[Series]:
+    """Yield the series that the table has, each with its right id."""
+    for one in encoder.series:
+        if (series_id := ids.get(one.key)) is not None:
+            one.move_to(series_id)
+            yield one
 
 
-def _unit(series: Series) -> str | None:
-    return series.unit and storable_text(series.unit)
+def _merged(encoder: ValueEncoder, ids: Mapping[int, int]) -> list[Series]:
+    """One series for each id, with the rows that are not written yet."""
+    merged: dict[int, Series] = {}
+    for one in _admitted(encoder, ids):
+        if (first := merged.setdefault(one.id, one)) is not one:
+            first.rows, first.points = first.rows + one.rows, first.points + one.points
+    return list(merged.values())
