@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from tidegate.consumer import Consumer
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_settings import Position
+
+if TYPE_CHECKING:
+    from tidegate.mappings import TopicMappings
 
 T = TypeVar("T")
 
@@ -87,6 +90,16 @@ class BlockingConsumer:
     def next_offsets(self) -> dict[StreamPartition, int]:
         """See `Consumer.next_offsets`."""
         return self._consumer.next_offsets
+
+    @property
+    def mappings(self) -> TopicMappings | None:
+        """See `Consumer.mappings`."""
+        return self._consumer.mappings
+
+    @property
+    def mappings_problem(self) -> str | None:
+        """See `Consumer.mappings_problem`."""
+        return self._consumer.mappings_problem
 
     @property
     def skipped_events(self) -> int:

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, get_args
 
 from tidegate import kafka_settings, sigterm
 from tidegate.batching import BatchIterator, BatchLimits, BatchMeter
@@ -25,9 +25,14 @@ from tidegate.event import Event, StreamPartition, metadata_bytes, require_proto
 from tidegate.gap import Gap
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
+from tidegate.mapping_follower import MappingFollower, MappingUse
 from tidegate.progress import Progress, lost_partition
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
+
+if TYPE_CHECKING:
+    from tidegate.mappings import TopicMappings
 
 T = TypeVar("T")
 
@@ -81,6 +86,8 @@ class Consumer:
         skip_unreadable: Skip a record batch that can't be read, log it and count it in `skipped_events`. Tidegate's
             own streams are always read this way.
         sparkplug: Follow the births of Sparkplug B nodes, so that `Event.sparkplug()` resolves aliases.
+        mappings: What to do if the gateway has mappings that can't be read. `"optional"`: deliver events without them,
+            log a warning and set `mappings_problem`. `"required"`: raise the error. `"ignored"`: never read mappings.
         wait_for_streams: Treat a stream that does not exist yet as empty, and read it once it is created.
         handler_timeout_s: In a group, give up the partitions if the application spends this long on one event.
             With None, keep them however long it takes, and log the event every `max.poll.interval.ms`.
@@ -111,6 +118,7 @@ class Consumer:
         on_revoke: RevokeHook | None = None,
         skip_unreadable: bool = False,
         sparkplug: bool = False,
+        mappings: MappingUse = "optional",
         wait_for_streams: bool = False,
         handler_timeout_s: float | None = None,
         timeout_s: float = 10.0,
@@ -136,9 +144,13 @@ class Consumer:
         kafka_settings.check(self._options, auto_commit=auto_commit)
         if handler_timeout_s is not None and not (group and handler_timeout_s > 0):
             raise ConfigError("handler_timeout_s: must be more than 0, and needs a group")
+        if mappings not in get_args(MappingUse):
+            raise ConfigError(f"mappings: {mappings!r} is not 'optional', 'required' or 'ignored'")
         if sparkplug:
             require_protobuf()
         self._sparkplug = sparkplug
+        self._mapping_use = mappings if any(map(has_device_events, streams)) else "ignored"
+        self._follower: MappingFollower | None = None
         self._annotate: Callable[[list[Event]], None] = lambda _events: None
         self._auto_commit = auto_commit
         self._wait_for_streams = wait_for_streams
@@ -174,10 +186,14 @@ class Consumer:
             from tidegate.sparkplug_reader import SparkplugReader  # noqa: PLC0415 # protobuf is optional
 
             self._annotate = SparkplugReader(self._options, self._reader.stop).annotate
+        if self._mapping_use != "ignored":
+            self._follower = MappingFollower(self._options, self._reader, is_required=self._mapping_use == "required")
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="tidegate-consumer")
         self._committed_s = time.monotonic()
         try:
             await self._call(self._reader.open)
+            if self._follower is not None:
+                await self._call(self._follower.refresh)
         except BaseException:
             await self._close()
             raise
@@ -229,6 +245,8 @@ class Consumer:
                     reader.commit(positions)
             finally:
                 reader.close()
+                if self._follower is not None:
+                    self._follower.close()
 
         self._leaving = thread.submit(leave)
         return self._leaving
@@ -368,9 +386,11 @@ class Consumer:
                 self._committed_s = time.monotonic()
         self._record(self._yielded)
         if self._reading is None:
-            reader = self._open_reader()
             commits = self._progress.uncommitted() if self._auto_commit else {}
-            self._reading = self._start_call(lambda: self._annotated(reader.read(events_max, timeout_s, commits)))
+            is_idle = not self._batch
+            self._reading = self._start_call(
+                lambda: self._read_annotated(events_max, timeout_s, commits, is_idle=is_idle)
+            )
         held = await self._finish_reading()
         if self._unannounced_revoked and self._on_revoke is not None:
             await _result(self._on_revoke(list(self._unannounced_revoked)))
@@ -381,7 +401,12 @@ class Consumer:
                 kafka_settings.check_position(position)
             await self._call(lambda: self._open_reader().begin(held, starts or {}))
 
-    def _annotated(self, reading: Reading) -> Reading:
+    def _read_annotated(
+        self, events_max: int, timeout_s: float, commits: Mapping[StreamPartition, int], *, is_idle: bool
+    ) -> Reading:
+        if self._follower is not None:
+            self._follower.refresh(is_idle=is_idle)
+        reading = self._open_reader().read(events_max, timeout_s, commits)
         self._annotate(reading.events)
         return reading
 
@@ -567,6 +592,16 @@ class Consumer:
             UnreachableError: the core did not answer in time.
         """
         return await asyncio.to_thread(self._identity.stream_ids)
+
+    @property
+    def mappings(self) -> TopicMappings | None:
+        """The gateway's mappings, which the next events get. None if it has none, or they could not be read."""
+        return None if self._follower is None else self._follower.mappings
+
+    @property
+    def mappings_problem(self) -> str | None:
+        """Why some or all of the gateway's mappings are not applied now, with the next step. It does no I/O."""
+        return None if self._follower is None else self._follower.problem
 
     @property
     def skipped_events(self) -> int:

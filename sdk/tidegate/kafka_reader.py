@@ -15,7 +15,7 @@ import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka import Consumer as KafkaConsumer
@@ -27,8 +27,11 @@ from tidegate.gap import Gap
 from tidegate.group_offsets import GroupOffsets, topic_partitions
 from tidegate.kafka_settings import Position, ReaderOptions
 from tidegate.offset_lookup import OffsetLookup
-from tidegate.stream_discovery import StreamDiscovery
+from tidegate.stream_discovery import CHECK_TIMEOUT_S, StreamDiscovery
 from tidegate.unreadable import OWN_RECORD_BYTES_MAX, OWN_STREAMS, BatchInspector, Unreadable
+
+if TYPE_CHECKING:
+    from tidegate.mappings import TopicMappings
 
 _GAPS_MAX: Final = 10_000
 
@@ -45,9 +48,6 @@ _CONSUMER_GROUP_SETTLES_S: Final = 12.0
 
 _FIRST_ANSWER_S: Final = 0.5
 """How long to wait for the first answer before checking whether the core has refused the client."""
-
-_PARTITIONS_CHECK_TIMEOUT_S: Final = 1.0
-"""This is short because the consumer can't be closed during the check, even if the core is down."""
 
 
 @dataclass(slots=True)
@@ -70,9 +70,11 @@ class KafkaReader:
 
     expired_events: int = 0
     skipped_events: int = 0
+    mappings: TopicMappings | None = None
+    """What the next events get as their `mappings`."""
 
-    def __init__(self, options: ReaderOptions, *, wait_for_streams: bool) -> None:
-        self.stop = threading.Event()
+    def __init__(self, options: ReaderOptions, *, wait_for_streams: bool, stop: threading.Event | None = None) -> None:
+        self.stop = stop or threading.Event()
         """Set from any thread when the consumer is closing, so that no long call is started."""
         self.gaps: deque[Gap] = deque(maxlen=_GAPS_MAX)
         """The skipped ranges that nobody has taken yet. Any thread may take them."""
@@ -104,7 +106,7 @@ class KafkaReader:
         """With `group.protocol=consumer`: the client's group metadata without a member epoch."""
         self._offsets = OffsetLookup(self._client, options, self.stop, lambda: bool(self._positions))
         self._group_offsets = GroupOffsets(self._client, options, self._offsets)
-        self._discovery = StreamDiscovery(self._client, options, self._identity, wait_for_streams=wait_for_streams)
+        self.discovery = StreamDiscovery(self._client, options, self._identity, wait_for_streams=wait_for_streams)
 
     # --- opening and closing
 
@@ -117,12 +119,12 @@ class KafkaReader:
             RefusedError: the core does not allow this client to read.
         """
         self._connect()
-        partitions = self._offsets.first_partitions = self._discovery.find_partitions(self._options.timeout_s)
+        partitions = self._offsets.first_partitions = self.discovery.find_partitions(self._options.timeout_s)
         self._core_down = False
-        if self._discovery.awaited and not (self._options.until_end or self._discovery.awaits_only_side_streams()):
+        if self.discovery.awaited and not (self._options.until_end or self.discovery.awaits_only_side_streams()):
             _log.warning(
                 "waiting for %s: %s has no such stream yet",
-                ", ".join(sorted(self._discovery.awaited)),
+                ", ".join(sorted(self.discovery.awaited)),
                 self._options.core,
             )
         with kafka_errors.translated(self._identity):
@@ -256,7 +258,7 @@ class KafkaReader:
     def _to_events(self, messages: Sequence[Message]) -> list[Event]:
         """Convert messages to events. This is the hot path, so per-partition work is done once for each run of them."""
         events: list[Event] = []
-        positions = self._positions
+        positions, mappings = self._positions, self.mappings
         run: StreamPartition | None = None  # its entry in `positions` is written when the run ends
         astray: set[StreamPartition] = set()
         topic, index, position, end, requested = "", -1, 0, 0, False
@@ -279,7 +281,7 @@ class KafkaReader:
                 astray.add(run)
             elif offset < end:
                 position = offset + 1
-                events.append(to_event(message, topic, index, offset))
+                events.append(to_event(message, topic, index, offset, mappings))
             else:
                 position = max(position, end)
         if run is not None and requested:
@@ -330,15 +332,15 @@ class KafkaReader:
 
     def _check_partitions(self) -> None:
         """Check that the streams still exist, which librdkafka does not report. Without a group, add new partitions."""
-        if not self._discovery.start_check_if_due():
+        if not self.discovery.start_check_if_due():
             return
-        awaited = len(self._discovery.awaited)
+        awaited = len(self.discovery.awaited)
         try:
-            partitions = self._discovery.find_partitions(_PARTITIONS_CHECK_TIMEOUT_S)
+            partitions = self.discovery.find_partitions(CHECK_TIMEOUT_S)
             added = [partition for partition in partitions if partition not in self._positions]
             with kafka_errors.translated(self._identity):
                 if self._options.group is not None:
-                    if len(self._discovery.awaited) < awaited and self._ends is None:
+                    if len(self.discovery.awaited) < awaited and self._ends is None:
                         self._subscribe()
                 elif added and self._ends is None:
                     self._take_new(dict.fromkeys(added, OFFSET_BEGINNING))  # nothing in them was seen yet
@@ -465,7 +467,7 @@ class KafkaReader:
     # --- the group
 
     def _subscribe(self) -> None:
-        streams = [stream for stream in self._options.streams if stream not in self._discovery.awaited]
+        streams = [stream for stream in self._options.streams if stream not in self.discovery.awaited]
         if streams:
             self._client.subscribe(streams, on_assign=self._on_assign, on_revoke=self._on_revoke, on_lost=self._on_lost)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import ssl
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
@@ -31,6 +31,8 @@ _HEADERS_BYTES_MAX: Final = 1024 * 1024
 
 _METADATA_MAX_AGE_MS: Final = 60_000
 """How soon a group's members notice added partitions. librdkafka's default is five minutes."""
+
+_GROUP_OPTIONS: Final = ("group.", "session.timeout.ms", "heartbeat.interval.ms", "max.poll.interval.ms")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +72,21 @@ class ReaderOptions:
     skip_unreadable: bool = False
     holds_assigned: bool = False
     """A newly assigned partition delivers nothing until the application has said where it starts."""
+
+
+def for_own_stream(options: ReaderOptions, stream: str, *, until_end: bool) -> ReaderOptions:
+    """Return the options with which a consumer reads one of Tidegate's own streams beside its events."""
+    return replace(
+        options,
+        streams=(stream,),
+        group=None,
+        start="earliest",
+        until_end=until_end,
+        holds_assigned=False,
+        skip_unreadable=True,
+        limits=ConsumerLimits(),
+        client_options={k: v for k, v in options.client_options.items() if not k.startswith(_GROUP_OPTIONS)},
+    )
 
 
 class LibrdkafkaLog:

@@ -16,7 +16,7 @@ from typing import Final
 from tidegate.errors import StreamTruncatedError, TidegateError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
 from tidegate.kafka_reader import KafkaReader
-from tidegate.kafka_settings import ConsumerLimits, ReaderOptions
+from tidegate.kafka_settings import ReaderOptions, for_own_stream
 from tidegate_wire.sparkplug.births import BIRTHS_STREAM, HEADER_STREAM, BirthArchive, Published
 from tidegate_wire.sparkplug.sessions import Sessions, Source
 from tidegate_wire.sparkplug.topics import parse_topic
@@ -25,7 +25,6 @@ REFRESH_INTERVAL_S: Final = 10.0
 """While a node's birth is unknown or its messages have gaps, the births are read again at most this often."""
 
 _TRIES: Final = 3
-_GROUP_OPTIONS: Final = ("group.", "session.timeout.ms", "heartbeat.interval.ms", "max.poll.interval.ms")
 
 _log = logging.getLogger("tidegate.sparkplug")
 
@@ -34,16 +33,7 @@ class SparkplugReader:
     """Follows the Sparkplug nodes in the events of one consumer. `stop` is set when that consumer closes."""
 
     def __init__(self, options: ReaderOptions, stop: threading.Event) -> None:
-        self._options = replace(
-            options,
-            streams=(BIRTHS_STREAM,),
-            group=None,
-            until_end=True,
-            holds_assigned=False,
-            skip_unreadable=True,
-            limits=ConsumerLimits(),
-            client_options={k: v for k, v in options.client_options.items() if not k.startswith(_GROUP_OPTIONS)},
-        )
+        self._options = for_own_stream(options, BIRTHS_STREAM, until_end=True)
         self._stop = stop
         self._archive = BirthArchive()
         self._sessions = Sessions(self._find_births)

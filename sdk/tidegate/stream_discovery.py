@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final
 
 from confluent_kafka import Consumer as KafkaConsumer
 from confluent_kafka import KafkaException
@@ -22,6 +23,9 @@ _AWAITED_STREAMS_CHECK_INTERVAL_S: Final = 0.5
 _SIDE_STREAM_CHECK_INTERVAL_S: Final = 3.0
 """Most streams never get a side stream of latest values, so a `Table` may wait for one for as long as it runs."""
 
+CHECK_TIMEOUT_S: Final = 1.0
+"""This is short because the consumer can't be closed during a check, even if the core is down."""
+
 
 class StreamDiscovery:
     """Makes blocking metadata requests on a reader's client, from the reader's thread."""
@@ -31,6 +35,9 @@ class StreamDiscovery:
     ) -> None:
         self.awaited = set(options.streams if wait_for_streams else ())
         """The streams that have not been seen yet, and whose creation the reader waits for."""
+        self.listed: frozenset[str] = frozenset()
+        """All streams that the core showed this client when it was last asked."""
+        self.nodes = 0
         self._client = client
         self._options = options
         self._identity = identity
@@ -55,7 +62,7 @@ class StreamDiscovery:
             UnknownStreamError: a stream does not exist, and the reader is not waiting for its creation.
         """
         with kafka_errors.translated(self._identity):
-            topics = kafka_errors.patiently(lambda: self._client.list_topics(timeout=timeout_s), timeout_s).topics
+            topics = kafka_errors.patiently(lambda: self._list_topics(timeout_s), timeout_s)
             for stream in self._options.streams:
                 if stream not in topics:
                     self._check_allowed(stream, timeout_s)
@@ -76,6 +83,16 @@ class StreamDiscovery:
                 raise error
         self._checked_s = time.monotonic()
         return found
+
+    def list_streams(self) -> None:
+        """Update `listed`, if the core answers."""
+        with suppress(KafkaException):
+            self._list_topics(CHECK_TIMEOUT_S)
+
+    def _list_topics(self, timeout_s: float) -> dict[str, Any]:
+        cluster = self._client.list_topics(timeout=timeout_s)
+        self.listed, self.nodes = frozenset(cluster.topics), len(cluster.brokers)
+        return dict(cluster.topics)
 
     def awaits_only_side_streams(self) -> bool:
         """Whether every awaited stream is a side stream of latest values."""

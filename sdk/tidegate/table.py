@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Self
@@ -68,17 +69,21 @@ class Table(Mapping[Any, Event]):
             )
         self._consumer = partial(Consumer, stream, **options)
         options["wait_for_streams"] = True  # a side stream is created when its stream first falls behind
+        options["mappings"] = "ignored"  # the copies get those of the stream's own consumer
         self._copies = partial(Consumer, latest_stream(stream), **options)
         self._uses_copies = latest and len(stream) <= STREAM_LENGTH_MAX and not stream.startswith(("tidegate.", "__"))
         self._key = key
         self._keys_max = keys_max
         self._warns_of_merging = key is _DEVICE
         self._last: dict[Hashable, Event] = {}
+        self._newest: Consumer | None = None
+        """The consumer whose mappings every event gets, however long ago it was read."""
         self._changed = asyncio.Event()
         self._following: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
         async with self._consumer(until_end=True) as consumer:
+            self._newest = consumer
             async for event in consumer:
                 self._file(event)  # tombstones too: an older value may still come from another partition
             start = {partition.partition: offset for partition, offset in consumer.positions.items()}
@@ -116,6 +121,7 @@ class Table(Mapping[Any, Event]):
 
     async def _follow_events(self, start: Mapping[int, int]) -> None:
         async with self._consumer(start=start) as consumer:
+            self._newest = consumer
             async for event in consumer:
                 key = self._file(event)
                 if self._last[key].deleted:
@@ -138,7 +144,7 @@ class Table(Mapping[Any, Event]):
             async with self._copies(start=start or "earliest", until_end=until_end) as consumer:
                 async for record in consumer:
                     if not record.deleted:
-                        self._file(original_of(record))
+                        self._file(self._mapped(original_of(record)))
                         if not until_end:
                             self._changed.set()
                 return {partition.partition: offset for partition, offset in consumer.positions.items()}
@@ -168,13 +174,18 @@ class Table(Mapping[Any, Event]):
             self._last[key] = event
         return key
 
+    def _mapped(self, event: Event) -> Event:
+        mappings = None if self._newest is None else self._newest.mappings
+        return event if event.mappings is mappings else replace(event, mappings=mappings)
+
     def _current(self) -> dict[Hashable, Event]:
         if self._following is not None and self._following.done() and not self._following.cancelled():
             self._following.result()
         return self._last
 
     def __getitem__(self, key: Hashable) -> Event:
-        return self._current()[key]
+        event = self._last[key] = self._mapped(self._current()[key])
+        return event
 
     def __iter__(self) -> Iterator[Any]:
         """Iterate over a snapshot of the keys, skipping any deleted meanwhile, so that the loop's body may await."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import pickle
 from dataclasses import replace
 
@@ -10,6 +11,7 @@ import pytest
 from tests.sdk.streams import Core, numbers
 from tidegate import BlockingConsumer, Event, Table
 from tidegate.frames import to_arrow, to_pandas
+from tidegate.mappings import TopicMapping, TopicMappings
 
 
 def reading(edge=b"north", sequence=b"1", received=b"5", **fields):
@@ -59,6 +61,26 @@ def test_any_event_becomes_a_row() -> None:
     assert list(frame["edge"]) == ["north", "north", ""]
     assert str(frame["sequence"].dtype) == "Int64"
     assert list(to_pandas([]).columns) == list(frame.columns)
+
+
+@pytest.mark.slow
+def test_a_column_never_shows_one_sensors_number_for_another() -> None:
+    mappings = TopicMappings([TopicMapping.parse({"topic": "t", "records": "$[*]", "device": "at", "time": "t"})])
+
+    def columns(payloads, *fields, **options):
+        events = [reading(payload=json.dumps(payload).encode(), **options) for payload in payloads]
+        table = to_arrow(events, fields=fields).to_pydict()
+        return list(zip(*(table[name] for name in ("device", *fields)), strict=True))
+
+    one, other = {"at": "a", "t": 1_700_000_009, "c": 1}, {"at": "b", "t": 1_700_000_009, "c": 2}
+    earlier = one | {"t": 1_700_000_001, "c": 3}
+    payloads = [[one], [one, other], [one, earlier]]
+    rows = columns(payloads, "c", "b/c", mappings=mappings, event_time_ms=1_700_000_010_000)
+    assert rows == [("a", 1, None), ("boiler", None, 2), ("a", 1, None)]
+    assert columns(payloads[:1], mappings=mappings) == [("a",)]
+    sources = [{"model": "TH", "id": 41, "c": 1}, {"model": "TH", "id": 42, "c": 2}]
+    assert columns(sources[:1], "c", "TH,41/c") == [("boiler", 1, 1)]
+    assert columns(sources, "c", "TH,41/c") == [("boiler", None, 1), ("boiler", None, None)]
 
 
 async def test_a_table_warns_once_when_it_merges_two_sites(core: Core, caplog: pytest.LogCaptureFixture) -> None:

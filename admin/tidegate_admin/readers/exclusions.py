@@ -18,7 +18,8 @@ from tidegate_wire.uplink.latest import LATEST_PREFIX, STREAM_LENGTH_MAX, latest
 REPAIR_HINT: Final = "run `tidegate reader repair`"
 
 _OWN_STREAMS: Final = {
-    "tidegate.": "arrivals batches births bridges commands edges losses moves outcomes producers sites watches",
+    "tidegate.": "arrivals batches births bridges commands edges losses mappings moves outcomes producers sites "
+    "watches",
     "__": "cluster_metadata consumer_offsets share_group_state transaction_state",
 }
 """The known names after each prefix. They are needed only to tell apart streams that begin with the same letter."""

@@ -23,7 +23,7 @@ from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.settings import READERS_LISTENER
 from tidegate_admin.notices import Notice
 from tidegate_admin.readers.exclusions import REPAIR_HINT, excess_rights, exclusions, owns_sink_groups, shared_groups
-from tidegate_admin.readers.grants import change_acls
+from tidegate_admin.readers.grants import change_acls, share_mappings
 from tidegate_admin.readers.properties import ReaderLogin, companion_paths, group_prefix, reader_files
 from tidegate_admin.readers.rights import Reader, principal, readers_in
 from tidegate_admin.sites.discovery import learn_sites, reserve_names
@@ -36,6 +36,7 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 from tidegate_wire.kafka.acls import Acl, AclFilter, Operation, ResourceType
+from tidegate_wire.mappings import MAPPINGS_STREAM
 
 CERTIFICATE_DAYS: Final = 365
 _LOGIN_ATTEMPTS: Final = 20
@@ -54,16 +55,21 @@ class ReaderRegistry:
         self._ca_dir = next(filter(self._trusts, ca_dirs), None)
 
     async def readers(self) -> list[Reader]:
-        """All readers, by name. Warns of those whose wildcards cover too much."""
+        """All readers, by name. The mappings go without saying. Warns of wildcards that cover too much."""
         acls = await list_acls(self._admin, AclFilter())
         for problem in excess_rights(acls):
             self._warn(f"{problem}; {REPAIR_HINT}")
-        return list(readers_in(acls).values())
+        return [
+            replace(reader, streams=[one for one in reader.streams if one != MAPPINGS_STREAM] or reader.streams)
+            for reader in readers_in(acls).values()
+        ]
 
     async def repair(self) -> list[str]:
         """Narrow the wildcards of readers that an earlier version added. Return what they could read until now."""
         acls = await list_acls(self._admin, AclFilter())
         await change_acls(self._admin, denies=exclusions(acls).difference(acls))
+        if MAPPINGS_STREAM in (await self._admin.describe_cluster()).topics:  # a wildcard may have covered it
+            self.notices += await share_mappings(self._admin)
         for name in readers_in(acls):
             self._note_name(name, is_taken=True)
         for name, group, owner in sorted(shared_groups(acls)):

@@ -9,8 +9,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate_admin.readers.properties import group_prefix
+from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import Acl, Operation, PatternType, Permission, ResourceType, parse_pattern
+from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX, STREAM_LENGTH_MAX, latest_stream
 from tidegate_wire.uplink.status_report import WATCHES_STREAM
@@ -47,7 +49,7 @@ def is_own_wildcard(stream: str) -> bool:
 
 
 def reader_acls(name: str, streams: Sequence[str], groups: Sequence[str], *, completeness: bool) -> list[Acl]:
-    """The ACLs to read the streams and their latest values, in the reader's own groups and in `groups`.
+    """The ACLs to read the streams, their latest values and the mappings, in the reader's own groups and in `groups`.
 
     Wildcards also need the denies that `exclusions` computes.
 
@@ -70,7 +72,8 @@ def reader_acls(name: str, streams: Sequence[str], groups: Sequence[str], *, com
             raise ConfigError(f"--group: {group!r} is not a group's name, or a prefix with * at the end")
     of_events = (stream for stream in streams if not stream.startswith(("tidegate.", "*")))
     latest = [latest_stream(stream) for stream in of_events if len(stream) <= STREAM_LENGTH_MAX]
-    rules = [(ResourceType.TOPIC, stream, Operation.READ) for stream in (*streams, *latest)]
+    mappings = [MAPPINGS_STREAM] if any(map(has_device_events, streams)) else []
+    rules = [(ResourceType.TOPIC, stream, Operation.READ) for stream in (*streams, *latest, *mappings)]
     rules += [(ResourceType.GROUP, group, Operation.READ) for group in (*own_groups(name), *groups)]
     if completeness:
         rules += [

@@ -44,6 +44,7 @@ COMMANDS: Final = {
     "status": ("status.status", "Show sites, backlogs, lag and what needs attention."),
     "stream": ("stream.make_app", "List, create, change or delete streams."),
     "group": ("group.make_app", "Show consumer groups' lag, or reset their offsets."),
+    "mapping": ("mapping.make_app", "Check or set how payloads are turned into values."),
     "tui": ("tui.tui", "Monitor edges, streams and the cluster in a terminal."),
     "verify": ("verify.verify", "Check that every simulated event arrived exactly once."),
     "demo": ("dev.demo", "Simulate an outage and check that no event is lost."),

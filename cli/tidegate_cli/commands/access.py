@@ -188,8 +188,7 @@ def _add_acls(
     from tidegate_admin.readers.grants import add_acls_by_hand
 
     acls = access.Rules(role, allow or (), deny or (), stream or (), group or (), cluster, host).acls(name)
-    ask_core(core, login, lambda admin: add_acls_by_hand(admin, acls))
-    _show(acls)
+    _show(ask_core(core, login, lambda admin: add_acls_by_hand(admin, acls)))
 
 
 @with_login

@@ -20,11 +20,12 @@ HELP_FLAGS: Final = ("-h", "--help")
 
 LOGIN_SECTION: Final = "Login options"
 """The `rich_help_panel` of the options that the help lists after the command's own."""
+MAPPING_SECTION: Final = "Mapping settings"
 
 HEADINGS: Final = {
     "Try it": ("demo", "dev", "sim", "verify"),
     "Run a component": ("server", "edge", "bridge", "core", "sink", "init"),
-    "Read events and send commands": ("tail", "tui", "command", "stream", "group"),
+    "Read events and send commands": ("tail", "tui", "command", "stream", "group", "mapping"),
     "Operate": (
         "status",
         "doctor",
@@ -45,7 +46,7 @@ EXTRAS: Final = {
     **dict.fromkeys(("acl", "cluster", "group", "node", "quorum", "stream", "user"), "admin"),
     **dict.fromkeys(("cluster move", "cluster reopen", "reader"), "admin,pki"),
     **dict.fromkeys(("cluster backup", "cluster restore"), "core"),
-    **dict.fromkeys(("command", "device", "site doctor", "site logs", "status", "tail"), "sdk"),
+    **dict.fromkeys(("command", "device", "mapping", "site doctor", "site logs", "status", "tail"), "sdk"),
     **dict.fromkeys(("config apply", "config diff"), "sdk,edge"),
     **dict.fromkeys(("edge backup", "edge import", "edge join", "edge restore"), "edge"),
     **dict.fromkeys(("server add", "server install", "server join"), "server"),
@@ -99,7 +100,9 @@ def _reported(context: Any) -> Iterator[None]:
 
 
 def _write_parameters(parameters: list[Any], context: Any, formatter: Any) -> None:
-    sections: dict[str, list[tuple[str, str]]] = {"Arguments": [], "Options": [], LOGIN_SECTION: []}
+    sections: dict[str, list[tuple[str, str]]] = {
+        heading: [] for heading in ("Arguments", "Options", MAPPING_SECTION, LOGIN_SECTION)
+    }
     for parameter in parameters:
         if row := parameter.get_help_record(context):
             usual = "Arguments" if parameter.param_type_name == "argument" else "Options"

@@ -66,7 +66,7 @@ Examples:
   tidegate reader repair
 
 Narrow the wildcards of readers that an earlier version added, so that they leave out the internal streams and the
-groups of other readers. It only adds ACLs that deny, and is safe to run at any time.
+groups of other readers. Readers keep the right to read the mappings. It is safe to run at any time.
 """
 
 Name = Annotated[str, typer.Argument(help="The reader's name.", show_default=False)]

@@ -18,7 +18,7 @@ import typer
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.units import parse_time
 from tidegate_cli.commands.failures import ReaderLeftError, stop_when_reader_leaves
-from tidegate_cli.commands.terminal import printable
+from tidegate_cli.commands.terminal import iso_time, printable
 from tidegate_cli.commands.tls_options import with_login
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError, TidegateError
@@ -109,6 +109,7 @@ async def _tail(
             login=login,
             skip_unreadable=skip_unreadable,
             sparkplug=has_protobuf(),
+            mappings="ignored",  # it prints payloads, not values
         ) as consumer:
             async for events in consumer.batches():
                 shown: Sequence[Event] = events if left is None else events[:left]
@@ -121,7 +122,7 @@ async def _tail(
 
 
 def _text_line(event: Event) -> str:
-    time = _time(event.event_time_ms) or f"{event.event_time_ms} ms"
+    time = iso_time(event.event_time_ms) or f"{event.event_time_ms} ms"
     who = printable(f"{event.edge or '-'} {event.device or '-'} {event.topic or '-'}")
     return f"{time} {event.partition}:{event.offset} {who} {_payload_text(event)}\n"
 
@@ -147,9 +148,9 @@ def _json_line(event: Event) -> str:
         "device": event.device,
         "topic": event.topic,
         "sequence": event.sequence,
-        "event_time": _time(event.event_time_ms),
+        "event_time": iso_time(event.event_time_ms),
         "event_time_ms": event.event_time_ms,
-        "receive_time": None if event.receive_time_ms is None else _time(event.receive_time_ms),
+        "receive_time": None if event.receive_time_ms is None else iso_time(event.receive_time_ms),
     }
     if event.time_quality != "ok":
         fields |= {"time_quality": event.time_quality, "clock_offset_ms": event.clock_offset_ms}
@@ -165,14 +166,6 @@ def _json_line(event: Event) -> str:
     except TidegateError as error:
         fields["sparkplug_error"] = _problem(error)
     return json.dumps(fields) + "\n"  # ASCII only, so nothing in it can reach a terminal as a command
-
-
-def _time(time_ms: int) -> str | None:
-    """Format a time as ISO 8601 in UTC. Return None if it is outside the years that can be represented."""
-    try:
-        return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
-    except (OverflowError, ValueError, OSError):
-        return None
 
 
 @contextmanager

@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from typing import Final, TextIO
 
 import typer
@@ -45,6 +46,14 @@ def _escaped(char: str) -> str:
 def number(value: int | None) -> str:
     """Format a number for a table, where `-` means that it is not known."""
     return "-" if value is None else f"{value:,}"
+
+
+def iso_time(time_ms: int) -> str | None:
+    """Format a time as ISO 8601 in UTC. Return None if it is outside the years that can be represented."""
+    try:
+        return datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    except (OverflowError, ValueError, OSError):
+        return None
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[object]], *, right: Container[str] = ()) -> str:

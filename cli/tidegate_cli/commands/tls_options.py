@@ -136,7 +136,7 @@ def with_login(command: Command) -> Command:
 
     If the command's `core` has a default, it needs a cluster only sometimes, and calls `find_cluster` itself.
     """
-    parameters = _parameters(command)
+    parameters = parameters_of(command)
     needs_core = parameters["core"].default is inspect.Parameter.empty
     has_context = _CONTEXT.name in parameters  # from `with_ca_dir`
 
@@ -149,7 +149,7 @@ def with_login(command: Command) -> Command:
         command(**arguments, core=core, login=login, **({_CONTEXT.name: context_name} if has_context else {}))
 
     parameters |= {"core": parameters["core"].replace(default=None), _CONTEXT.name: _CONTEXT}
-    return with_login_options(_declared(run, command, parameters.values()))
+    return with_login_options(declared(run, command, parameters.values()))
 
 
 def with_login_options(command: Command) -> Command:
@@ -165,14 +165,14 @@ def with_login_options(command: Command) -> Command:
         command(**arguments, login=LoginOptions(given))
 
     parameters: list[inspect.Parameter] = []
-    for one in _parameters(command).values():
+    for one in parameters_of(command).values():
         if one.name == "login":
             parameters += [one.replace(name=name, annotation=kind, default=None) for name, kind in _OPTIONS]
         elif one.name == "core":
             parameters.append(one.replace(annotation=Annotated[list[str] | None, one.annotation.__metadata__[0]]))
         else:
             parameters.append(one)
-    return _declared(run, command, parameters)
+    return declared(run, command, parameters)
 
 
 def with_ca_dir(command: Command) -> Command:
@@ -186,16 +186,17 @@ def with_ca_dir(command: Command) -> Command:
         with names_exchanged(directory, show_notices):
             command(**arguments, directory=directory)
 
-    parameters = _parameters(command)
+    parameters = parameters_of(command)
     parameters["directory"] = parameters["directory"].replace(annotation=_CaDir, default=None)
-    return _declared(run, command, [*parameters.values(), _CONTEXT])
+    return declared(run, command, [*parameters.values(), _CONTEXT])
 
 
-def _parameters(command: Command) -> dict[str, inspect.Parameter]:
+def parameters_of(command: Command) -> dict[str, inspect.Parameter]:
+    """Return a command's parameters, from which a decorator builds those for `declared`."""
     return dict(inspect.signature(command, eval_str=True).parameters)
 
 
-def _declared(run: Command, command: Command, parameters: Iterable[inspect.Parameter]) -> Command:
+def declared(run: Command, command: Command, parameters: Iterable[inspect.Parameter]) -> Command:
     """Give `run` the name of `command`, and the parameters from which Typer builds the options."""
     functools.update_wrapper(run, command)
     signature = vars(run)["__signature__"] = inspect.Signature(list(parameters))

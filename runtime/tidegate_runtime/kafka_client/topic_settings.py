@@ -73,9 +73,14 @@ def is_built_in_core(api_keys: Container[int]) -> bool:
     return _ADD_RAFT_VOTER in api_keys and _END_TXN not in api_keys
 
 
+def has_device_events(stream: str) -> bool:
+    """Whether this is one of the users' streams, or holds copies of their latest values."""
+    return stream.startswith(LATEST_PREFIX) or not stream.startswith(("tidegate.", "__"))
+
+
 def has_event_times(stream: str) -> bool:
     """Whether the timestamps of this stream's records come from the clocks of edges and devices."""
-    return stream == LOSS_STREAM or stream.startswith(LATEST_PREFIX) or not stream.startswith(("tidegate.", "__"))
+    return stream == LOSS_STREAM or has_device_events(stream)
 
 
 def number(settings: Mapping[str, str], name: str) -> int | None:

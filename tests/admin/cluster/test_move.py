@@ -80,6 +80,15 @@ def test_a_command_without_an_id_keeps_its_implied_id_at_another_offset(payload)
     assert Command.from_record(COMMANDS, 0, *copy[1:4]) == Command.from_record(COMMANDS, *original[:4])
 
 
+def test_a_mapping_that_was_removed_does_not_come_back_with_a_move_to_an_older_copy():
+    stream = "tidegate.mappings"
+    with closing(Comparison()) as comparison:
+        comparison.add(Side.OLD, stream, 0, [record("kept", 2)])
+        comparison.add(Side.NEW, stream, 0, [record("kept", 1), record("removed", 1)])
+        missing = {one.key: one.value for _, one in comparison.missing(stream, NOW_MS)}
+    assert missing == {b"kept": b"2", b"removed": None}
+
+
 def test_a_will_keeps_the_report_before_it_and_removed_sites_are_deleted():
     old = [("lost", {"time_ms": 1}), ("lost", {"time_ms": 2}), ("lost", {"time_ms": 0}), ("same", {"time_ms": 3})]
     old += [("removed", None), ("never-there", None)]
@@ -128,6 +137,7 @@ class Clusters:
         ("tidegate.losses", {}, [record("plant-1", {"count": 3})]),
         ("tidegate.births", COMPACT, [record("birth", "payload")._replace(headers=((b"edge", b"plant-1"),))]),
         ("tidegate.latest.events", COMPACT, [record("plant-1 pump", 7)]),
+        ("tidegate.mappings", COMPACT, [record("plant/#", {"version": 1, "mapping": {"name": "tag"}})]),
     )
 
     async def start(self, stack, directory):

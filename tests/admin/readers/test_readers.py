@@ -12,6 +12,7 @@ from tidegate_admin.readers.registry import ReaderRegistry
 from tidegate_admin.readers.rights import Reader, reader_acls, readers_in
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.kafka.acls import Acl, AclBook, Operation, ResourceType
+from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.uplink.latest import latest_stream
 
 LOGIN = ReaderLogin(name="anna", servers="a:1", protocol="SSL", authorities_pem="CA", identity_pem="KEY")
@@ -21,7 +22,8 @@ def test_only_names_that_can_change_nothing_are_readers():
     acls = reader_acls("anna", ["events", "plant-*"], ["night"], completeness=True)
     acls += reader_acls("bridge", ["events"], [], completeness=False)
     acls.append(Acl.from_words(["topic", "literal", "events", "User:bridge", "*", "write", "allow"]))
-    anna = Reader("anna", ["events", "plant-*", "tidegate.edges", "tidegate.losses"], ["anna", "anna-*", "night"])
+    streams = ["events", "plant-*", "tidegate.edges", "tidegate.losses", "tidegate.mappings"]
+    anna = Reader("anna", streams, ["anna", "anna-*", "night"])
     assert readers_in(acls) == {"anna": anna}
 
 
@@ -44,7 +46,14 @@ def test_a_path_that_the_dialects_read_differently_is_refused(output):
         reader_files(LOGIN, Path(output))
 
 
-INTERNAL = ["tidegate.commands", "tidegate.losses", "tidegate.edges", "tidegate.future", "__consumer_offsets"]
+INTERNAL = [
+    "tidegate.commands",
+    "tidegate.losses",
+    "tidegate.edges",
+    "tidegate.future",
+    "tidegate.moves",
+    "__consumer_offsets",
+]
 EVENTS = ["truck-1", "t", "tide", "tidal", "events", "event", "events-2", "Tank", "_x"]
 
 
@@ -76,10 +85,10 @@ def readable(acls, name, resource, names):
         ["t*", "tidegate.edges", "event*"],
     ],
 )
-def test_a_wildcard_covers_events_and_their_latest_values_and_nothing_else(streams):
+def test_a_wildcard_covers_events_their_latest_values_the_mappings_and_nothing_else(streams):
     events = {stream for stream in EVENTS if any(fnmatchcase(stream, pattern) for pattern in streams)}
-    meant = events | set(map(latest_stream, events)) | (set(streams) & set(INTERNAL))
-    everything = [*EVENTS, *map(latest_stream, EVENTS), *INTERNAL]
+    meant = events | set(map(latest_stream, events)) | (set(streams) & set(INTERNAL)) | {MAPPINGS_STREAM}
+    everything = [*EVENTS, *map(latest_stream, EVENTS), *INTERNAL, MAPPINGS_STREAM]
     assert readable(granted(anna=(streams, [])), "anna", ResourceType.TOPIC, everything) == meant
 
 

@@ -82,11 +82,11 @@ def _is_online(report: Record) -> bool:
 
 
 def foreign_state(comparison: Comparison, streams: Iterable[str]) -> Iterator[Obstacle]:
-    """Look for sites and commands that only the new cluster has."""
+    """Look for sites, commands and mappings that only the new cluster has."""
     found = [
         f"{count:,} in {stream}"
         for stream in sorted(streams)
-        if kind_of(stream) in (Kind.SITES, Kind.OUTCOMES, Kind.COMMANDS, Kind.EDGES)
+        if kind_of(stream) in (Kind.SITES, Kind.OUTCOMES, Kind.COMMANDS, Kind.EDGES, Kind.MAPPINGS)
         and (count := sum(1 for _ in comparison.only_in_new(stream)))
     ]
     if found:

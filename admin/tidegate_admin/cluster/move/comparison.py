@@ -17,6 +17,7 @@ from enum import Enum, IntEnum
 from typing import Final
 
 from tidegate_runtime.enrolment import SITES_STREAM
+from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.records import Record
 from tidegate_wire.sparkplug.births import BIRTHS_STREAM
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, implied_id
@@ -35,11 +36,12 @@ class Kind(Enum):
     LOSSES = "loss records"
     BIRTHS = "Sparkplug births"
     LATEST = "latest values"
+    MAPPINGS = "mappings"
 
     @property
     def is_table(self) -> bool:
         """Whether only the last record of each key counts. In the other streams, every record does."""
-        return self in (Kind.EDGES, Kind.BIRTHS, Kind.LATEST)
+        return self in (Kind.EDGES, Kind.BIRTHS, Kind.LATEST, Kind.MAPPINGS)
 
 
 FIXED_STREAMS: Final = {
@@ -49,6 +51,7 @@ FIXED_STREAMS: Final = {
     EDGES_STREAM: Kind.EDGES,
     LOSS_STREAM: Kind.LOSSES,
     BIRTHS_STREAM: Kind.BIRTHS,
+    MAPPINGS_STREAM: Kind.MAPPINGS,
 }
 PREFIXES: Final = {f"{COMMANDS_STREAM}.": Kind.COMMANDS, LATEST_PREFIX: Kind.LATEST}
 
@@ -128,7 +131,7 @@ class Comparison:
         for partition, record, before in self._select(stream, Side.OLD, is_needed):
             if since_ms is None or record.timestamp_ms >= since_ms:
                 yield from ((partition, one) for one in (before, record) if one is not None)
-        if kind_of(stream) is Kind.EDGES:  # a site was removed, and compaction has since dropped its tombstone
+        if kind_of(stream) in (Kind.EDGES, Kind.MAPPINGS):  # a key was removed, and compaction dropped its tombstone
             for partition, record, _ in self._select(stream, Side.NEW, f"NOT is_deleted AND NOT EXISTS ({_SAME_SLOT})"):
                 yield partition, record._replace(timestamp_ms=now_ms, value=None, headers=())
 

@@ -21,6 +21,7 @@ from tidegate_admin.cluster.move.checks import Obstacle
 from tidegate_admin.cluster.move.cluster import Cluster
 from tidegate_admin.cluster.move.comparison import Comparison, Kind, Side, kind_of
 from tidegate_admin.cluster.move.history import Destination, gateway_of, judge
+from tidegate_admin.readers.grants import share_mappings
 from tidegate_admin.sites.sync import some_names
 from tidegate_runtime.enrolment.site_list import SiteList
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError
@@ -117,6 +118,8 @@ class Move:
             await cluster.record_move(record)
         await asyncio.gather(self._plan.apply(new, self._note), asyncio.sleep(FENCE_S))
         await self._copy()
+        for notice in await new.call(share_mappings) if self._carried(Kind.MAPPINGS) else ():
+            self._note(notice.text)
         of_users = {name for name in self._streams if not name.startswith("tidegate.")}
         for note in await consumers.start_groups(new, self._groups, of_users):
             self._note(note)

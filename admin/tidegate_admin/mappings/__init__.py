@@ -1,0 +1,1 @@
+"""Saves and removes a gateway's mappings, and previews how payloads are read."""

@@ -1,0 +1,160 @@
+"""Shows how a payload, or the latest events of some topics, are read. It changes nothing."""
+
+from __future__ import annotations
+
+import heapq
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from tidegate.consumer import Consumer
+from tidegate.event import Event, StreamPartition, has_protobuf
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_admin.stream_safety import gateway_streams
+from tidegate.kafka_admin.streams import find_stream, read_bounds
+from tidegate.latest import Arrival
+from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate.sources import SourceTracker
+from tidegate.values import Problem, Value, read_values
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+from tidegate_wire.mqtt.errors import MalformedPacketError
+from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
+from tidegate_wire.uplink.event import HEADER_TOPIC
+
+SEARCHED_EVENTS: Final = (2_000, 200_000)
+"""How many of each stream's newest events are searched at first, and then if that finds too few."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Preview:
+    """How one event is read."""
+
+    event: Event
+    mapping: TopicMapping | None
+    values: list[Value]
+    """If the previewed events of a topic come from several sensors, each name begins with its source."""
+    problems: tuple[Problem, ...]
+    source: str
+    doubt: str
+    """A field that may name a sensor, and is not taken as one."""
+
+
+def event_of(payload: bytes, topic: str) -> Event:
+    """Make an event of a payload, as if a device had published it now.
+
+    Raises:
+        ConfigError: the topic is a filter.
+    """
+    if "+" in topic or "#" in topic:
+        raise ConfigError(
+            f"--topic: {topic!r} is a filter, and a payload has one topic", hint="replace + and # with real levels"
+        )
+    return Event(
+        stream="",
+        partition=0,
+        offset=0,
+        device="",
+        event_time_ms=time.time_ns() // 1_000_000,
+        payload=payload,
+        headers=[(HEADER_TOPIC, topic.encode(errors="surrogateescape"))],
+    )
+
+
+def preview(events: Sequence[Event], mappings: TopicMappings) -> list[Preview]:
+    """Read events with the given mappings, in place of their own."""
+    mapped = [replace(event, mappings=mappings) for event in events]
+    read, sources = [(event, read_values(event)) for event in mapped], SourceTracker()
+    for event, found in read:
+        sources.note(event, found)
+    previews = []
+    for event, found in read:
+        values = [sources.named(event, found.source, value) for value in found.values]
+        mapping = mappings.find(event.topic)
+        learned = {"source": found.source, "doubt": found.doubt}
+        previews.append(Preview(event=event, mapping=mapping, values=values, problems=found.problems, **learned))
+    return previews
+
+
+async def latest_events(
+    admin: KafkaAdmin, core: str, login: Login, *, topic_filter: str, streams: Sequence[str], count: int
+) -> list[Event]:
+    """Return the last `count` events whose topics match, oldest first. Without `streams`, search all of the users'.
+
+    Raises:
+        ConfigError: the filter is not valid.
+        RefusedError: no recent event matches.
+        UnreachableError: the core does not answer.
+    """
+    try:
+        check_topic_filter(topic_filter)
+    except MalformedPacketError as error:
+        raise ConfigError(f"--topic: {error}") from error
+    ranges = await _offset_ranges(admin, streams)
+    found: list[Event] = []
+    for searched in SEARCHED_EVENTS:
+        found = []
+        for stream, partitions in ranges.items():
+            start = _starts(partitions, searched)
+            found += await _search(stream, start, topic_filter.split("/"), count, core=core, login=login)
+        if len(found) >= count or all(sum(map(len, one.values())) <= searched for one in ranges.values()):
+            break
+    if not found:
+        where = f"the last {SEARCHED_EVENTS[-1]:,} events of {', '.join(ranges)}" if ranges else "any stream"
+        raise RefusedError(
+            f"no topic matches {topic_filter!r} in {where}",
+            hint="`tidegate tail STREAM` shows the topics; or give a payload as the argument",
+        )
+    return sorted(found, key=_arrival)[-count:]
+
+
+async def _offset_ranges(admin: KafkaAdmin, streams: Sequence[str]) -> dict[str, dict[int, range]]:
+    """Return the offsets in each partition of those streams that have events."""
+    if streams:
+        topics = [await find_stream(admin, stream) for stream in streams]
+    else:
+        everything = (await admin.describe_cluster()).topics.values()
+        own = everything if await admin.is_built_in_core() else await gateway_streams(admin)
+        topics = [topic for topic in own if not topic.name.startswith(("tidegate.", "__"))]
+    partitions = [StreamPartition(topic.name, part.partition) for topic in topics for part in topic.partitions]
+    starts, ends = await read_bounds(admin, partitions)
+    ranges: dict[str, dict[int, range]] = {}
+    for one in sorted(partitions):
+        if one not in starts or one not in ends:
+            raise UnreachableError(f"{one.stream}[{one.partition}] has no leader", hint="run `tidegate cluster health`")
+        ranges.setdefault(one.stream, {})[one.partition] = range(starts[one], ends[one])
+    return {stream: offsets for stream, offsets in ranges.items() if any(offsets.values())}
+
+
+def _starts(partitions: Mapping[int, range], searched: int) -> dict[int, int]:
+    """Share `searched` events among the partitions. One that has less than its share leaves the rest to the others."""
+    starts = {}
+    for done, (partition, offsets) in enumerate(sorted(partitions.items(), key=lambda item: len(item[1]))):
+        taken = min(len(offsets), searched // (len(partitions) - done))
+        starts[partition], searched = offsets.stop - taken, searched - taken
+    return starts
+
+
+async def _search(
+    stream: str, start: Mapping[int, int], levels: list[str], count: int, *, core: str, login: Login
+) -> list[Event]:
+    found: list[Event] = []
+    async with Consumer(
+        stream,
+        core=core,
+        login=login,
+        start=start,
+        until_end=True,
+        skip_unreadable=True,
+        sparkplug=has_protobuf(),
+        mappings="ignored",
+    ) as consumer:
+        async for events in consumer.batches():
+            found += (event for event in events if filter_matches(levels, event.topic.split("/")))
+            found = heapq.nlargest(count, found, key=_arrival)
+    return found
+
+
+def _arrival(event: Event) -> tuple[int, int]:
+    return Arrival.of(event).time_ms, event.offset

@@ -1,0 +1,91 @@
+"""Formats what `tidegate mapping try` has found, as text or as JSON."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate_cli.commands.terminal import iso_time, printable, table
+
+if TYPE_CHECKING:
+    from tidegate.values import Value
+    from tidegate_admin.mappings.preview import Preview
+
+_ROWS_MAX: Final = 200
+_TEXT_CHARS_MAX: Final = 60
+
+
+def text_report(previews: Sequence[Preview]) -> str:
+    """Return a heading, a table of values and the problems for each event. Devices' text is escaped."""
+    return "\n\n".join("\n".join(_lines(preview)) for preview in previews)
+
+
+def _lines(preview: Preview) -> list[str]:
+    event, values = preview.event, preview.values
+    origin = f"{event.topic} at {event.edge or '-'}, {event.stream} {event.partition}:{event.offset}"
+    what = origin if event.stream else event.topic or "the payload"
+    how = "built-in rules" if preview.mapping is None else f"mapping {preview.mapping.topic}"
+    lines = [printable(f"{what} ({how})" + (f", from the sensor {preview.source}" if preview.source else ""))]
+    rows = [
+        (
+            value.device or event.device or "-",
+            value.name,
+            _value_text(value),
+            value.unit or "-",
+            "(the event's)" if not event.stream and value.time_ms == event.event_time_ms else iso_time(value.time_ms),
+            value.quality,
+        )
+        for value in values[:_ROWS_MAX]
+    ]
+    lines.append(table(("device", "field", "value", "unit", "time", "quality"), rows) if rows else "no values")
+    if len(values) > _ROWS_MAX:
+        lines.append(f"and {len(values) - _ROWS_MAX:,} more values, which --json shows")
+    if preview.doubt:
+        lines.append(printable(f"note: If {preview.doubt} names a sensor, give that field as --device or --name."))
+    return lines + [
+        printable(f"{'problem' if problem.needs_attention else 'note'}: {problem.detail}")
+        for problem in preview.problems
+    ]
+
+
+def _value_text(value: Value) -> str:
+    """Show the number that is stored. Where that is not what the device sent, show that too."""
+    sent = json.dumps(value.raw, ensure_ascii=False)
+    sent = sent if len(sent) <= _TEXT_CHARS_MAX else f"{sent[:_TEXT_CHARS_MAX]}..."
+    if value.number is None:
+        return sent if value.raw is None or isinstance(value.raw, str) else f"no number ({sent})"
+    number = repr(value.number).removesuffix(".0")
+    return f"{number} ({sent})" if isinstance(value.raw, str | bool) else number
+
+
+def json_report(previews: Sequence[Preview]) -> str:
+    """Return one JSON object in ASCII. A payload that came from no stream has null as its position."""
+    return json.dumps({"events": [_event_fields(preview) for preview in previews]})
+
+
+def _event_fields(preview: Preview) -> dict[str, Any]:
+    event = preview.event
+    position = {"stream": event.stream, "partition": event.partition, "offset": event.offset, "edge": event.edge}
+    return {
+        **(position if event.stream else dict.fromkeys(position)),
+        "topic": event.topic or None,
+        "mapping": None if preview.mapping is None else preview.mapping.topic,
+        "source": preview.source or None,
+        "doubt": preview.doubt or None,
+        "values": [
+            {
+                "device": value.device or event.device or None,
+                "field": value.name,
+                "value": value.number,
+                "raw": str(value.raw) if isinstance(value.raw, float) and not math.isfinite(value.raw) else value.raw,
+                "unit": value.unit,
+                "time": iso_time(value.time_ms),
+                "time_ms": value.time_ms,
+                "quality": value.quality,
+            }
+            for value in preview.values
+        ],
+        "problems": [one._asdict() | {"needs_attention": one.needs_attention} for one in preview.problems],
+    }

@@ -1,0 +1,244 @@
+"""`tidegate mapping`, and how its mappings reach consumers: on a core that has logins and ACLs."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import pickle
+import re
+import shlex
+import threading
+
+import pytest
+
+from tests.cli.commands.tidegate import in_process
+from tests.sdk.streams import Core
+from tests.support.gateway import Gateway, Wiring
+from tests.support.markdown import manual, programs_of
+from tests.support.ports import free_port
+from tests.support.processes import wait_until
+from tidegate import BlockingConsumer, Login, Table, mapping_follower
+from tidegate.errors import RefusedError
+from tidegate.mapping_store import read_mappings
+from tidegate.mappings import TopicMapping
+from tidegate.values import values_of
+from tidegate_wire.mappings import MAPPINGS_STREAM
+
+PAGE = manual("data/mappings")
+(PAYLOAD,) = programs_of(PAGE, "json")
+SETTINGS = "--records '$.items[*]' --name pt --value reading"
+
+
+class Office:
+    """A core with an open listener for the operator, and one on which users log in."""
+
+    def __init__(self, gateway, port):
+        self.core, self.address = Core(f"127.0.0.1:{gateway.ports['core']}"), f"127.0.0.1:{port}"
+
+    def run(self, line, *, typed="", code=0):
+        result = in_process(*shlex.split(line), "--core", self.core.address, typed=typed)
+        assert result.exit_code == code, result.output
+        return result
+
+    def produce(self, stream, value, key="plc", topic="plant/line-1/data"):
+        producer = self.core.producer()
+        headers = [("edge", b"plant-7"), ("topic", topic.encode())]
+        producer.produce(stream, value, key, partition=0, headers=headers, timestamp=1_777_615_200_000)
+        assert producer.flush(20) == 0
+
+    def user(self, name):
+        self.run(f"user add {name}", typed="secret\n")
+        login = Login(protocol="SASL_PLAINTEXT", mechanism="SCRAM-SHA-512", username=name, password="secret")
+        return {"core": self.address, "login": login}
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory):
+    port = free_port()
+    options = ["--listeners", f"office=sasl_plaintext://127.0.0.1:{port}", "--superusers", "admin"]
+    with Gateway(tmp_path_factory.mktemp("core"), Wiring(options={"core": options})) as gateway:
+        gateway.start("core")
+        office = Office(gateway, port)
+        office.run("stream create events --partitions 1")
+        office.produce("events", PAYLOAD)
+        yield office
+
+
+@pytest.fixture
+def office(running, monkeypatch):
+    monkeypatch.setattr(mapping_follower, "_LOOK_INTERVAL_S", 0.2)
+    monkeypatch.setattr(mapping_follower, "_RETRY_S", 0.2)
+    yield running
+    if MAPPINGS_STREAM in running.core.producer().list_topics(timeout=10).topics:
+        running.core.delete(MAPPINGS_STREAM)
+    for name in {acl["principal"] for acl in json.loads(running.run("acl list --json").stdout)["acls"]}:
+        running.run(f"acl remove {shlex.quote(name)} --all")
+
+
+def fields(event):
+    return {value.name: value.number for value in values_of(event)}
+
+
+def followers():
+    return [thread for thread in threading.enumerate() if thread.name == "tidegate-mappings"]
+
+
+def first_event(**options):
+    with BlockingConsumer("events", until_end=True, **options) as consumer:
+        return next(iter(consumer)), consumer.mappings_problem
+
+
+@pytest.mark.slow
+def test_the_page_is_true(office):
+    steps = [
+        step.partition("\n")[::2]
+        for block in programs_of(PAGE, "console")
+        for step in re.split(r"^server\$ sudo tidegate ", block, flags=re.MULTILINE)[1:]
+    ]
+    assert len(steps) >= 6
+    for line, output in steps:
+        printed = office.run(line).output
+        shown = output.removesuffix("...\n")
+        assert (printed if shown == output else printed[: len(shown)]) == shown
+
+
+@pytest.mark.slow
+def test_a_running_consumer_follows_each_change_and_costs_nothing_before_the_first(office, caplog):
+    stream = office.core.new_stream(1)
+    with BlockingConsumer(stream, core=office.core.address) as consumer:
+        events = iter(consumer)
+
+        def read_now():
+            office.produce(stream, PAYLOAD)
+            return next(events)
+
+        assert (read_now().mappings, followers()) == (None, [])
+        office.run(f"mapping set 'plant/#' {SETTINGS}")
+        wait_until(lambda: fields(read_now()).get("oven") == 181.5, 20, "the first mapping applies")
+        office.run(f"mapping set 'plant/#' {SETTINGS} --ignore oven")
+        wait_until(lambda: fields(read_now()) == {"fan": 1462}, 20, "the change applies")
+        assert fields(pickle.loads(pickle.dumps(read_now()))) == {"fan": 1462}
+        office.run("mapping remove 'plant/#'")
+        wait_until(lambda: read_now().mappings is None, 20, "the mapping is gone")
+    assert (followers(), [record.name for record in caplog.records if record.levelname == "WARNING"]) == ([], [])
+
+
+@pytest.mark.slow
+def test_a_table_applies_a_change_to_the_events_that_it_has(office):
+    office.run(f"mapping set 'plant/#' {SETTINGS}")
+    table = Table("events", core=office.core.address)
+    with asyncio.Runner() as runner:
+        runner.run(table.__aenter__())
+        try:
+            assert fields(table["plc"]) == {"oven": 181.5, "fan": 1462}
+            office.run(f"mapping set 'plant/#' {SETTINGS} --keep fan")
+            wait_until(lambda: runner.run(asyncio.sleep(0.05)) or fields(table["plc"]) == {"fan": 1462}, 20, "a change")
+        finally:
+            runner.run(table.__aexit__())
+
+
+@pytest.mark.slow
+def test_a_record_that_cannot_be_parsed_is_reported_and_blocks_nothing(office):
+    office.run(f"mapping set 'plant/#' {SETTINGS}")
+    bad = {"a": b"\xff", "b": b'{"version": 2}', "c/#/d": b'{"version": 1, "mapping": {}}'}
+    bad["\x1b[2J"] = b'{"version": 1, "mapping": {"\\u001b": 1}}'
+    for key, value in bad.items():
+        office.produce(MAPPINGS_STREAM, value, key)
+    event, problem = first_event(core=office.core.address, mappings="required")
+    assert (fields(event)["oven"], "is skipped" in problem, problem.isprintable()) == (181.5, True, True)
+    listed = office.run("mapping list --json")
+    assert [one["topic"] for one in json.loads(listed.stdout)["mappings"]] == ["plant/#"]
+    assert (listed.stderr.count("is skipped"), "\x1b" in listed.stderr) == (len(bad), False)
+    for key in bad:
+        office.run(f"mapping remove {shlex.quote(key)}")
+    assert first_event(core=office.core.address)[1] is None
+    assert "there is no mapping" in office.run("mapping remove a", code=4).stderr
+
+
+@pytest.mark.slow
+def test_logins_from_before_the_first_mapping_get_it_and_a_missing_right_is_reported(office, caplog):
+    anna, bob, late = map(office.user, ("anna", "bob", "late"))
+    office.run("acl add anna --allow read --stream events")
+    office.run("acl add bob --allow read --stream '*' --group bob --group 'bob-*'")
+    office.run("reader repair")  # bob is now a reader as 0.3.0 made them, with a deny for tidegate.m*
+    assert first_event(**anna, mappings="required")[1] is None
+    assert not asyncio.run(read_mappings(anna["core"], anna["login"]))
+    assert "anna, bob may now read" in office.run(f"mapping set 'plant/#' {SETTINGS}").stderr
+    office.run("acl add late --allow read --stream events")
+    for login in (anna, bob, late):
+        assert fields(first_event(**login)[0])["oven"] == 181.5
+    assert "warning" not in office.run("reader list").stderr
+    assert not [record for record in caplog.records if record.levelname == "WARNING"]
+
+    office.run(f"acl remove anna --allow read --stream {MAPPINGS_STREAM}")
+    event, problem = first_event(**anna)
+    assert (event.mappings, f"acl add anna --allow read --stream {MAPPINGS_STREAM}" in problem) == (None, True)
+    with pytest.raises(RefusedError, match="mappings can't be read"):
+        first_event(**anna, mappings="required")
+    with pytest.raises(RefusedError):
+        asyncio.run(read_mappings(anna["core"], anna["login"]))
+    office.run(f"acl add anna --deny read --stream {MAPPINGS_STREAM}")
+    assert f"denies {MAPPINGS_STREAM} to anna" in office.run(f"mapping set 'plant/#' {SETTINGS}").stderr
+
+
+@pytest.mark.slow
+def test_what_list_prints_as_toml_can_be_saved_and_a_wrong_file_saves_nothing(office, tmp_path):
+    file = tmp_path / "mappings.toml"
+    office.run("""mapping set 'a/+' --unit "'°C'" --keep x --keep 'y.*' --time-zone UTC""")
+    file.write_text(office.run("mapping list --toml").stdout + '[[mapping]]\ntopic = "b"\nrecrods = "x"\n')
+    assert "mapping 2: recrods" in office.run(f"mapping set --toml {file}", code=2).stderr
+    file.write_text(file.read_text().replace("recrods", "records"))
+    assert office.run(f"mapping set --toml {file}").stderr.startswith("a/+: unchanged\nb: saved\n")
+    shown = office.run("mapping list").stdout.splitlines()[1]
+    assert office.run(f"mapping set {shown}").stderr == "a/+: unchanged\n"
+    assert office.run("""mapping try '{"x": 1, "z": 2}' --topic a/1""").stdout.split()[-6:-3] == ["x", "1", "°C"]
+
+
+@pytest.mark.slow
+def test_try_finds_the_latest_events_of_a_rare_topic_and_keeps_its_sensors_apart(office):
+    stream = office.core.new_stream(1)
+    for number, sensor in enumerate((40, 41, 42)):
+        office.produce(stream, json.dumps({"model": "TH", "id": sensor, "c": number}), topic="rtl/events")
+    office.core.produce(stream, 2_500, partitions=1)
+    events = json.loads(office.run("mapping try --topic 'rtl/#' --count 2 --json").stdout)["events"]
+    found = {one["field"]: one["value"] for event in events for one in event["values"] if one["field"].endswith("c")}
+    assert found == {"TH,41/c": 1, "TH,42/c": 2}
+    assert "no topic matches" in office.run("mapping try --topic other --stream events", code=4).stderr
+
+
+def test_a_payload_is_tried_without_a_gateway_from_an_argument_a_file_or_stdin(tmp_path):
+    (tmp_path / "payload").write_text(PAYLOAD)
+    ways = [([PAYLOAD], ""), (["--file", str(tmp_path / "payload")], ""), ([], PAYLOAD), (["-", "--topic=t"], PAYLOAD)]
+    for words, typed in ways:
+        result = in_process("mapping", "try", *words, *shlex.split(SETTINGS), "--json", typed=typed)
+        (event,) = json.loads(result.stdout)["events"]
+        assert [(one["field"], one["value"]) for one in event["values"]] == [("oven", 181.5), ("fan", 1462)]
+
+
+def test_a_devices_text_is_escaped():
+    payload = json.dumps({"\x1b[2J": "\x9b\u202e", "a": {"value": float("nan"), "unit": "\n"}})
+    printed = in_process("mapping", "try", payload).stdout
+    assert ("\\x1b[2J" in printed, all(line.isprintable() for line in printed.split("\n"))) == (True, True)
+    json.loads(in_process("mapping", "try", payload, "--json").stdout, parse_constant=pytest.fail)
+
+
+@pytest.mark.parametrize(
+    ("line", "words"),
+    [
+        ("try", "give a payload"),
+        ("try 1 --topic 'a/#'", "is a filter"),
+        ("try 1 --records '$['", "not a JSONPath"),
+        ("try --file /missing", "can't be read"),
+        ("try --topic a", "--core"),
+        ("set 'a/#/b' --core 127.0.0.1:1", "topic: "),
+        ("set --core 127.0.0.1:1", "either a topic filter or --toml"),
+    ],
+)
+def test_a_mistake_is_explained_before_anything_connects(line, words):
+    result = in_process("mapping", *shlex.split(line))
+    assert (result.exit_code, words in result.stderr) == (2, True), result.stderr
+
+
+def test_every_setting_of_a_mapping_is_an_option():
+    flags = set(re.findall(r"^  --([\w-]+)", in_process("mapping", "set", "-h").stdout, re.MULTILINE))
+    assert flags >= {name.replace("_", "-") for name in TopicMapping.model_fields} - {"topic"}
