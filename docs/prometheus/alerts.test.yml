@@ -787,6 +787,19 @@ tests:
         eval_time: 15m
         exp_samples: [{ labels: '{}', value: 1 }]
 
+  - name: the cause of TidegateSinkLeavesValuesOut begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_sink_notices{instance="sink:9106"}'
+        values: 0x9 2x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateSinkLeavesValuesOut", alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateSinkLeavesValuesOut", alertstate="firing"})
+        eval_time: 16m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
   - name: the cause of TidegateGroupLosesEvents begins
     interval: 1m
     input_series:

@@ -541,6 +541,18 @@ groups:
             The destination has rejected events, or the sink could not read them. The other events arrive. First: read
             the sink's log, which gives each event and the reason.
 
+      - alert: TidegateSinkLeavesValuesOut
+        expr: >-
+          tidegate_sink_notices > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} leaves values out of its tables"
+          description: >-
+            The sink has reached a limit on series, can't read some payloads, or lacks the mappings. It still stores
+            the raw events. First: run `tidegate status`, which names the site, the topic and the next step.
+
       - alert: TidegateGroupLosesEvents
         expr: >-
           tidegate:expiring_records

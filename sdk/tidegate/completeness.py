@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Final, Self
 
-from tidegate.complete_times import CompleteTimes
+from tidegate.complete_times import CompleteTimes, Times
 from tidegate.consumer import Consumer
 from tidegate.errors import ConfigError, UnreachableError
 from tidegate.event import Event, StreamPartition
@@ -74,6 +74,7 @@ class CompletenessTracker:
         )
         self._new_admin = partial(KafkaAdmin, core, login=login, request_timeout_ms=round(1000 * timeout_s))
         self._times = CompleteTimes(streams)
+        self._times_of_all = CompleteTimes(None)
         self._askable: set[str] = set()
         self._asked = (0.0, 0.0)  # the end of the period, and when edges were last asked about it
         self._logged_problem = ""
@@ -115,13 +116,17 @@ class CompletenessTracker:
                     break
             await self._checkpoint()
             await self._ask_for_reports()
-        times = self._times.in_core() if offsets is None else self._times.at(offsets)
-        return {edge: None if ms is None else datetime.fromtimestamp(ms / 1000, UTC) for edge, ms in times.items()}
+        return _as_datetimes(self._times.in_core() if offsets is None else self._times.at(offsets))
+
+    def all_streams_in_core(self) -> dict[str, datetime | None]:
+        """Like the last `complete_up_to` without offsets, but for all streams of each edge, whatever their names."""
+        return _as_datetimes(self._times_of_all.in_core())
 
     def _note(self, event: Event) -> None:
         self._askable.discard(event.device)
         if event.deleted:
             self._times.remove(event.device)
+            self._times_of_all.remove(event.device)
             return
         try:
             report = StatusReport.decode(event.payload, with_devices=False)
@@ -129,7 +134,9 @@ class CompletenessTracker:
             _log.warning("skipped offset %d of %s, which is not a status report: %s", event.offset, event.stream, error)
             return
         if report.edge == event.device:
-            self._times.note(report, min(event.event_time_ms, time.time_ns() // 1_000_000))
+            written_ms = min(event.event_time_ms, time.time_ns() // 1_000_000)
+            self._times.note(report, written_ms)
+            self._times_of_all.note(report, written_ms)
             if report.online and not report.metered:
                 self._askable.add(report.edge)
 
@@ -167,3 +174,7 @@ class CompletenessTracker:
                 if problem and problem != self._logged_problem:
                     _log.warning("idle edges can't be asked for reports, so their times lag by hours: %s", problem)
                 self._logged_problem = problem
+
+
+def _as_datetimes(times: Times) -> dict[str, datetime | None]:
+    return {edge: None if ms is None else datetime.fromtimestamp(ms / 1000, UTC) for edge, ms in times.items()}

@@ -6,7 +6,8 @@ A sink may commit offsets anyway. So the report needs no further stream or ACL, 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, replace
 from typing import Final, Self
 
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry, certificates_in
@@ -21,6 +22,15 @@ INTERVAL_MS: Final = 30_000
 PROBLEM_LENGTH_MAX: Final = 200
 """Kafka allows 4,096 characters of metadata, and JSON may need twelve for one."""
 
+MAPPINGS_UNREAD: Final = "mappings"
+"""The kind of notice that says why the sink does not have all of the gateway's mappings."""
+
+METADATA_LENGTH_MAX: Final = 4096
+NOTICES_LENGTH_MAX: Final = 2048
+"""Every commit repeats the report for each partition, so the notices get only a part of what Kafka allows."""
+_NAME_LENGTH_MAX: Final = 256
+_DETAIL_LENGTH_MAX: Final = 400
+
 
 @dataclass(frozen=True, slots=True)
 class SinkNotice:
@@ -34,6 +44,14 @@ class SinkNotice:
     """The MQTT topic. Empty if the notice concerns the whole site."""
     detail: str
     """A whole sentence. Like the topic, it may contain a device's text."""
+
+    def shortened(self) -> SinkNotice:
+        """Return a notice that fits into a report. A long topic is left out, because its beginning is another topic."""
+        edge, topic = (name if len(json.dumps(name)) <= _NAME_LENGTH_MAX else "" for name in (self.edge, self.topic))
+        detail = self.detail[:_DETAIL_LENGTH_MAX]
+        while len(json.dumps(detail)) > 2 * _DETAIL_LENGTH_MAX:
+            detail = detail[: len(detail) * 3 // 4]
+        return SinkNotice(self.kind, edge, topic, detail if detail == self.detail else f"{detail[:-3]}...")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -53,10 +71,24 @@ class SinkReport:
     set_aside_ms: int | None = None
     """When that last happened."""
     certificates: tuple[CertificateExpiry, ...] = ()
+    all_streams: bool = False
+    """Whether the sink copies all of the users' streams that it may read, also later ones."""
+    notices: tuple[SinkNotice, ...] = ()
+    """The most important first."""
+    more_notices: int = 0
+    """How many further notices did not fit into the metadata."""
 
     def encode(self) -> str:
-        """Return the metadata, which is JSON without the empty fields."""
-        return json.dumps({name: value for name, value in asdict(self).items() if value}, separators=(",", ":"))
+        """Return the metadata, which is JSON without the empty fields, with as many notices as fit."""
+        fields = asdict(replace(self, notices=(), more_notices=self.more_notices + len(self.notices)))
+        room = min(NOTICES_LENGTH_MAX, METADATA_LENGTH_MAX - len(_json(fields)) - len(',"notices":[]\0'))
+        notices = []
+        for notice in self.notices:
+            shortened = asdict(notice.shortened())
+            if (room := room - len(_json(shortened)) - 1) < 0:
+                break
+            notices.append({name: text for name, text in shortened.items() if text})
+        return _json(fields | {"notices": notices, "more_notices": fields["more_notices"] - len(notices)})
 
     @classmethod
     def decode(cls, metadata: str) -> Self | None:
@@ -74,4 +106,24 @@ class SinkReport:
             set_aside=number_in(fields, "set_aside", 0),
             set_aside_ms=number_in(fields, "set_aside_ms"),
             certificates=certificates_in(fields.get("certificates")),
+            all_streams=fields.get("all_streams") is True,
+            notices=_notices_in(fields.get("notices")),
+            more_notices=number_in(fields, "more_notices", 0),
         )
+
+
+def _json(fields: Mapping[str, object]) -> str:
+    return json.dumps({name: value for name, value in fields.items() if value}, separators=(",", ":"))
+
+
+def _notices_in(listed: object) -> tuple[SinkNotice, ...]:
+    return tuple(
+        SinkNotice(
+            text_in(one, "kind"),
+            text_in(one, "edge"),
+            text_in(one, "topic"),
+            text_in(one, "detail", _DETAIL_LENGTH_MAX),
+        )
+        for one in (listed if isinstance(listed, list) else ())
+        if isinstance(one, dict) and text_in(one, "kind")
+    )

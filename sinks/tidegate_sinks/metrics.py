@@ -24,6 +24,10 @@ TARGET_UP: Final = gauge("tidegate_sink_target_up", "0 while the sink waits for 
 BATCH_AGE: Final = gauge(
     "tidegate_sink_batch_age_seconds", "For how long the sink has been writing its current batch.", "group"
 )
+NOTICES: Final = gauge(
+    "tidegate_sink_notices",
+    "Reasons why the PostgreSQL sink leaves out values now, such as a series limit. `tidegate status` lists them.",
+)
 LAG: Final = gauge(
     "tidegate_sink_lag_events",
     "Events in this sink's partitions that are not written yet. Missing while the core does not answer.",
@@ -41,5 +45,6 @@ METRICS: Final = (
     WRITE_SECONDS,
     TARGET_UP,
     BATCH_AGE,
+    NOTICES,
     LAG,
 )

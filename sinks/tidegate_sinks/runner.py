@@ -18,13 +18,14 @@ import structlog
 from tidegate import Consumer, ConsumerLimits, Event, StreamPartition
 from tidegate.errors import (
     CommitRefusedError,
+    RefusedError,
     StreamTruncatedError,
     TidegateError,
     UnknownStreamError,
     UnreachableError,
 )
 from tidegate.gap import Gap
-from tidegate.sink_report import CLIENT_ID
+from tidegate.sink_report import CLIENT_ID, SinkReport
 from tidegate_runtime.observability.metric import Histogram, Readiness, Reading
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
@@ -32,6 +33,7 @@ from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_sinks import metrics
 from tidegate_sinks.registration import register
 from tidegate_sinks.restores import rewound_offsets
+from tidegate_sinks.selection import StreamSelection
 from tidegate_sinks.settings import SinkSettings
 from tidegate_sinks.status import UNAVAILABLE_S, SinkStatus
 from tidegate_sinks.target import (
@@ -52,6 +54,11 @@ STOP_TIMEOUT_S: Final = 15.0
 REREAD_INTERVAL_S: Final = 45.0
 """How long the sink repeats a batch of which the destination accepts nothing, before it reads a longer one."""
 
+UNTIL_END_PATIENCE_S: Final = 3.0
+UNTIL_END_REREADS_MAX: Final = 2
+"""With `until_end`, the sink repeats such a batch only this long, and reads a longer one only this often."""
+
+STREAMS_CHECK_INTERVAL_S: Final = 3.0
 SOURCES_CHECK_INTERVAL_S: Final = 5.0
 REPORT_CHECK_INTERVAL_S: Final = 2.0
 LAG_TIMEOUT_S: Final = 3.0
@@ -80,8 +87,16 @@ class Runner:
     part = "sink"
 
     def __init__(
-        self, kind: str, settings: SinkSettings, target: Target, *, start: Literal["earliest", "latest"] = "earliest"
+        self,
+        kind: str,
+        settings: SinkSettings,
+        target: Target,
+        *,
+        start: Literal["earliest", "latest"] = "earliest",
+        defaults_to_all: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
+        """`defaults_to_all` asks the opened destination whether a sink without the setting `stream` copies all."""
+        self.selection = StreamSelection(settings)
         self.sources: dict[str, Source] = {}
         """The streams that are being read, by name."""
         digest = hashlib.sha256(target.identity.encode(errors="backslashreplace")).hexdigest()[:8]
@@ -90,6 +105,9 @@ class Runner:
         self._login = settings.login()
         self._target = target
         self._start = start
+        self._defaults_to_all = defaults_to_all
+        self._has_other_streams = False
+        self._rereads = 0  # since a batch was last written
         self._consumer: Consumer | None = None
         self._sources_checked_s = 0.0
         self._truncated_sources: dict[str, Source] | None = None
@@ -105,8 +123,10 @@ class Runner:
         self._write_seconds = Histogram()
         self._earlier_unreadable = self._earlier_expired = 0  # counted by consumers that are closed
 
-    async def run(self) -> None:
+    async def run(self, before_reading: Callable[[], Awaitable[object]] | None = None) -> None:
         """Copy events until cancelled, or with `until_end` until the streams are copied.
+
+        `before_reading` is called whenever the streams are selected, before a consumer starts.
 
         Raises:
             TidegateError: the core or the destination refuses the sink, or a setting is wrong.
@@ -116,12 +136,13 @@ class Runner:
             self._announce = partial(
                 announce_ready, self._settings.ready_file, listen=None, group=self._group, metrics=metrics_at
             )
-            copying = spawn_awaited(self._copy())
+            copying = spawn_awaited(self._copy(before_reading))
             try:
                 await asyncio.shield(copying)
             finally:
                 await self._stop(copying)
                 await self._target.close()
+                await self.selection.aclose()
                 counts = self._target.counts
                 _log.info(
                     "sink_stopped", written=counts.written, duplicates=counts.duplicates, rejected=counts.rejected
@@ -136,14 +157,19 @@ class Runner:
         copying.cancel()
         await asyncio.gather(copying, return_exceptions=True)
 
-    async def _copy(self) -> None:
+    async def _copy(self, before_reading: Callable[[], Awaitable[object]] | None) -> None:
         registering = spawn(self._register())
         try:
             await self._patiently(self._target.open)
+            if not self._settings.stream and self._defaults_to_all is not None:
+                self.selection.is_all = await self._patiently(self._defaults_to_all)
         finally:
             registering.cancel()
         while not self._stopping:
             try:
+                await self._select_streams()
+                if before_reading is not None:
+                    await before_reading()
                 await self._consume()
             except (OffsetsRewoundError, _SourceChangedError, _BatchTooShortError, CommitRefusedError) as error:
                 _log.warning("sink_resumes", reason=str(error))
@@ -157,13 +183,32 @@ class Runner:
                     _log.warning("sink_waits_for_core", reason=str(error))
                     await asyncio.sleep(1.0)
             else:
-                return
+                if not self._has_other_streams:
+                    return
+
+    async def _select_streams(self) -> None:
+        selection, before = self.selection, self.selection.names
+        if before and selection.is_all and self._start == "latest" and await selection.has_offsets(self._group):
+            self._start = "earliest"  # a stream that was created meanwhile has only new events
+        await selection.update()
+        self._has_other_streams = False
+        if before and selection.names != before:
+            _log.info("sink_streams_changed", streams=selection.names)
+
+    async def _watch_streams(self, consumer: Consumer) -> None:
+        """Stop the consumer when a stream is created or deleted. The next one reads the events that it still holds."""
+        while self.selection.is_all and not self._settings.until_end and not self._has_other_streams:
+            await asyncio.sleep(STREAMS_CHECK_INTERVAL_S)
+            with suppress(TidegateError):  # the consumer meets the same failure
+                if await self.selection.find() != self.selection.names:
+                    self._has_other_streams = True
+                    consumer.stop()
 
     async def _consume(self) -> None:
         """Run one consumer. Only a batch that is written counts as handled, so only such a batch is committed."""
         settings = self._settings
         consumer = Consumer(
-            *settings.stream,
+            *self.selection.names,
             core=",".join(settings.core),
             login=self._login,
             group=self._group,
@@ -184,12 +229,12 @@ class Runner:
         self.sources, self._later_gaps = {}, []
         async with consumer:
             self._consumer = consumer
-            reporting = spawn(self._keep_reporting(consumer))
+            reporting, watching = spawn(self._keep_reporting(consumer)), spawn(self._watch_streams(consumer))
             try:
                 if self._announce is not None:
                     self._announce()
                     self._announce = None
-                    _log.info("sink_started", streams=settings.stream, to=self._target.name, group=self._group)
+                    _log.info("sink_started", streams=self.selection.names, to=self._target.name, group=self._group)
                 async for events in consumer.batches(
                     settings.batch_events_max,
                     bytes_max=settings.batch_bytes_max,
@@ -198,8 +243,11 @@ class Runner:
                 ):
                     await self._write(consumer, events)
                     del events  # frees this batch while the next one is collected
+                if settings.until_end:
+                    await self._store_last_report(consumer)
             finally:
                 reporting.cancel()
+                watching.cancel()
                 self._consumer, self._unwritten, self._batch_began_s = None, (), None
                 self._earlier_unreadable += consumer.skipped_events
                 self._earlier_expired += consumer.expired_events
@@ -253,6 +301,7 @@ class Runner:
         self._unwritten, self._batch_began_s = (), None
         self._filtered += len(filtered)
         if selected:
+            self._rereads = 0
             self._write_seconds.observe(time.monotonic() - began_s)
 
     def _split_by_topic(self, events: Sequence[Event]) -> tuple[Sequence[Event], Sequence[Event]]:
@@ -270,9 +319,16 @@ class Runner:
         try:
             await self._target.write(batch)
         except NothingAcceptedError as error:
-            is_due = time.monotonic() - began_s > REREAD_INTERVAL_S
-            if is_due and sum((await self._lag() or {}).values()) > len(self._unwritten):
+            until_end = self._settings.until_end
+            if time.monotonic() - began_s <= (UNTIL_END_PATIENCE_S if until_end else REREAD_INTERVAL_S):
+                raise
+            may_reread = not until_end or self._rereads < UNTIL_END_REREADS_MAX
+            if may_reread and sum((await self._lag() or {}).values()) > len(self._unwritten):
+                self._rereads += 1
                 raise _BatchTooShortError("the destination accepts nothing of a batch, and more events wait") from error
+            if until_end:
+                hint = "correct the destination, and run the sink again; the events wait in the core"
+                raise RefusedError(str(error), hint=hint) from error
             raise
 
     async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
@@ -304,25 +360,37 @@ class Runner:
         core = ",".join(settings.core)
         while not settings.until_end:
             await asyncio.sleep(UNAVAILABLE_S)
-            report = self._status.update(batch_age_s=0.0, problem=None, set_aside=0)
+            report = self._status.update(batch_age_s=0.0, problem=None, set_aside=0, all_streams=self.selection.is_all)
             with suppress(TidegateError):  # the consumer reports the same failure later
-                if await register(
-                    report, settings.stream, self._start, core=core, login=self._login, group=self._group
-                ):
+                await self.selection.update()
+                streams = self.selection.names
+                if await register(report, streams, self._start, core=core, login=self._login, group=self._group):
                     return
 
     async def _keep_reporting(self, consumer: Consumer) -> None:
         """Store the sink's report with its offsets whenever the report or the assignment changes."""
         stored = None
         while True:
-            set_aside = self._target.counts.rejected + self._earlier_unreadable + consumer.skipped_events
-            report = self._status.update(
-                batch_age_s=self._batch_age_s(), problem=self._target_problem, set_aside=set_aside
-            )
+            report = self._report(consumer)
             if (due := (report, self._assignments)) != stored:
                 with suppress(TidegateError):  # the copying meets the same failure, and handles it
                     stored = due if await consumer.annotate(report.encode(), self._unwritten) else None
             await asyncio.sleep(REPORT_CHECK_INTERVAL_S)
+
+    async def _store_last_report(self, consumer: Consumer) -> None:
+        """A run with `until_end` may be shorter than the interval between two reports."""
+        with suppress(TidegateError):
+            await consumer.commit()
+            await consumer.annotate(self._report(consumer).encode())
+
+    def _report(self, consumer: Consumer) -> SinkReport:
+        return self._status.update(
+            batch_age_s=self._batch_age_s(),
+            problem=self._target_problem,
+            set_aside=self._target.counts.rejected + self._earlier_unreadable + consumer.skipped_events,
+            all_streams=self.selection.is_all,
+            notices=self._target.notices(),
+        )
 
     def _batch_age_s(self) -> float:
         return 0.0 if self._batch_began_s is None else time.monotonic() - self._batch_began_s
@@ -344,6 +412,7 @@ class Runner:
             metrics.WRITE_SECONDS.of(self._write_seconds.distribution()),
             metrics.TARGET_UP.of(int(self._target_problem is None)),
             metrics.BATCH_AGE.by({self._group: self._batch_age_s()}),
+            metrics.NOTICES.of(len(self._target.notices())),
             metrics.LAG.by(lag or {}),
         ]
 
@@ -373,4 +442,4 @@ class Runner:
         lag = Counter(event.stream for event in self._unwritten)
         for partition, count in by_partition.items():
             lag[partition.stream] += count
-        return {stream: lag[stream] for stream in self._settings.stream}
+        return {stream: lag[stream] for stream in self.selection.names}

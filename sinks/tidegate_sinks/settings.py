@@ -20,6 +20,8 @@ from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter, filter_m
 
 MIB: Final = 1024 * 1024
 
+ALL_STREAMS: Final = "*"
+
 _STREAM_NAME: Final = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 
@@ -34,7 +36,11 @@ class SinkSettings(BaseModel):
         description="HOST:PORT of one or more core nodes, or of any Kafka cluster's brokers.",
     )
     stream: tuple[str, ...] = Field(
-        default=("events",), min_length=1, description="The streams to copy. The sink waits for a missing stream."
+        default=(),
+        min_length=1,
+        examples=[[ALL_STREAMS]],
+        description="The streams to copy. The sink waits for a missing stream. * stands for all of your streams, also "
+        "later ones. Unset: * for a table or Parquet folder that was new at the sink's first start, otherwise events.",
     )
     topic: tuple[str, ...] = Field(
         default=(),
@@ -151,8 +157,10 @@ class SinkSettings(BaseModel):
     @classmethod
     def _check_streams(cls, names: tuple[str, ...]) -> tuple[str, ...]:
         for name in names:
-            if not _STREAM_NAME.fullmatch(name) or name in {".", ".."}:
-                raise ValueError(f"{name!r} is not a stream name: use up to 249 letters, digits, '.', '_' and '-'")
+            if name != ALL_STREAMS and (not _STREAM_NAME.fullmatch(name) or name in {".", ".."}):
+                raise ValueError(
+                    f"{name!r} is not a stream name: use up to 249 letters, digits, '.', '_' and '-', or * alone"
+                )
         return tuple(sorted(set(names)))
 
     @field_validator("topic")

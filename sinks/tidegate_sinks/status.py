@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate.sink_report import INTERVAL_MS, PROBLEM_LENGTH_MAX, SinkReport
+from tidegate.sink_report import INTERVAL_MS, PROBLEM_LENGTH_MAX, SinkNotice, SinkReport
 from tidegate_runtime.tls.identity import certificate_expiries
 
 UNAVAILABLE_S: Final = 5.0
@@ -21,7 +22,15 @@ class SinkStatus:
     def __init__(self, kind: str, *, until_end: bool) -> None:
         self._report = SinkReport(sink=kind, time_ms=0, until_end=until_end)
 
-    def update(self, *, batch_age_s: float, problem: str | None, set_aside: int) -> SinkReport:
+    def update(
+        self,
+        *,
+        batch_age_s: float,
+        problem: str | None,
+        set_aside: int,
+        all_streams: bool,
+        notices: Sequence[SinkNotice] = (),
+    ) -> SinkReport:
         """Return the current report. Its time changes only when its content does, or when a report is due."""
         before, now_ms = self._report, time.time_ns() // 1_000_000
         is_stuck = batch_age_s > (UNAVAILABLE_S if problem else UNANSWERED_S)
@@ -31,6 +40,8 @@ class SinkStatus:
             problem=(problem or "the destination does not answer")[:PROBLEM_LENGTH_MAX] if is_stuck else "",
             set_aside=set_aside,
             set_aside_ms=now_ms if set_aside > before.set_aside else before.set_aside_ms,
+            all_streams=all_streams,
+            notices=tuple(notices),
         )
         if report != before or not 0 <= now_ms - before.time_ms < INTERVAL_MS:
             self._report = replace(report, time_ms=now_ms, certificates=certificate_expiries())

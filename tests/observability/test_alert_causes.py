@@ -35,6 +35,7 @@ from tests.support.device import Device
 from tests.support.injection import failing_syncs, slow_syncs
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
+from tests.support.postgres import Postgres
 from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tests.support.relay import Relay
 from tests.support.tmpfs import small_disk
@@ -688,6 +689,17 @@ def the_sinks_destination_rejects_an_event(gateway):
     gateway.start("sink")
 
 
+def a_site_uses_up_its_series(gateway):
+    with Postgres() as postgres:
+        options = ["--group", "sql", "--dsn", postgres.new_database(), "--edge-series-max", "1"]
+        gateway.start("sql", "sink", "postgres", *gateway.as_admin, *options)
+        gateway.publish(b'{"a": 1, "b": 2}')
+        yield lambda now: now("sink_notices") and is_sink_idle(now)
+        gateway.parts["sql"].terminate()
+    del gateway.targets["sql"]
+    gateway.do("group", "delete", "sql", "--yes", *gateway.as_admin)
+
+
 def a_group_falls_behind_retention(gateway):
     gateway.when(is_sink_idle)
     gateway.do("group", "reset", "billing", "--stream", "events", "--to", "earliest", "--yes", *gateway.as_admin)
@@ -715,6 +727,7 @@ CAUSES = [
         is_long=True,
     ),
     Cause(the_sinks_destination_is_down, "sink of group copy is stuck", "journalctl", "SinkStuck", is_long=True),
+    Cause(a_site_uses_up_its_series, "series at site plant", "mapping try", "SinkLeavesValuesOut", is_long=True),
     Cause(a_group_falls_behind_retention, "to retention", "tidegate stream alter events", "GroupLosesEvents"),
     Cause(a_certificate_nears_its_expiry, "certificate of node expires", "pki issue node --renew", "CertificateEnds"),
     Cause(the_ca_nears_its_expiry, "The CA ", "tidegate pki rotate", "CertificateEndsSoon", is_long=True),

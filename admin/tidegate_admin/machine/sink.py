@@ -6,11 +6,12 @@ import asyncio
 import os
 import re
 import socket
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_admin.user_streams import DEFAULT_STREAM
 from tidegate_admin.contexts import store
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
@@ -21,20 +22,25 @@ from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.readers.properties import companion_paths
 from tidegate_admin.readers.registry import ReaderRegistry
-from tidegate_admin.readers.rights import reader_acls
+from tidegate_admin.readers.rights import principal, reader_acls
 from tidegate_admin.settings.loading import read_toml
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.kafka_client.client_files import read_bytes
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.kafka.acls import Acl, Operation, Permission, ResourceType, parse_pattern
+from tidegate_wire.uplink.event import EDGES_STREAM
 
 _PERSONAL_FOLDERS: Final = ("home", "root", "tmp", "var/tmp")
 """Files there disappear with a user or at a reboot, and a service can't see them."""
+_ALL_STREAMS: Final = "*"
 _LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
 def install_sink(sink: Installation, given: Mapping[str, str]) -> list[Notice]:
     """Write a sink's settings and unit. Without a login, it gets one as a reader of the current context's cluster.
+
+    A sink that has no settings on this machine yet copies all streams.
 
     Raises:
         TidegateError, OSError: nothing was installed.
@@ -42,12 +48,15 @@ def install_sink(sink: Installation, given: Mapping[str, str]) -> list[Notice]:
     with Rollback() as rollback:
         values, notices = _with_copies(sink, given, rollback), []
         before = read_toml(sink.config).values if sink.config.exists() else {}
+        if not sink.config.exists() and "stream" not in values:
+            values["stream"] = _ALL_STREAMS
+            notices.append(Notice("note", "the sink copies all streams, also later ones; --set stream=NAME limits it"))
         chosen = {name: value for name, value in {**before, **values}.items() if value != ""}
         if context := _context_for(sink, chosen):
             settings = dict(sink.parse(sink.settings_with(values | _cluster(context.core), {})))
             login = LoginOptions(context.completed({}))
             if login.given:
-                notices = asyncio.run(_provide_login(sink, settings, context, login))
+                notices += asyncio.run(_provide_login(sink, settings, context, login))
                 values |= {"core": "", "client_properties": str(_own_login(sink))}
             else:
                 values |= _cluster(context.core)
@@ -117,7 +126,7 @@ async def _provide_login(
     """Add the reader, or extend its rights to the sink's streams. It keeps a password that this machine has."""
     name, file, operator = _reader_name(sink), _own_login(sink), options.resolve()
     groups = [settings["group"]] if settings["group"] else []
-    acls = reader_acls(name, settings["stream"], groups, completeness=sink.component == "sink-postgres")
+    acls = _rights(name, settings["stream"] or [DEFAULT_STREAM], groups, completeness=sink.component == "sink-postgres")
     file.parent.mkdir(parents=True, exist_ok=True)
     try:
         async with KafkaAdmin(context.core, login=operator) as admin:
@@ -134,6 +143,16 @@ async def _provide_login(
     _trust_as_the_server(ServerLayout(sink.root).authorities, file)
     made = [Notice("note", f"the sink logs in as the reader {name}, with {file}")] if written else []
     return [*registry.notices, *made]
+
+
+def _rights(name: str, streams: Sequence[str], groups: Sequence[str], *, completeness: bool) -> list[Acl]:
+    """To tell the users' streams from other topics, a sink needs the edges' reports and the topics' settings."""
+    if _ALL_STREAMS not in streams:
+        return reader_acls(name, streams, groups, completeness=completeness)
+    acls = reader_acls(name, [*streams, EDGES_STREAM], groups, completeness=completeness)
+    topics = parse_pattern(_ALL_STREAMS)
+    acls.append(Acl(ResourceType.TOPIC, *topics, principal(name), "*", Operation.DESCRIBE_CONFIGS, Permission.ALLOW))
+    return list(dict.fromkeys(acls))
 
 
 def _trust_as_the_server(authorities: Path, file: Path) -> None:

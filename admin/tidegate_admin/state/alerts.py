@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from tidegate_admin.state.causes import CAUSES, Finding, has_no_bridge, integrity, of_edge
+from tidegate_admin.state.causes import CAUSES, has_no_bridge, integrity, of_edge
+from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import (
     Alert,
     EdgeView,

@@ -10,13 +10,15 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from shlex import quote
-from typing import Final, NamedTuple
+from typing import Final
 
 from tidegate import sink_report
 from tidegate_admin.ca.revocations import REVOCATION_MS
 from tidegate_admin.state.cluster import DISK_NEARLY_FULL
 from tidegate_admin.state.edges import CERTIFICATE_URGENT_MS, CERTIFICATE_WARNING_MS
+from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
+from tidegate_admin.state.sink_causes import left_out_streams, sink_notices
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.device_accounts import digest_of
@@ -46,23 +48,6 @@ _GRANT: Final = "`tidegate acl add NAME --role monitor` grants the rights."
 _RESTARTS_THE_EDGE: Final = (UpgradeState.INSTALLING, UpgradeState.ON_TRIAL, UpgradeState.ROLLING_BACK)
 _AT_SITE: Final = "At the site, run `sudo tidegate doctor edge`."
 _AT_BRIDGE: Final = "On its machine, run `sudo tidegate doctor bridge`."
-
-
-class Finding(NamedTuple):
-    """Describes one thing that needs attention."""
-
-    health: Health
-    subject: str
-    kind: str
-    text: str
-    hint: str
-    """The command that helps, in a sentence."""
-    since_ms: int | None = None
-    """When the problem began, if that is known better than from when it was first seen."""
-
-
-def _some(names: Sequence[str]) -> str:
-    return ", ".join(names[:3]) + f" and {count(len(names) - 3)} more" * (len(names) > 3)
 
 
 def unreadable_sources(snapshot: Snapshot) -> Iterator[Finding]:
@@ -126,7 +111,7 @@ def _outlook(edge: EdgeView, now_ms: int) -> str:
 def unreported_sites(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the sites that have joined, and whose edge has never reported."""
     if names := snapshot.unreported_sites:
-        text = f"These sites have joined, and have never reported: {_some(names)}."
+        text = f"These sites have joined, and have never reported: {some(names)}."
         hint = f"{_AT_SITE} If a site is not needed, run `tidegate site remove {names[0]}`."
         yield Finding(Health.WARNING, "edge:", "never reported", text, hint)
 
@@ -135,9 +120,9 @@ def waiting_machines(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the machines that have a reusable token, and can't join without the operator."""
     if names := snapshot.waiting_sites:
         hint = f"Run `tidegate site approve {names[0]}`, or reject it with `tidegate site revoke {names[0]}`."
-        yield Finding(Health.WARNING, "edge:", "waiting", f"These sites wait for approval: {_some(names)}.", hint)
+        yield Finding(Health.WARNING, "edge:", "waiting", f"These sites wait for approval: {some(names)}.", hint)
     if names := snapshot.contested_names:
-        text = f"New machines can't join, because these names belong to other sites: {_some(names)}."
+        text = f"New machines can't join, because these names belong to other sites: {some(names)}."
         hint = f"If it is a replacement, run `tidegate site replace {names[0]}`. Otherwise change its host name."
         yield Finding(Health.WARNING, "edge:", "name taken", text, hint)
 
@@ -164,7 +149,7 @@ def unsynced_accounts(snapshot: Snapshot) -> Iterator[Finding]:
         if names:
             site = names[0] if len(names) == 1 else ""
             hint = f"Run `tidegate device sync{site and f' {site}'}`."
-            yield Finding(health, f"edge:{site}", kind, f"{text}: {_some(names)}.", hint)
+            yield Finding(health, f"edge:{site}", kind, f"{text}: {some(names)}.", hint)
 
 
 def losses(snapshot: Snapshot) -> Iterator[Finding]:
@@ -246,7 +231,7 @@ def streams(snapshot: Snapshot) -> Iterator[Finding]:
             text = f"Stream {stream.name} has lagging replicas in {_partitions(behind)}."
             lagging.append(Finding(Health.WARNING, subject, "behind", text, hint))
     if len(lagging) > 1:  # one slow node makes every stream lag, and a line for each would hide the other alerts
-        text = f"These streams have lagging replicas: {_some([one.subject.partition(':')[2] for one in lagging])}."
+        text = f"These streams have lagging replicas: {some([one.subject.partition(':')[2] for one in lagging])}."
         lagging = [Finding(Health.WARNING, "stream:", "behind", text, "Run `tidegate stream describe` to see where.")]
     yield from lagging
 
@@ -291,7 +276,7 @@ def certificates(snapshot: Snapshot) -> Iterator[Finding]:
             if one.expires_ms - snapshot.now_ms < (CA_WARNING_MS if one.is_ca else CERTIFICATE_WARNING_MS):
                 subjects[one].append(subject)
     for one, of in subjects.items():
-        left_ms, where = one.expires_ms - snapshot.now_ms, _some([subject.replace(":", " ", 1) for subject in of])
+        left_ms, where = one.expires_ms - snapshot.now_ms, some([subject.replace(":", " ", 1) for subject in of])
         what = f"The CA {one.name}" if one.is_ca else f"The certificate of {one.name}"
         text = f"{what} {'expires' if left_ms > 0 else 'expired'} {when(one.expires_ms, snapshot.now_ms)} ({where})."
         hint = f"Run `tidegate pki issue {quote(one.name)} --renew`, and copy the new files to the machine."
@@ -402,6 +387,8 @@ CAUSES: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     certificates,
     unfinished_retirement,
     sinks,
+    left_out_streams,
+    sink_notices,
     groups,
 )
 """The causes to check while the core answers. `alerts.py` adds `integrity`, and `of_edge` for the worst edges."""

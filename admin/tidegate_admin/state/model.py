@@ -533,6 +533,8 @@ class Snapshot:
     ca_folder: CaFolderView = field(default_factory=CaFolderView)
     bridges: tuple[BridgeView, ...] = ()
     streams: tuple[StreamView, ...] = ()
+    user_streams: frozenset[str] = frozenset()
+    """On the built-in core, the streams that a sink of all streams copies. Elsewhere only the edges' reports tell."""
     groups: tuple[GroupView, ...] = ()
     nodes: tuple[NodeView, ...] = ()
     controller: int | None = None

@@ -14,9 +14,11 @@ from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, DiskUsage, KafkaAdmin
 from tidegate.kafka_admin.requests import METADATA_TOPIC, committed_request, read_committed
+from tidegate.kafka_admin.user_streams import UserStreams
 from tidegate.watches import write_watch
 from tidegate_admin.state.model import LinkState, Source
 from tidegate_admin.state.retention import expiring_offsets
+from tidegate_admin.state.sink_causes import sink_kind
 from tidegate_admin.state.tracker import FeedState, own_streams_missing
 from tidegate_admin.state.watches import WatchSchedule
 from tidegate_wire.kafka.messages import ErrorCode
@@ -56,6 +58,7 @@ class Poller:
         self._retention_streams: set[str] = set()
         self._retention_due_s = 0.0
         self._on_screen = on_screen
+        self._user_streams = UserStreams(admin)
         self._watches = WatchSchedule()
 
     async def run(self) -> None:
@@ -191,6 +194,8 @@ class Poller:
                 state.groups.commit(offsets, time.monotonic())
                 await self._retention()
                 await asyncio.gather(*(self._event_time(*requested) for requested in state.groups.events_wanted()))
+                if any(map(sink_kind, state.groups.views(wall_ms()))) and await self._admin.is_built_in_core():
+                    state.user_streams = frozenset(await self._user_streams.find())
         except TidegateError as error:
             state.failed(Source.GROUPS, str(error))
         else:

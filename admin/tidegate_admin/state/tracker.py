@@ -51,6 +51,7 @@ class FeedState:
         self.hidden_streams: frozenset[str] = frozenset()
         """The gateway's own streams that exist or may exist, but that no ACL lets the monitor see."""
         self.streams = StreamTracker()
+        self.user_streams: frozenset[str] = frozenset()
         self.nodes = NodeTracker()
         self.groups = GroupTracker(self.streams)
         self.edges = EdgeTracker()
@@ -161,6 +162,7 @@ class FeedState:
             complete_up_to_ms=self.edges.complete_up_to_ms(),
             bridges=self.bridges.views(now_ms),
             streams=streams,
+            user_streams=self.user_streams,
             groups=self.groups.views(now_ms),
             nodes=self.nodes.views(streams),
             controller=self.nodes.controller,

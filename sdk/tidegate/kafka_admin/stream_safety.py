@@ -5,28 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import nodes, streams
 from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.user_streams import DEFAULT_STREAM, UserStreams
 from tidegate.kafka_admin.values import TopicInfo
 from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED
 from tidegate_runtime.kafka_client.topic_settings import REPLICAS, Problem
-from tidegate_wire.identifiers import Offset
-from tidegate_wire.records import read_fetched_records
 from tidegate_wire.uplink.event import EDGES_STREAM
-from tidegate_wire.uplink.json_fields import UplinkMessageError
-from tidegate_wire.uplink.status_report import StatusReport
-
-DEFAULT_STREAM: Final = "events"
-"""The default of an edge's `default_stream`."""
-
-REPORTS_READ_MAX: Final = 20_000
-"""How many of the newest status reports are searched for the names of streams."""
-
-_FETCH_BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 async def gateway_streams(admin: KafkaAdmin) -> list[TopicInfo]:
@@ -43,30 +31,9 @@ async def gateway_streams(admin: KafkaAdmin) -> list[TopicInfo]:
     if not names.issuperset(others):
         reported: set[str] = set()
         with suppress(RequestRefused, CoreUnreachable):  # this client may not read the reports, or they have no leader
-            reported = await _reported_streams(admin, topics[EDGES_STREAM]) if EDGES_STREAM in topics else set()
+            reported = await UserStreams(admin).reported(topics[EDGES_STREAM]) if EDGES_STREAM in topics else set()
         names |= (reported or {DEFAULT_STREAM}) & set(others)
     return [topics[name] for name in sorted(names & topics.keys())]
-
-
-async def _reported_streams(admin: KafkaAdmin, reports: TopicInfo) -> set[str]:
-    starts, ends = await streams.read_bounds(
-        admin, [StreamPartition(reports.name, one.partition) for one in reports.partitions]
-    )
-    newest: dict[bytes | None, bytes] = {}
-    for partition in starts.keys() & ends.keys():
-        offset = Offset(max(starts[partition], ends[partition] - REPORTS_READ_MAX))
-        while offset < ends[partition]:
-            read = read_fetched_records(await admin.fetch_batches(partition, offset, _FETCH_BYTES_MAX), offset)
-            # An edge's last will names no streams, so it must not replace the report before it.
-            newest |= {one.key: one.value for one in read.records if one.value and b'"stored"' in one.value}
-            if read.next_offset <= offset:
-                break
-            offset = read.next_offset
-    names: set[str] = set()
-    for value in newest.values():
-        with suppress(UplinkMessageError):
-            names |= {stream.name for stream in StatusReport.decode(value).streams}
-    return names
 
 
 async def plan_replicas(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> nodes.Placement:

@@ -167,6 +167,12 @@ async def read_in_sync_min(admin: KafkaAdmin, names: Sequence[str]) -> dict[str,
     return {name: int(settings[key].value) for name, settings in stored.items() if key in settings}
 
 
+async def only_compacted(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
+    """Return those of the streams to which no retention applies. One whose settings are hidden is left out."""
+    stored = await _settings(admin, names, keys=("cleanup.policy",))
+    return {name for name, settings in stored.items() if not topic_settings.deletes(_values(settings))}
+
+
 async def retained_by_arrival(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
     """Return those of the streams from which the bridges delete old events."""
     stored = await _settings(admin, names, keys=(RETENTION,))

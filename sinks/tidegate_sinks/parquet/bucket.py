@@ -115,6 +115,12 @@ class Bucket:
                 self._conditions[key] = {"IfMatch": _etag_of(answer)}
                 return bytes(body.read())
 
+    def has_subfolder(self, path: str) -> bool:
+        """See `Store`."""
+        with _errors():
+            listing = self._s3.list_objects_v2(Bucket=self._bucket, Prefix=f"{self._prefix}{path}/", Delimiter="/")
+        return bool(listing.get("CommonPrefixes"))
+
     def _is_listed(self, key: str) -> bool:
         listing = self._s3.list_objects_v2(Bucket=self._bucket, Prefix=key, MaxKeys=1)
         return any(entry["Key"] == key for entry in listing.get("Contents", ()))

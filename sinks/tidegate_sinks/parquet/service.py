@@ -15,4 +15,5 @@ def make_target(settings: ParquetSettings) -> Target:
 
 async def run(settings: ParquetSettings) -> None:
     """Copy events until cancelled. Raises what `Runner.run` raises."""
-    await Runner("parquet", settings, make_target(settings)).run()
+    target = ParquetTarget(settings)
+    await Runner("parquet", settings, target, defaults_to_all=target.copies_all_streams).run()

@@ -34,6 +34,9 @@ class Store(Protocol):
     def write(self, path: str, content: bytes, *, scratch: str) -> None:
         """Store a file durably and atomically. The store may use the path `scratch` meanwhile."""
 
+    def has_subfolder(self, path: str) -> bool:
+        """Whether a folder exists and has another folder in it."""
+
     def lock(self, path: str) -> AbstractContextManager[None]:
         """Keep other processes out, if the store can do that."""
 
@@ -85,6 +88,12 @@ class Folder:
                 os.fsync(file.fileno())
             partial.replace(final)
             _sync_folder(final.parent)
+
+    def has_subfolder(self, path: str) -> bool:
+        """See `Store`."""
+        folder = self._root / path
+        with self._errors():
+            return folder.exists() and any(entry.is_dir() for entry in folder.iterdir())
 
     @contextmanager
     def lock(self, path: str) -> Iterator[None]:

@@ -12,17 +12,22 @@ import hashlib
 import json
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
+from typing import Final
 
 import structlog
 
 from tidegate import Event, StreamPartition
-from tidegate.errors import IntegrityError
+from tidegate.errors import IntegrityError, RefusedError
 from tidegate.sink_report import SinkNotice
 from tidegate_sinks.parquet.files import encode_file, row_count
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.stores import Store, open_store
 from tidegate_sinks.target import Batch, Counts, OffsetsRewoundError, Source, StartOffset
+
+_ALL_STREAMS: Final = "_tidegate/all+streams"
+"""No stream can have this name."""
 
 _log = structlog.get_logger()
 
@@ -142,6 +147,22 @@ class ParquetTarget:
     async def open(self) -> None:
         """See `Target`."""
         await asyncio.to_thread(self._store.check)
+
+    async def copies_all_streams(self) -> bool:
+        """Whether no sink has used this place, or one without the setting `stream` was first. The answer is stored."""
+        return await asyncio.to_thread(self._copies_all_streams)
+
+    def _copies_all_streams(self) -> bool:
+        is_used = True
+        with suppress(RefusedError):  # without the right to list, the place may be in use
+            is_used = self._store.has_subfolder("_tidegate")
+        if self._store.read(_ALL_STREAMS) is not None:  # read second: another sink may be starting too
+            return True
+        if not is_used:
+            with self._store.lock(f"{_ALL_STREAMS}.lock"):
+                content = b"A sink without the setting `stream` copies all streams to this place.\n"
+                self._store.write(_ALL_STREAMS, content, scratch=f"{_ALL_STREAMS}.partial")
+        return not is_used
 
     def notices(self) -> Sequence[SinkNotice]:
         """Return none, because this sink reads no values from payloads."""

@@ -4,6 +4,9 @@ An event that is missing counts if the table of gaps has it. So the loss records
 
 The times are computed from the committed offsets, and stored only if the offsets still stand. So the table is never
 ahead of the rows, also when several sinks share the partitions, and after a crash or failover of the database.
+
+A sink of all streams must also account for the streams that it does not read yet. It stores a time only if the edge's
+events of all streams are in the core up to that time, and if the core has no unread stream after that is known.
 """
 
 from __future__ import annotations
@@ -18,11 +21,12 @@ import structlog
 from tidegate import CompletenessTracker, StreamPartition
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.kafka_admin import KafkaAdmin
-from tidegate_sinks.postgres.database import Connection, Database, transaction
+from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.gaps import LossCopier
 from tidegate_sinks.postgres.marker import Marker
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.selection import StreamSelection
 from tidegate_sinks.target import Source, TargetUnavailableError
 
 INTERVAL_S: Final = 2.0
@@ -45,6 +49,14 @@ _STORE_PROGRESS: Final = """
     ) AS claims GROUP BY 1, 2
     ON CONFLICT (edge, stream) DO UPDATE SET complete_up_to = excluded.complete_up_to
     WHERE excluded.complete_up_to > old.complete_up_to
+"""
+# A deleted stream holds up nothing, but it may have had events after its last complete time.
+_STORE_DELETED: Final = """
+    INSERT INTO {losses} (id, stream, from_time, to_time, cause, reason)
+    SELECT DISTINCT concat_ws('/', 'gone', stream, cluster_id, stream_id), stream,
+        (SELECT min(complete_up_to) FROM {progress} WHERE stream = o.stream), now(), 'unknown',
+        'unknown: the stream was deleted, and the sink may not have read its last events'
+    FROM {offsets} AS o WHERE stream = ANY($1::text[]) ON CONFLICT DO NOTHING
 """
 # An edge has one row, which holds for all streams that any sink writes to the table.
 _COMBINE: Final = """
@@ -70,7 +82,11 @@ async def withdraw_times(connection: Connection, schema: Schema) -> None:
 class CompleteTable:
     """Updates the table beside the runner. A failure here is logged, and never holds up the rows."""
 
-    def __init__(self, settings: PostgresSettings, sources: Callable[[], Mapping[str, Source]]) -> None:
+    def __init__(
+        self, settings: PostgresSettings, selection: StreamSelection, sources: Callable[[], Mapping[str, Source]]
+    ) -> None:
+        self._selection = selection
+        self._streams: tuple[str, ...] = ()
         self._settings = settings
         self._sources = sources
         self._database = Database(settings)
@@ -80,6 +96,7 @@ class CompleteTable:
         self._tracked: dict[str, Source] = {}
         self._stack = AsyncExitStack()
         self._logged_reason = ""
+        self._lock = asyncio.Lock()
 
     async def keep_updated(self) -> None:
         """Update the table every few seconds until cancelled."""
@@ -90,15 +107,20 @@ class CompleteTable:
 
     async def update(self) -> TidegateError | None:
         """Update the table once, and return the error that prevented it. Without sources, only start tracking."""
-        settings, sources = self._settings, dict(self._sources())
-        if any(self._tracked.get(stream, source) != source for stream, source in sources.items()):
+        async with self._lock:
+            return await self._update_or_log() if self._selection.names else None
+
+    async def _update_or_log(self) -> TidegateError | None:
+        settings, streams, sources = self._settings, self._selection.names, dict(self._sources())
+        if streams != self._streams or any(self._tracked.get(name, one) != one for name, one in sources.items()):
             await self.aclose()
-        self._tracked |= sources
+        self._streams, self._tracked = streams, self._tracked | sources
         try:
             if self._tracker is None:
-                tracker = CompletenessTracker(*settings.stream, core=",".join(settings.core), login=settings.login())
+                tracker = CompletenessTracker(*streams, core=",".join(settings.core), login=settings.login())
                 admin = KafkaAdmin(",".join(settings.core), login=settings.login())
-                self._losses = LossCopier(settings, self._schema, await self._stack.enter_async_context(admin))
+                self._losses = LossCopier(settings, self._schema, admin, self._selection)
+                await self._stack.enter_async_context(admin)
                 self._tracker = await self._stack.enter_async_context(tracker)
             if sources:
                 await self._update(self._tracker, sources)
@@ -123,9 +145,16 @@ class CompleteTable:
             async with transaction(connection):
                 offsets = await self._read_offsets(connection, sources)
                 is_current = await self._schema.is_current(connection)
-            times = await tracker.complete_up_to(offsets)
+                copied = {row[0] for row in await fetch(connection, statement(_READ_OFFSETS))}
+            times, deleted = await tracker.complete_up_to(offsets), set[str]()
+            if self._selection.is_all:
+                in_core = tracker.all_streams_in_core()
+                times = {edge: min(time, limit) for edge, time in times.items() if time and (limit := in_core[edge])}
+                deleted = await self._selection.deleted(copied.difference(sources))
+                if await self._selection.find() != self._streams:
+                    return
             known = {edge: time for edge, time in times.items() if time is not None and "\0" not in edge}
-            parameters = [list(known), list(known.values()), list(self._settings.stream)]
+            parameters = [list(known), list(known.values()), sorted({*self._streams, *deleted})]
             if is_current:
                 await self._losses.copy(connection)
             async with transaction(connection):  # through a pooler, this may be another server since a failover
@@ -136,6 +165,8 @@ class CompleteTable:
                 if not is_current:
                     await connection.execute(statement(_STORE_TIMES), parameters)
                 elif not await Marker(self._schema).is_lost(connection):
+                    if deleted:
+                        await connection.execute(statement(_STORE_DELETED), [sorted(deleted)])
                     await connection.execute(statement(_STORE_PROGRESS), parameters)
                     await connection.execute(statement(_COMBINE))
         self._logged_reason = ""

@@ -13,6 +13,7 @@ from tidegate import Consumer, Event, StreamPartition
 from tidegate.errors import RefusedError, UnreachableError
 from tidegate.gap import Gap
 from tidegate.kafka_admin import LATEST, KafkaAdmin
+from tidegate.kafka_admin.user_streams import OWN_PREFIXES
 from tidegate_admin.state.reports import decode_loss
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
@@ -20,6 +21,7 @@ from tidegate_sinks.postgres.holes import note_sequences, source_key
 from tidegate_sinks.postgres.rows import storable_text
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.selection import StreamSelection
 from tidegate_sinks.target import Batch
 from tidegate_sinks.values import SEQUENCE_MAX, storable_time_ms
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -90,7 +92,10 @@ async def store_gaps(
 class LossCopier:
     """Copies the loss records of the sink's streams. A record that the table has is skipped, so it stores no offset."""
 
-    def __init__(self, settings: PostgresSettings, schema: Schema, admin: KafkaAdmin) -> None:
+    def __init__(
+        self, settings: PostgresSettings, schema: Schema, admin: KafkaAdmin, selection: StreamSelection
+    ) -> None:
+        self._streams, self._is_all = selection.names, selection.is_all
         self._settings = settings
         self._statement = schema.statement
         self._admin = admin
@@ -122,7 +127,7 @@ class LossCopier:
                 _log.warning("sink_losses_not_read", reason=str(error), hint=hint)
             statement, self._retry_s = _STORE_UNKNOWN, time.monotonic() + _REFUSED_INTERVAL_S
         async with transaction(connection):
-            await connection.execute(self._statement(statement), [list(self._settings.stream)])
+            await connection.execute(self._statement(statement), [list(self._streams)])
         self._ends = ends
 
     async def _end_offsets(self) -> dict[int, int]:
@@ -146,9 +151,13 @@ class LossCopier:
                         await connection.execute(self._statement(_STORE_LOSSES), [*map(list, zip(*rows, strict=True))])
                     self._last_id = str(rows[-1][0])
 
+    def _is_copied(self, stream: str) -> bool:
+        """An edge can drop events of a stream that the core does not have yet."""
+        return stream in self._streams or (self._is_all and not stream.startswith(OWN_PREFIXES))
+
     def _row(self, event: Event) -> tuple[str | int | None, ...] | None:
         loss = decode_loss(event.payload, event.event_time_ms)
-        if loss is None or loss.stream not in self._settings.stream:
+        if loss is None or not self._is_copied(loss.stream):
             return None
         texts = (storable_text(text)[:_TEXT_CHARS_MAX] for text in (event.id, loss.edge, loss.stream, loss.reason))
         numbers = (

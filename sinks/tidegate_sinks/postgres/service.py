@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from functools import partial
 
 from tidegate_runtime.tasks import first_of
 from tidegate_sinks.postgres.completeness import CompleteTable
+from tidegate_sinks.postgres.default_streams import copies_all_streams
 from tidegate_sinks.postgres.repair import accept_loss, rewind
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.target import PostgresTarget
@@ -50,12 +52,12 @@ async def retry(settings: PostgresSettings) -> Counts:
 
 
 async def _copy(settings: PostgresSettings, target: Target) -> None:
-    runner = Runner("postgres", settings, target)
-    complete_table, upkeep = CompleteTable(settings, lambda: runner.sources), Upkeep(settings)
-    async with aclosing(complete_table), aclosing(upkeep):
-        if settings.until_end:  # the tracker has to see the streams' ends before the consumer does
-            await complete_table.update()
-        await first_of(runner.run(), complete_table.keep_updated(), upkeep.keep_running())
+    runner = Runner("postgres", settings, target, defaults_to_all=partial(copies_all_streams, settings))
+    complete_table, upkeep = CompleteTable(settings, runner.selection, lambda: runner.sources), Upkeep(settings)
+    async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep):
+        # The tracker has to see the streams' ends before a consumer that stops at them.
+        copying = runner.run(before_reading=complete_table.update if settings.until_end else None)
+        await first_of(copying, complete_table.keep_updated(), upkeep.keep_running())
         await upkeep.aclose()  # its last statement may have been cancelled
         await upkeep.run_once()
         await complete_table.update()

@@ -12,7 +12,7 @@ from tests.admin.state.states import NOW_MS, NOW_S, STREAM, cluster, last_will, 
 from tidegate.damage import Damage
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import DiskUsage, GroupInfo, GroupListing, MemberInfo
-from tidegate.sink_report import SinkReport
+from tidegate.sink_report import SinkNotice, SinkReport
 from tidegate_admin.state.alerts import ALERTS_MAX
 from tidegate_admin.state.integrity import AuditResult
 from tidegate_admin.state.model import Alert, Health, LinkState, Source
@@ -356,6 +356,49 @@ def test_a_sink_that_lags_and_has_stopped_reporting_is_stuck(world: FeedState) -
     assert _only(world, NOW_MS + 3 * MINUTE_MS).kind == "sink stuck"
     world.groups.annotated("dashboards", None)
     assert "unknown" in [alert.kind for alert in _alerts(world, NOW_MS + 4 * MINUTE_MS)]
+
+
+def _groups(world: FeedState, **streams: str) -> None:
+    """Running groups that each read one stream. Those whose name begins with `sql` are sinks."""
+    world.groups.take_list(
+        GroupListing(name=name, protocol_type="consumer", state="Stable", coordinator=1) for name in streams
+    )
+    for name, stream in streams.items():
+        member = MemberInfo(name="m", client_id="c", host="h", partitions=(StreamPartition(stream, 0),))
+        world.groups.describe({name: GroupInfo(name=name, state="Stable", members=(member,))})
+        world.groups.annotated(name, [SinkReport(sink="postgres", time_ms=NOW_MS).encode()] * name.startswith("sql"))
+    world.groups.commit({name: {StreamPartition(stream, 0): 5} for name, stream in streams.items()}, NOW_S)
+
+
+def test_a_stream_of_an_edge_that_nobody_reads_is_named_and_a_foreign_topic_is_not(world: FeedState) -> None:
+    names = ("events", "power", "modbus", "payroll")
+    world.streams.describe(cluster(*(topic(name, 1) for name in names)), NOW_MS)
+    partitions = [StreamPartition(name, 0) for name in names]
+    world.streams.read(dict.fromkeys(partitions, 5), dict.fromkeys(partitions, 0), NOW_S, NOW_MS)
+    streams = [{"name": name, "stored": 5, "freed": 5} for name in names[:3]]
+    report(world, status_report("oslo-3", streams=streams), NOW_MS)
+    _groups(world, app="events")
+    assert _alerts(world) == ()
+    _groups(world, sql="events", app="power")
+    assert "leaves out the stream modbus," in _only(world).text
+    assert "--set 'stream=*'" in _only(world).hint
+    _groups(world, sql="events", sql_power="power")
+    assert "--set stream=events,modbus`" in _only(world).hint
+    _groups(world, sql="events", sql_power="power", app="modbus")
+    assert _alerts(world) == ()
+
+
+@pytest.mark.parametrize("text", ["a", "🌡", "\x1b"])
+def test_notices_fit_beside_the_longest_problem_and_a_cut_topic_is_never_proposed(world: FeedState, text: str) -> None:
+    notices = (SinkNotice("ambiguous", "oslo-3", text * 300, text * 5_000),) * 500
+    metadata = SinkReport(sink="postgres", time_ms=NOW_MS, problem="🌡" * 200, notices=notices).encode()
+    assert len(metadata) < 4096
+    _describe(world)
+    _groups(world, sql=STREAM)
+    world.groups.annotated("sql", [metadata])
+    first, more = sorted(_alerts(world), key=lambda alert: alert.kind)
+    assert ("at site oslo-3: " in first.text, "--topic TOPIC`" in first.hint) == (True, True)
+    assert "more notices" in more.text
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,114 @@
+"""Finds what a sink leaves out although it works: whole streams, and the values that its report has notices for."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from shlex import quote
+from typing import Final
+
+from tidegate import sink_report
+from tidegate.kafka_admin.user_streams import OWN_PREFIXES
+from tidegate.sink_report import SinkNotice
+from tidegate_admin.state.finding import Finding, some
+from tidegate_admin.state.model import GroupView, Health, Snapshot
+from tidegate_admin.units import number_of
+
+_KINDS: Final = ("postgres", "parquet", "mqtt")
+"""The kinds of sink, in the order in which they are proposed for a stream."""
+_KIND_IN_GROUP: Final = re.compile(rf"{sink_report.CLIENT_ID}-({'|'.join(_KINDS)})")
+
+_HEADLINES: Final = {
+    "series": "has reached a limit on series",
+    "client_ids": "gets new series from changing client ids",
+    "mixed": "has series that mix several sensors",
+    "upgrade": "has an unfinished upgrade",
+    sink_report.MAPPINGS_UNREAD: "does not apply all mappings",
+}
+"""By the kind of notice. Any other kind is a problem with a payload."""
+_NEXT_STEPS: Final = {
+    "series": "Run {command} to see the fields, and map the topic to keep fewer ({page}). Or raise the sink's limit, "
+    "and run `tidegate sink postgres reload`.",
+    "client_ids": "Run {command}, and map the topic so that it names the device ({page}).",
+    "mixed": "Run `tidegate sink postgres remap` with the sink's settings (docs/data/postgres.md).",
+    "upgrade": "",
+    sink_report.MAPPINGS_UNREAD: "",
+}
+"""An empty text means that the notice's detail has the next step."""
+
+
+def sink_kind(group: GroupView) -> str:
+    """Return the kind of sink, or an empty string for another group. A sink that has no offset yet has no report."""
+    if group.sink_reports:
+        return group.sink_reports[0].sink
+    is_sink = any(member.client_id == sink_report.CLIENT_ID for member in group.members)
+    return match[1] if is_sink and (match := _KIND_IN_GROUP.search(group.name)) else ""
+
+
+def _streams_of(group: GroupView) -> set[str]:
+    """A running group may still have offsets in a stream that it no longer reads."""
+    assigned = {stream for member in group.members for stream, _ in member.partitions}
+    return assigned or {partition.stream for partition in group.partitions}
+
+
+def _copies_all(group: GroupView) -> bool:
+    return any(report.all_streams for report in group.sink_reports[:1])
+
+
+def left_out_streams(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the users' streams that have events, and that neither a sink nor any other group reads."""
+    sinks = [group for group in snapshot.groups if sink_kind(group) in _KINDS]
+    if not sinks or any(group.health is Health.UNKNOWN and group.state != "Dead" for group in snapshot.groups):
+        return
+    if any(_copies_all(group) and group.state != "Stable" for group in sinks):
+        return  # it takes the new streams when it has joined its group, or at its next run
+    of_users = snapshot.user_streams | {one.stream for edge in snapshot.edges for one in edge.streams}
+    unread = of_users.difference(*map(_streams_of, snapshot.groups))
+    names = [one.name for one in snapshot.streams if one.events and one.name in unread]
+    if not (names := [name for name in names if not name.startswith(OWN_PREFIXES)]):
+        return
+    group = min(sinks, key=lambda one: (not _copies_all(one), _KINDS.index(sink_kind(one)), not one.members))
+    kind, copied = sink_kind(group), _streams_of(group)
+    has_sibling = sum(sink_kind(one) == kind for one in sinks) > 1  # with *, both would copy the other's streams
+    wanted = sorted({*copied, *names} if has_sibling and not _copies_all(group) else {"*", *(copied - of_users)})
+    streams = f"the stream{'s' * (len(names) > 1)} {some(names)}"
+    text = f"The {kind} sink of group {group.name} leaves out {streams}, whose events no other group reads."
+    hint = f"On its machine, run `sudo tidegate sink {kind} install --set {quote('stream=' + ','.join(wanted))}`."
+    if _copies_all(group):
+        hint += " That extends the rights of a service's own reader. Any other login needs Read on the streams."
+    else:
+        hint += f" If you start the sink by hand, give it `{' '.join(f'--stream {quote(one)}' for one in wanted)}`."
+    yield Finding(Health.WARNING, f"group:{group.name}", "sink leaves out streams", text, hint)
+
+
+def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the notices of sinks. The processes of one group mostly have the same."""
+    for group in snapshot.groups:
+        if not (reports := group.sink_reports):
+            continue
+        subject, sink = f"group:{group.name}", f"The {reports[0].sink} sink of group {group.name}"
+        current = reports if len(group.members) > 1 else reports[:1]
+        notices = {(one.kind, one.edge, one.topic): one for report in current[::-1] for one in report.notices}
+        for key, notice in notices.items():
+            kind = " ".join(filter(None, ("sink notice", *key)))
+            yield Finding(
+                Health.WARNING, subject, kind, f"{sink} {_headline(notice)}: {notice.detail}", _next_step(notice)
+            )
+        if more := max(report.more_notices for report in current):
+            text = f"{sink} has {number_of(more, 'more notices')}."
+            hint = "The view readings_problems, which is named after the sink's table, lists all sites and topics."
+            yield Finding(Health.WARNING, subject, "sink notices", text, hint)
+
+
+def _headline(notice: SinkNotice) -> str:
+    places = ", ".join(f"{word} {name}" for word, name in (("site", notice.edge), ("topic", notice.topic)) if name)
+    return _HEADLINES.get(notice.kind, "can't read all values") + (places and f" at {places}")
+
+
+def _next_step(notice: SinkNotice) -> str:
+    is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic
+    option = f"--topic{'=' if notice.topic.startswith('-') else ' '}{quote(notice.topic)}"
+    command = f"`tidegate mapping try {option if is_typable else '--topic TOPIC'}`"
+    return _NEXT_STEPS.get(notice.kind, "Run {command}, and map the topic ({page}).").format(
+        command=command, page="docs/data/mappings.md"
+    )

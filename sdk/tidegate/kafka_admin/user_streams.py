@@ -1,0 +1,87 @@
+"""Tells the users' streams of events from Tidegate's own streams, and from the topics of other applications."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin import streams
+from tidegate.kafka_admin.client import KafkaAdmin
+from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.values import TopicInfo
+from tidegate_wire.identifiers import Offset
+from tidegate_wire.records import read_fetched_records
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+from tidegate_wire.uplink.status_report import StatusReport
+
+DEFAULT_STREAM: Final = "events"
+"""The default of an edge's `default_stream`."""
+
+OWN_PREFIXES: Final = ("tidegate.", "__")
+"""Tidegate's and Kafka's own streams begin with these."""
+
+REPORTS_READ_MAX: Final = 20_000
+"""How many of the newest status reports are searched for the names of streams."""
+
+_FETCH_BYTES_MAX: Final = 4 * 1024 * 1024
+
+
+class UserStreams:
+    """Finds the users' streams in one cluster. It remembers the status reports that it has read."""
+
+    def __init__(self, admin: KafkaAdmin) -> None:
+        self._admin = admin
+        self._reported: set[str] = set()
+        self._next_offsets: dict[StreamPartition, int] = {}
+
+    async def find(self) -> set[str]:
+        """Return the users' streams that exist, and that this client may see.
+
+        On the built-in core, a compacted topic may hold an application's state, such as the passwords of Kafka Connect.
+        On another cluster, any topic may belong to another application. Such a topic counts only if an edge has
+        reported it, or if it is the default stream.
+
+        Raises:
+            CoreUnreachable: the cluster does not answer.
+        """
+        admin = self._admin
+        topics = (await admin.describe_cluster()).topics
+        names = {name for name in topics if not name.startswith(OWN_PREFIXES)}
+        doubtful = names - {DEFAULT_STREAM}
+        if doubtful and await admin.is_built_in_core():
+            doubtful = await streams.only_compacted(admin, sorted(doubtful))
+        if doubtful and EDGES_STREAM in topics:
+            with suppress(RequestRefused):  # this client may not read the reports
+                await self.reported(topics[EDGES_STREAM])
+        return names - (doubtful - self._reported)
+
+    async def reported(self, reports: TopicInfo) -> set[str]:
+        """Read the new records of the stream of status reports, and return all streams that edges have named.
+
+        Raises:
+            CoreUnreachable: the reports have no leader.
+            RequestRefused: this client may not read them.
+        """
+        partitions = [StreamPartition(reports.name, one.partition) for one in reports.partitions]
+        starts, ends = await streams.read_bounds(self._admin, partitions)
+        for partition in partitions:
+            if partition not in starts or partition not in ends:
+                raise CoreUnreachable(f"{reports.name} has no leader")
+            first, known = max(starts[partition], ends[partition] - REPORTS_READ_MAX), self._next_offsets.get(partition)
+            offset = Offset(known if known is not None and first <= known <= ends[partition] else first)
+            newest: dict[bytes | None, bytes] = {}
+            while offset < ends[partition]:
+                fetched = await self._admin.fetch_batches(partition, offset, _FETCH_BYTES_MAX)
+                read = read_fetched_records(fetched, offset)
+                # An edge's last will names no streams, so it must not replace the report before it.
+                newest |= {one.key: one.value for one in read.records if one.value and b'"stored"' in one.value}
+                if read.next_offset <= offset:
+                    break
+                offset = read.next_offset
+            for value in newest.values():
+                with suppress(UplinkMessageError):
+                    self._reported |= {stream.name for stream in StatusReport.decode(value, with_devices=False).streams}
+            self._next_offsets[partition] = offset
+        return set(self._reported)
