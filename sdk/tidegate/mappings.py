@@ -19,7 +19,6 @@ from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter, filter_m
 if TYPE_CHECKING:
     from jsonpath import JSONPath
 
-MAPPINGS_STREAM: Final = "tidegate.mappings"
 EVENT_TIME: Final = "$event"
 """As the setting `time`, it makes the values take the event's time, whatever the payload says."""
 
@@ -90,6 +89,18 @@ class TopicMapping(BaseModel):
     topic: _Text = Field(examples=["plant/+/data"], description="The MQTT topic filter.")
     records: _Text | None = Field(
         default=None, examples=["$.items[*]"], description="A JSONPath that selects the records. Unset: the payload."
+    )
+    columns: _Texts = Field(
+        default=(),
+        examples=[["time", "celsius"]],
+        description="The names of the columns, if each line of the payload is a record of separated values.",
+    )
+    separator: str | None = Field(
+        default=None,
+        min_length=1,
+        max_length=1,
+        examples=[";"],
+        description="What separates the columns. Unset: a comma.",
     )
     device: _Texts = Field(
         default=(),
@@ -162,7 +173,7 @@ class TopicMapping(BaseModel):
         settings = self.model_dump(mode="json", exclude_defaults=True)
         return {name: one[0] if isinstance(one, list) and len(one) == 1 else one for name, one in settings.items()}
 
-    @field_validator("device", "name", "keep", "ignore", mode="before")
+    @field_validator("columns", "device", "name", "keep", "ignore", mode="before")
     @classmethod
     def _allow_one(cls, given: object) -> object:
         return (given,) if isinstance(given, str) else given
@@ -215,6 +226,8 @@ class TopicMapping(BaseModel):
             raise ValueError(f"only the setting time can be {EVENT_TIME}")
         if self.time_step is not None and self.records is None:
             raise ValueError("time_step needs records, which selects the elements of a list, such as $.values[*]")
+        if self.separator is not None and (not self.columns or self.separator in '"\r\n'):
+            raise ValueError("separator needs columns, and can't be a quote or a line break")
         return self
 
 

@@ -19,7 +19,7 @@ from tidegate.errors import PayloadError
 from tidegate.event import Event, has_protobuf
 from tidegate.values import mapped
 from tidegate.values.collector import Scope, new
-from tidegate.values.decoding import NOTHING, cbor_document, other_document
+from tidegate.values.decoding import NOTHING, cbor_document, other_document, rows_of
 from tidegate.values.documents import DOCUMENT_FIELDS_MAX, Reader
 from tidegate.values.model import (
     LEVELS_MAX,
@@ -67,13 +67,18 @@ def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
     if len(event.payload) > PAYLOAD_BYTES_MAX:
         found.report("unreadable", f"The payload has more than {PAYLOAD_BYTES_MAX:,} bytes.")
         return found
-    try:
-        document = from_json(event.payload)
-    except ValueError:
-        document = _sparkplug(event) or other_document(event)
+    if mapping is not None and mapping.columns:
+        document: Any = rows_of(event.payload, mapping.columns, mapping.separator or ",")
+        if document is None:
+            found.report("mapping", f"A line does not have the {len(mapping.columns)} columns of {mapping.topic}.")
+            return found
     else:
-        if len(event.payload) <= 3 and (declared := cbor_document(event)) is not NOTHING:  # CBOR's -17 is JSON's 0
-            document = declared
+        try:
+            document = from_json(event.payload)
+            if len(event.payload) <= 3 and (declared := cbor_document(event)) is not NOTHING:  # CBOR's -17 is JSON's 0
+                document = declared
+        except ValueError:
+            document = _sparkplug(event) or other_document(event)
     if mapping is None and document.__class__ is dict:
         found.read_payload(document, new(Scope, (found.time_ms, False, "good", None, (), None, None, None)))
     else:

@@ -18,7 +18,7 @@ from tidegate.values.model import (
     ProblemKind,
     Value,
 )
-from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_of, number_with_unit, time_ms_of
+from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of, time_ms_of
 from tidegate_wire.sparkplug.message import Metric, Quality
 from tidegate_wire.uplink.device_time import AGE_MS_MAX, SKEW_MS_MAX
 
@@ -48,6 +48,10 @@ class Scope(NamedTuple):
     metric: Metric | None = None
     withheld: Problem | None = None
     """Why the numbers are left out."""
+
+    def with_unit(self, unit: str | None) -> Scope:
+        """Do what `_replace` does, in a third of the time."""
+        return new(Scope, (*self[:3], unit, *self[4:]))
 
     def withholding(self, kind: ProblemKind, detail: str) -> Scope:
         """The scope for numbers that must be left out. That is reported only if there are any."""
@@ -95,7 +99,7 @@ class Collector(PayloadValues):
         """Add one value that is not a container."""
         if isinstance(raw, bytes):
             raw = raw.hex() if len(raw) <= TEXT_CHARS_MAX else f"{raw[:TEXT_CHARS_MAX].hex()}..."
-        if not (raw is None or isinstance(raw, str | int | float)) or not self.keeps(name):
+        if not (raw is None or isinstance(raw, str | int | float)) or (self.is_mapped and not self.keeps(name)):
             return
         number, unit = self._number_and_unit(name, raw, scope)
         if scope.withheld is not None:
@@ -121,12 +125,10 @@ class Collector(PayloadValues):
 
     @staticmethod
     def _number_and_unit(name: str, raw: Any, scope: Scope) -> tuple[float | None, str | None]:
-        number, unit = number_of(raw), scope.unit
-        if number is None and isinstance(raw, str):
-            number, own_unit = number_with_unit(raw) if scope.metric is None else (None, None)
-            if own_unit is not None or not scope.field_units:
-                return number, own_unit or unit
-        elif unit is None and scope.field_units:
+        is_text = isinstance(raw, str) and scope.metric is None and len(raw) <= TEXT_CHARS_MAX
+        number, unit = number_and_unit_of(raw) if is_text else (number_of(raw), None)
+        unit = unit or scope.unit
+        if unit is None and scope.field_units and (number is not None or not is_text):
             key = spelling_of(name.rpartition(".")[2].rpartition("/")[2])
             unit = next((unit for start, unit in scope.field_units if key.startswith(start)), None)
         return number, unit

@@ -1,7 +1,8 @@
-"""Decodes a payload that is not plain JSON: CBOR, JSON as small firmware writes it, line protocol, or a short text."""
+"""Decodes a payload that is not plain JSON: CBOR, JSON as small firmware writes it, line protocol, or other text."""
 
 from __future__ import annotations
 
+import csv
 import io
 import re
 from typing import Any, Final
@@ -23,6 +24,7 @@ _STRING_OR_NOT_A_NUMBER: Final = re.compile(
     r'"(?:[^"\\]++|\\.)*+"?|(?<=[:,\[])\s*+([-+]?(?:nan(?:\(ind\))?|inf(?:inity)?|ovf))(?=\s*+[,}\]])', re.IGNORECASE
 )
 """What printf and Arduino's print make of a failed reading."""
+_PAIR: Final = re.compile(r"([^\W\d][\w.]*+)=([^\s,;&|=]++)(?:[\s,;&|]++|\Z)")
 NOTHING: Final = object()
 
 
@@ -35,7 +37,28 @@ def other_document(event: Event) -> Any:
         return from_json(_STRING_OR_NOT_A_NUMBER.sub(lambda found: "NaN" if found[1] else found[0], text))
     except ValueError:
         is_value = 0 < len(text) <= TEXT_CHARS_MAX and text.isprintable() and "\ufffd" not in text
-        return points_of(text) or (text if is_value else NOTHING)
+        return points_of(text) or _pairs_of(text) or (text if is_value else NOTHING)
+
+
+def _pairs_of(text: str) -> dict[str, str] | None:
+    """Decode a text such as `t=21.5;h=40`."""
+    pairs, at = {}, 0
+    while at < len(text):
+        if (pair := _PAIR.match(text, at)) is None or pair[1] in pairs:
+            return None
+        pairs[pair[1]], at = pair[2], pair.end()
+    return pairs
+
+
+def rows_of(payload: bytes, columns: tuple[str, ...], separator: str) -> list[dict[str, str]] | None:
+    """Decode lines of separated values. Return None if a line has another number of them."""
+    text = payload.rstrip(b"\0").decode("utf-8-sig", "replace").strip("\r\n")
+    try:
+        rows = csv.reader(io.StringIO(text, newline=""), delimiter=separator)
+        cells = ([cell.strip() for cell in row] for row in rows if row)
+        return [dict(zip(columns, row, strict=True)) for row in cells if tuple(row) != columns]
+    except (csv.Error, ValueError):
+        return None
 
 
 def cbor_document(event: Event) -> Any:

@@ -15,7 +15,7 @@ def timed(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
     for key in layout.times:
         if (time_ms := found.time_in(members[key])) is not None and found.uses_own_times:
             if found.is_plausible(time_ms, is_record=is_record):
-                return new(Scope, (time_ms, True, *scope[2:]))
+                return new(Scope, (time_ms, True) + scope[2:])  # noqa: RUF005 # it is faster
             if len(key) > 1:  # a large `t` may be anything
                 found.report_time(quoted(key))
     for key in layout.headers:
@@ -31,7 +31,7 @@ def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
 
     Beside a key such as `value`, a `quality` describes that value. Elsewhere it may be that of the air or of a signal.
     """
-    codes = found.mapping and found.mapping.quality_codes
+    codes = found.mapping.quality_codes if found.mapping else None
     if scope.quality != "good" or (found.mapping is not None and found.mapping.quality is not None):
         return scope
     stated = [
@@ -46,8 +46,10 @@ def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
         else:
             is_word = is_beside_value and isinstance(raw, str) and number_of(raw) is None
             stated.append(quality_of(raw, codes) if is_word or codes else opc_ua_quality_of(raw))
-    quality = next((one for one in stated if one not in {None, "good"}), None)
-    return scope if quality is None else scope._replace(quality=quality)
+    for quality in stated:
+        if quality is not None and quality != "good":
+            return scope._replace(quality=quality)
+    return scope
 
 
 def _value_quality(found: Collector, key: str, raw: object, codes: str | None) -> Quality | None:
@@ -72,11 +74,16 @@ def _quality(key: str, raw: object, layout: Layout) -> Quality | None:
 
 def unit_in(members: dict[str, Any], layout: Layout) -> str | None:
     """Return the unit that an object states."""
-    return next((unit for key in layout.units if (unit := unit_of(members[key]))), None)
+    for key in layout.units:
+        if unit := unit_of(members[key]):
+            return unit
+    return None
 
 
 def with_field_units(members: dict[str, Any], layout: Layout, scope: Scope) -> Scope:
     """Return the scope with the units of keys such as `TempUnit`, and of an object of units by field."""
+    if not layout.field_units and not (layout.units and isinstance(members[layout.units[0]], dict)):
+        return scope
     units = [(start, unit) for start, key in layout.field_units if (unit := unit_of(members[key]))]
     for key in layout.units:
         if isinstance(by_field := members[key], dict) and unit_of(by_field) is None:

@@ -10,16 +10,19 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from functools import lru_cache
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
+
+from pydantic_core import from_json
 
 from tidegate.values import tables
 from tidegate.values.collector import Collector, Scope, new, quoted
 from tidegate.values.descriptions import rated, timed, unit_in, with_field_units
-from tidegate.values.identity import Label, enveloped_source, free_texts, label_of, source_and_doubt
+from tidegate.values.identity import Label, enveloped_source, label_of, possible_names, source_and_doubt
 from tidegate.values.keys import LAYOUTS, Layout, cleaned
-from tidegate.values.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
-from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, is_local_time, number_of
+from tidegate.values.model import LEVELS_MAX, NAME_CHARS_MAX, TEXT_CHARS_MAX, WHOLE_PAYLOAD, Value
+from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, is_local_time, number_and_unit_of, number_of
 
 WAVEFORM_ITEMS_MIN: Final = 128
 """A shorter array may be the cells of a battery, or the 125 registers of a Modbus request."""
@@ -28,9 +31,10 @@ DOCUMENT_FIELDS_MAX: Final = 1_000
 """A payload without a time that has more fields at that depth describes devices, and does not measure anything."""
 
 _WAVEFORM_NAME: Final = re.compile(r"(?:^|[./_])(?:samples|wave|waveform|spectrum|fft|history)$", re.IGNORECASE)
-_REGISTER_TEXT: Final = re.compile(r"\[([^\[\],]{1,40})\]")
+_JSON_STARTS: Final = ('{"', "[{")
 _COUNTER_MIN: Final = 256
 """Small consecutive ids are those of a bus. Larger ones that rise with the time may count rows."""
+_PLAIN: Final = Scope(0)[2:]
 _NO_LABEL: Final = Label("", ())
 
 
@@ -95,27 +99,45 @@ class Reader(Collector):
     # --- objects
 
     def _read_object(self, members: dict[str, Any], layout: Layout, prefix: str, level: int, scope: Scope) -> None:
-        value_key = layout.bare_value
-        if (layout.times or layout.headers) and (level > 1 or self._has_no_chosen_time(scope)):
-            scope = timed(self, members, layout, scope, is_record=level > 1 and value_key is not None)
+        value_key, exception = layout.bare_value, None
+        if layout.times or layout.headers:
+            own = timed(self, members, layout, scope, is_record=level > 1 and value_key is not None)
+            # A time that the edge or a mapping was told to take from the payload wins over a guess.
+            if level > 1 or not (scope.is_timed or self.event.receive_time_ms not in (None, self.event.event_time_ms)):
+                scope = own
         if level >= DOCUMENT_LEVEL_MIN and value_key is None and not scope.is_timed:
             self.deep_fields += len(members)
         if layout.has_descriptions:
-            scope = with_field_units(members, layout, scope)
-            if value_key is None:
-                scope = rated(self, members, layout, scope, is_beside_value=False)
-                value_key = self._only_number(members, layout)
-        if value_key is None or not layout.has_descriptions:
-            self._read_members(members, layout, prefix, level, scope)
-            return
-        described = rated(self, members, layout, scope, is_beside_value=True) if layout.bare_value else scope
-        if unit := unit_in(members, layout):
-            described = described._replace(unit=unit)
-        self._read_members(members, layout, prefix, level, scope, described=(value_key, described))
+            scope, exception = self._described(members, layout, scope, value_key)
+        if not layout.is_plain and self._is_table(members, layout):
+            if layout.starts_with_time and (records := tables.records_of_times(members, self._is_time)):
+                self._read_list(prefix[:-1], records, level, scope)
+                return
+            members = tables.with_records(members, layout, self._is_time)
+        self._read_members(members, layout, prefix, level, scope, exception=exception)
 
-    def _has_no_chosen_time(self, scope: Scope) -> bool:
-        """The time that the edge or a mapping was told to take from the payload wins over a guess."""
-        return not scope.is_timed and self.event.receive_time_ms in {None, self.event.event_time_ms}
+    def _described(
+        self, members: dict[str, Any], layout: Layout, scope: Scope, value_key: str | None
+    ) -> tuple[Scope, tuple[str, Scope] | None]:
+        """Return the scope of an object's members, and the one member that has another scope."""
+        scope = own = with_field_units(members, layout, scope)
+        if layout.qualities or layout.statuses:
+            own = rated(self, members, layout, scope, is_beside_value=value_key is not None)
+            if value_key is None and own is not scope:  # the quality is that of all members, but not its own
+                value_key = self._only_number(members, layout)
+                if value_key is None:
+                    return own, ((*layout.qualities, *layout.statuses)[0], scope)
+                scope = own
+        if layout.units and (value_key := value_key or self._only_number(members, layout)):
+            own = own.with_unit(unit_in(members, layout) or own.unit)
+        return scope, (value_key, own) if value_key and own is not scope else None
+
+    @staticmethod
+    def _is_table(members: dict[str, Any], layout: Layout) -> bool:
+        for key in layout.table_keys:
+            if members[key].__class__ is list:
+                return True
+        return layout.starts_with_time
 
     @staticmethod
     def _only_number(members: dict[str, Any], layout: Layout) -> str | None:
@@ -131,44 +153,41 @@ class Reader(Collector):
         level: int,
         scope: Scope,
         *,
-        described: tuple[str, Scope] | None = None,
+        exception: tuple[str, Scope] | None = None,
     ) -> None:
-        """This loop takes most of the time, so it handles plain numbers itself."""
-        values, time_ms = self.values, scope[0]
-        self.items_left -= len(members) + 1
+        """This loop takes most of the time, so it handles plain numbers and texts itself."""
+        values, time_ms, count = self.values, scope[0], len(members)
+        self.items_left -= count + 1
         if self.items_left < 0 and level > 1:
             self.is_full = True
             return
-        if layout.may_be_table and (members := self._untabled(members, layout, prefix, level, scope)) is None:
-            return
+        special = exception and exception[0]
         is_simple = (
-            described is None
-            and scope[2:] == _PLAIN
-            and self.mapping is None
-            and len(values) + len(members) <= self.values_max
+            scope[2:] == _PLAIN
+            and not self.is_mapped
+            and len(values) + count <= self.values_max
             and len(prefix) + layout.key_chars_max <= NAME_CHARS_MAX
         )
         for key, raw in members.items():
             kind = raw.__class__
-            if (
-                is_simple
-                and (kind is float or kind is int)
-                and (NUMBER_TINY < raw < NUMBER_END or -NUMBER_END < raw < -NUMBER_TINY or not raw)
-            ):
-                values.append(new(Value, (prefix + key, float(raw), time_ms, "good", raw, None, None)))
-            elif kind is list or kind is dict or kind is tuple:
-                own = described[1] if described and key == described[0] else scope
-                self.read(prefix + key, raw, level, self._unless_stepped(members, layout, prefix + key, raw, own))
-                is_simple = is_simple and len(values) + len(members) <= self.values_max
+            if not is_simple or key is special:
+                pass
+            elif kind is float or kind is int or kind is bool:
+                if NUMBER_TINY < raw < NUMBER_END or -NUMBER_END < raw < -NUMBER_TINY or not raw:
+                    values.append(new(Value, (prefix + key, float(raw), time_ms, "good", raw, None, None)))
+                    continue
+            elif kind is str and len(raw) <= TEXT_CHARS_MAX and _is_only_text(raw):
+                values.append(new(Value, (prefix + key, None, time_ms, "good", raw, None, None)))
+                continue
+            own = exception[1] if exception and key == special else scope
+            if kind is dict or kind is list or kind is tuple:
+                own = self._unless_stepped(members, layout, prefix + key, raw, own) if layout.steps else own
+                self.read(prefix + key, raw, level, own)
+            elif kind is str and raw.startswith(_JSON_STARTS):
+                self.read(prefix + key, _embedded(raw), level, own)
             else:
-                self.add(prefix + key, raw, described[1] if described and key == described[0] else scope)
-
-    def _untabled(self, members: dict[str, Any], layout: Layout, prefix: str, level: int, scope: Scope) -> Any:
-        """Return the members with their tables as records, or None if the whole object was a table."""
-        if layout.starts_with_time and (records := tables.records_of_times(members, self._is_time)):
-            self._read_list(prefix[:-1], records, level, scope)
-            return None
-        return tables.with_records(members, layout, self._is_time)
+                self.add(prefix + key, raw, own)
+            is_simple = is_simple and len(values) + count <= self.values_max
 
     @staticmethod
     def _unless_stepped(members: dict[str, Any], layout: Layout, name: str, raw: Any, scope: Scope) -> Scope:
@@ -197,7 +216,7 @@ class Reader(Collector):
             if self.keeps(name):
                 self.report("waveform", f"{quoted(name)} is a waveform, which stays only in the raw event.")
         else:
-            self._read_positions(name, items, level, _unless_texts_differ(name, records.values(), scope))
+            self._read_positions(name, items, level, _unless_names_differ(name, records.values(), scope))
 
     def _read_positions(self, name: str, items: Sequence[Any], level: int, scope: Scope) -> None:
         for index, item in enumerate(items):
@@ -216,15 +235,16 @@ class Reader(Collector):
         for record in records.values():
             groups[record.label.text].append(record)
         if len(groups) == 1 and _are_channels(unnamed := groups.get("", ())):
-            self._read_positions(name, items, level, _unless_texts_differ(name, unnamed, scope))
+            self._read_positions(name, items, level, _unless_names_differ(name, unnamed, scope))
             return
         if _may_count_rows(records.values()):
             scope = scope.withholding("ambiguous", f"The ids in {quoted(name)} may name sensors or count rows.")
-        scopes = {label: _unless_texts_differ(name, group, scope) for label, group in groups.items()}
+        scopes = {label: _unless_names_differ(name, group, scope) for label, group in groups.items()}
         for index, item in enumerate(items):
-            if (record := records.get(index)) is None:
+            if index not in records:
                 self.read(f"{name}.{index}" if name else str(index), item, level, scope)
                 continue
+            record = records[index]
             label, own = record.label.text, record.scope
             if withheld := scopes[label].withheld:
                 own = own._replace(withheld=withheld)
@@ -267,53 +287,60 @@ class Reader(Collector):
         value_key = next((key for key in layout.values if key not in used and _is_value(key, members[key])), None)
         if level + 1 >= DOCUMENT_LEVEL_MIN and value_key is None and not scope.is_timed:
             self.deep_fields += len(members)
-        scope = with_field_units(members, layout, scope)
-        is_beside_value = value_key is not None
-        described = rated(self, members, layout, scope, is_beside_value=is_beside_value)
-        scope = scope if is_beside_value else described
-        only_key = value_key or self._only_number(members, layout)
-        if only_key and not scope.unit and (unit := unit_in(members, layout)):
-            described = described._replace(unit=unit)
-        skipped = {*used, *(key for key in layout.times if self._is_time(members[key]) or _is_stamp_key(key))}
-        skipped -= {key for key in layout.times if isinstance(members[key], list)}
-        skipped |= {*layout.qualities, *layout.statuses, *layout.units} if is_beside_value else set()
+        scope, exception = self._described(members, layout, scope, value_key)
+        skipped = {*used, value_key}
+        skipped |= {key for key in layout.times if _is_stamp(key, members[key]) or self._is_time(members[key])}
         prefix = f"{name}{separator}" if name else ""
-        others = {key: raw for key, raw in members.items() if key not in skipped and key != value_key}
         if value_key is not None:
-            self.read_value(name, prefix, members[value_key], level, described)
-        exception = (only_key, described) if only_key and not value_key else None
-        self._read_members(others, LAYOUTS[tuple(others)], prefix, level + 1, scope, described=exception)
+            skipped |= {*layout.qualities, *layout.statuses, *layout.units}
+            self.read_value(name, prefix, members[value_key], level, exception[1] if exception else scope)
+        if others := {key: raw for key, raw in members.items() if key not in skipped}:
+            layout = LAYOUTS[tuple(others)]
+            if self._is_table(others, layout):
+                others = tables.with_records(others, layout, self._is_time)
+            self._read_members(others, layout, prefix, level + 1, scope, exception=exception)
 
     def read_value(self, name: str, prefix: str, raw: Any, level: int, scope: Scope) -> None:
-        """Add the value of a record, which may be an object with several."""
+        """Add the value of a record, which may be an object with several, or a list of registers inside a text."""
+        if isinstance(raw, str) and raw.startswith(("[", "{")):
+            raw = _embedded(raw)
+            raw = raw[0] if isinstance(raw, list) and len(raw) == 1 and not isinstance(raw[0], dict | list) else raw
         if isinstance(raw, dict):
             members, layout = self.usable(raw)
             self._read_object(members, layout, prefix, level + 2, scope)
         elif isinstance(raw, list | tuple):
             self.read(name, raw, level + 1, scope)
         else:
-            register = _REGISTER_TEXT.fullmatch(raw) if isinstance(raw, str) else None
-            self.add(name or WHOLE_PAYLOAD, register[1] if register else raw, scope)
+            self.add(name or WHOLE_PAYLOAD, raw, scope)
 
 
-_PLAIN: Final = Scope(0)[2:]
+@lru_cache(maxsize=4_096)
+def _is_only_text(text: str) -> bool:
+    return not text.startswith(_JSON_STARTS) and number_and_unit_of(text)[0] is None
+
+
+def _embedded(text: str) -> Any:
+    """Decode JSON that a gateway has wrapped in a text. Any other text stays as it is."""
+    try:
+        return from_json(text)
+    except ValueError:
+        return text
 
 
 def _is_value(key: str, raw: object) -> bool:
     """A text under `data` or `measurement` is more often an encoded frame or a name."""
-    if isinstance(raw, str) and key.lower() in {"data", "measurement"}:
-        return number_of(raw) is not None or _REGISTER_TEXT.fullmatch(raw) is not None
-    return True
+    is_text = isinstance(raw, str) and number_of(raw) is None and not raw.startswith(("[", "{"))
+    return not (is_text and key.lower() in {"data", "measurement"})
 
 
-def _is_stamp_key(key: str) -> bool:
-    return len(key) > 1
+def _is_stamp(key: str, raw: object) -> bool:
+    return len(key) > 1 and not isinstance(raw, list)
 
 
 def _stamp(record: _Record) -> object:
     """The record's time as it is written, also if it is of no use."""
     layout = record.layout
-    keys = [key for key in layout.times if _is_stamp_key(key) or layout.values or record.has_time]
+    keys = [key for key in layout.times if len(key) > 1 or layout.values or record.has_time]
     stamps = (record.members[key] for key in (*keys, *layout.relative_times))
     return next((one for one in stamps if one is not None and not isinstance(one, list)), None)
 
@@ -335,11 +362,11 @@ def _may_count_rows(records: Collection[_Record]) -> bool:
     return all(b[0] == a[0] + 1 and b[1] > a[1] for a, b in pairwise(sorted(ids)))  # type: ignore[operator]
 
 
-def _unless_texts_differ(name: str, records: Collection[_Record], scope: Scope) -> Scope:
-    """Records that would share a series, or be told apart only by position, must not differ in a text like a name."""
-    seen: dict[str, str] = {}
+def _unless_names_differ(name: str, records: Collection[_Record], scope: Scope) -> Scope:
+    """Records that would share a series, or be told apart only by position, must not differ in a field like a name."""
+    seen: dict[str, object] = {}
     for record in records if len(records) > 1 else ():
-        for key, text in free_texts(record.members, record.layout).items():
+        for key, text in possible_names(record.members, record.layout).items():
             if seen.setdefault(key, text) != text:
                 return scope.withholding("ambiguous", f"{quoted(key)} may name the records in {quoted(name)}.")
     return scope

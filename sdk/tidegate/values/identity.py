@@ -10,6 +10,8 @@ from tidegate.values.scalars import number_of, time_ms_of
 
 _PART_CHARS_MAX: Final = 200
 _DEPTH_MAX: Final = 2
+_REMEMBERED_SOURCES_MAX: Final = 20_000
+_REMEMBERED_KEYS_MAX: Final = 64
 _SERIAL_TEXT: Final = re.compile(
     r"[0-9]*|[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f-]{12,}|[0-9a-z]{20,}|(?:msg|message|evt|event|req|request)[-_:].*",
     re.IGNORECASE,
@@ -49,9 +51,31 @@ def label_of(members: dict[str, Any], layout: Layout) -> Label:
     return Label(_joined(parts, layout), tuple(parts))
 
 
+_sources: Final[dict[tuple[Layout, object], tuple[str, str]]] = {}
+
+
 def source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]:
-    """Return the sensor that a whole payload names, and the fields that only may name one."""
-    has_value = layout.bare_value is not None and not isinstance(members[layout.bare_value], dict)
+    """Return the sensor that a whole payload names, and the fields that only may name one.
+
+    A sensor repeats its names in every message, so the answer is remembered.
+    """
+    assert layout.naming_fields is not None, "the caller has checked `has_names`"
+    key = (layout, layout.naming_fields(members))
+    try:
+        return _sources[key]
+    except TypeError:  # tags or a header
+        return _source_and_doubt(members, layout)
+    except KeyError:
+        found = _source_and_doubt(members, layout)
+    if found[0] and len(members) <= _REMEMBERED_KEYS_MAX and len(repr(key[1])) <= _PART_CHARS_MAX:
+        if len(_sources) >= _REMEMBERED_SOURCES_MAX:
+            _sources.clear()
+        _sources[key] = found
+    return found
+
+
+def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]:
+    has_value = layout.bare_value is not None
     parts = _sensor_parts(members, layout, 0, has_value=has_value)
     doubts = []
     for key in layout.places:
@@ -91,6 +115,13 @@ def free_texts(members: dict[str, Any], layout: Layout) -> dict[str, str]:
         and number_of(text) is None
         and text.lower() not in {"nan", "null", "none", "n/a"}
     }
+
+
+def possible_names(members: dict[str, Any], layout: Layout) -> dict[str, Any]:
+    """Return the free texts, and a whole number that is the only unknown field beside a `value`."""
+    if len(layout.unknown) == 1 and len(layout.bare_value or "") > 1 and members[layout.unknown[0]].__class__ is int:
+        return {key: members[key] for key in layout.unknown}
+    return free_texts(members, layout)
 
 
 def text_of(raw: object) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from functools import lru_cache
+from operator import itemgetter
 from typing import Any, Final
 
 from tidegate.values.model import NAME_CHARS_MAX
@@ -23,7 +24,7 @@ _TIME: Final = _ranks("""
     sourcetimestamp sourcetime measuredat sampledat observedat recordedat sampletime measurementtime eventtime
     timestamp ts time tst t datetime timems timestampms tsms timens timestampns timeus timestampus times timestamps
     unixtime unixtimestamp epoch epochms epochtime utc timeutc timestamputc utctime timeiso phenomenontime dateobserved
-    date servertimestamp createdat receivedat
+    date servertimestamp createdat receivedat origin
 """)
 _RELATIVE_TIME: Final = _ranks("dt timeoffset offsetms deltat uptime millis age")
 _STEP: Final = _ranks("""
@@ -48,19 +49,21 @@ _SENSOR: Final = _ranks("""
 _NAME: Final = _ranks("id key name n label")
 _PLACE: Final = _ranks("""
     model type kind quantity group source host channel ch address addr register reg slave port index idx phase line
-    axis location room zone area floor topic instance objecttype objectinstance
+    axis location room zone area floor topic instance objecttype objectinstance pin input output oid ioa
 """)
 _NOT_A_SENSOR: Final = _ranks("""
     message msg uplink downlink event request req response trace span correlation transaction session packet frame
     deduplication record row sample reading batch order job recipe operator user shift lot product program part cycle
-    run boot sequence seq type schema error alarm status state mode command cmd client file version firmware bss ss display
+    run boot sequence seq type schema error alarm status state mode command cmd client file version firmware bss ss
+    display profile
 """)
 """A key such as `order_id` names something that passes while the sensor stays."""
 _REMARK: Final = _ranks("""
     state status mode event message msg error reason cause source note comment description raw data payload hex crc
     context level severity result direction trend alarm type datatype valuetype messagetype text condition
+    seq sequence count counter min max rssi snr battery
 """)
-"""Keys whose text varies between the samples of one sensor."""
+"""Keys whose content varies between the samples of one sensor."""
 _RADIO: Final = frozenset({"rssi", "snr", "lorasnr"})
 _AIR_OR_SIGNAL: Final = re.compile(r"pm[0-9]|co2|voc|aqi|iaq|air|rssi|signal|snr")
 _NAMING_END: Final = re.compile(r"(.+?)(?:[-_ ](?i:ids?|name)|(?<=[a-z0-9])(?:Id|ID|Name))")
@@ -94,6 +97,8 @@ class Layout:
             return tuple(key for _, key in sorted(found))
 
         self.key_chars_max = max(map(len, spelled), default=0)
+        if "p" in spelled or "pf" in spelled:  # beside a power, these are reactive power and voltage
+            spelled |= dict.fromkeys({"q", "u"} & spelled.keys(), "")
         # In capitals, these are volts, degrees, reactive power and the like.
         for key in {"V", "T", "Q", "U", "N"} & spelled.keys():
             if "V" not in spelled or not spelled.keys() & {"T", "TS", "ID"} or {"I", "A", "P"} & spelled.keys():
@@ -130,8 +135,14 @@ class Layout:
         self.has_names = bool(self.devices or self.sensors or self.names or self.places or self.tags or self.headers)
         self.has_descriptions = bool(self.qualities or self.statuses or self.units or self.field_units)
         self.starts_with_time = bool(spelled) and _TIME_START.match(keys[0]) is not None
-        self.may_be_table = bool(self.starts_with_time or self.columns or self.times)
-        self.is_plain = self.is_clean and not (self.has_names or self.has_descriptions or self.times)
+        self.table_keys = (*self.times, *self.columns)
+        """The keys under which a list makes the object a table."""
+        naming = (*self.devices, *self.sensors, *self.names, *self.places, *self.tags, *self.headers)
+        self.naming_fields = itemgetter(*naming) if naming else None
+        """Returns the fields of an object that may name its sensor."""
+        self.is_plain = self.is_clean and not (
+            self.has_names or self.has_descriptions or self.table_keys or self.starts_with_time
+        )
         known = {*self.values, *self.times, *self.qualities, *self.units, *self.names, *self.places, *stems}
         self.unknown = tuple(key for key, word in spelled.items() if key not in known and word not in _REMARK)
         """The keys that could name a sensor in a way that no rule knows."""

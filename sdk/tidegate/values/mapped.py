@@ -33,7 +33,7 @@ def payload_scope(found: Reader, mapping: TopicMapping, document: Any) -> Scope:
 
 def has_records(mapping: TopicMapping, document: Any) -> bool:
     """Whether the mapping says what the records are, so that `read_records` has to read the payload."""
-    if mapping.records or mapping.name or mapping.value:
+    if mapping.records or mapping.columns or mapping.name or mapping.value:
         return True
     texts = [*mapping.device, mapping.time, mapping.time_offset, mapping.unit, mapping.quality]
     is_relative = any(text and text != EVENT_TIME and reference(text).origin in {"record", "key"} for text in texts)

@@ -68,10 +68,11 @@ def number_of(raw: object) -> float | None:
     return number if math.isfinite(number) else None
 
 
-def number_with_unit(text: str) -> tuple[float | None, str | None]:
-    """Split a text such as `21.5 °C`."""
-    found = _WITH_UNIT.fullmatch(text) if len(text) <= TEXT_CHARS_MAX and text[:1] in "0123456789+-." else None
-    return (number_of(found[1]), unit_of(found[2])) if found else (None, None)
+def number_and_unit_of(text: str) -> tuple[float | None, str | None]:
+    """Read a short text, which may also be a number with its unit: `21.5 °C`."""
+    if (number := number_of(text)) is not None or not (found := _WITH_UNIT.fullmatch(text)):
+        return number, None
+    return number_of(found[1]), unit_of(found[2])
 
 
 def unit_of(raw: object) -> str | None:
@@ -155,6 +156,8 @@ def _coded_quality(code: int, codes: str | None) -> Quality | None:
 def opc_ua_quality_of(raw: object) -> Quality | None:
     """Return the quality if a field can be nothing but an OPC UA status, such as `BadSensorFailure` or 0x808C0000."""
     if isinstance(raw, str):
+        if len(raw) < 3:
+            return None
         if code := _OPC_UA_CODE.search(raw[-16:]):
             return _SEVERITIES[int(code[1], 16) >> 30]
         name = _OPC_UA_NAME.fullmatch(raw[:TEXT_CHARS_MAX])

@@ -64,7 +64,8 @@ def _column_names(header: object) -> list[str] | None:
     if not isinstance(header, list) or not 0 < len(header) <= _COLUMNS_MAX:
         return None
     names = [one.get("name") if isinstance(one, dict) and "value" not in one else one for one in header]
-    return names if all(isinstance(one, str) for one in names) and len(set(names)) == len(names) else None
+    texts = [one for one in names if isinstance(one, str)]
+    return texts if len(set(texts)) == len(names) else None
 
 
 def _under(names: list[str], members: dict[str, Any], key: str) -> dict[str, Any]:

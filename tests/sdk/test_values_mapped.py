@@ -1,0 +1,107 @@
+"""What an operator's mapping makes of a payload."""
+
+import pickle
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.sdk.payloads import ISO_T0, T0, read, told
+from tidegate.errors import ConfigError
+from tidegate.mappings import TopicMapping, TopicMappings
+
+PUBSUB = {"Messages": [{"Writer": "p", "Timestamp": ISO_T0, "Payload": {"F": {"Value": 9, "Status": "Bad"}, "P": 3}}]}
+LOCAL = [{"time": "2027-01-15T08:50:00", "c": 1}, {"time": "2027-01-15T08:50:09", "c": 2}]
+
+
+@pytest.mark.parametrize(
+    ("payload", "mapping", "expected"),
+    [
+        ([{"wo": "attic", "c": 1}, {"wo": "cellar", "c": 2}], {"device": "wo"}, "attic:c=1; cellar:c=2"),
+        ({"m": "N", "i": 4, "c": 5, "rssi": 1}, {"device": ["m", "i"], "ignore": ["i", "rs*"]}, "N/4:c=5"),
+        ("21.5", {"device": "$topic[1]", "name": "$topic[1:]", "unit": "'°C'"}, "oven:oven/data=21.5 °C"),
+        ({"A": [{"ts": T0, "values": {"kw": 1}}]}, {"records": "$.*[*]", "device": "$key[0]"}, "A:kw=1 @0"),
+        ({"d": {"x": {"c": 1}, "y": {"c": 2}}}, {"records": "$.d.*"}, "x/c=1; y/c=2"),
+        (PUBSUB, {"records": "$.Messages[*].Payload.*", "device": "Writer"}, "p:F=bad @0; p:P=3 @0"),
+        (
+            {"l": [{"k": "a", "x": 1, "e": 0, "w": T0, "in": "V"}, {"k": "b", "x": 2, "e": 7, "w": T0}]},
+            {"records": "l", "name": "k", "value": "x", "time": "w", "unit": "in", "quality": "e"}
+            | {"quality_codes": "zero-is-good"},
+            "a=1 V @0; b=bad @0",
+        ),
+        ([{"id": "a", "v": 1, "q": 0}], {"quality_codes": "opc-ua"}, "a=1"),
+        ({"value": 1, "quality": 77}, {"quality": "'good'", "keep": "value"}, "value=1"),
+        (LOCAL, {"time_zone": "Europe/Berlin"}, "c=1 @0; c=2 @9"),
+        ({"w": "15.01.27 07:50", "c": 1}, {"time": "w", "time_format": "%d.%m.%y %H:%M", "time_zone": "UTC"}, "c=1 @0"),
+        ({"time": ISO_T0, "c": 1}, {"time": "$event"}, "c=1"),
+        ({"ts": T0, "s": [{"dt": 500, "c": 2}]}, {"records": "s", "time_offset": "dt", "time_unit": "ms"}, "c=2 @0.5"),
+        ({"ts": T0, "n": 9, "s": [1, 2]}, {"records": "s", "time_step": "n", "name": "'c'"}, "c=1 @0; c=2 @9"),
+        ({"r": [[7, 1.5]]}, {"records": "r", "name": "[0]", "value": "[1]"}, "7=1.5"),
+        ({"object": {"c": 1}, "objects": 2}, {"keep": "object"}, "object.c=1"),
+        ({"a-b": {"c": 1}, "z": 2}, {"value": "a-b.c"}, "value=1"),
+        (f"ts;c\n{T0};1\n", {"columns": ["ts", "c"], "separator": ";"}, "c=1 @0"),
+        ("m,name=boiler c=1", {"device": "tags.name"}, "boiler:c=1"),
+        ([{"bn": "a:", "n": "c", "v": 1}], {"device": "$topic[1]"}, "oven:a:c=1"),
+        ({"l": [{"wo": "a", "c": 1}, {"wo": "b", "c": 2}], "axis": [1] * 200}, {"ignore": "*"}, ""),
+        ({"l": []}, {"records": "$.l[*]"}, ""),
+    ],
+)
+def test_a_mapping_says_where_the_parts_of_a_record_are(payload, mapping, expected):
+    assert told(payload, **mapping) == expected
+
+
+@pytest.mark.parametrize(
+    ("payload", "mapping", "expected"),
+    [
+        ({"c": 1}, {"device": "model"}, "!mapping"),
+        ([{"k": "a", "x": 1}, {"x": 2}], {"name": "k", "value": "x"}, "a=1; !mapping"),
+        ({"c": 1}, {"records": "$.items[*]"}, "!mapping"),
+        ({"c": 1}, {"value": "x"}, "!mapping"),
+        ({"c": 1}, {"time": "w"}, "c=1; !mapping"),
+        ("1,2,3", {"columns": ["a", "b"]}, "!mapping"),
+        ([{"k": "a", "x": 1}, {"k": "a", "x": 2}], {"name": "k", "value": "x"}, "!ambiguous"),
+        ({"c": 1, "s": "so-so"}, {"quality": "s", "keep": "c"}, "c=uncertain; !quality"),
+    ],
+)
+def test_a_mapping_that_does_not_fit_is_reported(payload, mapping, expected):
+    assert told(payload, **mapping) == expected
+
+
+def test_a_value_with_a_device_still_has_seven_elements():
+    (value,) = pickle.loads(pickle.dumps(read("1", device="$topic[1]").values))
+    assert (len(value), value.device, read("1").values[0].device) == (7, "oven", None)
+
+
+def test_only_a_device_from_the_payload_settles_the_source():
+    assert read({"sensor": "a", "c": 1}, device="sensor").source == ""
+    assert read({"sensor": "a", "c": 1}, device="$topic[1]").source == "a"
+
+
+def test_the_most_specific_filter_wins():
+    filters = ["#", "a/#", "a/+/c", "a/b/#", "a/b/c", "+/b", "a"]
+    mappings = pickle.loads(pickle.dumps(TopicMappings(TopicMapping(topic=one) for one in filters)))
+    topics = {"z": "#", "a/z": "a/#", "a/z/c": "a/+/c", "a/b/z": "a/b/#", "a/b/c": "a/b/c", "z/b": "+/b", "a": "a"}
+    assert {topic: mappings.find(topic).topic for topic in topics} == topics
+
+
+@pytest.mark.parametrize(
+    ("settings", "words"),
+    [
+        ({"topic": "a/#/b"}, "topic: "),
+        ({"devise": "a"}, "devise: a mapping has no such setting"),
+        ({"records": "$.a["}, "is not a JSONPath"),
+        ({"records": "$topic"}, "is not a path in the payload"),
+        ({"time_zone": "../Berlin"}, "is not a time zone"),
+        ({"name": "$event"}, "only the setting time"),
+        ({"time_step": "n"}, "time_step needs records"),
+        ({"separator": ";"}, "separator needs columns"),
+    ],
+)
+def test_a_wrong_setting_is_named(settings, words):
+    with pytest.raises(ConfigError, match=re.escape(words)):
+        TopicMapping.parse({"topic": "a"} | settings)
+
+
+def test_the_manual_lists_every_setting():
+    page = (Path(__file__).parents[2] / "docs/reference/payloads.md").read_text()
+    assert [name for name in TopicMapping.model_fields if f"`{name}`" not in page] == []
