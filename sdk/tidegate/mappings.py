@@ -139,8 +139,11 @@ class TopicMapping(BaseModel):
     quality: _Text | None = Field(
         default=None, examples=["state"], description="Where a record's quality is. 'good' in quotes: always good."
     )
-    quality_codes: Literal["opc-da", "opc-ua", "zero-is-good"] | None = Field(
+    quality_codes: Literal["opc-da", "opc-ua"] | None = Field(
         default=None, description="What a number as the quality means. Unset: an OPC code, where 0 is bad."
+    )
+    good: _Texts = Field(
+        default=(), examples=[["2", "3"]], description="The contents of quality that mean good. All others mean bad."
     )
     keep: _Texts = Field(
         default=(), examples=[["object.*"]], description="Keep only the fields with these names. * matches any text."
@@ -177,6 +180,12 @@ class TopicMapping(BaseModel):
     @classmethod
     def _allow_one(cls, given: object) -> object:
         return (given,) if isinstance(given, str) else given
+
+    @field_validator("good", mode="before")
+    @classmethod
+    def _allow_codes(cls, given: object) -> object:
+        codes = given if isinstance(given, list | tuple) else [given]
+        return [str(one).lower() if isinstance(one, int) else one for one in codes]
 
     @field_validator("topic")
     @classmethod
@@ -226,6 +235,8 @@ class TopicMapping(BaseModel):
             raise ValueError(f"only the setting time can be {EVENT_TIME}")
         if self.time_step is not None and self.records is None:
             raise ValueError("time_step needs records, which selects the elements of a list, such as $.values[*]")
+        if self.good and (self.quality is None or self.quality_codes is not None):
+            raise ValueError("good needs quality, and replaces quality_codes")
         if self.separator is not None and (not self.columns or self.separator in '"\r\n'):
             raise ValueError("separator needs columns, and can't be a quote or a line break")
         return self

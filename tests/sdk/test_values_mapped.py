@@ -25,8 +25,7 @@ LOCAL = [{"time": "2027-01-15T08:50:00", "c": 1}, {"time": "2027-01-15T08:50:09"
         (PUBSUB, {"records": "$.Messages[*].Payload.*", "device": "Writer"}, "p:F=bad @0; p:P=3 @0"),
         (
             {"l": [{"k": "a", "x": 1, "e": 0, "w": T0, "in": "V"}, {"k": "b", "x": 2, "e": 7, "w": T0}]},
-            {"records": "l", "name": "k", "value": "x", "time": "w", "unit": "in", "quality": "e"}
-            | {"quality_codes": "zero-is-good"},
+            {"records": "l", "name": "k", "value": "x", "time": "w", "unit": "in", "quality": "e"} | {"good": 0},
             "a=1 V @0; b=bad @0",
         ),
         ([{"id": "a", "v": 1, "q": 0}], {"quality_codes": "opc-ua"}, "a=1"),
@@ -94,6 +93,7 @@ def test_the_most_specific_filter_wins():
         ({"time_zone": "../Berlin"}, "is not a time zone"),
         ({"name": "$event"}, "only the setting time"),
         ({"time_step": "n"}, "time_step needs records"),
+        ({"good": [2, 3]}, "good needs quality"),
         ({"separator": ";"}, "separator needs columns"),
     ],
 )

@@ -37,7 +37,7 @@ from tidegate.values import VALUES_MAX
         ({"payload": '{"c": 1}'}, "payload.c=1"),
         ('{"t":nan,"h":40,"s":":nan,","x":-inf}', "h=40"),
         ("t=21.5;h=40", "t=21.5; h=40"),
-        ({"c": "21.5 °C", "at": "5 PM", "rom": "041652817E12"}, "c=21.5 °C"),
+        ({"c": "21.5 °C", "at": "5 PM", "rom": "041652817E12", "raw_hex": "0310"}, "c=21.5 °C"),
         (
             f'# a comment\nm,b=x\\ y,a=1 c=1.5,n=2i,on=t,s="a, b=3" {T0 * 10**9}\r\nm c=2\n',
             "m,a=1,b=x y/c=1.5 @0; m,a=1,b=x y/n=2 @0; m,a=1,b=x y/on=1 @0; m/c=2",
@@ -92,6 +92,9 @@ def test_a_tags_series_does_not_depend_on_its_position_or_on_the_other_tags():
         ({"Status": {"Symbol": "BadNoCommunication"}}, "bad"),
         ({"status": "Error"}, "bad"),
         ({"status": "running"}, "7"),
+        ({"qc": 1}, "uncertain; !quality"),
+        ({"success": False}, "bad"),
+        ({"properties": {"Quality": {"type": "Int32", "value": 24}}}, "bad"),
         ({"isValid": False}, "bad"),
     ],
 )
@@ -144,6 +147,8 @@ def test_numbers_beside_an_interval_are_not_read_as_sensors():
         ({"tag": "Oven.C", "value": 1}, "Oven.C", ""),
         ({"deviceInfo": {"deviceName": "n", "devEui": "a8"}, "deduplicationId": "x", "c": 1}, "a8", ""),
         ({"data": {"sensor": "a", "c": 1}}, "a", ""),
+        ({"pumpId": 2, "cell_id": 7, "c": 1}, "2", ""),
+        ({"device": "a", "presetName": "eco", "c": 1}, "a", ""),
         ({"id": 90001, "c": 1}, "", "id=90001"),
         ({"orderId": "A7", "messageId": "x", "sensor": 512, "tags": {"c": 1}}, "", ""),
     ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
@@ -26,9 +27,11 @@ TIME_MS_END: Final = 4_102_444_800_000
 """The start of the year 2100."""
 _SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
 """The start of 2020. An edge's clock that shows an earlier time was not set, so it can't judge a device's time."""
+_HEXADECIMAL: Final = re.compile(r"(?<![a-z])(?:hex|pdin|pdout)(?![a-z])", re.IGNORECASE)
+"""Under such a name, 0310 is two bytes and not a number. IO-Link calls its process data `pdin` and `pdout`."""
 _DAY_MS: Final = 86_400_000
 _RECORD_AGE_MS_MAX: Final = 5 * 366 * _DAY_MS
-_ITEMS_PER_VALUE: Final = 10
+_ITEMS_PER_VALUE: Final = 16
 """Containers and labels count towards a limit too, so that a payload of empty ones is not searched to its end."""
 
 new: Final = tuple.__new__  # half the cost of `Value(...)`
@@ -67,6 +70,8 @@ class Collector(PayloadValues):
     """The values so far."""
 
     mapping: TopicMapping | None = None
+    uses_own_times = True
+    """Whether a time in the payload counts."""
     is_full = False
     """Whether a limit on the number of values has left something out."""
 
@@ -77,7 +82,7 @@ class Collector(PayloadValues):
         self.items_left = _ITEMS_PER_VALUE * values_max
         time_ms = event.event_time_ms
         if mapping is not None:
-            self.mapping, self.is_mapped = mapping, True
+            self.mapping, self.is_mapped, self.uses_own_times = mapping, True, mapping.time != EVENT_TIME
         if not 0 <= time_ms < TIME_MS_END:
             time_ms = min(max(event.receive_time_ms or 0, 0), TIME_MS_END - 1)
             self.report("time", "The event's time is implausible, so its values have the time of its arrival.")
@@ -99,7 +104,7 @@ class Collector(PayloadValues):
         """Add one value that is not a container."""
         if isinstance(raw, bytes):
             raw = raw.hex() if len(raw) <= TEXT_CHARS_MAX else f"{raw[:TEXT_CHARS_MAX].hex()}..."
-        if not (raw is None or isinstance(raw, str | int | float)) or (self.is_mapped and not self.keeps(name)):
+        if not (raw is None or isinstance(raw, (str, int, float))) or (self.is_mapped and not self.keeps(name)):
             return
         number, unit = self._number_and_unit(name, raw, scope)
         if scope.withheld is not None:
@@ -127,6 +132,8 @@ class Collector(PayloadValues):
     def _number_and_unit(name: str, raw: Any, scope: Scope) -> tuple[float | None, str | None]:
         is_text = isinstance(raw, str) and scope.metric is None and len(raw) <= TEXT_CHARS_MAX
         number, unit = number_and_unit_of(raw) if is_text else (number_of(raw), None)
+        if is_text and number is not None and raw.isdecimal() and len(raw) % 2 == 0 and _HEXADECIMAL.search(name):
+            return None, None
         unit = unit or scope.unit
         if unit is None and scope.field_units and (number is not None or not is_text):
             key = spelling_of(name.rpartition(".")[2].rpartition("/")[2])
@@ -148,11 +155,6 @@ class Collector(PayloadValues):
 
     # --- times
 
-    @property
-    def uses_own_times(self) -> bool:
-        """Whether a time in the payload counts."""
-        return self.mapping is None or self.mapping.time != EVENT_TIME
-
     def time_in(self, raw: object) -> int | None:
         """Return the time in a field, in the mapping's zone and format."""
         if (mapping := self.mapping) is None:
@@ -165,14 +167,12 @@ class Collector(PayloadValues):
         The time of arrival serves a whole payload well, so its own time must be close. A record has nothing else.
         """
         ahead_ms = time_ms - self.time_ms
-        if is_record and -_RECORD_AGE_MS_MAX <= ahead_ms <= 0:
-            return time_ms >= 0
-        if -AGE_MS_MAX <= ahead_ms <= 0:
+        age_ms_max, skew_ms_max = (_RECORD_AGE_MS_MAX, _DAY_MS) if is_record else (AGE_MS_MAX, SKEW_MS_MAX)
+        if -age_ms_max <= ahead_ms <= 0:  # the usual case, which needs no header
             return time_ms >= 0
         arrival_ms = self.event.receive_time_ms or self.time_ms
         if arrival_ms < _SET_CLOCK_MS_MIN:
             return _SET_CLOCK_MS_MIN <= time_ms < TIME_MS_END
-        age_ms_max, skew_ms_max = (_RECORD_AGE_MS_MAX, _DAY_MS) if is_record else (AGE_MS_MAX, SKEW_MS_MAX)
         return -age_ms_max <= time_ms - arrival_ms <= skew_ms_max and time_ms < TIME_MS_END
 
     def declared_time_ms(self, time_ms: float | None) -> int:

@@ -12,12 +12,15 @@ from tidegate_wire.sparkplug.message import Quality
 
 def timed(found: Collector, members: dict[str, Any], layout: Layout, scope: Scope, *, is_record: bool) -> Scope:
     """Return the scope with the object's own time, or `scope` itself if it has no plausible one."""
+    implausible = None
     for key in layout.times:
         if (time_ms := found.time_in(members[key])) is not None and found.uses_own_times:
             if found.is_plausible(time_ms, is_record=is_record):
                 return new(Scope, (time_ms, True) + scope[2:])  # noqa: RUF005 # it is faster
             if len(key) > 1:  # a large `t` may be anything
-                found.report_time(quoted(key))
+                implausible = key
+    if implausible is not None and not scope.is_timed:
+        found.report_time(quoted(implausible))
     for key in layout.headers:
         if spelling_of(key) in {"header", "meta", "metadata"} and isinstance(header := members[key], dict):
             inner = LAYOUTS[tuple(header)]
@@ -46,6 +49,9 @@ def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
         else:
             is_word = is_beside_value and isinstance(raw, str) and number_of(raw) is None
             stated.append(quality_of(raw, codes) if is_word or codes else opc_ua_quality_of(raw))
+    for key in layout.properties if is_beside_value else ():
+        if isinstance(inner := members[key], dict):
+            stated += [_value_quality(found, name, inner[name], codes) for name in LAYOUTS[tuple(inner)].qualities]
     for quality in stated:
         if quality is not None and quality != "good":
             return scope._replace(quality=quality)
@@ -53,9 +59,12 @@ def rated(found: Collector, members: dict[str, Any], layout: Layout, scope: Scop
 
 
 def _value_quality(found: Collector, key: str, raw: object, codes: str | None) -> Quality | None:
-    if "valid" in key.lower():
+    if isinstance(raw, dict) and "value" in raw:  # a property with its data type
+        raw = raw["value"]
+    if key.lower().endswith(("valid", "success")):
         return "bad" if number_of(raw) == 0 else None
-    quality = quality_of(raw, codes)
+    # As a quality, 1 is true. As a code, it may be anything.
+    quality = None if raw == 1 and raw is not True and key == "qc" and codes is None else quality_of(raw, codes)
     is_code = not isinstance(raw, bool) and number_of(raw) is not None
     if quality is None and is_code:
         found.report("quality", f"The code {str(raw)[:20]} in {quoted(key)} is unknown, so its value is uncertain.")

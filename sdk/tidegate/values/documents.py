@@ -58,7 +58,7 @@ class Reader(Collector):
     def read_payload(self, document: Any, scope: Scope) -> None:
         """Add the values of a whole payload."""
         if document.__class__ is not dict:
-            self.read("" if isinstance(document, list | tuple) else WHOLE_PAYLOAD, document, 0, scope)
+            self.read("" if isinstance(document, (list, tuple)) else WHOLE_PAYLOAD, document, 0, scope)
             return
         layout = LAYOUTS[tuple(document)]
         if layout.is_plain:
@@ -79,7 +79,7 @@ class Reader(Collector):
             if level < self.levels_max:
                 members, layout = self.usable(raw)
                 self._read_object(members, layout, f"{name}." if name else "", level + 1, scope)
-        elif not isinstance(raw, list | tuple):
+        elif not isinstance(raw, (list, tuple)):
             self.add(name, raw, scope)
         elif level < self.levels_max and raw:
             self._read_list(name, raw, level + 1, scope)
@@ -103,30 +103,34 @@ class Reader(Collector):
         if layout.times or layout.headers:
             own = timed(self, members, layout, scope, is_record=level > 1 and value_key is not None)
             # A time that the edge or a mapping was told to take from the payload wins over a guess.
-            if level > 1 or not (scope.is_timed or self.event.receive_time_ms not in (None, self.event.event_time_ms)):
+            if level > 1 or own[0] == scope[0] or not (scope.is_timed or self._has_edges_choice()):
                 scope = own
         if level >= DOCUMENT_LEVEL_MIN and value_key is None and not scope.is_timed:
             self.deep_fields += len(members)
         if layout.has_descriptions:
             scope, exception = self._described(members, layout, scope, value_key)
         if not layout.is_plain and self._is_table(members, layout):
-            if layout.starts_with_time and (records := tables.records_of_times(members, self._is_time)):
+            if layout.has_time_as_key and (records := tables.records_of_times(members, self._is_time)):
                 self._read_list(prefix[:-1], records, level, scope)
                 return
             members = tables.with_records(members, layout, self._is_time)
         self._read_members(members, layout, prefix, level, scope, exception=exception)
+
+    def _has_edges_choice(self) -> bool:
+        received_ms = self.event.receive_time_ms
+        return received_ms is not None and received_ms != self.event.event_time_ms
 
     def _described(
         self, members: dict[str, Any], layout: Layout, scope: Scope, value_key: str | None
     ) -> tuple[Scope, tuple[str, Scope] | None]:
         """Return the scope of an object's members, and the one member that has another scope."""
         scope = own = with_field_units(members, layout, scope)
-        if layout.qualities or layout.statuses:
+        if layout.has_quality:
             own = rated(self, members, layout, scope, is_beside_value=value_key is not None)
             if value_key is None and own is not scope:  # the quality is that of all members, but not its own
                 value_key = self._only_number(members, layout)
                 if value_key is None:
-                    return own, ((*layout.qualities, *layout.statuses)[0], scope)
+                    return own, ((*layout.qualities, *layout.statuses, *layout.properties)[0], scope)
                 scope = own
         if layout.units and (value_key := value_key or self._only_number(members, layout)):
             own = own.with_unit(unit_in(members, layout) or own.unit)
@@ -137,12 +141,16 @@ class Reader(Collector):
         for key in layout.table_keys:
             if members[key].__class__ is list:
                 return True
-        return layout.starts_with_time
+        return layout.has_time_as_key
 
     @staticmethod
     def _only_number(members: dict[str, Any], layout: Layout) -> str | None:
         """The key that a unit describes in `{"celsius": 21.5, "unit": "C"}`."""
-        keys = [key for key in layout.unknown if members[key].__class__ in {int, float}] if layout.units else ()
+        keys = (
+            [key for key in layout.unknown_in(members) if members[key].__class__ in {int, float}]
+            if layout.units
+            else ()
+        )
         return keys[0] if len(keys) == 1 else None
 
     def _read_members(
@@ -200,9 +208,8 @@ class Reader(Collector):
     # --- lists
 
     def _read_list(self, name: str, items: Sequence[Any], level: int, scope: Scope) -> None:
-        if len(items) > self.items_left:
-            self.is_full |= isinstance(items[0], dict)
-            items = items[: max(self.items_left, WAVEFORM_ITEMS_MIN)]
+        room = max(min(self.items_left // 2, max(self.values_max, WAVEFORM_ITEMS_MIN)), 0)
+        is_cut, items = len(items) > room, items[:room]
         self.items_left -= len(items)
         items = tables.records_of_rows(items, self._is_time) or items
         records = {index: self._record(one, scope) for index, one in enumerate(items) if isinstance(one, dict)}
@@ -213,10 +220,15 @@ class Reader(Collector):
             if not was_in_list:
                 self.withhold_clashes(start)
         elif _count(items) >= WAVEFORM_ITEMS_MIN or _WAVEFORM_NAME.search(name):
-            if self.keeps(name):
-                self.report("waveform", f"{quoted(name)} is a waveform, which stays only in the raw event.")
+            self._report_waveform(name)
+            return
         else:
             self._read_positions(name, items, level, _unless_names_differ(name, records.values(), scope))
+        self.is_full |= is_cut
+
+    def _report_waveform(self, name: str) -> None:
+        if self.keeps(name):
+            self.report("waveform", f"{quoted(name)} is a waveform, which stays only in the raw event.")
 
     def _read_positions(self, name: str, items: Sequence[Any], level: int, scope: Scope) -> None:
         for index, item in enumerate(items):
@@ -292,7 +304,7 @@ class Reader(Collector):
         skipped |= {key for key in layout.times if _is_stamp(key, members[key]) or self._is_time(members[key])}
         prefix = f"{name}{separator}" if name else ""
         if value_key is not None:
-            skipped |= {*layout.qualities, *layout.statuses, *layout.units}
+            skipped |= {*layout.qualities, *layout.statuses, *layout.units, *layout.properties}
             self.read_value(name, prefix, members[value_key], level, exception[1] if exception else scope)
         if others := {key: raw for key, raw in members.items() if key not in skipped}:
             layout = LAYOUTS[tuple(others)]
@@ -308,7 +320,7 @@ class Reader(Collector):
         if isinstance(raw, dict):
             members, layout = self.usable(raw)
             self._read_object(members, layout, prefix, level + 2, scope)
-        elif isinstance(raw, list | tuple):
+        elif isinstance(raw, (list, tuple)):
             self.read(name, raw, level + 1, scope)
         else:
             self.add(name or WHOLE_PAYLOAD, raw, scope)
@@ -350,9 +362,8 @@ def _are_channels(records: Sequence[_Record]) -> bool:
     stamps = [_stamp(record) for record in records]
     if len(stamps) == 1:
         return not stamps[0]
-    return bool(stamps) and all(
-        stamp == stamps[0] and record.layout is records[0].layout for stamp, record in zip(stamps, records, strict=True)
-    )
+    is_alike = all(record.members.keys() == records[0].members.keys() for record in records)
+    return bool(stamps) and is_alike and stamps.count(stamps[0]) == len(stamps)
 
 
 def _may_count_rows(records: Collection[_Record]) -> bool:
@@ -374,4 +385,4 @@ def _unless_names_differ(name: str, records: Collection[_Record], scope: Scope) 
 
 def _count(items: Sequence[Any]) -> int:
     """The number of elements, with those of the lists inside."""
-    return sum(len(item) if isinstance(item, list | tuple) else 1 for item in items[:WAVEFORM_ITEMS_MIN])
+    return sum(len(item) if isinstance(item, (list, tuple)) else 1 for item in items[:WAVEFORM_ITEMS_MIN])

@@ -77,6 +77,8 @@ def source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]
 def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]:
     has_value = layout.bare_value is not None
     parts = _sensor_parts(members, layout, 0, has_value=has_value)
+    if not has_value:
+        parts = {key: text for key, text in parts.items() if key not in layout.circumstances and not _is_gateways(key)}
     doubts = []
     for key in layout.places:
         if text := _place(members[key]):
@@ -108,7 +110,7 @@ def free_texts(members: dict[str, Any], layout: Layout) -> dict[str, str]:
     """Return the texts that no rule understands, and that might be names."""
     return {
         key: text
-        for key in layout.unknown
+        for key in layout.unknown_in(members)
         if isinstance(text := members[key], str)
         and 0 < len(text) <= _PART_CHARS_MAX
         and not text[0].isdigit()
@@ -119,8 +121,9 @@ def free_texts(members: dict[str, Any], layout: Layout) -> dict[str, str]:
 
 def possible_names(members: dict[str, Any], layout: Layout) -> dict[str, Any]:
     """Return the free texts, and a whole number that is the only unknown field beside a `value`."""
-    if len(layout.unknown) == 1 and len(layout.bare_value or "") > 1 and members[layout.unknown[0]].__class__ is int:
-        return {key: members[key] for key in layout.unknown}
+    unknown = layout.unknown_in(members)
+    if len(unknown) == 1 and len(layout.bare_value or "") > 1 and members[unknown[0]].__class__ is int:
+        return {key: members[key] for key in unknown}
     return free_texts(members, layout)
 
 
@@ -143,8 +146,12 @@ def _sensor_parts(members: dict[str, Any], layout: Layout, depth: int, *, has_va
     for key in layout.headers if depth < _DEPTH_MAX else ():
         if (header := members[key]).__class__ is dict and (inner := LAYOUTS[tuple(header)]).has_names:
             found = [*_sensor_parts(header, inner, depth + 1, has_value=False).items()]
-            found = [(name, text) for name, text in found if name in inner.devices or _is_sensor_key(name)]
-            if not found and spelling_of(key) not in {"header", "meta", "metadata"}:
+            found = [
+                (name, text)
+                for name, text in found
+                if name in inner.devices or _is_sensor_key(name) or _is_gateways(key)
+            ]
+            if not found and spelling_of(key) not in {"header", "meta", "metadata", "topic"}:
                 found = [(name, text) for name in inner.names[:1] if (text := text_of(header[name]))]
             if found:
                 parts[key] = ",".join(text for _, text in found)
@@ -170,6 +177,10 @@ def _tag_set(tags: dict[Any, Any]) -> str:
 
 def _is_key_of_name(key: str) -> bool:
     return LAYOUTS[(key,)].has_names
+
+
+def _is_gateways(header: str) -> bool:
+    return spelling_of(header).startswith("gateway")
 
 
 def _is_sensor_key(key: str) -> bool:

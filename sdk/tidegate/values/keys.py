@@ -31,11 +31,14 @@ _STEP: Final = _ranks("""
     interval intervalms intervals intervalsec intervalseconds sampleinterval samplinginterval samplerate samplingrate
     sampleratehz sampleperiod periodms step stepms dt
 """)
-_QUALITY: Final = _ranks("quality q qc qual qualitycode opcquality dataquality tagquality valid isvalid")
+_QUALITY: Final = _ranks("quality q qc qual qualitycode opcquality dataquality tagquality valid isvalid success")
 _STATUS: Final = _ranks("statuscode status")
 _UNIT: Final = _ranks("unit units u uom unitofmeasure unitofmeasurement engineeringunit engineeringunits engunit eu")
 _TAGS: Final = _ranks("tags labels dimensions")
-_HEADER: Final = _ranks("header meta metadata deviceinfo enddeviceids device source sensor asset origin")
+_HEADER: Final = _ranks(
+    "header meta metadata deviceinfo enddeviceids device source sensor asset origin topic gatewayids"
+)
+_PROPERTIES: Final = _ranks("properties attributes meta metadata")
 _COLUMNS: Final = _ranks("columns cols header headers fields names dsnames keys tags labels")
 
 _DEVICE: Final = _ranks("""
@@ -58,6 +61,7 @@ _NOT_A_SENSOR: Final = _ranks("""
     display profile
 """)
 """A key such as `order_id` names something that passes while the sensor stays."""
+_CIRCUMSTANCES: Final = _ranks("gateway gw receiver cell wifi network ap scene effect song track trip driver app")
 _REMARK: Final = _ranks("""
     state status mode event message msg error reason cause source note comment description raw data payload hex crc
     context level severity result direction trend alarm type datatype valuetype messagetype text condition
@@ -71,6 +75,12 @@ _UNIT_END: Final = re.compile(r"(.{3,}?)(?:[-_ ](?i:units?|uom)|(?<=[a-z0-9])Uni
 _TIME_START: Final = re.compile(r"[0-9]{4}[-0-9]{6}")
 _SEPARATORS: Final = re.compile(r"[\W_]+")
 
+_ALL_WORDS: Final = frozenset().union(
+    _VALUE, _TIME, _RELATIVE_TIME, _STEP, _QUALITY, _STATUS, _PROPERTIES, _UNIT, _TAGS, _HEADER, _COLUMNS, _DEVICE,
+    _NAME, _PLACE, _REMARK, _RADIO, ("p", "pf", "i", "a"),
+)  # fmt: skip
+
+_SPELLED_CHARS_MAX: Final = 64
 _REMEMBERED_CHARS_MAX: Final = 1_000_000
 
 
@@ -81,7 +91,36 @@ def _short_spelling_of(key: str) -> str:
 
 def spelling_of(key: str) -> str:
     """The key without case and separators, so that `device_id` and `deviceId` are the same. A long key has none."""
-    return _short_spelling_of(key) if len(key) <= 64 else ""
+    return _short_spelling_of(key) if len(key) <= _SPELLED_CHARS_MAX else ""
+
+
+def _may_have_role(key: object) -> bool:
+    return not isinstance(key, str) or len(key) > _SPELLED_CHARS_MAX or _short_key_may_have_role(key)
+
+
+@lru_cache(maxsize=50_000)
+def _short_key_may_have_role(key: str) -> bool:
+    word = spelling_of(key)
+    return (
+        word in _ALL_WORDS
+        or "\0" in key
+        or _stem(word) in _SENSOR
+        or bool(_NAMING_END.fullmatch(key) or _UNIT_END.fullmatch(key))
+        or bool(_TIME_START.match(key) or _AIR_OR_SIGNAL.match(word))
+    )
+
+
+def _stem(word: str) -> str:
+    return word.removesuffix("id").removesuffix("name")
+
+
+def _spellings(keys: tuple[str, ...]) -> dict[str, str]:
+    """Spell the keys. A letter that stands for an electrical quantity or a temperature gets no spelling."""
+    spelled = {key: spelling_of(key) for key in keys}
+    letters = {"q", "u"} if "p" in spelled or "pf" in spelled else set()
+    if "V" not in spelled or not spelled.keys() & {"T", "TS", "ID"} or spelled.keys() & {"I", "A", "P"}:
+        letters |= {"V", "T", "Q", "U", "N"}
+    return spelled | dict.fromkeys(letters & spelled.keys(), "")
 
 
 class Layout:
@@ -90,71 +129,75 @@ class Layout:
     def __init__(self, keys: tuple[Any, ...]) -> None:
         self.is_clean = all(key.__class__ is str and "\0" not in key and len(key) <= NAME_CHARS_MAX for key in keys)
         """If not, read the object that `cleaned` returns."""
-        spelled = {key: spelling_of(key) for key in keys} if self.is_clean else {}
+        spelled = _spellings(keys) if self.is_clean else {}
 
         def having(ranks: dict[str, int]) -> tuple[str, ...]:
             found = [(ranks[word], key) for key, word in spelled.items() if word in ranks]
             return tuple(key for _, key in sorted(found))
 
-        self.key_chars_max = max(map(len, spelled), default=0)
-        if "p" in spelled or "pf" in spelled:  # beside a power, these are reactive power and voltage
-            spelled |= dict.fromkeys({"q", "u"} & spelled.keys(), "")
-        # In capitals, these are volts, degrees, reactive power and the like.
-        for key in {"V", "T", "Q", "U", "N"} & spelled.keys():
-            if "V" not in spelled or not spelled.keys() & {"T", "TS", "ID"} or {"I", "A", "P"} & spelled.keys():
-                spelled[key] = ""
+        self.key_chars_max = max([_SPELLED_CHARS_MAX, *map(len, spelled)])
         self.values = having(_VALUE)
         self.bare_value = next((key for key in self.values if spelled[key] in _BARE_VALUE), None)
         """The key of the one value that a unit or quality in the same object describes."""
+
         self.times = having(_TIME)
         self.relative_times = having(_RELATIVE_TIME)
         self.steps = having(_STEP)
+        self.has_time_as_key = any(map(_TIME_START.match, spelled))
+        self.columns = having(_COLUMNS)
+        self.table_keys = (*self.times, *self.columns)
+        """The keys under which a list makes the object a table."""
+
         self.qualities = having(_QUALITY)
         self.statuses = having(_STATUS)
+        self.properties = having(_PROPERTIES)
+        """The keys of objects that may hold the quality."""
+        self.has_quality = bool(self.qualities or self.statuses or self.properties)
+        self.may_rate_air_or_signal = any(map(_AIR_OR_SIGNAL.match, spelled.values()))
         self.units = having(_UNIT)
         self.field_units = tuple((spelling_of(end[1]), key) for key in spelled if (end := _UNIT_END.fullmatch(key)))
         """The start of the names that a key such as `TempUnit` describes, and that key."""
+        self.has_descriptions = self.has_quality or bool(self.units or self.field_units)
+
         self.tags = having(_TAGS)
         self.headers = having(_HEADER)
-        self.columns = having(_COLUMNS)
         self.devices = having(_DEVICE)
         self.names = having(_NAME)
         stems = {key: spelling_of(end[1]) for key in spelled if (end := _NAMING_END.fullmatch(key))}
-        stems |= {key: word for key, word in spelled.items() if word.removesuffix("id").removesuffix("name") in _SENSOR}
-        self.sensors = tuple(
-            sorted(
-                (key for key, stem in stems.items() if stem not in _NOT_A_SENSOR and key not in self.devices),
-                key=lambda key: (spelled[key], key),
-            )
-        )
+        stems |= {key: _stem(word) for key, word in spelled.items() if _stem(word) in _SENSOR}
+        sensors = [key for key, stem in stems.items() if stem not in _NOT_A_SENSOR and key not in self.devices]
+        self.sensors = tuple(sorted(sensors, key=lambda key: (spelled[key], key)))
         """Keys such as `sensor`, `pumpId` and `tag_name`."""
+        guessed = {key for key in sensors if stems[key] not in _SENSOR}
+        is_named = bool(self.devices) or len(guessed) < len(sensors)
+        self.circumstances = frozenset(key for key in guessed if is_named or stems[key] in _CIRCUMSTANCES)
+        """Those of `sensors` that probably do not name the sensor of a whole payload."""
         is_radio = not _RADIO.isdisjoint(spelled.values())
         self.places = tuple(key for key in having(_PLACE) if not (is_radio and spelled[key] in {"channel", "ch"}))
         """Keys such as `channel`, which tell records apart, but may also change for one sensor."""
-        self.may_rate_air_or_signal = any(map(_AIR_OR_SIGNAL.match, spelled.values()))
-        self.has_names = bool(self.devices or self.sensors or self.names or self.places or self.tags or self.headers)
-        self.has_descriptions = bool(self.qualities or self.statuses or self.units or self.field_units)
-        self.starts_with_time = bool(spelled) and _TIME_START.match(keys[0]) is not None
-        self.table_keys = (*self.times, *self.columns)
-        """The keys under which a list makes the object a table."""
         naming = (*self.devices, *self.sensors, *self.names, *self.places, *self.tags, *self.headers)
+        self.has_names = bool(naming)
         self.naming_fields = itemgetter(*naming) if naming else None
-        """Returns the fields of an object that may name its sensor."""
+
         self.is_plain = self.is_clean and not (
-            self.has_names or self.has_descriptions or self.table_keys or self.starts_with_time
+            self.has_names or self.has_descriptions or self.table_keys or self.has_time_as_key
         )
-        known = {*self.values, *self.times, *self.qualities, *self.units, *self.names, *self.places, *stems}
-        self.unknown = tuple(key for key, word in spelled.items() if key not in known and word not in _REMARK)
-        """The keys that could name a sensor in a way that no rule knows."""
+        self._known = {*self.values, *self.times, *self.qualities, *self.units, *self.names, *self.places, *stems}
+        self._known.update(having(_REMARK))
+
+    def unknown_in(self, members: dict[str, Any]) -> list[str]:
+        """The keys that no rule knows. They hold measurements, or name a sensor in an unusual way."""
+        return [key for key in members if key not in self._known]
 
 
 class _Layouts(dict[tuple[Any, ...], Layout]):
-    """Remembers the layouts by their keys, in bounded memory."""
+    """Remembers the layouts by their keys, in bounded memory. Objects that differ only in measurements share one."""
 
     _chars = 0
 
     def __missing__(self, keys: tuple[Any, ...]) -> Layout:
-        layout = Layout(keys)
+        telling = tuple(filter(_may_have_role, keys))
+        layout = self[telling] if len(telling) < len(keys) else Layout(keys)
         if layout.is_clean:
             self._chars += 100 + sum(map(len, keys)) + 8 * len(keys)
             if self._chars > _REMEMBERED_CHARS_MAX:

@@ -146,6 +146,9 @@ class _Record:
             scope = scope._replace(unit=unit_of(self._one(mapping.unit)))
         if mapping.quality is not None and (stated := self._one(mapping.quality)) is not None:
             quality = quality_of(stated, mapping.quality_codes)
+            if mapping.good:
+                written = str(stated).lower() if isinstance(stated, bool) else text_of(stated)
+                quality = "good" if written in mapping.good else "bad"
             if quality is None:
                 self._found.report(
                     "quality", f"The quality {str(stated)[:20]!r} is unknown, so its value is uncertain."

@@ -59,7 +59,7 @@ def number_of(raw: object) -> float | None:
             return _STATES.get(raw.lower())
         if _HEXADECIMAL_ID.fullmatch(raw):
             return None
-    elif not isinstance(raw, int | float):
+    elif not isinstance(raw, (int, float)):
         return None
     try:
         number = float(raw)
@@ -87,7 +87,7 @@ def time_ms_of(raw: object, zone: tzinfo | None = None, pattern: str | None = No
     """Return the Unix time in a field, however implausible. A local time without `zone` gives None."""
     if isinstance(raw, str):
         return _text_time_ms(raw, zone, pattern) if len(raw) <= TEXT_CHARS_MAX else None
-    if isinstance(raw, int | float):
+    if isinstance(raw, (int, float)):
         if not _UNIX_S_MIN <= raw < 1e22:
             return None
         return round(raw * 1000) if raw < 1e11 else int(raw) // (1 if raw < 1e14 else 1000 if raw < 1e17 else 10**6)
@@ -146,8 +146,6 @@ def _coded_quality(code: int, codes: str | None) -> Quality | None:
     match codes:
         case "opc-ua":
             return "good"
-        case "zero-is-good":
-            return "bad" if code else "good"
         case "opc-da":
             return "good" if code & 192 == 192 else "uncertain" if code & 192 == 64 else "bad"
     return _QUALITY_CODES.get(code)
