@@ -79,7 +79,7 @@ def read_values(event: Event, *, values_max: int = VALUES_MAX) -> PayloadValues:
                 document = declared
         except ValueError:
             document = _sparkplug(event) or other_document(event)
-    if mapping is None and document.__class__ is dict:
+    if mapping is None and document.__class__ in (dict, float, int):
         found.read_payload(document, new(Scope, (found.time_ms, False, "good", None, (), None, None, None)))
     else:
         _read(found, document)

@@ -13,8 +13,8 @@ from tidegate_wire.sparkplug.message import Quality
 def timed(found: Collector, members: dict[str, Any], layout: Layout, scope: Scope, *, is_record: bool) -> Scope:
     """Return the scope with the object's own time, or `scope` itself if it has no plausible one."""
     implausible = None
-    for key in layout.times:
-        if (time_ms := found.time_in(members[key])) is not None and found.uses_own_times:
+    for key in layout.times if found.uses_own_times else ():
+        if (time_ms := found.time_in(members[key])) is not None:
             if found.is_plausible(time_ms, is_record=is_record):
                 return new(Scope, (time_ms, True) + scope[2:])  # noqa: RUF005 # it is faster
             if len(key) > 1:  # a large `t` may be anything

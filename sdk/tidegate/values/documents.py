@@ -10,7 +10,6 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
-from functools import lru_cache
 from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
@@ -21,8 +20,8 @@ from tidegate.values.collector import Collector, Scope, new, quoted
 from tidegate.values.descriptions import rated, timed, unit_in, with_field_units
 from tidegate.values.identity import Label, enveloped_source, label_of, possible_names, source_and_doubt
 from tidegate.values.keys import LAYOUTS, Layout, cleaned
-from tidegate.values.model import LEVELS_MAX, NAME_CHARS_MAX, TEXT_CHARS_MAX, WHOLE_PAYLOAD, Value
-from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, is_local_time, number_and_unit_of, number_of
+from tidegate.values.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
+from tidegate.values.scalars import NUMBER_END, NUMBER_START, NUMBER_TINY, is_local_time, number_of
 
 WAVEFORM_ITEMS_MIN: Final = 128
 """A shorter array may be the cells of a battery, or the 125 registers of a Modbus request."""
@@ -32,6 +31,7 @@ DOCUMENT_FIELDS_MAX: Final = 1_000
 
 _WAVEFORM_NAME: Final = re.compile(r"(?:^|[./_])(?:samples|wave|waveform|spectrum|fft|history)$", re.IGNORECASE)
 _JSON_STARTS: Final = ('{"', "[{")
+_MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, _JSON_STARTS)]))
 _COUNTER_MIN: Final = 256
 """Small consecutive ids are those of a bus. Larger ones that rise with the time may count rows."""
 _PLAIN: Final = Scope(0)[2:]
@@ -184,7 +184,7 @@ class Reader(Collector):
                 if NUMBER_TINY < raw < NUMBER_END or -NUMBER_END < raw < -NUMBER_TINY or not raw:
                     values.append(new(Value, (prefix + key, float(raw), time_ms, "good", raw, None, None)))
                     continue
-            elif kind is str and len(raw) <= TEXT_CHARS_MAX and _is_only_text(raw):
+            elif kind is str and not _MORE_THAN_TEXT.match(raw):
                 values.append(new(Value, (prefix + key, None, time_ms, "good", raw, None, None)))
                 continue
             own = exception[1] if exception and key == special else scope
@@ -324,11 +324,6 @@ class Reader(Collector):
             self.read(name, raw, level + 1, scope)
         else:
             self.add(name or WHOLE_PAYLOAD, raw, scope)
-
-
-@lru_cache(maxsize=4_096)
-def _is_only_text(text: str) -> bool:
-    return not text.startswith(_JSON_STARTS) and number_and_unit_of(text)[0] is None
 
 
 def _embedded(text: str) -> Any:

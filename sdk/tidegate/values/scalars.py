@@ -20,6 +20,8 @@ _STATES: Final = {
     **dict.fromkeys(("true", "on", "yes", "open", "online"), 1.0),
     **dict.fromkeys(("false", "off", "no", "closed", "offline"), 0.0),
 }
+NUMBER_START: Final = rf"\s*+(?:[-+]?[0-9.]++(?![-:])|(?i:{'|'.join(_STATES)})\s*+\Z)"
+"""A pattern that every text with a number matches, and that a date and most words don't."""
 _DECIMAL: Final = re.compile(r"[-+]?(?:[0-9]++\.?[0-9]*+|\.[0-9]++)(?:[eE][-+]?[0-9]++)?")
 _HEXADECIMAL_ID: Final = re.compile(r"[0-9]{3,}+[eE][0-9]++|[0-9]++[eE][0-9]{3,}+")
 """Such as 041652817E12, which is not a number with an exponent."""
@@ -110,8 +112,10 @@ def _text_time_ms(text: str, zone: tzinfo | None, pattern: str | None) -> int | 
         if pattern is not None:
             return _datetime_ms(datetime.strptime(text, pattern), zone)  # noqa: DTZ007 # the zone is added there
         if _ISO_START.match(text):
-            written = text.replace(" UTC", "Z").replace(" +", "+").replace(" -", "-") if " " in text else text
-            return _datetime_ms(datetime.fromisoformat(written), zone)
+            if " " in text:
+                text = text.replace(" UTC", "Z").replace(" +", "+").replace(" -", "-")
+            time = datetime.fromisoformat(text)
+            return round(time.timestamp() * 1000) if time.tzinfo else _datetime_ms(time, zone)
     except (ValueError, re.error):
         return None
     if found := _DOT_NET_TIME.fullmatch(text):
