@@ -66,9 +66,9 @@ test-all: $(VENV)/installed
 	$(PYTEST) $(SELECT)
 
 # Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/development/mqtt-conformance.md).
-# Also the recipes for Telegraf and Kafka Connect, which need Go, Maven and Debian's influxdb.
+# Also the recipes for Telegraf and Kafka Connect, which need Go, Maven, and Debian's influxdb and postgresql.
 site-programs: $(VENV)/installed
-	$(BIN)/pytest tests/interop/site_programs.py tests/interop/sink_recipes.py tests/interop/modbus_recipe.py
+	$(BIN)/pytest tests/interop/site_programs.py tests/interop/sink_recipes.py tests/interop/modbus_recipe.py tests/interop/opcua_recipe.py
 
 lint: $(VENV)/installed
 	$(BIN)/ruff check .

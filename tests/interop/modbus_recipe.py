@@ -1,6 +1,5 @@
 """Runs the recipe for Modbus as printed: `make site-programs`. The first run builds Telegraf with Go, into build/."""
 
-import json
 import socketserver
 import struct
 import threading
@@ -8,13 +7,17 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.interop.site_programs import telegraf_with
-from tests.support.gateway import Gateway, Wiring
+from tests.interop.telegraf_to_sql import DEADLINE_S, gateway_with_sink, printed_rows, telegraf, wait_for_rows
 from tests.support.markdown import manual, programs_of
-from tests.support.processes import Process, wait_until
+from tests.support.postgres import query
+from tests.support.processes import wait_until
 
 RECIPE = manual("data/recipes", "Read Modbus devices with Telegraf")
-DEADLINE_S = 120
+FOR_TELEGRAF, FOR_EDGE = programs_of(RECIPE, "toml")
+TIMES = """
+    SELECT 1000 * extract(epoch FROM v.event_time) IN (SELECT (json->>'timestamp')::numeric FROM readings)
+    FROM readings_fields AS v
+"""
 READ_HOLDING_REGISTERS = 3
 
 pytestmark = pytest.mark.timeout(1800)
@@ -43,24 +46,30 @@ def boiler():
             server.shutdown()
 
 
-def test_changes_of_a_modbus_device_reach_the_core(tmp_path):
-    telegraf = telegraf_with("modbus", "inputs.modbus", "outputs.mqtt", "serializers.json")
-    for_telegraf, for_edge = programs_of(RECIPE, "toml")
-    (tmp_path / "edge.toml").write_text(for_edge)
-    wiring = Wiring(options={"edge": ["--config", str(tmp_path / "edge.toml")]})
-    with boiler() as device, Gateway(tmp_path, wiring) as gateway:
-        gateway.start("core", "bridge", "edge")
-        for_telegraf = for_telegraf.replace("192.168.1.50:502", f"127.0.0.1:{device.server_address[1]}")
-        (tmp_path / "telegraf.conf").write_text(for_telegraf.replace("127.0.0.1:1883", gateway.address("edge")))
-        with Process([str(telegraf), "--config", str(tmp_path / "telegraf.conf")], tmp_path / "telegraf.log") as agent:
-            for tenths in (713, 715, -45):
-                device.tenths, polls = tenths, device.polls + 3
-                wait_until(lambda n=polls: device.polls >= n or not agent.running(), DEADLINE_S, "Telegraf polls")
-                assert agent.running(), agent.output()
-            wait_until(lambda: len(gateway.read("modbus")) >= 2, DEADLINE_S, "the readings are in the core")
-            events = gateway.read("modbus")
-    assert [event.json()["fields"]["celsius"] for event in events] == pytest.approx([71.3, -4.5])
-    assert {(event.device, event.client_id) for event in events} == {("boiler", "telegraf")}
-    assert all(event.event_time_ms == event.json()["timestamp"] for event in events)
-    (printed,) = map(json.loads, programs_of(RECIPE, "json"))
-    assert events[0].json() | {"timestamp": 0} == printed | {"timestamp": 0}
+@contextmanager
+def polled_boiler(directory, *edge_options):
+    """The recipe's Telegraf, which polls ten times as often as printed."""
+    with boiler() as device, gateway_with_sink(directory, *edge_options) as (gateway, dsn):
+        config = FOR_TELEGRAF.replace("192.168.1.50:502", f"127.0.0.1:{device.server_address[1]}")
+        with telegraf(config.replace('interval = "10s"', 'interval = "1s"'), gateway) as agent:
+            yield device, agent, dsn
+
+
+def test_polls_reach_sql_without_any_settings(tmp_path):
+    (statement,), (printed,) = programs_of(RECIPE, "sql"), programs_of(RECIPE, "text")
+    with polled_boiler(tmp_path) as (_, agent, dsn):
+        rows = wait_for_rows(dsn, statement, 2, agent)
+        times = query(dsn, TIMES)
+    assert [[topic, field, f"{value:g}"] for topic, field, value in rows] == printed_rows(printed)
+    assert {is_time_of_poll for (is_time_of_poll,) in times} == {True}
+
+
+def test_with_a_deadband_only_changes_reach_sql(tmp_path):
+    (tmp_path / "edge.toml").write_text(FOR_EDGE)
+    with polled_boiler(tmp_path, "--config", str(tmp_path / "edge.toml")) as (device, agent, dsn):
+        for tenths in (713, 715, -45):
+            device.tenths, polls = tenths, device.polls + 3
+            wait_until(lambda n=polls: device.polls >= n or not agent.running(), DEADLINE_S, "Telegraf polls")
+        statement = "SELECT stream, value FROM readings_fields WHERE field LIKE '%celsius' ORDER BY event_time"
+        rows = wait_for_rows(dsn, statement, 2, agent)
+    assert rows == [("modbus", pytest.approx(71.3)), ("modbus", pytest.approx(-4.5))]
