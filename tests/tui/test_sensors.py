@@ -14,6 +14,7 @@ from tests.tui.driving import SMALL, feed_of, monitor, screen_text
 from tests.tui.pictures import NOW_MS
 from tests.tui.tail.scripted import HOSTILE, event
 from tidegate.event import StreamPartition
+from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_admin.state.cluster import StreamTracker
 from tidegate_admin.state.readers import RECENT_EVENTS, recent_offsets
 from tidegate_tui.events.event_text import columns_for, row_line
@@ -34,7 +35,7 @@ def reading(payload, edge="north", device="boiler", topic="sensors/boiler", age_
 def listed(*events):
     index = SensorIndex()
     index.add(events)
-    return {sensor.key.label: sensor.value for sensor in index.sensors()}
+    return {sensor.shown_key.label: sensor.value for sensor in index.sensors()}
 
 
 def test_sensors_are_told_apart_by_site_device_topic_and_field():
@@ -56,6 +57,54 @@ def test_sensors_are_told_apart_by_site_device_topic_and_field():
         "north door value": "open",
         "north boiler temperature": 71.3,
     }
+
+
+AMBIGUOUS = {"items": [{"pt": "oven", "reading": 181.5}, {"pt": "fan", "reading": 1462}]}
+MAPPING = {"topic": "sensors/#", "records": "$.items[*]", "device": "pt", "value": "reading"}
+
+
+def mapped(one):
+    return replace(one, mappings=TopicMappings([TopicMapping.parse(MAPPING)]))
+
+
+def plots(*events):
+    """What a plot of each listed sensor gets from the same events."""
+    index = SensorIndex()
+    index.add(events)
+    sensors = [sensor for sensor in index.sensors() if sensor.history]
+    plotted = RangeSeries([sensor.key for sensor in sensors], 60_000)
+    plotted.add(events, NOW_MS)
+    points = zip(sensors, plotted.points(NOW_MS), strict=True)
+    return {f"{one.shown_key.label} {one.unit}".strip(): [point.last for point in line] for one, line in points}
+
+
+def row_text(one):
+    return plain(row_line(one, (), 80, ellipsis="~")).strip()
+
+
+def test_withheld_numbers_are_shown_as_such_until_a_mapping_names_their_devices():
+    before, after = reading(AMBIGUOUS, age_s=9), mapped(reading(AMBIGUOUS))
+    assert listed(before) == {"north boiler (withheld)": "ambiguous"}
+    assert row_text(before).startswith("(numbers withheld) {")
+    assert list(listed(before, after).values()) == [181.5, 1462]
+    assert plots(before, after) == {"north oven sensors/boiler": [181.5], "north fan sensors/boiler": [1462]}
+    assert row_text(after) == "oven/value=181.5 fan/value=1462"
+    assert row_text(mapped(reading({"items": AMBIGUOUS["items"][:1]}))) == "oven: value=181.5"
+
+
+def test_a_field_has_a_line_for_each_unit_and_a_failure_belongs_to_the_last_one():
+    payloads = [{"value": 20, "unit": "Cel"}, {"value": 68, "unit": "degF"}, {"value": 0, "quality": "bad"}]
+    events = [reading(payload, age_s=9 - age) for age, payload in enumerate(payloads)]
+    assert plots(*events) == {"north boiler value Cel": [20], "north boiler value degF": [68]}
+    index = SensorIndex()
+    index.add(events)
+    assert [(one.unit, one.value) for one in index.sensors() if one.history] == [("Cel", 20), ("degF", "bad quality")]
+
+
+def test_fields_get_their_source_once_a_topic_has_shown_a_second_one():
+    events = [reading({"model": "TH", "id": id_, "c": c}, age_s=9 - c) for c, id_ in enumerate((41, 41, 42, 41))]
+    assert plots(*events[:2]) == {"north boiler c": [0, 1]}
+    assert plots(*events) == {"north boiler TH,41/c": [0, 1, 3], "north boiler TH,42/c": [2]}
 
 
 def test_states_and_quoted_numbers_are_plotted_and_values_of_bad_quality_are_not():
@@ -144,6 +193,15 @@ async def test_the_screen_reads_the_side_stream_of_latest_values():
     feed_of(app).stored += [reading({"c": 5}, age_s=3000), replace(copy, stream=side)]
     async with app.run_test(size=SMALL):
         await shows(app, "1 sensor", "711")
+
+
+@pytest.mark.slow
+async def test_the_screen_says_that_numbers_are_withheld_and_offers_the_command_that_says_why():
+    app = monitor(pictures.healthy_picture(), first="sensors")
+    feed_of(app).stored.append(reading(AMBIGUOUS))
+    async with app.run_test(size=SMALL):
+        await shows(app, "(withheld)", "ambiguous", "numbers withheld on 1 topic")
+        assert "mapping try --topic sensors/boiler" in app.monitor_screen.selection_command()
 
 
 @pytest.mark.slow

@@ -107,6 +107,11 @@ def device_command(core: str, stream: str, edge: str, device: str) -> str:
     return f"{read} | {_line('jq', '-c', *requested)}"
 
 
+def mapping_command(core: str, stream: str, topic: str) -> str:
+    """Return a command that shows how a topic's latest events are read."""
+    return _line("tidegate", "mapping", "try", "--topic", topic, "--stream", stream, "--core", core)
+
+
 def stream_command(core: str, stream: str) -> str:
     """Return a command that follows a stream."""
     return _line("tidegate", "tail", stream, "--core", core)

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from tidegate.event import Event
 from tidegate.values import WHOLE_PAYLOAD
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import measurements_first, payload_fields, shown, value_text
+from tidegate_tui.events.fields import is_withheld, labelled, measurements_first, read_payload, shown, value_text
 from tidegate_tui.events.payload import one_line
 from tidegate_tui.events.timeline import time_of_day
 from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, safe_text
@@ -71,10 +71,15 @@ def _payload_line(event: Event, chars_max: int) -> Line:
     """Return the payload's fields with the measurements first, or else the payload's beginning."""
     if (message := sparkplug.message_of(event)) is not None:
         return (Piece(safe_text(message.summary(), chars_max)),)
-    fields = payload_fields(event)
-    if not fields or (WHOLE_PAYLOAD in fields and WHOLE_PAYLOAD.encode() not in event.payload):
+    found = read_payload(event)
+    fields = labelled(found)
+    if is_withheld(found):
+        return Piece("(numbers withheld) ", TextRole.NOTE), *one_line(event.payload, chars_max)
+    if not fields or (not found.is_mapped and WHOLE_PAYLOAD in fields and WHOLE_PAYLOAD.encode() not in event.payload):
         return one_line(event.payload, chars_max)
-    pieces: list[Piece] = []
+    devices = {value.device for value in fields.values()} if found.is_mapped else set()
+    device = devices.pop() if len(devices) == 1 else None
+    pieces = [Piece(f"{safe_text(device, 60)}:", TextRole.KEY)] if device and device != event.device else []
     for path, value in measurements_first(fields).items():
         name, text = f"{' ' if pieces else ''}{safe_text(path, 60)}=", value_text(shown(value))
         pieces += Piece(name, TextRole.MUTED), Piece(text)

@@ -6,7 +6,7 @@ import json
 from typing import Any, Final, TypeAlias
 
 from tidegate.event import Event
-from tidegate.values import Value, values_of
+from tidegate.values import PayloadValues, Value, read_values
 from tidegate_tui.events import sparkplug
 from tidegate_tui.text import safe_text
 
@@ -73,20 +73,44 @@ def number(value: Any) -> float | None:
     return None
 
 
-def payload_fields(event: Event) -> dict[str, Value]:
-    """Return the newest value of each name in an event, without Sparkplug's historical values and its controls.
+def read_payload(event: Event) -> PayloadValues:
+    """Return the newest value of each sensor in an event, without Sparkplug's historical values and its controls.
 
-    The sensor list, the plots and Tail's rows all get their fields here.
+    The sensor list, the plots and Tail's rows all get their values here.
     """
     is_sparkplug = event.sparkplug_context is not None
     if len(event.payload) > (sparkplug.DECODED_BYTES_MAX if is_sparkplug else PARSED_BYTES_MAX):
-        return {}
-    fields: dict[str, Value] = {}
-    for value in values_of(event, values_max=METRICS_MAX if is_sparkplug else PATHS_MAX):
+        return PayloadValues([])
+    found = read_values(event, values_max=METRICS_MAX if is_sparkplug else PATHS_MAX)
+    newest: dict[tuple[str, str | None, str | None], Value] = {}
+    for value in found.values:
+        key = value.name, value.unit, value.device if found.is_mapped else None
         is_reading = not is_sparkplug or sparkplug.is_reading(value)
-        if is_reading and value.time_ms >= fields.get(value.name, value).time_ms:
-            fields[value.name] = value
+        if is_reading and value.time_ms >= newest.get(key, value).time_ms:
+            newest[key] = value
+    found.values = list(newest.values())
+    return found
+
+
+def payload_fields(event: Event) -> dict[str, Value]:
+    """Return an event's values by name, as `labelled` does."""
+    return labelled(read_payload(event))
+
+
+def labelled(found: PayloadValues) -> dict[str, Value]:
+    """Return values by name. A name has the device before it or the unit after it, if it takes that to be unique."""
+    has_devices = found.is_mapped and len({value.device for value in found.values}) > 1
+    fields: dict[str, Value] = {}
+    for value in found.values:
+        name = f"{value.device}/{value.name}" if has_devices and value.device else value.name
+        fields[f"{name} ({value.unit})" if name in fields else name] = value
     return fields
+
+
+def is_withheld(found: PayloadValues) -> bool:
+    """Whether numbers of a payload are left out, because it is ambiguous or does not fit its mapping."""
+    kinds = {problem.kind for problem in found.problems}
+    return "ambiguous" in kinds or ("mapping" in kinds and all(value.number is None for value in found.values))
 
 
 def shown(value: Value) -> Scalar:
@@ -96,7 +120,7 @@ def shown(value: Value) -> Scalar:
 
 def measurements(fields: dict[str, Value]) -> dict[str, Value]:
     """Return the fields without timestamps, counters and names, unless the payload has nothing else."""
-    return {path: value for path, value in fields.items() if path not in _METADATA} or fields
+    return {path: value for path, value in fields.items() if value.name not in _METADATA} or fields
 
 
 def measurements_first(fields: dict[str, Value]) -> dict[str, Value]:

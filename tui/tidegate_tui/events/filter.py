@@ -299,7 +299,9 @@ class EventFilter:
         if self._field_tests:
             message = sparkplug.message_of(event)  # decoding costs most, so it comes last and happens once
             value = parsed(event.payload) if message is None else message.values
-            named = payload_fields(event) if value is MISSING or isinstance(value, list) else {}  # CBOR and SenML
+            is_mapped = event.mappings is not None and event.mappings.find(event.topic) is not None
+            has_other_names = is_mapped or value is MISSING or isinstance(value, list)  # the last are CBOR and SenML
+            named = payload_fields(event) if has_other_names else {}
             if value is MISSING and not named.keys() - {WHOLE_PAYLOAD}:
                 return False
             for path, holds in self._field_tests:

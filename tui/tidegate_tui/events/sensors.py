@@ -2,7 +2,7 @@
 
 A sensor is one field of the payloads that one device at one site publishes on one topic. The site belongs to the
 identity because device names repeat across sites. The topic belongs to it because one MQTT client, such as
-zigbee2mqtt, often publishes for many sensors.
+zigbee2mqtt, often publishes for many sensors. So do the unit, and the sensor that a payload itself names.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from typing import Final, NamedTuple
 
 from tidegate.event import Event
 from tidegate.latest import Arrival, original_of
-from tidegate.values import WHOLE_PAYLOAD, Value
+from tidegate.sources import SourceTracker
+from tidegate.values import WHOLE_PAYLOAD, PayloadValues, Value
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import TEXT_CHARS_MAX, Scalar, measurements, payload_fields, shown
+from tidegate_tui.events.fields import TEXT_CHARS_MAX, Scalar, is_withheld, labelled, measurements, read_payload, shown
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 
 SENSORS_MAX: Final = 50_000
@@ -23,7 +24,9 @@ SENSORS_MAX: Final = 50_000
 HISTORY_VALUES: Final = 24
 """The values that a sparkline shows."""
 NAME_CHARS_MAX: Final = 1_024
-"""The limit on a sensor's site, device, topic and field together. It keeps the memory of a sensor bounded."""
+"""The limit on all names in a sensor's key together. It keeps the memory of a sensor bounded."""
+WITHHELD_FIELD: Final = "(withheld)"
+"""The field of the row that stands for a topic's missing numbers."""
 
 
 class SensorKey(NamedTuple):
@@ -33,6 +36,15 @@ class SensorKey(NamedTuple):
     device: str
     topic: str
     field: str
+    unit: str = ""
+    source: str = ""
+    """The sensor that the payload names, if it does."""
+
+    @classmethod
+    def of(cls, event: Event, found: PayloadValues, value: Value) -> SensorKey:
+        """Return the key of one of an event's numbers."""
+        device, topic = value.device or event.device, sparkplug.sensor_topic(event)
+        return cls(event.edge, device, topic, value.name, value.unit or "", found.source)
 
     @property
     def field_label(self) -> str:
@@ -61,6 +73,15 @@ class Sensor(NamedTuple):
     history: tuple[float, ...]
     """Oldest first, ending with `value` if that is a number."""
     arrival: Arrival | None = None
+    publisher: str = ""
+    """The device of its last event. A mapping may give the sensor another one."""
+    has_siblings: bool = False
+    """Whether its topic has shown other sources too."""
+
+    @property
+    def shown_key(self) -> SensorKey:
+        """The key with the field's name as the sinks have it: `SOURCE/FIELD` if the topic has several sources."""
+        return self.key._replace(field=f"{self.key.source}/{self.key.field}") if self.has_siblings else self.key
 
 
 def reading_time_ms(event: Event) -> int:
@@ -77,6 +98,9 @@ class SensorIndex:
     def __init__(self, sensors_max: int = SENSORS_MAX) -> None:
         self._sensors_max = sensors_max
         self._sensors: OrderedDict[SensorKey, Sensor] = OrderedDict()
+        self._sources = SourceTracker()
+        self._units: OrderedDict[SensorKey, str] = OrderedDict()
+        """The last unit of each field, by the key without a unit."""
         self.events = 0
         """How many events were added."""
         self.is_incomplete = False
@@ -84,32 +108,59 @@ class SensorIndex:
 
     def sensors(self) -> list[Sensor]:
         """Return the sensors as they are now."""
-        return list(self._sensors.values())
+        is_shared = self._sources.is_shared
+        return [
+            one._replace(has_siblings=True)
+            if key.source and is_shared(key.edge, one.stream, key.device, key.topic)
+            else one
+            for key, one in self._sensors.items()
+        ]
 
     def add(self, events: Iterable[Event]) -> None:
         """Record the readings in these events. A copy of a latest value outranks the backlog that it has overtaken."""
         for event in events:
             self.events += 1
-            if fields := payload_fields(event):
-                self._add(original_of(event) if event.stream.startswith(LATEST_PREFIX) else event, fields)
+            found = read_payload(event)
+            if found.values or found.problems:
+                self._add(original_of(event) if event.stream.startswith(LATEST_PREFIX) else event, found)
 
-    def _add(self, event: Event, fields: dict[str, Value]) -> None:
-        edge, device, topic, arrival = event.edge, event.device, sparkplug.sensor_topic(event), Arrival.of(event)
-        field_chars_max = NAME_CHARS_MAX - len(edge) - len(device) - len(topic)
-        for path, value in (measurements(fields) if event.sparkplug_context is None else fields).items():
-            if len(path) > field_chars_max:
-                self.is_incomplete = True
-                continue
-            key = SensorKey(edge, device, topic, path)
-            before = self._sensors.get(key)
-            if before is not None and before.arrival is not None and not arrival.replaces(before.arrival):
-                continue
-            self._sensors.pop(key, None)
-            history = () if before is None else before.history
-            if value.number is not None:
-                history = (*history[1 - HISTORY_VALUES :], value.number)
-            kept = text[:TEXT_CHARS_MAX] if isinstance(text := shown(value), str) else text
-            self._sensors[key] = Sensor(key, event.stream, kept, value.unit or "", arrival.time_ms, history, arrival)
+    def _add(self, event: Event, found: PayloadValues) -> None:
+        edge, topic, arrival = event.edge, sparkplug.sensor_topic(event), Arrival.of(event)
+        self._sources.note(event, found)
+        self._note_withheld(SensorKey(edge, event.device, topic, WITHHELD_FIELD), event, found, arrival)
+        fields = labelled(found)
+        for value in (measurements(fields) if event.sparkplug_context is None else fields).values():
+            key = SensorKey(edge, value.device or event.device, topic, value.name, "", found.source)
+            if value.unit and sum(map(len, key)) <= NAME_CHARS_MAX:
+                self._units[key] = value.unit
+            if unit := value.unit or (value.number is None and self._units.get(key)):  # a failure states no unit
+                key = key._replace(unit=unit)
+            self._put(key, event, shown(value), value.number, arrival)
         while len(self._sensors) > self._sensors_max:
             self._sensors.popitem(last=False)
             self.is_incomplete = True
+        while len(self._units) > self._sensors_max:
+            self._units.popitem(last=False)
+
+    def _note_withheld(self, key: SensorKey, event: Event, found: PayloadValues, arrival: Arrival) -> None:
+        """Keep a row for a topic whose numbers are left out, until a mapping has changed that."""
+        if is_withheld(found):
+            is_ambiguous = any(problem.kind == "ambiguous" for problem in found.problems)
+            self._put(key, event, "ambiguous" if is_ambiguous else "no fit", None, arrival)
+        elif found.is_mapped:
+            self._sensors.pop(key, None)
+
+    def _put(self, key: SensorKey, event: Event, value: Scalar, number: float | None, arrival: Arrival) -> None:
+        if sum(map(len, key)) > NAME_CHARS_MAX:
+            self.is_incomplete = True
+            return
+        before = self._sensors.get(key)
+        if before is not None and before.arrival is not None and not arrival.replaces(before.arrival):
+            return
+        self._sensors.pop(key, None)
+        history = () if before is None else before.history
+        if number is not None:
+            history = (*history[1 - HISTORY_VALUES :], number)
+        kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
+        publisher = event.device[:NAME_CHARS_MAX]
+        self._sensors[key] = Sensor(key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher)

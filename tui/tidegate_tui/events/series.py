@@ -8,7 +8,7 @@ from typing import Final
 
 from tidegate.event import Event
 from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import payload_fields
+from tidegate_tui.events.fields import read_payload
 from tidegate_tui.events.sensors import SensorKey, reading_time_ms
 
 SLOTS_MAX: Final = 600
@@ -69,10 +69,12 @@ class SensorSeries:
     def value_in(self, event: Event) -> float | None:
         """Return this sensor's numeric value in an event, or None if the event has none."""
         key = self.key
-        if event.device != key.device or event.edge != key.edge or sparkplug.sensor_topic(event) != key.topic:
+        is_other_device = event.device != key.device and event.mappings is None
+        if is_other_device or event.edge != key.edge or sparkplug.sensor_topic(event) != key.topic:
             return None
-        value = payload_fields(event).get(key.field)
-        return None if value is None else value.number
+        found = read_payload(event)
+        named = (value for value in found.values if value.name == key.field)
+        return next((value.number for value in named if SensorKey.of(event, found, value) == key), None)
 
     def add_value(self, time_ms: int, value: float) -> None:
         """Take a value in."""
@@ -151,7 +153,7 @@ class RangeSeries:
     def add(self, events: Sequence[Event], now_ms: int) -> None:
         """Record the readings of the chosen sensors that fall into the range."""
         for event in events:
-            if event.device in self._devices:
+            if event.device in self._devices or event.mappings is not None:
                 self._add(event, now_ms)
         if events:
             self.read_to_ms = reading_time_ms(events[-1])

@@ -106,11 +106,11 @@ class SensorPlotScreen(MonitorScreen):
     def export(self) -> Export:
         """Return the plotted points, one row for each slot of time and sensor."""
         rows = [
-            (*sensor.key, point.time_ms, point.lowest, point.highest, point.last)
+            (*sensor.shown_key[:4], point.time_ms, point.lowest, point.highest, point.last, sensor.unit)
             for sensor, points in zip(self._sensors, self._points, strict=True)
             for point in points
         ]
-        columns = ("edge", "device", "topic", "field", "time_ms", "lowest", "highest", "last")
+        columns = ("edge", "device", "topic", "field", "time_ms", "lowest", "highest", "last", "unit")
         return Export(name="plot", columns=columns, rows=rows)
 
     def _read_range(self, range_s: int) -> None:
@@ -160,7 +160,7 @@ class SensorPlotScreen(MonitorScreen):
             low, high = min(point.lowest for point in points), max(point.highest for point in points)
             last = f"{value_text(points[-1].last)} {safe_text(sensor.unit)}".rstrip()
             figures = f"last {last}, min {value_text(low)}, max {value_text(high)}"
-        return Piece(f"{line + 1} {safe_text(sensor.key.label, 80)}", LINE_ROLES[line]), Piece(
+        return Piece(f"{line + 1} {safe_text(sensor.shown_key.label, 80)}", LINE_ROLES[line]), Piece(
             f"  {figures}", TextRole.MUTED
         )
 

@@ -15,8 +15,8 @@ from tidegate_admin.state.model import Freshness, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.fields import number, value_text
 from tidegate_tui.events.plot import LINE_ROLES
-from tidegate_tui.events.sensors import Sensor, SensorIndex, SensorKey
-from tidegate_tui.export import device_command
+from tidegate_tui.events.sensors import WITHHELD_FIELD, Sensor, SensorIndex, SensorKey
+from tidegate_tui.export import device_command, mapping_command
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.screens.reading import UNSEEN_S_MAX, read_in_turns
 from tidegate_tui.screens.sensor_plot import SensorPlotScreen
@@ -53,7 +53,9 @@ class SensorsScreen(TableScreen):
         "Each row is one field that one device at one site publishes on one topic. Age is the time since the edge "
         "received the value. Trend shows the last values, from the lowest to the highest. The list starts with the "
         "last 100,000 events of each stream, so a sensor that has been silent for longer is missing. Timestamps, "
-        "sequence numbers and ids are left out. The filter searches site, device, topic and field."
+        "sequence numbers and ids are left out. The filter searches site, device, topic and field. The field (withheld) "
+        "stands for numbers that are ambiguous, or don't fit their mapping. On such a row, c copies the command that "
+        "says why."
     )
     noun: ClassVar[str] = "sensors"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS
@@ -143,6 +145,8 @@ class SensorsScreen(TableScreen):
     def about(self, snapshot: Snapshot) -> Content:  # noqa: ARG002 # readings come from events
         """Return the number of marked sensors, and whatever is missing from the list."""
         warnings = [safe_text(self._error)] if self._error else []
+        if withheld := sum(sensor.key.field == WITHHELD_FIELD for sensor in self._listed.values()):
+            warnings.append(f"numbers withheld on {units.number_of(withheld, 'topics')}: see `tidegate mapping try`")
         if self.index.is_incomplete:
             warnings.append("some sensors are left out (too many, or names too long)")
         if self._unread_streams:
@@ -191,11 +195,13 @@ class SensorsScreen(TableScreen):
         self.action_plot()
 
     def selection_command(self) -> str | None:
-        """Return a command that prints the events of the selected sensor's device."""
+        """Return a command that prints the events of the selected sensor's device, or why numbers are withheld."""
         sensor = self._selected()
         if sensor is None:
             return None
-        return device_command(self.context.core, sensor.stream, sensor.key.edge, sensor.key.device)
+        if sensor.key.field == WITHHELD_FIELD:
+            return mapping_command(self.context.core, sensor.stream, sensor.key.topic)
+        return device_command(self.context.core, sensor.stream, sensor.key.edge, sensor.publisher)
 
 
 class _RedrawContext(NamedTuple):
@@ -216,7 +222,7 @@ def _name(text: str, tone: Tone = Tone.PLAIN) -> Cell:
 
 def _field(seen: _RowData) -> Cell:
     sensor, look = seen
-    label = sensor.key.field_label
+    label = sensor.shown_key.field_label
     if sensor.key in look.marked:
         return Cell(f"{safe_text(label)} *", label, Tone.ACCENT)
     return _name(label)
@@ -225,8 +231,9 @@ def _field(seen: _RowData) -> Cell:
 def _value(seen: _RowData) -> Cell:
     value = seen[0].value
     text = f"{value_text(value)} {safe_text(seen[0].unit)}".rstrip()
+    tone = Tone.WARNING if seen[0].key.field == WITHHELD_FIELD else Tone.STRONG
     is_exportable = not isinstance(value, float) or math.isfinite(value)
-    return Cell(text, value if is_exportable else None, Tone.STRONG, number(value))
+    return Cell(text, value if is_exportable else None, tone, number(value))
 
 
 def _age(seen: _RowData) -> Cell:

@@ -18,8 +18,7 @@ from tidegate_admin.state.feed import TailFrom
 from tidegate_admin.state.model import Freshness, Health, LinkState, Snapshot, Source, StreamView
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceDialog
-from tidegate_tui.events import sparkplug
-from tidegate_tui.events.fields import measurements_first, payload_fields, value_text
+from tidegate_tui.events.fields import labelled, measurements_first, read_payload, value_text
 from tidegate_tui.events.filter import FilterError
 from tidegate_tui.events.sensors import SensorKey
 from tidegate_tui.events.series import SensorSeries
@@ -361,17 +360,17 @@ class TailScreen(MonitorScreen):
             self._plot(None)
             return
         row = self.query_one(EventList).selected
-        fields = {} if row is None else measurements_first(payload_fields(row.event))
+        found = None if row is None else read_payload(row.event)
+        fields = {} if found is None else measurements_first(labelled(found))
         paths = [path for path, value in fields.items() if value.number is not None]
-        if row is None or not paths:
+        if row is None or found is None or not paths:
             self.refuse("The selected event has no numeric field to plot.")
             return
-        event = row.event
         options = [_plot_option(path, value_text(fields[path].raw)) for path in paths]
         hint = "To plot several sensors over a time range, use Sensors (key 0)."
         index = await self.app.push_screen_wait(ChoiceDialog("Field to plot", options, hint))
         if index is not None:
-            self._plot(SensorSeries(SensorKey(event.edge, event.device, sparkplug.sensor_topic(event), paths[index])))
+            self._plot(SensorSeries(SensorKey.of(row.event, found, fields[paths[index]])))
 
     def _plot(self, series: SensorSeries | None) -> None:
         self.state.plot(series)
