@@ -1,7 +1,8 @@
 """Topic and payload shapes of real devices and gateways, with invented values.
 
-`common.json` was at hand when the rules for reading payloads were written. `more_vendors.json` was collected without
-knowledge of those rules. A language model wrote the expected readings of both from the sources in `shape_from`.
+`common.json` was at hand when the rules for reading payloads were written. `more_vendors.json` and `second_round.json`
+were each collected before the rules were fitted to them. A language model wrote the expected readings from the sources
+in `shape_from`.
 
 A shape has these keys:
 
@@ -12,6 +13,7 @@ A shape has these keys:
 - `buffered`: the source sends readings late in ordinary use, so the time of arrival is not good enough.
 - `settings.topics`: filters that cover the shape's topics.
 - `mapping`: the mapping that the shape needs, if the rules alone don't read it fully.
+- `fails`: the tests that the shape is known to fail, `default` or `mapped`.
 """
 
 import json
@@ -43,6 +45,7 @@ def _time_text(match):
         "ns": f"{at_s}000000000",
         "iso": f"{utc:%FT%T}.000Z",
         "isonano": f"{utc:%FT%T}.000004900Z",
+        "isocompact": f"{utc:%Y%m%dT%H%M%S}Z",
         "local": f"{local:%FT%T}",
         "localspace": f"{local:%F %T}",
     }[match[1]]
