@@ -3,11 +3,14 @@
 import json
 import re
 from dataclasses import replace
+from itertools import starmap
 
 import pytest
 
 from tests.sinks.rig import NAMES, batch_of, event
 from tests.sinks.test_postgres import opened
+from tests.sinks.test_postgres_summaries import Feed, Reading, add_gap, event_of
+from tests.sinks.test_postgres_values import keep_up
 from tests.support.postgres import query
 from tidegate_admin.machine.installation import shipped
 from tidegate_wire.sparkplug.codec import encode
@@ -21,18 +24,22 @@ QUERIES = {
     **{panel["title"]: panel["targets"][0]["rawSql"] for panel in BOARD["panels"]},
     **{annotation["name"]: annotation["target"]["rawSql"] for annotation in BOARD["annotations"]["list"]},
 }
-FROM, TO = "'2023-11-14T22:05:00Z'", "'2023-11-15T00:00:00Z'"
-START_MS = 1_700_000_000_000
+FROM, TO = "'2023-11-14T22:05:00Z'", "'2023-11-15T06:00:00Z'"
+START_MS = 1_700_000_040_000  # 22:14
+MIDNIGHT_S = 1_700_006_400
+SILENCE = next(one["current"]["value"] for one in BOARD["templating"]["list"] if one["name"] == "silence")
+HOURLY = "Hourly minimum, mean and maximum"
 MACROS = {
     "${table:raw}": QUERIES["table"],
-    "$__timeFilter(event_time)": f"event_time BETWEEN {FROM} AND {TO}",
-    "$__timeGroupAlias(event_time, $__interval)": 'floor(extract(epoch from event_time)/60)*60 AS "time"',
+    "$__interval_ms": "60000",
     "$__timeFrom()": FROM,
     "$__timeTo()": TO,
 }
 
 
 def ask(dsn, name, **chosen):
+    chosen = {"silence": [SILENCE]} | chosen
+
     def sql_string(match):
         return ",".join("'{}'".format(one.replace("'", "''").replace('"', '\\"')) for one in chosen[match[1]])
 
@@ -60,9 +67,13 @@ async def test_a_chosen_sensor_shows_its_own_values_whatever_its_name(dsn):
         await target.write(batch_of(events))
     for number, name in enumerate(names):
         chosen, label = choose(dsn, name), f"{name} ({name})"
-        assert [row[1:] for row in ask(dsn, "Values", **chosen)] == [(label, number), (label, number + 1)]
-        (hour,) = ask(dsn, "Hourly minimum, mean and maximum", **chosen)
-        assert hour[1:] == (label, number, number + 0.5, number + 1)
+        assert [row[1:] for row in ask(dsn, "Values", **chosen)] == [
+            (label, number),
+            (label, number + 1),
+            (label, None),
+        ]
+        assert ask(dsn, HOURLY, **chosen)[0][1:] == (label, number, number, number + 1, None)
+        assert [row[:2] for row in ask(dsn, "Current values", **chosen)] == [(name, number + 1)]
     assert ask(dsn, "Values", site=[""], device=[""], sensor=[]) == []
 
 
@@ -74,7 +85,58 @@ async def test_a_sparkplug_metric_is_one_line_from_its_birth_on(dsn):
     async with opened(dsn) as target:
         await target.write(batch_of([message(0, "DBIRTH"), message(1, "DDATA")]))
     label = "tank/level (spBv1.0/g/n)"
-    assert [row[1:] for row in ask(dsn, "Values", **choose(dsn, "d"))] == [(label, 0), (label, 1)]
+    assert [row[1:] for row in ask(dsn, "Values", **choose(dsn, "d"))] == [(label, 0), (label, 1), (label, None)]
+
+
+def lines(dsn, panel, column, **chosen):
+    """For each line, the minutes since midnight at which it changes, and its value from then on."""
+    found = {}
+    for row in ask(dsn, panel, **choose(dsn, "freezer"), **chosen):
+        line = found.setdefault(row[1], [])
+        if not line or line[-1][1] != row[column]:
+            line.append(((row[0].timestamp() - MIDNIGHT_S) / 60, row[column]))
+    return found
+
+
+async def test_a_line_is_weighted_by_time_and_ends_at_a_gap_a_bad_value_or_a_silence(dsn):
+    minutes = {0: 8, 0.25: 0, 15: 1, 30: None, 35: 2, 50: 3, 240: 4}
+    async with opened(dsn) as target:
+        await Feed(target).write(*(Reading(MIDNIGHT_S + 60 * minute, number) for minute, number in minutes.items()))
+    add_gap(dsn, MIDNIGHT_S + 60 * 40, MIDNIGHT_S + 60 * 45)
+    await keep_up(dsn)
+    (line,) = lines(dsn, "Values", 2).values()
+    assert line == [
+        (0, 2),
+        (1, 0),
+        (15, 1),
+        (30, None),
+        (35, 2),
+        (40, None),
+        (50, 3),
+        (70, None),
+        (240, 4),
+        (241, None),
+    ]
+    mean = pytest.approx((0.25 * 8 + 15 * 1 + 5 * 2 + 10 * 3) / 45)
+    assert list(lines(dsn, HOURLY, 3).values()) == [[(0, mean), (60, None)]]
+    assert list(lines(dsn, HOURLY, 5).values()) == [[(0, None), (240, 4), (300, None)]], "no time is covered yet"
+    assert list(lines(dsn, HOURLY, 3, silence=["2 hours"]).values()) == [[(0, mean), (60, 3), (180, None)]]
+    assert list(lines(dsn, "Values", 2, silence=["24 hours"]).values()) == [[*line[:7], *line[8:]]]
+
+
+async def test_each_unit_and_each_topic_has_a_line_of_its_own(dsn):
+    readings = [Reading(MIDNIGHT_S, 20, unit="°C"), Reading(MIDNIGHT_S + 120, 68, unit="°F")]
+    other = event(2, b'{"value": 5, "unit": "V"}', device="freezer", topic="u", time_ms=1000 * MIDNIGHT_S)
+    async with opened(dsn) as target:
+        await target.write(batch_of([*starmap(event_of, enumerate(readings)), other]))
+    assert lines(dsn, "Values", 2) == {
+        "value (t) [°C]": [(0, 20), (2, None)],
+        "value (t) [°F]": [(2, 68), (3, None)],
+        "value (u) [V]": [(0, 5), (1, None)],
+    }
+    assert [line[0][1] for line in lines(dsn, HOURLY, 2).values()] == [20, 68, 5]
+    current = [row[1:4] for row in ask(dsn, "Current values", **choose(dsn, "freezer"))]
+    assert current == [(68, "°F", "good"), (5, "V", "good")]
 
 
 async def test_the_gaps_that_may_affect_the_site_in_the_time_range_are_shown(dsn):
@@ -92,5 +154,5 @@ async def test_the_gaps_that_may_affect_the_site_in_the_time_range_are_shown(dsn
     assert [row[-1] for row in ask(dsn, "Gaps at this site", **chosen)] == ["ours", "any site"]
     assert [row[2] for row in ask(dsn, "Gaps", **chosen)] == ["Missing events: 3 (dropped)"] * 2
     assert ask(dsn, "Complete up to", **chosen) == [(None,)]
-    query(dsn, "INSERT INTO readings_complete VALUES ('plant-7', '{events}', to_timestamp(1700000000))")
+    query(dsn, "INSERT INTO readings_complete VALUES ('plant-7', '{events}', to_timestamp(1700000040))")
     assert ask(dsn, "Complete up to", **chosen) == [(START_MS,)]

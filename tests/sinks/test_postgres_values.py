@@ -86,7 +86,7 @@ async def test_extreme_numbers_fail_neither_a_write_nor_a_query(dsn):
 
 
 async def test_a_sparkplug_metric_has_one_summary_for_its_births_and_data(dsn):
-    birth = event(0, encode([Metric("level", "Int16", 10, alias=1)]), topic="spBv1.0/g/DBIRTH/n/tank")
+    birth = event(0, encode([Metric("level", "Int16", 10, alias=1, unit="cm")]), topic="spBv1.0/g/DBIRTH/n/tank")
     twice = data(1, Metric(None, "Int16", 20, alias=1), Metric(None, "Int16", 60, alias=1))
     async with opened(dsn) as target:
         await target.write(batch_of([birth, twice]))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidegate_sinks.postgres.summary_definitions import SUMMARY_TABLES, SUMMARY_VIEWS
+from tidegate_sinks.postgres.summary_definitions import SUMMARY_LITERALS, SUMMARY_TABLES, SUMMARY_VIEWS
 
 EVENT_COLUMNS: Final = """
     edge text NOT NULL,
@@ -237,6 +237,7 @@ WHEN (current_setting('tidegate.writes_values', true) IS DISTINCT FROM 'on') EXE
 """Queues the events that a sink of an earlier version or a user inserts, so that the sink adds their values."""
 
 LITERALS: Final = {
+    **SUMMARY_LITERALS,
     "queue_body": """
 BEGIN
     INSERT INTO {pending} VALUES (new.event_time, new.id) ON CONFLICT DO NOTHING;

@@ -27,8 +27,9 @@ from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
 from tidegate_sinks.postgres.problems import expire_problems
 from tidegate_sinks.postgres.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.spans import IS_SUMMARIZED, catch_up, copy_gaps
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
-from tidegate_sinks.postgres.summaries import catch_up, forget
+from tidegate_sinks.postgres.summaries import forget
 from tidegate_sinks.postgres.value_writer import ValueWriter
 
 INTERVAL_S: Final = 2.0
@@ -100,8 +101,14 @@ _DELETE_BY_SERIES: Final = """
     )
 """
 _DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace("DUE", _EVENT_IS_DUE)
+_DELETE_SUMMARIZED_VALUES: Final = _DELETE_VALUES.replace("RANGE", f"RANGE AND {IS_SUMMARIZED}")
 _DELETE_HOURS: Final = _DELETE_BY_SERIES.replace("TABLE", "{hours}").replace(
     "DUE", f"RANGE AND (hour < {_CUTOFF} - interval '1 hour' OR hour > now()) AND last_received < {_CUTOFF}"
+)
+_DELETE_SPANS: Final = _DELETE_BY_SERIES.replace("TABLE", "{spans}").replace(
+    "DUE",
+    f"RANGE AND hour < {_CUTOFF} - interval '25 hours'"  # its last value is carried into the hours that are kept
+    " AND NOT EXISTS (SELECT FROM {hours} AS h WHERE (h.series, h.hour) = ({spans}.series, {spans}.hour))",
 )
 _DELETE_SERIES: Final = """
     DELETE FROM {series} AS s WHERE id = ANY($1::bigint[])
@@ -142,13 +149,13 @@ class Upkeep:
         self._logged_reasons: dict[str, str] = {}
 
     async def keep_running(self) -> None:
-        """Work until cancelled. Retention takes at most a tenth of the time."""
+        """Work until cancelled. Summaries and retention take at most a tenth of the time."""
         full_round_s = 0.0
         while True:
             await asyncio.sleep(INTERVAL_S)
             if (began_s := time.monotonic()) < full_round_s:
                 await self._attempt(self._add_values)
-                await self._attempt(self._summarize)
+                await self._attempt(self._copy_gaps)
             elif await self.run_once():
                 ended_s = time.monotonic()
                 full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
@@ -245,6 +252,11 @@ class Upkeep:
         while await self._take_pending(connection):
             pass
 
+    async def _copy_gaps(self, connection: Connection) -> None:
+        if self._schema.version > 2:
+            async with self._turn(connection):
+                await copy_gaps(connection, self._schema)
+
     async def _summarize(self, connection: Connection) -> None:
         has_more = self._schema.version > 2
         while has_more:
@@ -310,10 +322,13 @@ class Upkeep:
         settings = self._settings
         all_days = (settings.events_retention_days, settings.values_retention_days, settings.hourly_retention_days)
         events_age, values_age, hours_age = ages = [None if days is None else timedelta(days) for days in all_days]
+        has_spans = self._schema.version > 2
+        delete_values = _DELETE_SUMMARIZED_VALUES if has_spans else _DELETE_VALUES
         if values_age or hours_age:
             async for page in series_pages(connection, self._schema):
-                await self._delete(connection, _DELETE_VALUES, "event_time", values_age, page)
+                await self._delete(connection, delete_values, "event_time", values_age, page)
                 await self._delete(connection, _DELETE_HOURS, "hour", hours_age, page)
+                await self._delete(connection, _DELETE_SPANS, "hour", hours_age if has_spans else None, page)
                 if values_age and hours_age:
                     await self._delete_empty_series(connection, page)
         await self._delete(connection, _DELETE_EVENTS, "event_time", events_age)

@@ -29,7 +29,7 @@ REPEATS_END: Final = 2**16
 """A value's id is its event's key, plus the number of earlier values that have its name. That is less than this."""
 
 _ID_MASK: Final = 2**63 - 1
-_GOLDEN_RATIO: Final = 0x9E37_79B9_7F4A_7C15
+GOLDEN_RATIO: Final = 0x9E37_79B9_7F4A_7C15
 """An odd multiplier that spreads neighbouring numbers over 64 bits."""
 
 _start_with_number = struct.Struct("!hiqiqiqid").pack
@@ -172,7 +172,7 @@ def event_key(event: Event) -> int:
 def _key(event: Event, receive_ms: int) -> int:
     sequence = event.sequence
     if sequence is not None and sequence <= SEQUENCE_MAX and event.edge:  # faster than a digest of the same
-        return (receive_ms * _GOLDEN_RATIO + sequence) * _GOLDEN_RATIO & _ID_MASK
+        return (receive_ms * GOLDEN_RATIO + sequence) * GOLDEN_RATIO & _ID_MASK
     return digest(event.id)
 
 
