@@ -45,7 +45,7 @@ _STORE: Final = f"""
     INSERT INTO {{findings}} AS old (
         edge, key, device, topic, detail, count, first_time, last_time, kind, is_open, mapping, limits, noticed_time
     )
-    SELECT *, '{CLIENT_IDS}', true, 0, '', least(last_time, now()) FROM unnest(
+    SELECT *, '{CLIENT_IDS}', true, 0, '', now() FROM unnest(
         $1::text[], $2::bigint[], $3::text[], $4::text[], $5::text[], $6::bigint[], $7::timestamptz[], $8::timestamptz[]
     ) AS given (edge, key, device, topic, detail, count, first_time, last_time) ORDER BY 1, 2
     ON CONFLICT (edge, key) DO UPDATE SET

@@ -7,7 +7,7 @@ limit instead, so that the upgrade takes no room from a site.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
@@ -122,11 +122,11 @@ class SeriesLimits:
 
     async def room(self, connection: Connection, wanted: Sequence[Series]) -> Room:
         """Count the series of the owners of `wanted`. The caller has locked their edges."""
-        topics: dict[_Owner, list[str]] = {}
+        topics: defaultdict[_Owner, list[str]] = defaultdict(list)
         for one in wanted:
             edge, _, device, topic = map(storable_text, one.origin)
-            for owner in ((edge, device), (edge, None)):
-                topics.setdefault(owner, []).append(topic)
+            topics[edge, device].append(topic)
+            topics[edge, None].append(topic)
         devices = [owner for owner in topics if owner[1] is not None]
         rows = await fetch(connection, self._schema.statement(_COUNT), *as_lists(devices)) if devices else []
         counts, quotas = {row[:2]: row[2] for row in rows}, {}

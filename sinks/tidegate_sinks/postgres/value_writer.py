@@ -13,8 +13,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from psycopg import Rollback
-
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.doubts import check_doubts
@@ -88,8 +86,7 @@ class ValueWriter:
                 findings = Findings()
                 ids = await self._catalog.admit(connection, encoder.series, findings)
                 again = await self._to_encode_again(connection, encoder, ids, expects_duplicates=expects_duplicates)
-                if again is not None:
-                    raise Rollback(savepoint)
+                savepoint.force_rollback = again is not None
             if again is not None:
                 had_duplicates |= len(again) < len(encoder.events)
                 await self._store_times(connection, encoder)

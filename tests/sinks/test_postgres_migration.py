@@ -1,0 +1,228 @@
+"""The upgrade of tables 2 while the sink runs. `tables_of_518f5a8.sql` has what that sink made of `STORED`."""
+
+import os
+import pickle
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from tests.sinks.rig import PARTITION, batch_of
+from tests.sinks.test_postgres import opened
+from tests.sinks.test_postgres_series import PROBLEMS, connected, message, notices, write_each
+from tests.sinks.test_postgres_values import create_earlier_tables, keep_up, replay
+from tests.support.commits import unpack
+from tests.support.postgres import PASSWORD, query, row_count
+from tidegate.gap import Gap
+from tidegate_sinks.postgres.database import transaction
+from tidegate_sinks.postgres.definitions import VIEWS
+from tidegate_sinks.postgres.problems import clear_problems
+from tidegate_sinks.postgres.schema import Schema
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
+
+STORED = [
+    message(0, {"celsius": 71}, topic="boiler"),
+    message(1, {"value": 5, "uom": "W"}, topic="power"),
+    message(2, {"sensor": "a", "c": 1}, topic="hub"),
+    message(3, {"sensor": "b", "c": 30}, topic="hub"),
+    message(4, [{"name": "heat", "value": 181.5}, {"name": "speed", "value": 1462}], topic="records"),
+    message(5, {"ts": 1_699_999_000, "c": 2}, topic="timed"),
+    message(6, [{"n": "x", "v": 1, "u": "lon"}, {"n": "x", "v": 2, "u": "lat"}], topic="units"),
+    message(7, [{"n": "x", "v": 3, "t": 1_700_900_000}], topic="ahead"),
+    message(8, [{"n": "x", "v": 4, "t": 900_000_000_000}], topic="far"),
+    message(9, {"c": 1.7e308, "d": 1.7e308}, topic="huge"),
+    message(10, {"c": 5}, topic="clock", time_ms=2**62),
+]
+WRITE_AS_RELEASED = """
+import asyncio, pickle, sys
+from tidegate import Event, StreamPartition
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.target import PostgresTarget
+from tidegate_sinks.target import Batch, Source
+
+async def main():
+    events = [Event(**fields) for fields in pickle.load(sys.stdin.buffer)]
+    sources, partition = {"events": Source("events", "cluster", "stream")}, StreamPartition("events", 0)
+    target = PostgresTarget(PostgresSettings(core=["127.0.0.1:1"], dsn=sys.argv[1]))
+    await target.open()
+    await target.write(Batch(events=events, sources=sources, next_offsets={partition: events[-1].offset + 1}))
+    await target.close()
+
+asyncio.run(main())
+"""
+
+
+def write_as_released(python_path, dsn, events):
+    names = ("stream", "partition", "offset", "device", "event_time_ms", "payload", "headers")
+    fields = pickle.dumps([{name: getattr(one, name) for name in names} for one in events])
+    command = [sys.executable, "-c", WRITE_AS_RELEASED, dsn]
+    subprocess.run(command, input=fields, env=os.environ | {"PYTHONPATH": python_path}, check=True, timeout=90)
+
+
+@pytest.fixture
+def released(dsn):
+    query(dsn, Path(__file__).with_name("tables_of_518f5a8.sql").read_text())
+    return dsn
+
+
+def values(dsn, topic):
+    rows = "SELECT field, unit, value FROM readings_fields WHERE topic = %s ORDER BY receive_time, field"
+    return query(dsn, rows, topic)
+
+
+def as_role(dsn, role, grants):
+    query(dsn, f"CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD}'; GRANT {grants} TO {role}")
+    return dsn.replace("tidegate:", f"{role}:")
+
+
+def readable(dsn, role):
+    names = "SELECT relname FROM pg_class WHERE relname ~ '^readings' AND relkind IN ('r', 'v') AND "
+    rows = query(dsn, names + "has_table_privilege(%s, oid, 'SELECT')", role)
+    return {row[0].removeprefix("readings_") for row in rows}
+
+
+async def test_released_series_continue_and_mixed_history_is_given_to_no_source(released):
+    query(released, "CREATE VIEW mine AS SELECT f.*, mean FROM readings_fields f JOIN readings_hourly USING (topic)")
+    before = query(released, "SELECT id, field FROM readings_series")
+    later = [
+        message(20, {"celsius": 72}, topic="boiler"),
+        message(21, {"celsius": {"value": 1, "unit": "F"}}, topic="other"),
+        message(22, {"value": 6, "uom": "W"}, topic="power"),
+        message(23, {"value": 7, "uom": "kW"}, topic="power"),
+        *(message(24 + n, {"sensor": name, "c": 100 + n}, topic="hub") for n, name in enumerate("aba")),
+    ]
+    async with opened(released) as target:
+        await write_each(target, later)
+    await keep_up(released)
+    assert set(before) < set(query(released, "SELECT id, field FROM readings_series"))
+    assert query(released, "SELECT value, mean FROM mine WHERE topic = 'boiler' ORDER BY 1") == [(71, 71.5), (72, 71.5)]
+    assert values(released, "power") == [("value", "W", 5), ("value", "W", 6), ("value", "kW", 7)]
+    assert [row[::2] for row in values(released, "hub")] == [
+        ("c", 1),
+        ("c", 30),
+        ("c", 100),
+        ("b/c", 101),
+        ("a/c", 102),
+    ]
+    query(released, "UPDATE readings_findings SET noticed_time = now() - interval '1 year'")
+    assert query(released, PROBLEMS) == [("hub", "mixed", 1, True), ("hub", "shared", 1, False)]
+    async with connected(released) as connection, transaction(connection):
+        await clear_problems(connection, Schema("readings"), [("plant-7", "hub")], of_history=True)
+    assert await notices(released) == []
+
+
+async def test_neither_a_scan_nor_a_replay_adds_a_second_copy_under_the_new_rules(released):
+    tables = ["SELECT series, id, value FROM readings_values", "SELECT id FROM readings_series"]
+    before = [set(query(released, rows)) for rows in tables]
+    query(released, "DELETE FROM readings_values WHERE value = 71")
+    async with opened(released) as target:
+        await replay(target, STORED)
+    await keep_up(released)
+    assert query(released, "SELECT scan_time FROM readings_state") == [(None,)]
+    assert [set(query(released, rows)) for rows in tables] == before
+
+
+async def test_implausible_times_and_numbers_of_the_released_sink_break_no_query(released):
+    statements = ["SELECT avg(value), stddev(value), max(event_time) FROM readings_fields", "TABLE readings_fields"]
+    for statement in statements:
+        with pytest.raises(psycopg.DataError):
+            query(released, statement)
+    async with opened(released) as target:
+        await target.write(
+            batch_of([message(20, {"c": 1e300}, time_ms=2**62), message(21, {"c": 1}, time_ms=-(2**62))])
+        )
+    for statement in statements:
+        assert query(released, statement)
+    assert query(released, "SELECT value, quality FROM readings_fields WHERE topic = 'huge'") == [(None, "bad")] * 2
+
+
+@pytest.mark.parametrize("by_script", [False, True])
+async def test_readers_keep_their_grants_and_get_no_more_data(released, by_script):
+    grants = {"all": "readings, readings_fields", "fields": "readings_fields", "hourly": "readings_hourly"}
+    for name, relations in grants.items():
+        as_role(released, f"{name}_{by_script:d}", f"SELECT ON {relations}")
+    query(released, "ALTER VIEW readings_fields SET (security_barrier)")
+    if by_script:
+        for _ in range(2):
+            query(released, Schema("readings").script(writer=None, readers=(), deletes_events=False))
+    async with opened(released):
+        pass
+    of_values = set(VIEWS) - {"metrics", "gaps", "hourly", "problems"}
+    assert [readable(released, f"{name}_{by_script:d}") for name in grants] == [
+        {"readings", "problems", *of_values},
+        of_values,
+        {"hourly"},
+    ]
+    options = "SELECT reloptions FROM pg_class WHERE relname = 'readings_fields'"
+    assert query(released, options) == [(["security_barrier=true"],)]
+
+
+async def test_a_reader_of_tables_1_can_use_the_dashboard_unless_it_saw_only_some_rows(postgres):
+    for role, has_policy in (("everything", False), ("tenant", True)):
+        create_earlier_tables(dsn := postgres.new_database())
+        as_role(dsn, role, "SELECT ON readings")
+        if has_policy:
+            query(dsn, "ALTER TABLE readings ENABLE ROW LEVEL SECURITY")
+        async with opened(dsn):
+            found = readable(dsn, role)
+        assert found == {"readings"} if has_policy else found > {"series", "hourly", "gaps", "problems"}
+
+
+async def test_a_role_that_may_not_upgrade_keeps_storing_values_and_is_told(released):
+    limited = as_role(released, "limited", "SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public")
+    async with opened(limited) as target:
+        batch = batch_of([message(20 + n, {"celsius": 72 + n}, topic="boiler") for n in range(2)])
+        await target.write(replace(batch, gaps=[Gap(PARTITION, 11, 19, "expired")]))
+        assert await keep_up(limited, values_retention_days=99_999, hourly_retention_days=99_999)
+        assert query(released, "SELECT count, mean FROM readings_hourly WHERE topic = 'boiler'") == [(3, 72)]
+        assert row_count(released, "readings_gaps") == 1
+        (notice,) = await notices(limited)
+        assert "tidegate sink postgres schema" in notice.detail
+        query(released, Schema("readings").script(writer=None, readers=(), deletes_events=False))
+        await write_each(target, [message(22 + n, {"sensor": name, "c": n}) for n, name in enumerate("ab")])
+    assert values(released, "t") == [("a/c", None, 0), ("b/c", None, 1)]
+    assert await notices(limited) == []
+
+
+async def test_a_long_query_delays_the_upgrade_but_neither_the_sink_nor_other_queries(released):
+    with psycopg.connect(released) as reader:
+        reader.execute("SELECT count(*) FROM readings_fields")
+        began_s = time.monotonic()
+        async with opened(released) as target:
+            await target.write(batch_of([message(11, {"celsius": 72}, topic="boiler")]))
+        assert time.monotonic() - began_s < 20, "it has waited for the usual lock_timeout"
+        assert len(values(released, "boiler")) == 2
+        assert [one.kind for one in await notices(released)] == ["upgrade"]
+    await keep_up(released)
+    assert await notices(released) == []
+
+
+async def test_a_site_that_one_topic_has_filled_before_the_upgrade_admits_a_new_sensor(released):
+    greedy = "SELECT n, 'plant-7', 'events', n, 'greedy', 'c' FROM generate_series(1, %s) AS n"
+    query(released, f"INSERT INTO readings_series {greedy}", 99 - row_count(released, "readings_series"))
+    events = [
+        message(20 + n, {"c": 1}, topic=topic, device=f"new{n}") for n, topic in enumerate(["greedy"] * 2 + ["t"])
+    ]
+    async with opened(released, edge_series_max=100) as target:
+        await write_each(target, events)
+    assert query(released, "SELECT device FROM readings_fields WHERE device ~ 'new' ORDER BY 1") == [
+        ("new0",),
+        ("new2",),
+    ]
+
+
+async def test_the_released_sink_can_write_to_upgraded_tables(released, tmp_path):
+    try:
+        python_path = unpack("518f5a8", tmp_path)
+    except LookupError as error:
+        pytest.skip(str(error))
+    async with opened(released):
+        write_as_released(python_path, released, [message(11, {"celsius": 73, "bar": 2}, topic="boiler")])
+    await keep_up(released)
+    means = "SELECT field, mean FROM readings_hourly WHERE topic = 'boiler' ORDER BY 1"
+    assert query(released, means) == [("bar", 2), ("celsius", 72)]
