@@ -59,6 +59,7 @@ async def test_events_that_are_too_heavy_are_stored_without_values_and_hold_up_n
             await target.write(batch)
         await target.write(batch)
     assert (row_count(dsn), row_count(dsn, "readings_values"), target.counts.duplicates) == (5, 124, 0)
+    assert query(dsn, "SELECT kind, count FROM readings_problems WHERE needs_attention") == [("limit", 2)]
 
 
 async def test_a_locked_table_of_values_is_waited_for_and_costs_no_value(dsn):
@@ -97,6 +98,10 @@ def test_until_end_finishes_or_names_the_cause_when_the_table_rejects_every_even
     produce()
     copy_to_end("postgres", core, "unavailable", "--dsn", dsn)
     assert query(dsn, "SELECT count(*) FROM readings_rejected WHERE reason ~ 'n/a'") == [(5,)]
+    add_trigger(dsn, "true")
+    produce()
+    done = tidegate("sink", "postgres", "--core", core.address, "--stream", "unavailable", "--until-end", "--dsn", dsn)
+    assert (done.returncode, "over quota" in done.stderr.partition("error: ")[2]) == (4, True), done.stderr
 
 
 @pytest.mark.parametrize("batch_size", [1, 100])

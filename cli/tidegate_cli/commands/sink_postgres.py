@@ -10,7 +10,9 @@ import typer
 
 from tidegate_admin.components import Component
 from tidegate_cli.commands.components import add_component_command
+from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
+from tidegate_cli.commands.terminal import progress_shown
 from tidegate_wire.errors import ConfigError, RefusedError
 
 if TYPE_CHECKING:
@@ -31,6 +33,17 @@ Examples:
 
 Read the streams again from their start, add every event and value that the tables lack, and exit. No row is deleted,
 and nothing is counted twice. Give it the sink's settings. A sink that is running takes over part of the work.
+To replace values that were read by other rules or under another mapping, use `remap`.
+"""
+
+REMAP_HELP: Final = """\b
+Examples:
+  tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml --dry-run
+  tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml --topic 'kepware/#' --site plant-7
+
+Read the stored events again with today's rules and mappings, and replace their values, hourly summaries and problems.
+Use it after you change a mapping, and to repair what an earlier version misread. Give it the sink's settings. The sink
+may keep running, and you may interrupt and repeat the command. Values whose raw events were deleted stay as they are.
 """
 
 RETRY_HELP: Final = """\b
@@ -47,6 +60,7 @@ def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> 
     group.command("schema", help=SCHEMA_HELP, short_help="Print the SQL for the tables and their grants.")(schema)
     for name, summary, make in (
         ("reload", "Load the tables again from the streams.", _make_reload),
+        ("remap", "Apply today's rules and mappings to the stored events.", _make_remap),
         ("retry", "Retry the events that were set aside.", _make_retry),
     ):
         prefix, completed = "tidegate sink postgres", [component.name] if at_once else []
@@ -86,6 +100,21 @@ def _make_reload(component: Component) -> Callable[..., None]:
     return component_command.make_function(component, _reload, help_text=RELOAD_HELP, own=own)
 
 
+def _make_remap(component: Component) -> Callable[..., None]:
+    from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
+
+    repeat = "Repeat it for more. Unset: all stored events."
+    topic = typer.Option("--topic", metavar="FILTER", help=f"Only the events that match this topic filter. {repeat}")
+    site = typer.Option("--site", metavar="ID", help=f"Only the events of this site. {repeat}")
+    dry_run = typer.Option("--dry-run", help="Count what would change, and change nothing.")
+    own = {
+        "--topic": component_command.keyword("topics", Annotated[list[str] | None, topic], None),
+        "--site": component_command.keyword("sites", Annotated[list[str] | None, site], None),
+        "--dry-run": component_command.keyword("is_dry_run", Annotated[bool, dry_run], False),
+    }
+    return component_command.make_function(component, _remap, help_text=REMAP_HELP, own=own)
+
+
 def _make_retry(component: Component) -> Callable[..., None]:
     from tidegate_cli.commands import component_command  # noqa: PLC0415 # as above
 
@@ -110,9 +139,42 @@ def _reload(call: ComponentCall, *, accepts_loss: bool) -> None:
     from tidegate_sinks.postgres import service  # noqa: PLC0415 # as above
 
     counts = asyncio.run(service.reload(_settings(call), accepts_loss=accepts_loss))
+    if counts is None:
+        typer.echo("The reload is complete. The running sink did part of it, so the counts are not known.")
+        return
     typer.echo(
         f"Events added: {counts.written:,}. Already stored: {counts.duplicates:,}. Set aside: {counts.rejected:,}."
     )
+
+
+def _remap(call: ComponentCall, *, topics: list[str] | None, sites: list[str] | None, is_dry_run: bool) -> None:
+    from tidegate_sinks.postgres import service  # noqa: PLC0415 # as above
+    from tidegate_sinks.postgres.remap_scans import Selection  # noqa: PLC0415
+
+    selection, settings = Selection(topics or (), sites or ()), _settings(call)
+    with progress_shown("rows") as show:
+        counts = asyncio.run(service.remap(settings, selection, is_dry_run=is_dry_run, show=show))
+    unchanged = counts.values_unchanged
+    lines = [
+        f"Events read: {counts.events:,}.",
+        f"Values added: {counts.values_added:,}. Removed: {counts.values_removed:,}. Unchanged: {unchanged:,}.",
+        f"Series added: {counts.series_added:,}. Removed: {counts.series_removed:,}.",
+    ]
+    if counts.values_kept or counts.summaries_kept:
+        lines.append(
+            "Kept as they are, because their raw events no longer exist: "
+            f"{counts.values_kept:,} values, and {counts.summaries_kept:,} hourly summaries of deleted values."
+        )
+    if is_dry_run:
+        lines.append("This was a dry run, so nothing was changed.")
+    typer.echo("\n".join(lines))
+    if counts.is_limited:
+        say(
+            "warning: a limit on series keeps some values out. Raise device_series_max or edge_series_max, or let a "
+            "mapping ignore fields, and run this command again."
+        )
+    if not counts.events and (topics or sites):
+        say(f"warning: no event in {settings.table} matches; compare --topic and --site with {settings.table}_last")
 
 
 def _retry(call: ComponentCall) -> None:

@@ -96,7 +96,7 @@ def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]
         if not read.is_mapped and any(problem.kind == "time" for problem in read.problems):
             # The released rules kept any time of SenML and Sparkplug B. Today's keep one that is before the event's.
             values = read_values(replace(variant, event_time_ms=_YEAR_2100_MS - 1)).values
-            places |= {(event.device, time_ms) for time_ms in (_YEAR_2100_MS, *(value.time_ms for value in values))}
+            places |= {(event.device, value.time_ms) for value in values}
     return places
 
 
@@ -109,9 +109,8 @@ async def _used_mappings(connection: Connection, schema: Schema) -> list[TopicMa
 
 
 def _ranges(times_ms: set[int]) -> Iterator[tuple[int, int]]:
-    """Cover the times with few ranges. Any time from 2100 on stands for all of them."""
-    if max(times_ms) >= _YEAR_2100_MS:
-        yield _YEAR_2100_MS, TIME_MS_MAX
+    """Cover the times with few ranges. Only the released rules gave times from 2100 on, so all of those are added."""
+    yield _YEAR_2100_MS, TIME_MS_MAX
     first_ms = last_ms = min(times_ms)
     for time_ms in sorted(times_ms):
         if time_ms - last_ms > _RANGE_GAP_MS:

@@ -9,7 +9,9 @@ from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN, UPKEEP_LOCK, series_pages
+from tidegate_sinks.target import Source
 
+READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
 _RECORD_DELETION: Final = """
     INSERT INTO {losses} (id, stream, to_time, cause, reason)
     SELECT DISTINCT concat_ws('/', 'deleted', stream, now()), stream, now(), 'deleted',
@@ -37,6 +39,16 @@ _REBUILD_HOURS: Final = """
         excluded.first_received, excluded.last_received
     ) WHERE excluded.count > old.count
 """
+
+
+Offsets = dict[tuple[Source, int], int]
+"""The next offset of each partition."""
+
+
+async def read_offsets(connection: Connection, schema: Schema) -> Offsets:
+    """How far the sinks have read."""
+    async with transaction(connection):
+        return {(Source(*row[:3]), row[3]): row[4] for row in await fetch(connection, schema.statement(READ_OFFSETS))}
 
 
 async def rewind(connection: Connection, schema: Schema) -> None:

@@ -2,18 +2,31 @@
 
 from __future__ import annotations
 
-from contextlib import aclosing
+import asyncio
+import time
+from collections.abc import Mapping
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
+from typing import Final
 
+from tidegate.errors import RefusedError
+from tidegate.mapping_store import read_mapping_records, read_mappings
 from tidegate_runtime.tasks import first_of
 from tidegate_sinks.postgres.completeness import CompleteTable
+from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.default_streams import copies_all_streams
-from tidegate_sinks.postgres.repair import accept_loss, rewind
+from tidegate_sinks.postgres.lease import Lease
+from tidegate_sinks.postgres.remap import Progress, RemapCounts, replace_values
+from tidegate_sinks.postgres.remap_scans import Selection
+from tidegate_sinks.postgres.repair import Offsets, accept_loss, read_offsets, rewind
+from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.target import PostgresTarget
 from tidegate_sinks.postgres.upkeep import Upkeep
 from tidegate_sinks.runner import Runner
-from tidegate_sinks.target import Counts, Target
+from tidegate_sinks.target import Counts, Source, Target
+
+_PROGRESS_TIMEOUT_S: Final = 30.0
 
 
 def make_target(settings: PostgresSettings) -> Target:
@@ -26,32 +39,92 @@ async def run(settings: PostgresSettings) -> None:
     await _copy(settings, make_target(settings))
 
 
-async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts:
-    """Copy the streams from their start, or with `accepts_loss` from the stored offsets. Raises what `run` raises."""
-    target = PostgresTarget(settings)
-    try:
+async def reload(settings: PostgresSettings, *, accepts_loss: bool) -> Counts | None:
+    """Copy the streams from their start, or with `accepts_loss` from the stored offsets. Raises what `run` raises.
+
+    Returns:
+        What all sinks did meanwhile. None if another sink took part, and the tables are too old to count its share.
+    """
+    target, lease = PostgresTarget(settings), Lease(settings, "reload")
+
+    async def can_count(_: Connection, schema: Schema) -> bool:
+        return schema.version > 2
+
+    async def read_counts(connection: Connection, _: Schema) -> Counts:
+        async with transaction(connection):
+            return await lease.check(connection)
+
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(target.close)
+        if is_counted := await target.repair(can_count):
+            await stack.enter_async_context(lease.held())
+        before = await target.repair(read_offsets)
         await target.repair(accept_loss if accepts_loss else rewind)
-    finally:
-        await target.close()
-    await _copy(settings, target)
-    return target.counts
+        was_alone = await _replay(settings, target, before)
+        return await target.repair(read_counts) if is_counted else target.counts if was_alone else None
+
+
+async def _replay(settings: PostgresSettings, target: PostgresTarget, before: Offsets) -> bool:
+    """Copy until all partitions are back at these offsets. Return whether no other sink had any of them."""
+    was_alone, stuck_at = True, None
+    while True:
+        sources = await _copy(settings, target)
+        theirs = {
+            (source, partition): offset
+            for (source, partition), offset in before.items()
+            if offset and sources.get(source.stream) == source and (source.stream, partition) not in target.partitions
+        }
+        was_alone &= not theirs
+        if not (left := await _wait_for(target, theirs)):
+            return was_alone
+        if left == stuck_at:
+            raise RefusedError(
+                f"the sink that is running has taken over part of the reload, and has stopped {left:,} events short",
+                hint="run `tidegate status`; the sink finishes the reload as soon as it can write again",
+            )
+        stuck_at = left  # if the other sink has exited, the next round gets its partitions
+
+
+async def _wait_for(target: PostgresTarget, offsets: Offsets) -> int:
+    """Wait for as long as another sink makes progress towards the offsets. Return how many events it has left."""
+    earlier, deadline_s = None, 0.0
+    while True:
+        stored = await target.repair(read_offsets)
+        left = sum(max(offset - stored.get(key, 0), 0) for key, offset in offsets.items())
+        if left != earlier:
+            earlier, deadline_s = left, time.monotonic() + _PROGRESS_TIMEOUT_S
+        if not left or time.monotonic() > deadline_s:
+            return left
+        await asyncio.sleep(0.5)
+
+
+async def remap(settings: PostgresSettings, selection: Selection, *, is_dry_run: bool, show: Progress) -> RemapCounts:
+    """Read the stored events again, with the gateway's mappings.
+
+    Raises:
+        TidegateError: the mappings can't be read, or the database fails.
+    """
+    records = await read_mapping_records(",".join(settings.core), settings.login())
+    if problems := records.problems():
+        raise RefusedError("nothing was changed, because not all mappings can be read", hint=problems[0])
+    return await replace_values(settings, records.mappings(), selection, is_dry_run=is_dry_run, show=show)
 
 
 async def retry(settings: PostgresSettings) -> Counts:
     """Store the events that were set aside, as far as the table accepts them now.
 
     Raises:
-        TidegateError: the database does not answer, or refuses the sink.
+        TidegateError: the database or the core does not answer, or refuses the sink.
     """
     target = PostgresTarget(settings)
     try:
-        await target.retry_rejected()
+        await target.retry_rejected(await read_mappings(",".join(settings.core), settings.login()))
     finally:
         await target.close()
     return target.counts
 
 
-async def _copy(settings: PostgresSettings, target: Target) -> None:
+async def _copy(settings: PostgresSettings, target: Target) -> Mapping[str, Source]:
     runner = Runner("postgres", settings, target, defaults_to_all=partial(copies_all_streams, settings))
     complete_table, upkeep = CompleteTable(settings, runner.selection, lambda: runner.sources), Upkeep(settings)
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep):
@@ -61,3 +134,5 @@ async def _copy(settings: PostgresSettings, target: Target) -> None:
         await upkeep.aclose()  # its last statement may have been cancelled
         await upkeep.run_once()
         await complete_table.update()
+        await upkeep.run_once()  # the update has copied gaps, which end the time for which a value holds
+    return runner.sources

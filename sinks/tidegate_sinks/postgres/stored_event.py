@@ -16,13 +16,14 @@ from tidegate_wire.sparkplug.topics import parse_topic
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC
 
 
-def _in_ms(column: str) -> str:
+def in_ms(column: str) -> str:
+    """The SQL for a time column in milliseconds."""
     clamped = f"least(greatest(extract(epoch FROM {column}) * 1000, {TIME_MS_MIN}), {TIME_MS_MAX})"
     return f"CASE WHEN {column} IS NOT NULL THEN {clamped}::bigint END"
 
 
 STORED_COLUMNS: Final = f"""
-    id, stream, device, payload, {_in_ms("event_time")}, edge, topic, sequence, {_in_ms("receive_time")},
+    id, stream, device, payload, {in_ms("event_time")}, edge, topic, sequence, {in_ms("receive_time")},
     CASE WHEN topic LIKE 'spBv1.0/%' THEN json::text END
 """
 """What a statement selects for `StoredEvent.of`."""

@@ -17,9 +17,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, islice, tee
-from typing import Final
+from typing import Final, TypeVar
 
 import psycopg
 import structlog
@@ -27,7 +28,9 @@ from psycopg import errors
 
 from tidegate import Event, StreamPartition
 from tidegate.errors import RefusedError
+from tidegate.mappings import TopicMappings
 from tidegate.sink_report import SinkNotice
+from tidegate.values import Problem
 from tidegate_sinks.postgres.batch_limit import BatchLimit
 from tidegate_sinks.postgres.completeness import withdraw_times
 from tidegate_sinks.postgres.database import (
@@ -43,12 +46,15 @@ from tidegate_sinks.postgres.database import (
 from tidegate_sinks.postgres.gaps import gaps_before_start, store_gaps
 from tidegate_sinks.postgres.holes import FORGET_SEEN, source_key, was_seen_last
 from tidegate_sinks.postgres.last_values import UPDATE_LAST, store_last
+from tidegate_sinks.postgres.lease import COUNT_FOR_RELOAD
 from tidegate_sinks.postgres.marker import Marker, TableLostError
+from tidegate_sinks.postgres.problems import current_notices, record_problem
 from tidegate_sinks.postgres.refusals import Refusals
+from tidegate_sinks.postgres.repair import READ_OFFSETS
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent, as_stored
+from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent, as_stored, in_ms
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN, SERIES_LOCK
 from tidegate_sinks.postgres.value_writer import ValueWriter
 from tidegate_sinks.target import (
@@ -98,8 +104,10 @@ _READ_ROWS: Final = f"""
 _INSERT_REJECTED: Final = """
     INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
 """
-_HAS_SERIES: Final = "SELECT 1 FROM {series} LIMIT 1"
-_READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
+_READ_NEWEST: Final = f"""
+    SELECT coalesce((SELECT {in_ms("max(receive_time)")} FROM {{last}} WHERE receive_time <= now()), 0)
+    WHERE EXISTS (SELECT FROM {{series}})
+"""
 _LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequence"
 _TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
 _FORGET_REJECTED: Final = "DELETE FROM {rejected} WHERE id = ANY($1::text[])"
@@ -120,6 +128,8 @@ _BEGIN_WRITING: Final = f"""
 _TOO_HEAVY: Final = "The database did not store the values of an event in time, so they are only in the raw event."
 _UPGRADE_HINT: Final = "have the tables' owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints"
 
+T = TypeVar("T")
+
 _log = structlog.get_logger()
 
 
@@ -128,6 +138,9 @@ class PostgresTarget:
 
     def __init__(self, settings: PostgresSettings) -> None:
         self.counts = Counts()
+        self.partitions: set[StreamPartition] = set()
+        """Those that are assigned to this sink."""
+        self._settings = settings
         self._database = Database(settings)
         self._schema = Schema(settings.table)
         self._values = ValueWriter(self._schema, settings)
@@ -140,6 +153,7 @@ class PostgresTarget:
         self._prepared: Connection | None = None
         self._offsets: dict[StreamPartition, int] = {}  # the stored next offsets, as last seen
         self._expects_duplicates = False
+        self._replayed_up_to_ms = 0  # of an event that was received by then, only the values may be left in the tables
         self._accepts_nothing = False
         self._notices: Sequence[SinkNotice] = ()
 
@@ -175,6 +189,7 @@ class PostgresTarget:
                 raise TableLostError(self._schema.table)
             state = "the sink will create its tables" if created else "the tables exist"
             state = state if self._is_current else f"gets no values or gaps: {_UPGRADE_HINT}"
+            state += f". {self._schema.upgrade_advice}" if self._is_current and self._schema.version < 3 else ""
             return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
 
     async def open(self) -> None:
@@ -236,9 +251,10 @@ class PostgresTarget:
             await self._prepare_once(connection)
             async with transaction(connection):
                 stored = await self._advance_offsets(connection, sources, dict.fromkeys(partitions, 0))
-                if self._is_current and await fetch(connection, self._schema.statement(_HAS_SERIES)):
-                    self._expects_duplicates = True  # a replay may bring events of which only the values are left
+                if self._is_current and (newest := await fetch(connection, self._schema.statement(_READ_NEWEST))):
+                    self._expects_duplicates, self._replayed_up_to_ms = True, newest[0][0]
         self._offsets |= stored
+        self.partitions.update(partitions)
         return {partition: offset or "earliest" for partition, offset in stored.items()}
 
     async def has(self, event: Event, source: Source) -> bool:
@@ -261,6 +277,7 @@ class PostgresTarget:
 
     async def write(self, batch: Batch) -> None:
         """Store the batch, in as few transactions as its values and the rows that PostgreSQL rejects allow."""
+        self.partitions = set(batch.next_offsets)
         moved = {key: offset for key, offset in batch.next_offsets.items() if offset > self._offsets.get(key, 0)}
         if time.monotonic() - self._checked_s > IDLE_CHECK_INTERVAL_S:
             async with self._database.connection() as connection:
@@ -278,8 +295,16 @@ class PostgresTarget:
             if await self._write_in_time(part, later):
                 self._unwritten = (batch, later) if later else None
                 if not later:
-                    return
+                    break
                 rest = replace(rest, events=later)
+        if self._settings.until_end:  # there may be no later check
+            with suppress(TargetUnavailableError):
+                async with self._database.connection() as connection:
+                    await self._read_notices(connection)
+
+    async def _read_notices(self, connection: Connection) -> None:
+        async with transaction(connection):
+            self._notices = await current_notices(connection, self._schema)
 
     async def _write_in_time(self, batch: Batch, later: Sequence[Event]) -> bool:
         """Write a batch. Return False if it timed out, and the next attempt will be a lighter one."""
@@ -318,13 +343,14 @@ class PostgresTarget:
     async def _check(self, connection: Connection, batch: Batch) -> None:
         """Notice a failover, a reload, an emptied table or an upgrade, also in a partition that has no new events."""
         async with transaction(connection):
-            rows = await fetch(connection, self._schema.statement(_READ_OFFSETS))
+            rows = await fetch(connection, self._schema.statement(READ_OFFSETS))
             if not self._is_current and await self._schema.is_current(connection):
                 self._prepared = None
         await self._prepare_once(connection)
         stored = {StreamPartition(row[0], row[3]): row[4] for row in rows if row[:3] == batch.sources.get(row[0])}
         self._check_offsets({partition: stored.get(partition, 0) for partition in batch.next_offsets})
         await self._check_table(connection)
+        await self._read_notices(connection)
         self._checked_s = time.monotonic()
 
     def _check_offsets(self, stored: Mapping[StreamPartition, int]) -> None:
@@ -418,10 +444,14 @@ class PostgresTarget:
                 parameters = [*as_arrays(RowEncoder(with_json=with_json).encode(events)), rejection]
                 inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
             stored = await self._advance_offsets(connection, batch.sources, batch.next_offsets)
+            written, rejected = (inserted, 0) if rejection is None else (0, inserted)
+            if events and self._schema.version > 2:
+                numbers = [written, len(events) - inserted, rejected]
+                await connection.execute(self._schema.statement(COUNT_FOR_RELOAD), numbers)
         self._offsets |= stored
         self._accepts_nothing = False
-        self.counts.written += inserted if rejection is None else 0
-        self.counts.rejected += 0 if rejection is None else inserted
+        self.counts.written += written
+        self.counts.rejected += rejected
         self.counts.duplicates += len(batch.events) - inserted
 
     async def _insert(
@@ -449,13 +479,17 @@ class PostgresTarget:
             )
             if not is_retry:
                 await self._marker.move_to(connection, stored[-1])
-        self._expects_duplicates = had_values or inserted < len(events)
+        if not can_copy and events:
+            is_old = any(0 < (event.receive_time_ms or 0) <= self._replayed_up_to_ms for event in events)
+            self._expects_duplicates = had_values or inserted < len(events) or is_old
         return inserted
 
     async def _write_values(
         self, connection: Connection, events: Sequence[Event], *, expects_duplicates: bool, is_retry: bool = False
     ) -> bool:
-        if self._limit.too_heavy(events, time.monotonic()):
+        if too_heavy := self._limit.too_heavy(events, time.monotonic()):
+            for event in too_heavy:
+                await record_problem(connection, self._schema, self._settings, event, Problem("limit", _TOO_HEAVY))
             events = [event for event in events if not self._limit.is_too_heavy(event)]
         return await self._values.write(connection, events, expects_duplicates=expects_duplicates, is_retry=is_retry)
 
@@ -503,20 +537,21 @@ class PostgresTarget:
 
     # --- for an operator's commands
 
-    async def repair(self, action: Callable[[Connection, Schema], Awaitable[object]]) -> None:
+    async def repair(self, action: Callable[[Connection, Schema], Awaitable[T]]) -> T:
         """Create what is missing, and run one of the functions of the module `repair`."""
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
             if not self._is_current:
                 raise RefusedError("the tables are those of an earlier version", hint=_UPGRADE_HINT)
-            await action(connection, self._schema)
+            result = await action(connection, self._schema)
         self._expects_duplicates = True
+        return result
 
-    async def retry_rejected(self) -> None:
+    async def retry_rejected(self, mappings: TopicMappings | None = None) -> None:
         """Move each event that was set aside to the table, in a transaction of its own. `counts` has the outcome."""
-        await self.repair(lambda connection, _: self._retry_all(connection))
+        await self.repair(lambda connection, _: self._retry_all(connection, mappings))
 
-    async def _retry_all(self, connection: Connection) -> None:
+    async def _retry_all(self, connection: Connection, mappings: TopicMappings | None) -> None:
         statement = self._schema.statement
         await self._check_table(connection)
         async with transaction(connection):
@@ -525,7 +560,8 @@ class PostgresTarget:
             self._expects_duplicates = True
             try:
                 async with transaction(connection):
-                    events = list(map(StoredEvent.of, await fetch(connection, statement(_TAKE_REJECTED), event_id)))
+                    rows = await fetch(connection, statement(_TAKE_REJECTED), event_id)
+                    events = [StoredEvent.of(row, mappings) for row in rows]
                     with_json = all([await self._refusals.is_jsonb(connection, event) for event in events])
                     inserted = await self._insert(connection, events, with_json=with_json, is_retry=True)
             except psycopg.Error as error:

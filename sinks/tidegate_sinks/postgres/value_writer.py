@@ -101,7 +101,7 @@ class ValueWriter:
         """Store all that `write` stores, except the values and their summaries. Return the series with their rows."""
         await self._notice_upgrade(connection)
         encoder, ids, findings = await self._admit(connection, events)
-        await self._store_remarks(connection, encoder, ids, findings, may_repeat=True)
+        await self._store_remarks(connection, encoder, ids, findings, may_repeat=False)
         return _merged(encoder, ids)
 
     async def _notice_upgrade(self, connection: Connection) -> None:
