@@ -115,6 +115,9 @@ class TopicMapping(BaseModel):
     value: _Text | None = Field(
         default=None, examples=["reading"], description="Where a record's value is, or the object with its values."
     )
+    value_names: _Text | None = Field(
+        default=None, examples=["$.header[*].name"], description="Where the names are, if the value is a list."
+    )
     time: _Text | None = Field(
         default=None, examples=["measured"], description="Where a record's time is. $event: use the event's time."
     )
@@ -205,7 +208,7 @@ class TopicMapping(BaseModel):
             raise ValueError(f"{text!r} is not a path in the payload, such as $.items[*]")
         return text
 
-    @field_validator("device", "name", "value", "time", "time_offset", "time_step", "unit", "quality")
+    @field_validator("device", "name", "value", "value_names", "time", "time_offset", "time_step", "unit", "quality")
     @classmethod
     def _check_references(cls, given: str | tuple[str, ...] | None) -> str | tuple[str, ...] | None:
         for text in (given,) if isinstance(given, str) else given or ():
@@ -227,6 +230,7 @@ class TopicMapping(BaseModel):
             *self.device,
             *self.name,
             self.value,
+            self.value_names,
             self.time_offset,
             self.time_step,
             self.unit,
@@ -235,6 +239,8 @@ class TopicMapping(BaseModel):
             raise ValueError(f"only the setting time can be {EVENT_TIME}")
         if self.time_step is not None and self.records is None:
             raise ValueError("time_step needs records, which selects the elements of a list, such as $.values[*]")
+        if self.value_names is not None and self.value is None:
+            raise ValueError("value_names needs value, which selects the list")
         if self.good and (self.quality is None or self.quality_codes is not None):
             raise ValueError("good needs quality, and replaces quality_codes")
         if self.separator is not None and (not self.columns or self.separator in '"\r\n'):

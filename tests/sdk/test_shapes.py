@@ -8,21 +8,16 @@ from tests.sdk.shapes.score import Point, Series, faults, score
 SHORT_SETTINGS_MAX = 7
 
 
-def each_shape(test):
-    known = pytest.mark.xfail(reason="the shape lists this test under `fails`", raises=AssertionError, strict=True)
-    shapes = [
-        pytest.param(one, id=one["name"], marks=[known] if test in one.get("fails", ()) else []) for one in SHAPES
-    ]
-    return pytest.mark.parametrize("shape", shapes)
+each_shape = pytest.mark.parametrize("shape", SHAPES, ids=[one["name"] for one in SHAPES])
 
 
-@each_shape("default")
+@each_shape
 def test_with_defaults_no_shape_gives_a_wrong_number_silently(shape):
     result = score(shape, is_best=False)
     assert result.verdict == "right" or result.reported, str(result)
 
 
-@each_shape("mapped")
+@each_shape
 def test_with_at_most_one_short_mapping_every_shape_is_right(shape):
     result = score(shape, is_best=True)
     assert (result.verdict, result.reported) == ("right", set()), str(result)

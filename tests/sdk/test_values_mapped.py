@@ -35,6 +35,11 @@ LOCAL = [{"time": "2027-01-15T08:50:00", "c": 1}, {"time": "2027-01-15T08:50:09"
         ({"time": ISO_T0, "c": 1}, {"time": "$event"}, "c=1"),
         ({"ts": T0, "s": [{"dt": 500, "c": 2}]}, {"records": "s", "time_offset": "dt", "time_unit": "ms"}, "c=2 @0.5"),
         ({"ts": T0, "n": 9, "s": [1, 2]}, {"records": "s", "time_step": "n", "name": "'c'"}, "c=1 @0; c=2 @9"),
+        (
+            {"head": [{"n": "a", "u": "V"}, {"n": "b"}], "vals": [1, 2]},
+            {"value": "vals", "value_names": "head[*].n"},
+            "a=1; b=2",
+        ),
         ({"r": [[7, 1.5]]}, {"records": "r", "name": "[0]", "value": "[1]"}, "7=1.5"),
         ({"object": {"c": 1}, "objects": 2}, {"keep": "object"}, "object.c=1"),
         ({"a-b": {"c": 1}, "z": 2}, {"value": "a-b.c"}, "value=1"),

@@ -31,6 +31,8 @@ _HEXADECIMAL: Final = re.compile(r"(?<![a-z])(?:hex|pdin|pdout)(?![a-z])", re.IG
 """Under such a name, 0310 is two bytes and not a number. IO-Link calls its process data `pdin` and `pdout`."""
 _DAY_MS: Final = 86_400_000
 _RECORD_AGE_MS_MAX: Final = 5 * 366 * _DAY_MS
+_RECORD_SKEW_MS_MAX: Final = 900_000
+"""A time that is further ahead is probably a local time that claims to be UTC."""
 _ITEMS_PER_VALUE: Final = 16
 """Containers and labels count towards a limit too, so that a payload of empty ones is not searched to its end."""
 
@@ -161,13 +163,13 @@ class Collector(PayloadValues):
             return time_ms_of(raw)
         return time_ms_of(raw, ZoneInfo(mapping.time_zone) if mapping.time_zone else None, mapping.time_format)
 
-    def is_plausible(self, time_ms: int, *, is_record: bool) -> bool:
+    def is_plausible(self, time_ms: int, *, is_record: bool, ahead_ms_max: int = _RECORD_SKEW_MS_MAX) -> bool:
         """Whether a device can have measured at this time.
 
         The time of arrival serves a whole payload well, so its own time must be close. A record has nothing else.
         """
         ahead_ms = time_ms - self.time_ms
-        age_ms_max, skew_ms_max = (_RECORD_AGE_MS_MAX, _DAY_MS) if is_record else (AGE_MS_MAX, SKEW_MS_MAX)
+        age_ms_max, skew_ms_max = (_RECORD_AGE_MS_MAX, ahead_ms_max) if is_record else (AGE_MS_MAX, SKEW_MS_MAX)
         if -age_ms_max <= ahead_ms <= 0:  # the usual case, which needs no header
             return time_ms >= 0
         arrival_ms = self.event.receive_time_ms or self.time_ms
@@ -180,7 +182,7 @@ class Collector(PayloadValues):
         if time_ms is None:
             return self.time_ms
         if 0 <= time_ms <= self.time_ms or (
-            0 <= time_ms < TIME_MS_END and self.is_plausible(round(time_ms), is_record=True)
+            0 <= time_ms < TIME_MS_END and self.is_plausible(round(time_ms), is_record=True, ahead_ms_max=_DAY_MS)
         ):
             return round(time_ms)
         self.report_time("a record")

@@ -24,7 +24,7 @@ _STRING_OR_NOT_A_NUMBER: Final = re.compile(
     r'"(?:[^"\\]++|\\.)*+"?|(?<=[:,\[])\s*+([-+]?(?:nan(?:\(ind\))?|inf(?:inity)?|ovf))(?=\s*+[,}\]])', re.IGNORECASE
 )
 """What printf and Arduino's print make of a failed reading."""
-_PAIR: Final = re.compile(r"([^\W\d][\w.]*+)=([^\s,;&|=]++)(?:[\s,;&|]++|\Z)")
+_PAIR: Final = re.compile(r"([^\W\d][\w.]*+)[=|]([^\s,;&|=]++)(?:[\s,;&|]++|\Z)")
 NOTHING: Final = object()
 
 
@@ -41,7 +41,7 @@ def other_document(event: Event) -> Any:
 
 
 def _pairs_of(text: str) -> dict[str, str] | None:
-    """Decode a text such as `t=21.5;h=40`."""
+    """Decode a text such as `t=21.5;h=40` or `t|21.5|h|40`."""
     pairs, at = {}, 0
     while at < len(text):
         if (pair := _PAIR.match(text, at)) is None or pair[1] in pairs:

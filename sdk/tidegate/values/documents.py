@@ -18,7 +18,15 @@ from pydantic_core import from_json
 from tidegate.values import tables
 from tidegate.values.collector import Collector, Scope, new, quoted
 from tidegate.values.descriptions import rated, timed, unit_in, with_field_units
-from tidegate.values.identity import Label, enveloped_source, label_of, possible_names, source_and_doubt
+from tidegate.values.identity import (
+    Label,
+    doubt_of,
+    enveloped_source,
+    free_texts,
+    label_of,
+    possible_names,
+    source_and_doubt,
+)
 from tidegate.values.keys import LAYOUTS, Layout, cleaned
 from tidegate.values.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
 from tidegate.values.scalars import NUMBER_END, NUMBER_START, NUMBER_TINY, is_local_time, number_of
@@ -213,6 +221,8 @@ class Reader(Collector):
         self.items_left -= len(items)
         items = tables.records_of_rows(items, self._is_time) or items
         records = {index: self._record(one, scope) for index, one in enumerate(items) if isinstance(one, dict)}
+        if len(records) == 1 and not (only := next(iter(records.values()))).label.text and not self.doubt:
+            self.doubt = doubt_of(free_texts(only.members, only.layout))  # only other messages can tell
         if any(record.label.text or record.has_time or _stamp(record) is not None for record in records.values()):
             start, was_in_list, self._is_in_list = len(self.values), self._is_in_list, True
             self._read_records(name, items, records, level, scope)

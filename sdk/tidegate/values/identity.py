@@ -21,6 +21,8 @@ _DATA_TYPE: Final = re.compile(
     r"u?(?:int|float|real|double|long|short|word|dword|dint|lreal|bool|boolean|string|number|integer|byte)[0-9]*",
     re.IGNORECASE,
 )
+_HARDWARE_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(?:[:-][0-9a-f]{2}){5,7}", re.IGNORECASE)
+_PERIOD_MS_MAX: Final = 400 * 86_400_000
 _KINDS_OF_MESSAGE: Final = frozenset({"type", "kind", "source", "topic", "group", "index", "idx"})
 
 
@@ -79,22 +81,34 @@ def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str
     parts = _sensor_parts(members, layout, 0, has_value=has_value)
     if not has_value:
         parts = {key: text for key, text in parts.items() if key not in layout.circumstances and not _is_gateways(key)}
-    doubts = []
+    if layout.has_sender and (sender := _sender(members)):
+        parts["from"] = sender
+    doubts = {}
     for key in layout.places:
         if text := _place(members[key]):
-            if has_value or key == "model" or (key == "channel" and "model" in parts):
+            if (
+                has_value
+                or key == "model"
+                or _HARDWARE_ADDRESS.fullmatch(text)
+                or (key == "channel" and "model" in parts)
+            ):
                 parts[key] = text
             elif spelling_of(key) not in _KINDS_OF_MESSAGE:
-                doubts.append(f"{key}={text}")
+                doubts[key] = text
     for key in layout.names:
         if text := _name(members, key, has_value=has_value):
             if key.lower() != "id" or "model" in parts or not _SERIAL_TEXT.fullmatch(text):
                 parts[key] = text
             else:
-                doubts.append(f"{key}={text}")
+                doubts[key] = text
     if has_value and not parts:
-        doubts += [f"{key}={_part(text)}" for key, text in free_texts(members, layout).items()]
-    return _joined(parts, layout), ",".join(doubts)[:_PART_CHARS_MAX] if doubts else ""
+        doubts |= free_texts(members, layout)
+    return _joined(parts, layout), doubt_of(doubts)
+
+
+def doubt_of(fields: dict[str, str]) -> str:
+    """Write the fields that may name a sensor as `PayloadValues.doubt` has them."""
+    return ",".join(f"{key}={_part(text)}" for key, text in fields.items())[:_PART_CHARS_MAX]
 
 
 def enveloped_source(members: dict[str, Any]) -> str:
@@ -177,6 +191,15 @@ def _tag_set(tags: dict[Any, Any]) -> str:
 
 def _is_key_of_name(key: str) -> bool:
     return LAYOUTS[(key,)].has_names
+
+
+def _sender(members: dict[str, Any]) -> str:
+    """Return the field `from`, if it stands beside `to`, and the two are not a period, a range or two states."""
+    first, last = members["from"], members.get("to")
+    first_ms, last_ms = time_ms_of(first), time_ms_of(last)
+    is_period = first_ms is not None and last_ms is not None and 0 <= last_ms - first_ms <= _PERIOD_MS_MAX
+    is_address = first.__class__ is last.__class__ is int and max(first, last) >= 2**24
+    return text_of(first) if is_address and not is_period else ""
 
 
 def _is_gateways(header: str) -> bool:

@@ -77,7 +77,7 @@ _SEPARATORS: Final = re.compile(r"[\W_]+")
 
 _ALL_WORDS: Final = frozenset().union(
     _VALUE, _TIME, _RELATIVE_TIME, _STEP, _QUALITY, _STATUS, _PROPERTIES, _UNIT, _TAGS, _HEADER, _COLUMNS, _DEVICE,
-    _NAME, _PLACE, _REMARK, _RADIO, ("p", "pf", "i", "a"),
+    _NAME, _PLACE, _REMARK, _RADIO, ("p", "pf", "i", "a", "from"),
 )  # fmt: skip
 
 _SPELLED_CHARS_MAX: Final = 64
@@ -145,7 +145,7 @@ class Layout:
         self.steps = having(_STEP)
         self.has_time_as_key = any(map(_TIME_START.match, spelled))
         self.columns = having(_COLUMNS)
-        self.table_keys = (*self.times, *self.columns)
+        self.table_keys = (*self.times, *self.columns, *(key for key in self.values if key != self.bare_value))
         """The keys under which a list makes the object a table."""
 
         self.qualities = having(_QUALITY)
@@ -175,7 +175,9 @@ class Layout:
         is_radio = not _RADIO.isdisjoint(spelled.values())
         self.places = tuple(key for key in having(_PLACE) if not (is_radio and spelled[key] in {"channel", "ch"}))
         """Keys such as `channel`, which tell records apart, but may also change for one sensor."""
+        self.has_sender = "from" in spelled
         naming = (*self.devices, *self.sensors, *self.names, *self.places, *self.tags, *self.headers)
+        naming += ("from",) if self.has_sender else ()
         self.has_names = bool(naming)
         self.naming_fields = itemgetter(*naming) if naming else None
 

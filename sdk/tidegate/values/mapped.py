@@ -14,6 +14,7 @@ from tidegate.values.identity import label_of, text_of
 from tidegate.values.scalars import is_local_time, number_of, quality_of, unit_of
 
 _MS_PER_UNIT: Final = {"s": 1000.0, "ms": 1.0, "us": 0.001}
+_NAMES_MAX: Final = 1_000
 _DEVICE_CHARS_MAX: Final = 256
 
 
@@ -127,9 +128,26 @@ class _Record:
         else:
             selected = [((), one) for one in self._find(where, looks_outward=False)]
             for _, one in selected:
-                found.read_value(name, prefix, one, 1, scope)
+                if self._mapping.value_names is None:
+                    found.read_value(name, prefix, one, 1, scope)
+                else:
+                    self._read_list(prefix, one, self._mapping.value_names, scope)
         if not selected and scope.quality == "good":
             found.report("mapping", f"The mapping for {self._mapping.topic} finds no value at {where.text}.")
+
+    def _read_list(self, prefix: str, items: Any, names_at: str, scope: Scope) -> None:
+        """Name a list's elements by another list. `unit` may select such a list too."""
+        names, units = self._list(names_at), self._list(self._mapping.unit)
+        if not isinstance(items, list) or len(items) != len(names) or not all(map(text_of, names)):
+            self._found.report("mapping", f"The mapping for {self._mapping.topic} lacks names at {names_at}.")
+            return
+        for index, (name, raw) in enumerate(zip(names, items, strict=True)):
+            unit = unit_of(units[index if len(units) > 1 else 0]) if len(units) in {1, len(items)} else None
+            self._found.read(prefix + text_of(name), raw, 2, scope.with_unit(unit))
+
+    def _list(self, text: str | None) -> list[Any]:
+        selected = self._find(reference(text), count_max=_NAMES_MAX) if text else []
+        return selected[0] if len(selected) == 1 and isinstance(selected[0], list) else selected
 
     def scope(self, scope: Scope) -> Scope:
         """Return the scope with the device, time, unit and quality that the mapping finds."""
@@ -208,7 +226,7 @@ class _Record:
     def _one(self, text: str) -> Any:
         return next(iter(self._find(reference(text))), None)
 
-    def _find(self, where: Reference, *, looks_outward: bool = True) -> list[Any]:
+    def _find(self, where: Reference, *, looks_outward: bool = True, count_max: int = 32) -> list[Any]:
         """A path that the record lacks is tried on the objects around it, from the inside out."""
         nodes = self._place.nodes
         match where.origin:
@@ -223,7 +241,7 @@ class _Record:
             case "record":
                 starts = [nodes[-1], *(one for one in nodes[-2::-1] if looks_outward and isinstance(one, dict))]
         for start in starts:
-            if selected := list(islice(_select(where.query, start), 32)):
+            if selected := list(islice(_select(where.query, start), count_max)):
                 if start is nodes[-1] and len(keys := selected[0][0]) == 1:
                     self._used.add(keys[0])
                 return [one for _, one in selected]

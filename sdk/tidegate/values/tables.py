@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from datetime import UTC
 from typing import Any, Final
 
 from tidegate.values.keys import Layout
-from tidegate.values.scalars import is_local_time, number_of
+from tidegate.values.scalars import is_local_time, number_of, time_ms_of
 
 IsTime = Callable[[object], bool]
 
@@ -14,17 +15,20 @@ _COLUMNS_MAX: Final = 1_000
 
 
 def with_records(members: dict[str, Any], layout: Layout, is_time: IsTime) -> dict[str, Any]:
-    """Join the lists of an object that belong together: times or names beside values, or a header beside rows."""
+    """Join the lists of an object that belong together: a header beside rows, and times beside values."""
+    has_values = any(isinstance(members[key], list) for key in layout.values)
+    for key in members if has_values else layout.columns:
+        if (names := _column_names(members[key])) and (joined := _under(names, members, key, layout)):
+            members = {name: joined.get(name, raw) for name, raw in members.items() if name != key}
+            break
     for key in layout.times:
-        if isinstance(times := members[key], list) and times and is_time(times[0]):
-            lists = _as_long_as(times, members, key)
+        if isinstance(times := members.get(key), list) and times and is_time(times[0]):
             timed = {
-                name: [{"time": at, "value": one} for at, one in zip(times, lists[name], strict=True)] for name in lists
+                name: [{"time": at, "value": one} for at, one in zip(times, raw, strict=True)]
+                for name, raw in members.items()
+                if isinstance(raw, list) and len(raw) == len(times)
             }
             return {name: timed.get(name, raw) for name, raw in members.items() if name != key}
-    for key in layout.columns:
-        if (names := _column_names(members[key])) and (joined := _under(names, members, key)):
-            return {name: joined.get(name, raw) for name, raw in members.items() if name != key}
     return members
 
 
@@ -54,27 +58,21 @@ def records_of_times(members: dict[str, Any], is_time: IsTime) -> list[dict[str,
     return [{"time": at, "value": raw} for at, raw in members.items()]
 
 
-def _as_long_as(column: list[Any], members: dict[str, Any], key: str) -> dict[str, list[Any]]:
-    return {
-        name: raw for name, raw in members.items() if name != key and isinstance(raw, list) and len(raw) == len(column)
-    }
-
-
 def _column_names(header: object) -> list[str] | None:
     if not isinstance(header, list) or not 0 < len(header) <= _COLUMNS_MAX:
         return None
     names = [one.get("name") if isinstance(one, dict) and "value" not in one else one for one in header]
-    texts = [one for one in names if isinstance(one, str)]
+    texts = [one for one in names if isinstance(one, str) and number_of(one) is None and time_ms_of(one, UTC) is None]
     return texts if len(set(texts)) == len(names) else None
 
 
-def _under(names: list[str], members: dict[str, Any], key: str) -> dict[str, Any]:
+def _under(names: list[str], members: dict[str, Any], key: str, layout: Layout) -> dict[str, Any]:
     """The members that are one row or several rows under the header."""
     joined: dict[str, Any] = {}
     for name, raw in members.items():
         if name != key and isinstance(raw, list) and raw:
             if all(isinstance(row, list) and len(row) == len(names) for row in raw):
                 joined[name] = [dict(zip(names, row, strict=True)) for row in raw]
-            elif len(raw) == len(names) and name.lower() in {"values", "value", "data", "v"}:
+            elif len(raw) == len(names) and name in layout.values:
                 joined[name] = dict(zip(names, raw, strict=True))
     return joined

@@ -13,7 +13,6 @@ A shape has these keys:
 - `buffered`: the source sends readings late in ordinary use, so the time of arrival is not good enough.
 - `settings.topics`: filters that cover the shape's topics.
 - `mapping`: the mapping that the shape needs, if the rules alone don't read it fully.
-- `fails`: the tests that the shape is known to fail, `default` or `mapped`.
 """
 
 import json
