@@ -26,7 +26,7 @@ BATCH_AGE: Final = gauge(
 )
 NOTICES: Final = gauge(
     "tidegate_sink_notices",
-    "Reasons why the PostgreSQL sink leaves out values now, such as a series limit. `tidegate status` lists them.",
+    "Reasons why the sink leaves out values now, such as a series limit. `tidegate status` lists them.",
 )
 LAG: Final = gauge(
     "tidegate_sink_lag_events",

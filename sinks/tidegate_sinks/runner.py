@@ -25,7 +25,8 @@ from tidegate.errors import (
     UnreachableError,
 )
 from tidegate.gap import Gap
-from tidegate.sink_report import CLIENT_ID, SinkReport
+from tidegate.mapping_follower import MappingUse
+from tidegate.sink_report import CLIENT_ID, MAPPINGS_UNREAD, SinkNotice, SinkReport
 from tidegate_runtime.observability.metric import Histogram, Readiness, Reading
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
@@ -93,6 +94,7 @@ class Runner:
         target: Target,
         *,
         start: Literal["earliest", "latest"] = "earliest",
+        reads_values: bool = False,
         defaults_to_all: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
         """`defaults_to_all` asks the opened destination whether a sink without the setting `stream` copies all."""
@@ -106,6 +108,7 @@ class Runner:
         self._target = target
         self._start = start
         self._defaults_to_all = defaults_to_all
+        self._mapping_use: MappingUse = "required" if reads_values else "ignored"
         self._has_other_streams = False
         self._rereads = 0  # since a batch was last written
         self._consumer: Consumer | None = None
@@ -157,7 +160,7 @@ class Runner:
         copying.cancel()
         await asyncio.gather(copying, return_exceptions=True)
 
-    async def _copy(self, before_reading: Callable[[], Awaitable[object]] | None) -> None:
+    async def _open(self) -> None:
         registering = spawn(self._register())
         try:
             await self._patiently(self._target.open)
@@ -165,12 +168,14 @@ class Runner:
                 self.selection.is_all = await self._patiently(self._defaults_to_all)
         finally:
             registering.cancel()
+
+    async def _copy(self, before_reading: Callable[[], Awaitable[object]] | None) -> None:
+        await self._open()
         while not self._stopping:
+            consumer = None
             try:
-                await self._select_streams()
-                if before_reading is not None:
-                    await before_reading()
-                await self._consume()
+                await self._select_streams(before_reading)
+                await self._consume(consumer := self._new_consumer())
             except (OffsetsRewoundError, _SourceChangedError, _BatchTooShortError, CommitRefusedError) as error:
                 _log.warning("sink_resumes", reason=str(error))
             except StreamTruncatedError as error:
@@ -182,11 +187,15 @@ class Runner:
                 if not self._stopping:
                     _log.warning("sink_waits_for_core", reason=str(error))
                     await asyncio.sleep(1.0)
+            except RefusedError:
+                if self._mapping_use != "required" or consumer is None or not consumer.mappings_problem:
+                    raise
+                self._mapping_use = "optional"  # the events must not expire meanwhile, and `status` reports it
             else:
                 if not self._has_other_streams:
                     return
 
-    async def _select_streams(self) -> None:
+    async def _select_streams(self, before_reading: Callable[[], Awaitable[object]] | None) -> None:
         selection, before = self.selection, self.selection.names
         if before and selection.is_all and self._start == "latest" and await selection.has_offsets(self._group):
             self._start = "earliest"  # a stream that was created meanwhile has only new events
@@ -194,6 +203,8 @@ class Runner:
         self._has_other_streams = False
         if before and selection.names != before:
             _log.info("sink_streams_changed", streams=selection.names)
+        if before_reading is not None:
+            await before_reading()
 
     async def _watch_streams(self, consumer: Consumer) -> None:
         """Stop the consumer when a stream is created or deleted. The next one reads the events that it still holds."""
@@ -204,10 +215,9 @@ class Runner:
                     self._has_other_streams = True
                     consumer.stop()
 
-    async def _consume(self) -> None:
-        """Run one consumer. Only a batch that is written counts as handled, so only such a batch is committed."""
+    def _new_consumer(self) -> Consumer:
         settings = self._settings
-        consumer = Consumer(
+        return Consumer(
             *self.selection.names,
             core=",".join(settings.core),
             login=self._login,
@@ -219,6 +229,7 @@ class Runner:
             skip_unreadable=settings.skip_unreadable,
             limits=CONSUMER_LIMITS,
             sparkplug=True,
+            mappings=self._mapping_use,
             on_assign=self._on_assign,
             client_options={
                 "client.id": CLIENT_ID,
@@ -226,6 +237,10 @@ class Runner:
                 "heartbeat.interval.ms": min(1000, settings.session_timeout_ms // 3),
             },
         )
+
+    async def _consume(self, consumer: Consumer) -> None:
+        """Run one consumer. Only a batch that is written counts as handled, so only such a batch is committed."""
+        settings = self._settings
         self.sources, self._later_gaps = {}, []
         async with consumer:
             self._consumer = consumer
@@ -389,8 +404,13 @@ class Runner:
             problem=self._target_problem,
             set_aside=self._target.counts.rejected + self._earlier_unreadable + consumer.skipped_events,
             all_streams=self.selection.is_all,
-            notices=self._target.notices(),
+            notices=self._notices(),
         )
+
+    def _notices(self) -> list[SinkNotice]:
+        problem = self._consumer and self._consumer.mappings_problem
+        own = [SinkNotice(MAPPINGS_UNREAD, "", "", problem)] if problem else []
+        return [*own, *self._target.notices()]
 
     def _batch_age_s(self) -> float:
         return 0.0 if self._batch_began_s is None else time.monotonic() - self._batch_began_s
@@ -412,7 +432,7 @@ class Runner:
             metrics.WRITE_SECONDS.of(self._write_seconds.distribution()),
             metrics.TARGET_UP.of(int(self._target_problem is None)),
             metrics.BATCH_AGE.by({self._group: self._batch_age_s()}),
-            metrics.NOTICES.of(len(self._target.notices())),
+            metrics.NOTICES.of(len(self._notices())),
             metrics.LAG.by(lag or {}),
         ]
 

@@ -169,6 +169,15 @@ def test_a_sink_service_gets_its_own_login_and_install_succeeds_only_if_it_works
             "acl add sink-postgres --allow read --stream tidegate.losses"
             in server.run("doctor", "sink-postgres").stdout
         )
+
+        server.must("stream", "create", "later")
+        with psycopg.connect(dsn, autocommit=True) as database:
+            followed = "SELECT FROM readings_offsets WHERE stream = 'later'"
+            wait_until(lambda: database.execute(followed).fetchall(), PATIENCE_S, "the sink reads a later stream")
+        server.must("mapping", "set", "tags/#", "--name", "tag")
+        server.must("acl", "remove", "sink-postgres", "--allow", "read", "--stream", "tidegate.mappings")
+        remedy = "acl add sink-postgres --allow read --stream tidegate.mappings"
+        wait_until(lambda: remedy in server.run("status").stdout, PATIENCE_S, "status says that mappings are unread")
         server.must("sink", "postgres", "uninstall")
 
 

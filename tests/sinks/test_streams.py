@@ -6,6 +6,7 @@ import time
 import tomllib
 from contextlib import asynccontextmanager
 
+import pyarrow.parquet as pq
 import pytest
 
 from tests.sinks.rig import DEADLINE_S, create_stream, running_core, tidegate
@@ -196,6 +197,24 @@ async def test_a_short_run_leaves_its_notices_for_status_however_many_and_long(c
     assert "a limit on series at site plant-7, topic hub/$(reboot): The site has 9 series." in text
     assert "`tidegate mapping try --topic 'hub/$(reboot)'`" in text
     assert f"has {100 - text.count('mapping try')} more notices" in text
+
+
+async def test_the_optional_parquet_column_has_mapped_values_and_reports_what_it_lacks(core, tmp_path):
+    mapping = tidegate("mapping", "set", "--core", core.address, "tags/#", "--name", "$.k", "--value", "$.n")
+    assert mapping.returncode == 0, mapping.stderr
+    producer = create_stream(core, "plant").producer()
+    for topic, payload in [("tags/1", '{"k": "rpm", "n": 1462}'), ("odd", '{"\\ud800": 1}'), ("tags/2", '{"x": 1}')]:
+        producer.produce("plant", payload, "hub", timestamp=1_000, headers={"edge": "plant-7", "topic": topic})
+    assert producer.flush(DEADLINE_S) == 0
+    settings = {"core": [core.address], "stream": ["plant", "events"], "until_end": True}
+    await parquet.run(ParquetSettings(**settings, to=str(tmp_path / "out"), values=True))
+    (file,) = (tmp_path / "out/plant").rglob("*.parquet")
+    mapped, _, unfit = pq.read_table(file)["values"].to_pylist()
+    assert ([(one["device"], one["field"], one["value"], one["quality"]) for one in mapped], unfit) == (
+        [("hub", "rpm", 1462, "good")],
+        [],
+    )
+    assert any("at site plant-7, topic tags/2" in line for line in await alerts(core))
 
 
 @pytest.mark.peer("postgres")

@@ -97,7 +97,7 @@ def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
         if more := max(report.more_notices for report in current):
             text = f"{sink} has {number_of(more, 'more notices')}."
             hint = "The view readings_problems, which is named after the sink's table, lists all sites and topics."
-            yield Finding(Health.WARNING, subject, "sink notices", text, hint)
+            yield Finding(Health.WARNING, subject, "sink notices", text, hint if reports[0].sink == "postgres" else "")
 
 
 def _headline(notice: SinkNotice) -> str:

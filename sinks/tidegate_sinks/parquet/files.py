@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from tidegate import Event
+from tidegate_sinks.parquet.values import FIELD, ValueColumn, ValueRow
 from tidegate_sinks.values import json_of, storable_sequence, storable_time_ms
 
 SCHEMA: Final = pa.schema(
@@ -31,12 +32,15 @@ SCHEMA: Final = pa.schema(
 ROW_GROUP_BYTES: Final = 16 * 1024 * 1024
 """A file is encoded in row groups of about this size, because decoded Sparkplug B can dwarf its payload."""
 
+_VALUE_BYTES: Final = 200
+"""About the memory that one value takes until its row group is encoded, without its name."""
 
-def encode_file(events: Sequence[Event]) -> bytes:
-    """A whole file, compressed with Zstandard."""
+
+def encode_file(events: Sequence[Event], values: ValueColumn | None = None) -> bytes:
+    """A whole file, compressed with Zstandard. With `values`, it has that column after the others."""
     output = io.BytesIO()
-    with pq.ParquetWriter(output, SCHEMA, compression="zstd") as writer:
-        for table in _row_groups(events):
+    with pq.ParquetWriter(output, SCHEMA.append(FIELD) if values else SCHEMA, compression="zstd") as writer:
+        for table in _row_groups(events, values):
             writer.write_table(table)
     return output.getvalue()
 
@@ -49,15 +53,20 @@ def row_count(content: bytes) -> int | None:
         return None
 
 
-def _row_groups(events: Sequence[Event]) -> Iterator[pa.Table]:
+def _row_groups(events: Sequence[Event], values: ValueColumn | None) -> Iterator[pa.Table]:
     texts: list[bytes | None] = []
+    cells: list[list[ValueRow]] = []
     size_bytes = 0
     for end, event in enumerate(events, 1):
         texts.append(text := json_of(event))
         size_bytes += len(event.payload) + len(text or b"")
+        if values:
+            cells.append(cell := values.of(event))
+            size_bytes += sum(_VALUE_BYTES + len(device) + len(name) for device, _, name, *_ in cell)
         if size_bytes >= ROW_GROUP_BYTES or end == len(events):
-            yield _table(events[end - len(texts) : end], texts)
-            texts, size_bytes = [], 0
+            table = _table(events[end - len(texts) : end], texts)
+            yield table.append_column(FIELD, pa.array(cells, FIELD.type)) if values else table
+            texts, cells, size_bytes = [], [], 0
 
 
 def _table(events: Sequence[Event], json_texts: Sequence[bytes | None]) -> pa.Table:

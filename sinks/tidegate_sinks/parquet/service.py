@@ -16,4 +16,7 @@ def make_target(settings: ParquetSettings) -> Target:
 async def run(settings: ParquetSettings) -> None:
     """Copy events until cancelled. Raises what `Runner.run` raises."""
     target = ParquetTarget(settings)
-    await Runner("parquet", settings, target, defaults_to_all=target.copies_all_streams).run()
+    runner = Runner(
+        "parquet", settings, target, reads_values=settings.values, defaults_to_all=target.copies_all_streams
+    )
+    await runner.run()

@@ -30,6 +30,10 @@ class ParquetSettings(SinkSettings):
     batch_wait_s: float = Field(
         default=300, ge=0.001, le=86_400, description="Files are written this long after their first event was read."
     )
+    values: bool = Field(
+        default=False,
+        description="Add the column values to new files: each event's numbers, read with the gateway's mappings.",
+    )
     s3_endpoint: str | None = Field(
         default=None,
         examples=["https://s3.example:9000"],

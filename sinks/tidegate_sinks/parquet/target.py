@@ -24,6 +24,7 @@ from tidegate.sink_report import SinkNotice
 from tidegate_sinks.parquet.files import encode_file, row_count
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.stores import Store, open_store
+from tidegate_sinks.parquet.values import ValueColumn
 from tidegate_sinks.target import Batch, Counts, OffsetsRewoundError, Source, StartOffset
 
 _ALL_STREAMS: Final = "_tidegate/all+streams"
@@ -35,7 +36,8 @@ _log = structlog.get_logger()
 class PartitionFiles:
     """The data files and the progress file of one partition. All calls block."""
 
-    def __init__(self, store: Store, source: Source, partition: int) -> None:
+    def __init__(self, store: Store, source: Source, partition: int, values: ValueColumn | None) -> None:
+        self._values = values
         digest = hashlib.sha256(f"{source.cluster_id} {source.stream_id}".encode()).hexdigest()[:12]
         self._store = store
         self._stream = source.stream
@@ -73,7 +75,7 @@ class PartitionFiles:
                 folder = f"{self._stream}/written={datetime.now(UTC):%Y-%m-%d}"
                 rewound = f".r{self._rewinds}" if self._rewinds else ""
                 path = f"{folder}/{self._name}-{first:012}-{last:012}{rewound}.parquet"
-                content = encode_file(events)
+                content = encode_file(events, self._values)
                 self._write_progress(
                     next_offset=offset, pending_file=path, pending_next_offset=last + 1, pending_last_id=events[-1].id
                 )
@@ -117,7 +119,7 @@ class PartitionFiles:
             return rows > 0
         # One truncated file fails every query over the folder, and the sink may lack the permission to delete it.
         _log.warning("sink_file_truncated", file=path, action="it is emptied, and its events are written again")
-        self._store.write(path, encode_file(()), scratch=f"{self._state}.partial")
+        self._store.write(path, encode_file((), self._values), scratch=f"{self._state}.partial")
         return False
 
     def _write_progress(self, **progress: int | str) -> None:
@@ -131,6 +133,7 @@ class ParquetTarget:
     def __init__(self, settings: ParquetSettings) -> None:
         self.counts = Counts()
         self._store = open_store(settings)
+        self._values = ValueColumn() if settings.values else None
         self._offsets: dict[StreamPartition, int] = {}  # the next offsets, as last seen
         self.name = self._store.name
         self.identity = self._store.identity
@@ -138,6 +141,9 @@ class ParquetTarget:
             "if the core was restored from a backup, give --to a new place; the column id identifies the events that "
             "are then in both places"
         )
+
+    def _files(self, source: Source, partition: int) -> PartitionFiles:
+        return PartitionFiles(self._store, source, partition, self._values)
 
     async def check(self) -> str:
         """See `Target`."""
@@ -165,8 +171,8 @@ class ParquetTarget:
         return not is_used
 
     def notices(self) -> Sequence[SinkNotice]:
-        """Return none, because this sink reads no values from payloads."""
-        return ()
+        """See `Target`."""
+        return self._values.notices() if self._values else ()
 
     async def close(self) -> None:
         """See `Target`."""
@@ -176,18 +182,18 @@ class ParquetTarget:
     ) -> Mapping[StreamPartition, StartOffset]:
         """The offsets of the progress files."""
         for partition in partitions:
-            files = PartitionFiles(self._store, sources[partition.stream], partition.partition)
+            files = self._files(sources[partition.stream], partition.partition)
             self._offsets[partition] = await asyncio.to_thread(files.next_offset)
         return {partition: self._offsets[partition] or "earliest" for partition in partitions}
 
     async def has(self, event: Event, source: Source) -> bool:
         """See `Target`."""
-        return await asyncio.to_thread(PartitionFiles(self._store, source, event.partition).ends_with, event)
+        return await asyncio.to_thread(self._files(source, event.partition).ends_with, event)
 
     async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
         """See `Target`. The events between there and the end of the core's backup are then in two files."""
         for (stream, partition), offset in offsets.items():
-            await asyncio.to_thread(PartitionFiles(self._store, sources[stream], partition).rewind, offset)
+            await asyncio.to_thread(self._files(sources[stream], partition).rewind, offset)
         self._offsets |= offsets
 
     async def write(self, batch: Batch) -> None:
@@ -198,13 +204,13 @@ class ParquetTarget:
         for partition, events in by_partition.items():
             known_offset = self._offsets.get(partition, 0)
             if events[-1].offset >= known_offset:  # otherwise an earlier attempt at this batch wrote the file
-                files = PartitionFiles(self._store, batch.sources[partition.stream], partition.partition)
+                files = self._files(batch.sources[partition.stream], partition.partition)
                 written = await asyncio.to_thread(files.append, events, known_offset)
                 self._offsets[partition] = events[-1].offset + 1
                 self.counts.written += written
                 self.counts.duplicates += len(events) - written
         for partition, last in {StreamPartition(one.stream, one.partition): one for one in batch.filtered}.items():
             if last.offset >= (known_offset := self._offsets.get(partition, 0)):
-                files = PartitionFiles(self._store, batch.sources[partition.stream], partition.partition)
+                files = self._files(batch.sources[partition.stream], partition.partition)
                 await asyncio.to_thread(files.pass_over, last, known_offset)
                 self._offsets[partition] = last.offset + 1

@@ -125,7 +125,8 @@ async def retry(settings: PostgresSettings) -> Counts:
 
 
 async def _copy(settings: PostgresSettings, target: Target) -> Mapping[str, Source]:
-    runner = Runner("postgres", settings, target, defaults_to_all=partial(copies_all_streams, settings))
+    defaults_to_all = partial(copies_all_streams, settings)
+    runner = Runner("postgres", settings, target, reads_values=True, defaults_to_all=defaults_to_all)
     complete_table, upkeep = CompleteTable(settings, runner.selection, lambda: runner.sources), Upkeep(settings)
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep):
         # The tracker has to see the streams' ends before a consumer that stops at them.
