@@ -9,7 +9,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -44,7 +44,8 @@ def run(directory: Path) -> list[Measurement]:
     with core_and_database(directory) as (core, postgres):
         stream, dsn = core.new_stream(), postgres.new_database()
         produce(core, stream, range(FIRST_EVENTS))
-        return _rate_rows(_drain(core, stream, dsn, directory, FIRST_EVENTS), _copy(dsn))
+        drained = _drain(core, stream, dsn, directory, FIRST_EVENTS)
+        return _rate_rows(drained, _deferred_cpu_s(core, stream, dsn, directory), _copy(dsn))
 
 
 @contextmanager
@@ -65,7 +66,7 @@ def tables_of(dsn: str) -> list[str]:
     return [name for (name,) in query(dsn, "SELECT tablename FROM pg_tables WHERE tablename LIKE 'readings%'")]
 
 
-def _rate_rows(ours: _Took, bare: _Took) -> list[Measurement]:
+def _rate_rows(ours: _Took, deferred_s: float, bare: _Took) -> list[Measurement]:
     note = f"{FIRST_EVENTS:,} events"
     rows = [
         Measurement(subject="tidegate sink postgres", value=FIRST_EVENTS / ours.wall_s, unit="events/s", note=note),
@@ -74,6 +75,8 @@ def _rate_rows(ours: _Took, bare: _Took) -> list[Measurement]:
     ]
     cpu_s = {"the sink": ours.sink_cpu_s, "PostgreSQL for the sink": ours.server_cpu_s}
     cpu_s["both together"] = ours.sink_cpu_s + ours.server_cpu_s
+    cpu_s["PostgreSQL for deferred work"] = deferred_s
+    cpu_s["all three together"] = cpu_s["both together"] + deferred_s
     for name, seconds in (cpu_s | {"PostgreSQL for the bare COPY": bare.server_cpu_s}).items():
         rows.append(Measurement(subject=f"CPU time of {name}", value=1e6 * seconds / FIRST_EVENTS, unit="us/event"))
     return rows
@@ -117,6 +120,22 @@ def _drain(core: Core, stream: str, dsn: str, directory: Path, events: int) -> _
     return took
 
 
+def _deferred_cpu_s(core: Core, stream: str, dsn: str, directory: Path) -> float:
+    """PostgreSQL's CPU time for what the sink does in the background after a drain, such as the time-weighted means."""
+    cpu_s = {}
+    with (
+        sink("postgres", core, stream, directory, "--dsn", dsn, "--until-end") as process,
+        psycopg.connect(dsn, autocommit=True) as connection,
+    ):
+        while process.running():
+            for pid in _other_backends(connection):
+                with suppress(psutil.NoSuchProcess):
+                    cpu_s[pid] = _cpu_s(pid)
+            time.sleep(0.04)
+        assert process.wait(1) == 0, process.output()
+    return sum(cpu_s.values())
+
+
 def _copy(dsn: str) -> _Took:
     """The time to copy the rows of the sink's tables, already encoded, into tables with the same indexes."""
     took_s = cpu_s = 0.0
@@ -139,9 +158,13 @@ def _cpu_s(pid: int) -> float:
 
 
 def _server_cpu_s(connection: psycopg.Connection) -> float:
-    """The CPU time of the server's processes for all other connections to this database."""
+    return sum(map(_cpu_s, _other_backends(connection)))
+
+
+def _other_backends(connection: psycopg.Connection) -> list[int]:
+    """The server's processes for all other connections to this database."""
     others = """
         SELECT pid FROM pg_stat_activity
         WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
     """
-    return sum(_cpu_s(pid) for (pid,) in connection.execute(others))
+    return [pid for (pid,) in connection.execute(others)]
