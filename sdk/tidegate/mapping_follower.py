@@ -30,6 +30,7 @@ _LOOK_SHARE: Final = 0.01
 _RETRY_S: Final = 5.0
 _POLL_TIMEOUT_S: Final = 0.1
 _CLOSE_TIMEOUT_S: Final = 2.0
+_HEALTH_HINT: Final = "run `tidegate cluster health`"
 
 _log = logging.getLogger("tidegate.mappings")
 
@@ -45,7 +46,8 @@ class MappingFollower:
         self._options = for_own_stream(options, MAPPINGS_STREAM, until_end=False)
         self._reader = reader
         self._is_required = is_required
-        self._look_at_s = time.monotonic() + _LOOK_INTERVAL_S
+        self._looked_s = time.monotonic()
+        self._look_wall_s = self._look_cpu_s = 0.0  # what the last look took
         self._thread: threading.Thread | None = None
         self._has_tried = threading.Event()
         self._reporting = threading.RLock()  # so that a timeout can't overwrite a success that came just in time
@@ -61,8 +63,7 @@ class MappingFollower:
             UnreachableError, RefusedError: the mappings are required, and can't be read.
         """
         if self._thread is None or not self._thread.is_alive():
-            if time.monotonic() >= self._look_at_s + (0 if is_idle else _LOOK_INTERVAL_S / 2):
-                self._look()
+            self._look_if_due(is_idle=is_idle)
             if MAPPINGS_STREAM in self._reader.discovery.listed:
                 self._start()
         self._reader.mappings = self.mappings
@@ -75,17 +76,20 @@ class MappingFollower:
         if self._thread is not None:
             self._thread.join(_CLOSE_TIMEOUT_S)
 
-    def _look(self) -> None:
+    def _look_if_due(self, *, is_idle: bool) -> None:
         """List the streams. Asking for one by name would be refused to older logins, and the core would log that.
 
-        A node answers only after the Fetch that is waiting there. With one node, the next event ends that wait. With
-        several, the events of the other nodes are delayed, so the wait counts as lost time unless mappings come first.
+        A node answers only after the Fetch that is waiting there. That wait is free for an idle reader of one node,
+        because the next event ends it. Otherwise it may delay events, so it counts as lost time.
         """
         discovery = self._reader.discovery
-        clock_s = time.thread_time if discovery.nodes == 1 or self._is_required else time.monotonic
-        began_s = clock_s()
-        discovery.list_streams()
-        self._look_at_s = time.monotonic() + max(_LOOK_INTERVAL_S, (clock_s() - began_s) / _LOOK_SHARE)
+        is_wait_free = is_idle and (discovery.nodes == 1 or self._is_required)
+        pause_s = max(_LOOK_INTERVAL_S, (self._look_cpu_s if is_wait_free else self._look_wall_s) / _LOOK_SHARE)
+        began_s, began_cpu_s = time.monotonic(), time.thread_time()
+        if began_s - self._looked_s >= pause_s + (0 if is_idle else _LOOK_INTERVAL_S / 2):
+            discovery.list_streams()
+            self._looked_s = time.monotonic()
+            self._look_wall_s, self._look_cpu_s = self._looked_s - began_s, time.thread_time() - began_cpu_s
 
     def _start(self) -> None:
         self._has_tried.clear()
@@ -97,7 +101,7 @@ class MappingFollower:
             with self._reporting:
                 if time.monotonic() > end_s and not self._has_tried.is_set():
                     silence = f"{core} did not deliver {MAPPINGS_STREAM} within {timeout_s:g} s"
-                    self._fail(UnreachableError(silence, hint="run `tidegate cluster health`"))
+                    self._fail(UnreachableError(silence, hint=_HEALTH_HINT))
 
     # --- on the follower's thread
 
@@ -106,17 +110,19 @@ class MappingFollower:
         while not stop.is_set():
             try:
                 self._follow()
-            except UnknownStreamError:  # it was deleted
-                self._reader.discovery.listed -= {MAPPINGS_STREAM}
-                self._loaded(None, [])
-                return
             except StreamTruncatedError:  # it was restored from a backup, or created again
                 continue
             except TidegateError as error:
                 self._fail(error)
-                stop.wait(_RETRY_S)
+            except Exception as error:  # a fault here must not stop a program that reads events
+                _log.debug("reading the mappings failed", exc_info=True)
+                self._fail(TidegateError(repr(error)))
+            else:
+                return
+            stop.wait(_RETRY_S)
 
     def _follow(self) -> None:
+        """Read until the consumer closes, or the stream is deleted."""
         from tidegate.mapping_records import MappingRecords  # noqa: PLC0415 # slow to load, and rarely needed
 
         records, is_changed = MappingRecords(), True
@@ -134,6 +140,12 @@ class MappingFollower:
                 if is_changed and is_placed and all(position >= end for position, end in reader.ends().values()):
                     self._loaded(records.mappings() or None, records.problems())
                     is_changed = False
+        except UnknownStreamError as error:  # librdkafka reports a partition without a leader in the same way
+            reader.discovery.list_streams()
+            if MAPPINGS_STREAM in reader.discovery.listed:
+                raise UnreachableError(f"{MAPPINGS_STREAM} has no leader", hint=_HEALTH_HINT) from error
+            self._reader.discovery.listed -= {MAPPINGS_STREAM}
+            self._loaded(None, [])
         finally:
             reader.close()
 

@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from tidegate.consumer import Consumer
-from tidegate.errors import UnreachableError
+from tidegate.errors import UnknownStreamError, UnreachableError
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.mapping_records import MappingRecords
 from tidegate.mappings import TopicMappings
@@ -42,8 +42,7 @@ async def read_mapping_records(core: str, login: Login | None = None) -> Mapping
             async for record in consumer:
                 records.take(record)
             records.damaged = consumer.skipped_events
-    except TimeoutError:
-        raise UnreachableError(
-            f"{core} did not deliver {MAPPINGS_STREAM} within {_TIMEOUT_S:.0f} s", hint="run `tidegate cluster health`"
-        ) from None
+    except (TimeoutError, UnknownStreamError) as error:  # the latter also means that the stream has no leader
+        problem = f"{core} does not deliver the gateway's mappings in {MAPPINGS_STREAM}"
+        raise UnreachableError(problem, hint="run `tidegate cluster health`") from error
     return records

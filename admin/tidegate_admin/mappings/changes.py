@@ -87,7 +87,8 @@ class MappingRegistry:
             if error.code is not ErrorCode.topic_already_exists:
                 raise
         else:
-            self.notices += [Notice("warning", difference) for difference in differences]
+            first = "running programs can take up to 30 s to notice the gateway's first mapping"
+            self.notices += [Notice("note", first)] + [Notice("warning", difference) for difference in differences]
 
     async def _write(self, topic: str, value: bytes | None) -> None:
         batch = RecordBatchBuilder()

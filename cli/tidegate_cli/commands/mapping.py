@@ -77,6 +77,7 @@ The saved mappings apply, unless you give the settings of another one. A payload
 """
 
 _EVENTS_MAX: Final = 1_000
+_NAMED_FILTERS_MAX: Final = 5
 
 OptionalCore = Annotated[str | None, get_args(Core)[1]]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
@@ -240,7 +241,8 @@ def _show_changes(changes: Sequence[Change], *, as_json: bool) -> None:
         earlier = _as_options(change.before) if change.before is not None and change in changed else ""
         say(printable(f"{change.topic}: {outcome}" + (f"; it was {earlier}" if earlier else "")))
     if changed:
-        only = ["--topic", changed[0].topic] if len(changed) == 1 and changed[0].topic.isprintable() else []
+        can_name = len(changed) <= _NAMED_FILTERS_MAX and all(change.topic.isprintable() for change in changed)
+        only = [word for change in changed for word in ("--topic", change.topic)] if can_name else []
         say("this applies to new events; to apply it to those in PostgreSQL too, run:")
         say(f"  {shlex.join(['tidegate', 'sink', 'postgres', 'remap', *only])}")
 

@@ -67,6 +67,7 @@ def running(tmp_path_factory):
 @pytest.fixture
 def office(running, monkeypatch):
     monkeypatch.setattr(mapping_follower, "_LOOK_INTERVAL_S", 0.2)
+    monkeypatch.setattr(mapping_follower, "_LOOK_SHARE", 1)
     monkeypatch.setattr(mapping_follower, "_RETRY_S", 0.2)
     yield running
     if MAPPINGS_STREAM in running.core.producer().list_topics(timeout=10).topics:
@@ -103,7 +104,7 @@ def test_the_page_is_true(office):
 
 
 @pytest.mark.slow
-def test_a_running_consumer_follows_each_change_and_costs_nothing_before_the_first(office, caplog):
+def test_a_running_consumer_follows_each_change_and_costs_nothing_before_the_first(office, caplog, monkeypatch):
     stream = office.core.new_stream(1)
     with BlockingConsumer(stream, core=office.core.address) as consumer:
         events = iter(consumer)
@@ -118,9 +119,15 @@ def test_a_running_consumer_follows_each_change_and_costs_nothing_before_the_fir
         office.run(f"mapping set 'plant/#' {SETTINGS} --ignore oven")
         wait_until(lambda: fields(read_now()) == {"fan": 1462}, 20, "the change applies")
         assert fields(pickle.loads(pickle.dumps(read_now()))) == {"fan": 1462}
+        assert not [record for record in caplog.records if record.levelname == "WARNING"]
+        monkeypatch.setattr("tidegate.stream_discovery._PARTITIONS_CHECK_INTERVAL_S", 0.5)
+        office.core.delete(MAPPINGS_STREAM)
+        wait_until(lambda: read_now().mappings is None, 60, "the deleted stream's mappings are gone")
+        office.run(f"mapping set 'plant/#' {SETTINGS} --ignore fan")
+        wait_until(lambda: fields(read_now()) == {"oven": 181.5}, 60, "the stream that was created again is read")
         office.run("mapping remove 'plant/#'")
         wait_until(lambda: read_now().mappings is None, 20, "the mapping is gone")
-    assert (followers(), [record.name for record in caplog.records if record.levelname == "WARNING"]) == ([], [])
+    wait_until(lambda: not followers(), 20, "the follower ends with its consumer")
 
 
 @pytest.mark.slow
