@@ -8,9 +8,10 @@ The recent values are stored with the position of the last event, so that a repl
 
 from __future__ import annotations
 
+import struct
 import zlib
-from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Mapping, Sequence
+from operator import gt
 from typing import Final
 
 from tidegate import Event
@@ -18,7 +19,7 @@ from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.problems import Findings, quoted
 from tidegate_sinks.postgres.rows import as_lists, encoded
 from tidegate_sinks.postgres.schema import Schema
-from tidegate_sinks.postgres.value_rows import Origin, Series, digest, received_ms
+from tidegate_sinks.postgres.value_rows import Origin, digest, received_ms
 from tidegate_sinks.values import storable_sequence
 
 _RECENT_MAX: Final = 100
@@ -39,33 +40,34 @@ DELETE_OLD_DOUBTS: Final = """
 
 
 async def check_doubts(
-    connection: Connection, schema: Schema, doubts: Iterable[tuple[Event, str, Series]], findings: Findings
+    connection: Connection,
+    schema: Schema,
+    doubts: Mapping[tuple[Origin, str], Sequence[tuple[Event, str]]],
+    findings: Findings,
 ) -> None:
-    """Add the doubts of events, each with one of the event's series. Report the topics on which they name sensors."""
-    by_source: defaultdict[tuple[Origin, str], list[tuple[Event, str]]] = defaultdict(list)
-    keys = {}
-    for event, doubt, series in doubts:
-        if (owner := (series.origin, series.source)) not in keys:
-            keys[owner] = digest(*series.origin, series.source)
-        by_source[owner].append((event, doubt))
-    if not keys:
-        return
-    stored = {row[0]: row[1:] for row in await fetch(connection, schema.statement(_READ), list(keys.values()))}
+    """Add the doubts of the events of each origin and source. Report the topics on which they name sensors."""
+    by_key = {digest(*origin, source): events for (origin, source), events in doubts.items()}
+    stored = {row[0]: row[1:] for row in await fetch(connection, schema.statement(_READ), list(by_key))}
     rows = []
-    for owner, key in keys.items():
-        packed, last_ms, last_sequence = stored.get(key, (b"", -1, -1))
-        recent = [packed[at : at + 4] for at in range(0, len(packed), 4)]
-        for event, doubt in by_source[owner]:
-            receive_ms, sequence = received_ms(event), storable_sequence(event) or 0
-            if receive_ms > last_ms or sequence > last_sequence:  # an edge's clock or its sequence can start again
-                last_ms, last_sequence = receive_ms, sequence
-                if _is_returning(recent, zlib.crc32(encoded(doubt)).to_bytes(4)):
-                    findings.add(event, "ambiguous", _detail(doubt), [receive_ms], needs_attention=True)
-        rows.append((key, b"".join(recent), last_ms, last_sequence))
-    await connection.execute(schema.statement(_STORE), as_lists(rows))
+    for key, events in by_key.items():
+        packed, *last = stored.get(key, (b"", -1, -1))
+        # An edge's clock or its sequence can start again, so an event is new if either has moved on.
+        start = next((at for at, (event, _) in enumerate(events) if any(map(gt, _position(event), last))), None)
+        if start is not None:
+            recent = list(struct.unpack(f"!{len(packed) // 4}I", packed))
+            for event, doubt in events[start:]:
+                if _is_returning(recent, zlib.crc32(encoded(doubt))):
+                    findings.add(event, "ambiguous", _detail(doubt), [received_ms(event)], needs_attention=True)
+            rows.append((key, struct.pack(f"!{len(recent)}I", *recent), *_position(events[-1][0])))
+    if rows:
+        await connection.execute(schema.statement(_STORE), as_lists(rows))
 
 
-def _is_returning(recent: list[bytes], checksum: bytes) -> bool:
+def _position(event: Event) -> tuple[int, int]:
+    return received_ms(event), storable_sequence(event) or 0
+
+
+def _is_returning(recent: list[int], checksum: int) -> bool:
     """Add a value to the recent ones, and return whether it shows that they keep returning."""
     if recent and recent[-1] == checksum:
         return False

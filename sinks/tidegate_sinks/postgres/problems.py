@@ -10,7 +10,7 @@ Each function runs in the caller's transaction.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Final
@@ -18,7 +18,7 @@ from typing import Final
 from tidegate import Event
 from tidegate.mappings import TopicMapping
 from tidegate.sink_report import SinkNotice
-from tidegate.values import PayloadValues, Problem
+from tidegate.values import Problem
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.definitions import NEEDS_ATTENTION
 from tidegate_sinks.postgres.rows import as_lists, storable_text
@@ -114,11 +114,11 @@ class Findings:
         found.event, found.detail = event, detail
         found.times_ms += times_ms
 
-    def add_payload(self, event: Event, read: PayloadValues) -> None:
+    def add_payload(self, event: Event, problems: Sequence[Problem], *, is_mapped: bool) -> None:
         """Add the problems of a payload, or note that a mapping has read it cleanly."""
-        for problem in read.problems:
+        for problem in problems:
             self.add(event, problem.kind, problem.detail, [received_ms(event)], needs_attention=problem.needs_attention)
-        if read.is_mapped and not any(problem.needs_attention for problem in read.problems):
+        if is_mapped and not any(problem.needs_attention for problem in problems):
             self._clean[event.edge, event.topic] = event
 
     async def store(

@@ -157,7 +157,7 @@ class SeriesCatalog:
         return ids
 
     async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
-        statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[self._schema.version]))
+        statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[max(self._schema.version, 2)]))
         return await fetch(connection, statement, *parameters)
 
     async def _load_rows(self, connection: Connection, wanted: Sequence[_Wanted]) -> None:
@@ -193,7 +193,7 @@ class SeriesCatalog:
                     continue
                 plain_id, is_shared = one.series.plain_id, one.origin in shared
                 field = f"{one.source}/{one.name}" if is_shared and one.source else one.name
-                series_id = one.series.key if plain_id in taken else plain_id
+                series_id = one.series.own_id if plain_id in taken else plain_id
                 taken.add(series_id)
                 row = _Row(series_id, field, None, one.source, is_shared, is_unit_open=True)
                 one.rows.append(row)
@@ -205,7 +205,7 @@ class SeriesCatalog:
                 changed[row.id] = one.origin, row
             found[one] = row
         if rows := [(*origin, *row.columns()) for origin, row in changed.values()]:
-            await connection.execute(self._schema.statement(_STORE[self._schema.version]), as_lists(rows))
+            await connection.execute(self._schema.statement(_STORE[max(self._schema.version, 2)]), as_lists(rows))
         return found
 
     async def _share(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> set[Origin]:

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from tidegate import Event
-from tidegate.values import PayloadValues, Value, read_values
+from tidegate.values import Problem, Value, read_values
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
 
@@ -53,8 +53,9 @@ class Series:
         self.source = source
         self.name = name
         self.unit = unit
-        self.key = digest(*origin, name, source, "" if unit is None else f"[{unit}]")
-        self.id = self.key
+        self.key = hash((origin, source, name, unit))
+        """It stands for the series within this process."""
+        self.id = 0
         """The id in the rows. `SeriesCatalog` finds the right one."""
         self.rows: list[bytes] = []
         self.points: list[Point] = []
@@ -67,6 +68,11 @@ class Series:
     def plain_id(self) -> int:
         """The id of the first series of this field, whatever its source and unit. Tables 2 had no other."""
         return digest(*self.origin, self.name)
+
+    @property
+    def own_id(self) -> int:
+        """The id of this series if another one has `plain_id`."""
+        return digest(*self.origin, self.name, self.source, "" if self.unit is None else f"[{self.unit}]")
 
     def move_to(self, series_id: int) -> None:
         """Change the id, also in the rows."""
@@ -88,14 +94,16 @@ class ValueEncoder:
         self.ready: list[bytes] = []
         self.sparkplug_keys: list[bytes] = []
         """A row with the time and id of each Sparkplug B event."""
-        self.remarkable: list[tuple[Event, PayloadValues, Series | None]] = []
-        """The events with a problem, a doubt or a mapping, each with one of its series."""
+        self.remarkable: list[tuple[Event, tuple[Problem, ...], bool]] = []
+        """The events with problems or a mapping, each with its problems and whether it is mapped."""
+        self.doubts: defaultdict[tuple[Origin, str], list[tuple[Event, str]]] = defaultdict(list)
+        """The events with a doubt, by origin and source."""
         self.count = 0
         self._known = known
         self._separates_sources = separates_sources
         self._fields: defaultdict[tuple[Origin, str], dict[str, Series]] = defaultdict(dict)
 
-    def add(self, events: Iterable[Event], count_min: int) -> bool:  # noqa: PLR0912 # calls would slow it
+    def add(self, events: Iterable[Event], count_min: int) -> bool:  # noqa: C901, PLR0912 # hot loop
         """Take events from an iterator until there are `count_min` more values. Return False if it ended before."""
         count_end = self.count + count_min
         for event in events:
@@ -104,9 +112,9 @@ class ValueEncoder:
             origin, is_mapped = (event.edge, event.stream, event.device, event.topic), read.is_mapped
             source = read.source if self._separates_sources else ""
             fields, receive_field = self._fields[origin, source], time_field(receive_ms)
-            good_end, series = receive_field + NULL + NULL, None
+            good_end = receive_field + NULL + NULL
             receive_ms = _clamped(event.event_time_ms if receive_ms is None else receive_ms)
-            event_id = _key(event, receive_ms)
+            event_id = _key(event, origin[0], receive_ms)
             if origin[3].startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
             for value in read.values:
@@ -138,8 +146,10 @@ class ValueEncoder:
                     )
                     series.points.append((value_id, time_ms, number, receive_ms))
                 self.count += 1
-            if is_mapped or read.problems or read.doubt:
-                self.remarkable.append((event, read, series))
+            if is_mapped or read.problems:
+                self.remarkable.append((event, read.problems, is_mapped))
+            if read.doubt:
+                self.doubts[origin, source].append((event, read.doubt))
             if self.count >= count_end:
                 return True
         return False
@@ -166,12 +176,12 @@ def received_ms(event: Event) -> int:
 
 def event_key(event: Event) -> int:
     """The number that stands for an event in the ids of its values."""
-    return _key(event, received_ms(event))
+    return _key(event, event.edge, received_ms(event))
 
 
-def _key(event: Event, receive_ms: int) -> int:
+def _key(event: Event, edge: str, receive_ms: int) -> int:
     sequence = event.sequence
-    if sequence is not None and sequence <= SEQUENCE_MAX and event.edge:  # faster than a digest of the same
+    if sequence is not None and sequence <= SEQUENCE_MAX and edge:  # faster than a digest of the same
         return (receive_ms * GOLDEN_RATIO + sequence) * GOLDEN_RATIO & _ID_MASK
     return digest(event.id)
 

@@ -179,16 +179,13 @@ class ValueWriter:
         await self._store_times(connection, encoder)
         if self._schema.version < 3:
             return
-        doubts, mapped = [], []
-        for event, read, series in encoder.remarkable:
-            if read.problems or read.is_mapped:
-                findings.add_payload(event, read)
-            if read.doubt and series is not None and series.key in ids:
-                doubts.append((event, read.doubt, series))
-            if read.is_mapped:
-                mapped.append(event)
-        await remember_mappings(connection, self._schema, mapped)
-        await check_doubts(connection, self._schema, doubts, findings)
+        for event, problems, is_mapped in encoder.remarkable:
+            findings.add_payload(event, problems, is_mapped=is_mapped)
+        await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
+        if encoder.doubts:  # only those with a series, so that the limits on series bound them too
+            owners = {(one.origin, one.source) for one in encoder.series if one.key in ids}
+            doubts = {owner: events for owner, events in encoder.doubts.items() if owner in owners}
+            await check_doubts(connection, self._schema, doubts, findings)
         await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
 
 
