@@ -1,5 +1,6 @@
 """The Parquet sink, with DuckDB as the reader and MinIO as the S3 server."""
 
+import asyncio
 import itertools
 import json
 import shutil
@@ -186,6 +187,17 @@ def test_s3_gets_each_event_once_through_an_outage_and_a_kill(core, tmp_path):
             refused = tidegate("sink", "parquet", "--core", core.address, "--to", f"s3://{bucket}", *login)
             assert (refused.returncode, reason in refused.stderr) == (4, True), refused.stderr
         copy_to_end("parquet", core, stream, *options)
+        for prefix, is_new in (("archive", False), ("arch", True), ("arch", True)):
+            settings = ParquetSettings(
+                core=[core.address],
+                to=f"s3://sensors/{prefix}",
+                s3_endpoint=login[1],
+                s3_region="us-east-1",
+                s3_access_key="tidegate",
+                s3_secret_key_file=secret,
+            )
+            asyncio.run((target := ParquetTarget(settings)).open())
+            assert asyncio.run(target.copies_all_streams()) == is_new
         before = file_count(s3)
     core.produce(stream, 2_000, first=1_001)
     with sink("parquet", core, stream, tmp_path, *options, "--batch-events-max", "100") as running:
