@@ -13,7 +13,7 @@ from tests.sinks.rig import DEADLINE_S, event, minio, page, produce_reading
 from tests.support.markdown import programs_of
 from tests.support.peers import require_peer
 from tests.support.ports import free_ports
-from tests.support.postgres import PASSWORD, query
+from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.processes import mosquitto_broker, wait_until
 from tests.support.server import Machine
 from tidegate_sinks.parquet.files import encode_file
@@ -57,16 +57,17 @@ def test_the_postgres_page(server, postgres):
     server.etc.mkdir(parents=True, exist_ok=True)
     (server.etc / "postgres.password").write_text(PASSWORD)
     text = page("data/postgres", {"@127.0.0.1/": f"@127.0.0.1:{postgres.port}/", "/etc/tidegate": str(server.etc)})
-    install, psql, retention, schema = programs_of(text, "sh")
-    dsn, (plot, report, gaps) = postgres.dsn("sensors"), programs_of(text, "sql")
+    install, psql, remap, retention, schema = programs_of(text, "sh")
+    dsn, (report, gaps, problems) = postgres.dsn("sensors"), programs_of(text, "sql")
     shell(server, f"{install.strip()} --set metrics_listen=127.0.0.1:0")
-    wait_until(lambda: query(dsn, plot), DEADLINE_S, "the reading is in the database")
-    assert_shown(shell(server, f"PGPASSWORD={shlex.quote(PASSWORD)} {psql}"), text)
+    wait_until(lambda: row_count(dsn, "readings_fields"), DEADLINE_S, "the reading is in the database")
+    printed = [shell(server, f"PGPASSWORD={shlex.quote(PASSWORD)} {psql}"), shell(server, remap)]
+    for output, shown in zip(printed, programs_of(text, "text"), strict=True):
+        assert " ".join(shown.split()) in " ".join(output.split())
     shell(server, retention)
     assert "grafana" in shell(server, schema)
     server.kill()
-    assert [row[1:] for row in query(dsn, plot)] == [("plant-7/boiler", 71.3)]
-    assert query(dsn, report) == query(dsn, gaps) == []
+    assert query(dsn, report) == query(dsn, gaps) == query(dsn, problems) == []
     query(dsn, "INSERT INTO readings_complete VALUES ('plant-7', '{events}', now() + interval '1 hour')")
     assert [row[2] for row in query(dsn, report)] == [71.3]
 

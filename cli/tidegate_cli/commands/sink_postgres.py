@@ -168,7 +168,9 @@ def _remap(call: ComponentCall, *, topics: list[str] | None, sites: list[str] | 
     if is_dry_run:
         lines.append("This was a dry run, so nothing was changed.")
     typer.echo("\n".join(lines))
-    if counts.is_limited:
+    if counts.is_limited and is_dry_run and counts.series_removed:
+        say("note: a limit on series is reached, so a real run may add more values once it has removed those series")
+    elif counts.is_limited:
         say(
             "warning: a limit on series keeps some values out. Raise device_series_max or edge_series_max, or let a "
             "mapping ignore fields, and run this command again."
