@@ -28,7 +28,7 @@ def to_arrow(events: Iterable[Event], *, fields: Sequence[str] = ()) -> Any:
         events: The events, such as one list of `Consumer.batches`.
         fields: The values that get a column each, named as by `values_of`, such as `"motor.rpm"`. The column is null
             where a payload has no such number, and has the newest of several samples. It is also null where the name
-            fits several sensors. `"DEVICE/FIELD"` then chooses a mapped device, and `"SOURCE/FIELD"` a source.
+            fits several sensors of one event. `"DEVICE/FIELD"` chooses a mapped device, and `"SOURCE/FIELD"` a source.
 
     Raises:
         ConfigError: a field has the name of another column.
@@ -71,6 +71,8 @@ class _Cells:
         self._sources = SourceTracker()
         self._unclear: dict[str, str] = {}
         """The fields that fit several sensors, each with a hint."""
+        self._mixed: dict[str, str] = {}
+        """The fields whose rows come from several sources of one device, each with the field of one source."""
         later: list[tuple[int, PayloadValues]] = []
         for row, event in enumerate(events):
             if not fields and (event.mappings is None or event.mappings.find(event.topic) is None):
@@ -89,18 +91,20 @@ class _Cells:
                 self.numbers[row] = self._kept_apart(events[row], found, self.devices[row])
         for name, hint in self._unclear.items():
             _log.warning("the column %r is null where it fits several sensors; %s", name, hint)
+        for name, example in self._mixed.items():
+            _log.warning("the column %r has several sensors of one device; ask for a field such as %r", name, example)
 
     def _kept_apart(self, event: Event, found: PayloadValues, row_device: str) -> dict[str, float | None]:
         by_name: dict[str, list[Value]] = {}
         for value in found.values:
             device, name = value.device or event.device, value.name
-            names = [f"{found.source}/{name}"] if found.source else []
-            if not (found.source and self._sources.is_shared(event.edge, event.stream, device, event.topic)):
-                names.append(name)
+            names = [name, f"{found.source}/{name}"] if found.source else [name]
+            if name in self._wanted and self._sources.is_shared(event.edge, event.stream, device, event.topic):
+                self._mixed.setdefault(name, names[-1])
             choices = [f"{device}/{one}" for one in names] if value.device else []
             choices += names if device == row_device else []
             if name in self._wanted and name not in choices:
-                self._unclear.setdefault(name, f"ask for a field such as {choices[-1]!r}")
+                self._unclear.setdefault(name, f"ask for a field such as {choices[0]!r}")
             for choice in self._wanted.intersection(choices):
                 by_name.setdefault(choice, []).append(value)
         return {name: self._newest(name, values) for name, values in by_name.items()}

@@ -64,7 +64,7 @@ def test_any_event_becomes_a_row() -> None:
 
 
 @pytest.mark.slow
-def test_a_column_never_shows_one_sensors_number_for_another() -> None:
+def test_a_column_never_shows_one_sensors_number_for_another(caplog: pytest.LogCaptureFixture) -> None:
     mappings = TopicMappings([TopicMapping.parse({"topic": "t", "records": "$[*]", "device": "at", "time": "t"})])
 
     def columns(payloads, *fields, **options):
@@ -80,7 +80,8 @@ def test_a_column_never_shows_one_sensors_number_for_another() -> None:
     assert columns(payloads[:1], mappings=mappings) == [("a",)]
     sources = [{"model": "TH", "id": 41, "c": 1}, {"model": "TH", "id": 42, "c": 2}]
     assert columns(sources[:1], "c", "TH,41/c") == [("boiler", 1, 1)]
-    assert columns(sources, "c", "TH,41/c") == [("boiler", None, 1), ("boiler", None, None)]
+    assert columns(sources, "c", "TH,41/c") == [("boiler", 1, 1), ("boiler", 2, None)]
+    assert "ask for a field such as 'TH,41/c'" in caplog.text
 
 
 async def test_a_table_warns_once_when_it_merges_two_sites(core: Core, caplog: pytest.LogCaptureFixture) -> None:
