@@ -5,6 +5,7 @@ import json
 import os
 import random
 import time
+from contextlib import aclosing
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -12,12 +13,14 @@ from typing import NamedTuple
 import psycopg
 import pytest
 
-from tests.sinks.rig import SOURCES, batch_of, event
+from tests.sinks.rig import DEADLINE_S, SOURCES, batch_of, event
 from tests.sinks.test_postgres import opened
 from tests.sinks.test_postgres_values import keep_up, replay
 from tests.support.postgres import query, row_count
+from tests.support.processes import wait_until
 from tidegate import StreamPartition
-from tidegate_sinks.postgres import spans
+from tidegate_sinks.postgres import spans, upkeep
+from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.target import Batch
 from tidegate_wire.sparkplug.codec import encode, read_definitions
 from tidegate_wire.sparkplug.message import Context, Metric
@@ -210,6 +213,22 @@ async def test_a_gap_without_a_start_ends_the_value_before_it(dsn):
     assert hours(dsn) == [(1, 3, 2, 600)]
 
 
+async def test_a_running_upkeep_follows_gaps_and_stores_spans_between_its_full_rounds(dsn, monkeypatch):
+    async def until(condition):
+        await asyncio.to_thread(wait_until, condition, DEADLINE_S, "the upkeep has done it")
+
+    monkeypatch.setattr(upkeep, "INTERVAL_S", 0.05)
+    monkeypatch.setattr(upkeep, "SLOW_INTERVAL_S", 3600)
+    async with opened(dsn) as target, aclosing(upkeep.Upkeep(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn))) as work:
+        running = asyncio.create_task(work.keep_running())
+        await Feed(target).write(Reading(START_S, 1), Reading(START_S + 1800, 2))
+        await until(lambda: query(dsn, "SELECT covered_ms FROM readings_spans") == [(1_800_000,)])
+        add_gap(dsn, START_S + 600, START_S + 700)
+        await until(lambda: query(dsn, "SELECT covered_ms FROM readings_spans") == [(600_000,)])
+        running.cancel()
+        await asyncio.wait([running])
+
+
 async def test_no_value_holds_into_the_future(dsn):
     now_s = int(time.time())
     async with opened(dsn) as target:
@@ -343,4 +362,7 @@ async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_hist
     assert pages_read(dsn, f"SELECT * FROM readings_current WHERE {sensor}") - finding <= 12
     hour = f"FROM readings_hourly WHERE {sensor} AND hour = to_timestamp({START_S})"
     assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 60
+    assert "JIT" not in str(query(dsn, "EXPLAIN SELECT * FROM readings_hourly"))
     assert "readings_spans" not in str(query(dsn, f"EXPLAIN SELECT mean {hour}"))
+    query(dsn, "UPDATE readings_hours SET count = 2000000")  # as a stuck clock does: such an hour's values are not read
+    assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 80

@@ -23,6 +23,8 @@ from tidegate_sinks.postgres.value_rows import GOLDEN_RATIO
 HOUR_MS: Final = 3_600_000
 HOLD_MS_MAX: Final = 24 * HOUR_MS
 """A longer silence is more likely a dead sensor than a steady value."""
+HOUR_VALUES_MAX: Final = 1_000_000
+"""An hour with more values gets no weighted mean. A stuck clock puts a sensor's whole history into one hour."""
 
 ANY_EDGE: Final = "'*'"
 SPAN_COLUMNS: Final = "count, others, start_ms, first_good, last_good, last_point, area, covered_ms"
@@ -159,7 +161,11 @@ def spans_of(sensor: str, hour: str) -> str:
                 FROM unnest({sensor}.ids) AS wanted, LATERAL (
                     SELECT series, event_time, receive_time, id, value, {ms("event_time")} AS time_ms,
                         CASE WHEN value IS NOT NULL THEN series END AS run
-                    FROM {{values}} WHERE series = wanted AND event_time >= {hour} AND event_time < {end} OFFSET 0
+                    FROM {{values}} WHERE series = wanted AND event_time >= {hour} AND event_time < {end}
+                    AND NOT EXISTS (
+                        SELECT FROM {{hours}} AS h
+                        WHERE (h.series, h.hour) = (wanted, {hour}) AND count > {HOUR_VALUES_MAX}
+                    ) OFFSET 0
                 ) AS v
                 WINDOW in_order AS (ORDER BY event_time, coalesce(receive_time, event_time), {rank_of("v")}, value)
             ) AS points OFFSET 0

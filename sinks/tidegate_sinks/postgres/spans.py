@@ -15,6 +15,14 @@ from tidegate_sinks.postgres.schema import Schema
 PAGE_HOURS: Final = 1_000
 _PAGE_VALUES: Final = 200_000
 _PAGE_RANGES: Final = 10
+_NO_JIT: Final = "SET LOCAL jit = off"
+"""Compiling would take far longer than this module's statements."""
+
+READ_ACTIVITY: Final = """
+    SELECT (SELECT coalesce(sum(next_offset), 0) FROM {offsets}),
+        concat_ws(' ', count(*), max(to_time), (SELECT count(*) FROM {rejected})) FROM {losses}
+"""
+"""A number that grows with each event, and a text that changes with nearly every change of the gaps."""
 
 IS_SUMMARIZED: Final = """(event_time > now() OR NOT EXISTS (
         SELECT FROM {changes} AS c WHERE c.due IN ('-infinity', date_trunc('hour', event_time, 'UTC'))
@@ -50,7 +58,7 @@ _CHANGED_HOURS: Final = f"""
     SELECT stream, edge,
         floor(CASE WHEN old_ms + new_ms IS NULL THEN from_ms ELSE least(old_ms, new_ms) END / {HOUR_MS}) * {HOUR_MS}
             AS from_ms,
-        floor(greatest(old_ms, new_ms) / {HOUR_MS}) * {HOUR_MS} AS to_ms
+        (floor(greatest(old_ms, new_ms) / {HOUR_MS}) + 1) * {HOUR_MS} AS to_ms
     FROM differences
 """
 _COPY_GAPS: Final = f"""
@@ -67,7 +75,8 @@ _COPY_GAPS: Final = f"""
         ON CONFLICT (stream, edge, to_ms) DO UPDATE SET from_ms = excluded.from_ms
     )
     INSERT INTO {{changes}} SELECT '-infinity', s.id, first_hour, max(last_hour) FROM (
-        SELECT stream, edge, to_timestamp(from_ms / 1000) AS first_hour, to_timestamp(to_ms / 1000) AS last_hour
+        SELECT stream, edge, to_timestamp(from_ms / 1000) AS first_hour,
+            to_timestamp((to_ms - {HOUR_MS}) / 1000) AS last_hour
         FROM ({_merged(_CHANGED_HOURS)}) AS merged WHERE EXISTS (SELECT FROM {{spans}})
     ) AS changed, LATERAL (
         SELECT id FROM {{series}} WHERE stream = changed.stream AND edge = changed.edge
@@ -127,17 +136,17 @@ _STORE_SPANS: Final = f"""
 
 async def copy_gaps(connection: Connection, schema: Schema) -> None:
     """Make the breaks match the view of gaps, and list the stored hours that this changes."""
-    await connection.execute("SET LOCAL jit = off")  # compiling would take far longer than this module's statements
+    await connection.execute(_NO_JIT)
     await connection.execute(schema.statement(_COPY_GAPS))
 
 
 async def catch_up(connection: Connection, schema: Schema) -> bool:
-    """Do one bounded step of background work, and return whether more is left."""
+    """Store a bounded number of spans, and return whether more are due. Call `copy_gaps` first."""
 
     async def count(template: str, *parameters: object) -> int:
         return (await connection.execute(schema.statement(template), parameters)).rowcount
 
-    await copy_gaps(connection, schema)
+    await connection.execute(_NO_JIT)
     if await count(_HAS_DUE) and await count(_STORE_SPANS, PAGE_HOURS):
         return True
     if has_ranges := bool(await count(_HAS_RANGES)):

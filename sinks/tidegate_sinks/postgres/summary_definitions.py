@@ -190,7 +190,7 @@ SELECT edge, device, {data_topic("s")} AS topic, field,
         AS quality,
     CASE WHEN is_dead THEN death_time ELSE event_time END AS event_time,
     CASE WHEN is_dead THEN death_received ELSE receive_time END AS receive_time,
-    stream, CASE WHEN NOT is_dead THEN text END AS text
+    stream
 FROM {{series}} AS s, LATERAL (
     SELECT series, event_time, receive_time, value, bad_quality, text,
         bool_or(is_death AND is_last_received) OVER () AS is_dead,
@@ -204,7 +204,7 @@ FROM {{series}} AS s, LATERAL (
     ) AS v
     ORDER BY is_death, event_time > now() + {_CLOCK_AHEAD_MAX}, event_time DESC, receive_time DESC, {rank_of("v")} DESC
     LIMIT 1
-) AS newest WHERE newest.series = s.id""",
+) AS newest WHERE newest.series = s.id AND text IS NULL""",
     "periods": f"""
 CREATE OR REPLACE VIEW {{periods}} AS
 SELECT event_time, (

@@ -6,6 +6,7 @@ Each step is a short transaction that stores its own progress, so ingestion cont
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -27,7 +28,7 @@ from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
 from tidegate_sinks.postgres.problems import expire_problems
 from tidegate_sinks.postgres.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.spans import IS_SUMMARIZED, catch_up, copy_gaps
+from tidegate_sinks.postgres.spans import IS_SUMMARIZED, READ_ACTIVITY, catch_up, copy_gaps
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
 from tidegate_sinks.postgres.summaries import forget
 from tidegate_sinks.postgres.value_writer import ValueWriter
@@ -36,6 +37,8 @@ INTERVAL_S: Final = 2.0
 SLOW_INTERVAL_S: Final = 60.0
 """The least time between two rounds of retention, and between two attempts to change a table that is in use."""
 _MAPPINGS_AGE_S_MAX: Final = 2.0
+_QUIET_EVENTS: Final = 2_000
+"""With fewer events in an interval, the database has time to store summaries at once."""
 PAGE_EVENTS: Final = 2_000
 PAGE_SERIES: Final = 100
 _PAGE_BYTES: Final = 8 * 1024 * 1024
@@ -147,24 +150,30 @@ class Upkeep:
         self._statement = self._schema.statement
         self._values = ValueWriter(self._schema, settings)
         self._logged_reasons: dict[str, str] = {}
+        self._events_read = -math.inf
+        self._copied_gaps: str | None = None
+        self._summaries_due_s = 0.0
 
     async def keep_running(self) -> None:
         """Work until cancelled. Summaries and retention take at most a tenth of the time."""
         full_round_s = 0.0
+        # A sink that starts may have a backlog, which comes first. But only summarized values can be deleted.
+        summarizes = self._settings.values_retention_days is not None
         while True:
             await asyncio.sleep(INTERVAL_S)
             if (began_s := time.monotonic()) < full_round_s:
                 await self._attempt(self._add_values)
-                await self._attempt(self._copy_gaps)
-            elif await self.run_once():
-                ended_s = time.monotonic()
+                await self._attempt(self._summarize_if_quiet)
+            elif await self.run_once(summarizes=summarizes):
+                ended_s, summarizes = time.monotonic(), True
                 full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
 
-    async def run_once(self) -> bool:
+    async def run_once(self, *, summarizes: bool = True) -> bool:
         """Do all that is due. Return False if the tables can't be used yet."""
         if await self._attempt(self._upgrade) is None:
             return False
-        steps = [self._add_trigger, self._set_replica_identities, self._add_values, self._summarize]
+        steps = [self._add_trigger, self._set_replica_identities, self._add_values]
+        steps.append(self._summarize if summarizes else self._summarize_if_quiet)
         for step in (*steps, self._replace_views, self._review_problems, self._apply_retention):
             await self._attempt(step)
         return True
@@ -252,16 +261,33 @@ class Upkeep:
         while await self._take_pending(connection):
             pass
 
-    async def _copy_gaps(self, connection: Connection) -> None:
-        if self._schema.version > 2:
-            async with self._turn(connection):
+    async def _follow_gaps(self, connection: Connection) -> float:
+        """Copy the gaps if they have changed. Return how many events the sinks have read since the last call."""
+        async with self._turn(connection):
+            ((events_read, gaps),) = await fetch(connection, self._statement(READ_ACTIVITY))
+            if gaps != self._copied_gaps:
                 await copy_gaps(connection, self._schema)
+        earlier, self._events_read, self._copied_gaps = self._events_read, float(events_read), gaps
+        return self._events_read - earlier
+
+    async def _summarize_if_quiet(self, connection: Connection) -> None:
+        is_quiet = self._schema.version > 2 and await self._follow_gaps(connection) < _QUIET_EVENTS
+        if is_quiet and (began_s := time.monotonic()) >= self._summaries_due_s:
+            await self._store_spans(connection)
+            self._summaries_due_s = began_s + 10 * (time.monotonic() - began_s)
 
     async def _summarize(self, connection: Connection) -> None:
-        has_more = self._schema.version > 2
-        while has_more:
+        if self._schema.version > 2:
+            self._copied_gaps = None
+            await self._follow_gaps(connection)
+            await self._store_spans(connection)
+
+    async def _store_spans(self, connection: Connection) -> None:
+        while True:
             async with self._turn(connection):
-                has_more = await catch_up(connection, self._schema)
+                if not await catch_up(connection, self._schema):
+                    return
+            await self._follow_gaps(connection)
 
     async def _refresh_mappings(self) -> None:
         """Call this outside any transaction. If the core does not answer, no event is read without its mapping."""
