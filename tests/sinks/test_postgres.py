@@ -234,8 +234,8 @@ async def test_the_sink_leaves_nothing_in_its_session_and_lets_the_database_free
 
 
 async def test_a_batch_may_take_several_statements(dsn, monkeypatch):
-    monkeypatch.setattr("tidegate_sinks.postgres.target._STATEMENT_BYTES", 500)
-    monkeypatch.setattr("tidegate_sinks.postgres.target._CHUNK_BYTES", 200)
+    monkeypatch.setattr("tidegate_sinks.postgres.event_writer._STATEMENT_BYTES", 500)
+    monkeypatch.setattr("tidegate_sinks.postgres.event_writer._CHUNK_BYTES", 200)
     events, moved = [event(offset) for offset in range(50)], {"events": Source("events", "another cluster", "")}
     async with opened(dsn) as target:
         await target.write(batch_of(events[:25]))

@@ -11,6 +11,7 @@ import pytest
 
 from tests.sinks.rig import DEADLINE_S, PARTITION, batch_of, create_stream, event, hostile_events, sink, tidegate
 from tests.sinks.test_postgres import opened, wait_for_rows
+from tests.sinks.test_postgres_heavy import set_statement_timeout, take_too_long_above
 from tests.sinks.test_postgres_values import keep_up
 from tests.sinks.test_sparkplug import data
 from tests.support.commits import unpack
@@ -35,6 +36,7 @@ HOURLY = """
     SELECT device, topic, field, unit, hour, count, minimum, maximum, mean FROM readings_hourly AS t
     ORDER BY 1, 2, 3, 4, 5
 """
+HELD = "SELECT topic, field, unit, first_value, last_value, time_weighted_mean FROM readings_hourly ORDER BY 1, 2, 3"
 TOTALS = "SELECT field, sum(count), sum(sum) FROM readings_hourly GROUP BY 1 ORDER BY 1"
 TABLES = ("values", "series", "hours")
 
@@ -53,6 +55,7 @@ MISREAD = [
     ("shaft", {"samples": list(range(600)), "rms": 1.5}),
     ("logger", {"ts": NOW_MS - 5 * HOUR_MS, "level": 7}),
     ("ancient", [{"n": "far", "v": 1, "t": 9e11}]),
+    ("air", [{"n": "probe", "u": "Cel", "v": 21}, {"n": "probe", "u": "%RH", "v": 40}]),
     ("boiler", {"celsius": 71.5}),
 ]
 
@@ -127,6 +130,9 @@ async def test_a_remap_leaves_what_todays_sink_would_have_written_and_counts_it(
     assert contents(misread) == before
     counts = await remap(misread)
     assert (query(misread, FIELDS), query(misread, HOURLY)) == (query(dsn, FIELDS), query(dsn, HOURLY))
+    assert await keep_up(misread)
+    assert await keep_up(dsn)
+    assert query(misread, HELD) == query(dsn, HELD)
     after, new_series = contents(misread), set(query(misread, series_ids))
     old, new = set(before[0]), set(after[0])
     changes = len(new - old), len(old - new), len(old & new), len(new_series - old_series), len(old_series - new_series)
@@ -183,6 +189,13 @@ async def test_a_mapping_is_applied_to_the_selected_events_and_can_be_taken_back
     assert rows == [("lab", "celsius", payload["at"])]
     await remap(dsn)
     assert query(dsn, HOURLY) == before
+
+
+async def test_a_page_that_meets_the_statement_timeout_is_split(dsn):
+    await write(dsn, [event(n, b'{"tag": "new", "v": 1}') for n in range(4)])
+    take_too_long_above(dsn, 3)
+    set_statement_timeout(dsn)
+    assert await remap(dsn, mapped(device="tag")) == RemapCounts(4, 4, 4, series_added=1, series_removed=1)
 
 
 async def test_a_remap_replaces_the_problems_of_a_topic(dsn):

@@ -264,6 +264,7 @@ class _Round:
             await self._forget_problems({key: names for key, names in places.items() if key not in self._unfinished})
             await self._separate_sources(examples.values())
             all_series = await self._writer.resolve(connection, events)
+            await summaries.mark_parallel(connection, self._schema, all_series)
             wanted = {decode_value(row): row for series in all_series for row in series.rows}
             missing = {key: row for (key, content), row in wanted.items() if stored.get(key) != content}
             wrong = [key for key, content in stored.items() if (key, content) not in wanted]

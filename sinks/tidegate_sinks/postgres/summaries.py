@@ -90,8 +90,7 @@ _REBUILD_HOURS: Final = f"""
 
 async def add_points(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_retry: bool) -> None:
     """Add the points that were just inserted. With `is_retry`, their events were set aside, so no hour has them."""
-    if schema.version > 2 and (parallel := set(_parallel_series(all_series))):
-        await connection.execute(schema.statement(_MARK_PARALLEL), [list(parallel)])
+    await mark_parallel(connection, schema, all_series)
     hours = by_hour(all_series)
     if hours and not is_retry:
         # This also locks the hours that it does not change.
@@ -106,6 +105,12 @@ async def add_points(connection: Connection, schema: Schema, all_series: Sequenc
                 hours[series, hour] = [point for point in points if point[3] > last_received_ms]
     if any(hours.values()):
         await connection.execute(schema.statement(_ADD_TO_HOURS), _hour_arrays(hours))
+
+
+async def mark_parallel(connection: Connection, schema: Schema, all_series: Sequence[Series]) -> None:
+    """Note the series that measure beside another unit of their field, so that neither ends the other's values."""
+    if schema.version > 2 and (parallel := set(_parallel_series(all_series))):
+        await connection.execute(schema.statement(_MARK_PARALLEL), [list(parallel)])
 
 
 async def rebuild(
