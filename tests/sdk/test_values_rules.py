@@ -3,6 +3,7 @@
 import json
 import random
 
+import cbor2
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -26,6 +27,7 @@ from tidegate.values import VALUES_MAX
         ([{"name": "level", "data": "[1533]"}, {"name": "two", "data": "[1,2]"}], "level=1533; two.0=1; two.1=2"),
         ({"A": [{"ts": T0, "values": {"kw": 1}}, {"ts": T0 + 60, "values": {"kw": 2}}]}, "A.kw=1 @0; A.kw=2 @60"),
         ([{"time": ISO_T0, "c": 1}], "c=1 @0"),
+        ({"log": [{"ts": T0, "kw": 6}] * 2}, "log.kw=6 @0; log.kw=6 @0"),
         ([{"ts": T0, "c": 1}, {"ts": T0, "h": 2}], "c=1 @0; h=2 @0"),
         ({"c": [{"time": {"seconds": T0, "nanos": 5 * 10**8}, "value": 1}]}, "c=1 @0.5"),
         ({"c": [[T0 * 1000, 1], [T0 * 1000 + 5, 2]]}, "c=1 @0; c=2 @0.005"),
@@ -58,6 +60,7 @@ def test_a_record_has_its_own_name_time_and_unit(payload, expected):
             {"m": [{"w": 1, "timestamp": 0}, {"w": 2, "timestamp": 0}]},
             "m.0.w=1; m.0.timestamp=0; m.1.w=2; m.1.timestamp=0",
         ),
+        ({"meters": [{"w": 5, "timestamp": T0}]}, f"meters.0.w=5 @0; meters.0.timestamp={T0} @0"),
         ({"device_id": "a", "c": 1, "ts": 5}, "c=1; ts=5"),
         ({"pm25": 80, "quality": "bad"}, "pm25=80"),
         ({"time": "2027-01-15T08:50:00", "c": 1}, "c=1"),
@@ -108,6 +111,11 @@ def test_an_opc_status_describes_all_fields_beside_it():
     assert told({"c": 0, "quality": "Bad"}) == "c=bad"
 
 
+def test_a_unit_and_a_quality_count_whichever_decoder_has_seen_the_same_keys_before():
+    document = {"Val": 2, "Uom": "W", "Qual": "bad"}
+    assert [told(payload) for payload in (cbor2.dumps(document), document)] == ["Val=bad W"] * 2
+
+
 def test_a_unit_describes_only_its_own_field():
     assert (
         told({"probe": {"Temperature": 61, "Humidity": 3}, "TempUnit": "F"})
@@ -152,6 +160,11 @@ def test_numbers_beside_an_interval_are_not_read_as_sensors():
         ({"from": 3100000001, "to": 2**32 - 1, "c": 1}, "3100000001", ""),
         ({"from": T0, "to": T0 + 900, "kwh": 1}, "", ""),
         ({"list": [{"wo": "attic", "c": 1}]}, "", "wo=attic"),
+        ({"substrate_id": "B0", "c": 1}, "", "substrate_id=B0"),
+        ({"device_id": "d", "model": "TH1", "name": "Kitchen", "c": 1}, "d", "name=Kitchen"),
+        ({"sensor_type": "grid_voltage", "value": 231, "unit": "V"}, "grid_voltage", ""),
+        ({"what": "grid", "value": 231}, "", "what=grid"),
+        ({"idx": 7, "svalue": "21.5"}, "", "idx=7"),
         ({"id": 90001, "c": 1}, "", "id=90001"),
         ({"orderId": "A7", "messageId": "x", "sensor": 512, "tags": {"c": 1}}, "", ""),
     ],

@@ -12,6 +12,7 @@ import pytest
 from tests.sinks.rig import DEADLINE_S, PARTITION, batch_of, create_stream, event, hostile_events, sink, tidegate
 from tests.sinks.test_postgres import opened, wait_for_rows
 from tests.sinks.test_postgres_heavy import set_statement_timeout, take_too_long_above
+from tests.sinks.test_postgres_series import notices as all_notices
 from tests.sinks.test_postgres_values import keep_up
 from tests.sinks.test_sparkplug import data
 from tests.support.commits import unpack
@@ -158,6 +159,24 @@ async def test_an_interrupted_remap_leaves_one_reading_of_each_event_and_the_nex
     await remap(misread)
     await write(dsn, events_of(MISREAD))
     assert query(misread, HOURLY) == query(dsn, HOURLY)
+
+
+async def notices(dsn):
+    return [(one.kind, one.topic) for one in await all_notices(dsn)]
+
+
+async def test_positions_from_before_the_upgrade_and_an_unfinished_remap_are_reported(misread):
+    def interrupt(*_):
+        raise InterruptedError
+
+    await write(misread, events_of([("kepware", tags(1, 2)), ("boiler", {"bar": 2})], len(MISREAD)))
+    assert await notices(misread) == [("mixed", "kepware")]
+    with pytest.raises(InterruptedError):
+        await remap(misread, show=interrupt, selection=Selection(topics=["rtl"]))
+    assert await notices(misread) == [("unfinished", ""), ("mixed", "kepware")]
+    query(misread, "DELETE FROM readings WHERE topic = 'kepware'")
+    await remap(misread)
+    assert await notices(misread) == []
 
 
 async def test_a_remap_first_frees_the_series_that_a_waveform_has_used_up(misread):

@@ -22,6 +22,7 @@ MIDNIGHT_S = datetime.fromisoformat("2025-03-29T00:00Z").timestamp()
 BY_HOURS_SINCE_MIDNIGHT = {
     ("freezer", "celsius"): {0: -20, 0.5: -10, 0.6: 0, 0.7: -20, 3.5: -18, 30: -19},
     ("meter", "energy"): {1: 1000, 5: 1010, 6: 1009, 7: 1012, 8: 3, 22: 10, 23.5: 14, 60: 20},
+    ("export", "energy"): {1: -467_000, 2: -467_114, 3: -467_200, 4: -5},
     ("valve", "state"): {-3: "open", 2: "closed", 10: "open", 14: "closed", 23: "open", 26: "closed"},
     ("room", "celsius"): {-6: 10, 12: 20, 24: 30, 47: 0},
 }
@@ -67,6 +68,7 @@ def test_the_means_of_hours_and_of_days_with_silent_hours(dsn):
 def test_a_meter_with_noise_and_a_reset(dsn):
     days = [(row[0], *row[3:]) for row in query(dsn, METER)]
     assert days == [(SATURDAY, 12 + 10, 1), (SUNDAY, 4, 0), (date(2025, 3, 31), 6, 0)]
+    assert [row[3:] for row in query(dsn, METER.replace("'meter'", "'export'"))] == [(-205, 1)]
 
 
 @pytest.mark.parametrize(

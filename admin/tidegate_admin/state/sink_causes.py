@@ -18,19 +18,22 @@ _KINDS: Final = ("postgres", "parquet", "mqtt")
 """The kinds of sink, in the order in which they are proposed for a stream."""
 _KIND_IN_GROUP: Final = re.compile(rf"{sink_report.CLIENT_ID}-({'|'.join(_KINDS)})")
 
+_REMAP: Final = "`sudo tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml`"
 _HEADLINES: Final = {
     "series": "has reached a limit on series",
     "client_ids": "gets new series from changing client ids",
-    "mixed": "has series that mix several sensors",
+    "mixed": "has series from an earlier version that may mix sensors",
+    "unfinished": "has an unfinished remap",
     "upgrade": "has an unfinished upgrade",
     sink_report.MAPPINGS_UNREAD: "does not apply all mappings",
 }
 """By the kind of notice. Any other kind is a problem with a payload."""
 _NEXT_STEPS: Final = {
     "series": "Run {command} to see the fields, and map the topic to keep fewer ({page}). Or raise the sink's limit, "
-    "and run `tidegate sink postgres reload`.",
+    f"and run {_REMAP}.",
     "client_ids": "Run {command}, and map the topic so that it names the device ({page}).",
-    "mixed": "Run `tidegate sink postgres remap` with the sink's settings (docs/data/postgres.md).",
+    "mixed": f"Run {_REMAP} (docs/data/postgres.md).",
+    "unfinished": f"Run {_REMAP}, with the same --topic and --site as before.",
     "upgrade": "",
     sink_report.MAPPINGS_UNREAD: "",
 }

@@ -113,7 +113,9 @@ def _within_limits(first: Reader, document: Any) -> PayloadValues:
         if is_document:
             found.levels_max = 1
             found.report(
-                "document", "The payload looks like a description of devices, so its nested fields are not read."
+                "document",
+                "The payload looks like a description of devices, so its nested fields are not read. "
+                "A mapping with ignore = '*' confirms that, and one with keep = '*' reads them.",
             )
         else:
             document = dict(

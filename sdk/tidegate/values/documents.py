@@ -38,6 +38,10 @@ DOCUMENT_FIELDS_MAX: Final = 1_000
 """A payload without a time that has more fields at that depth describes devices, and does not measure anything."""
 
 _WAVEFORM_NAME: Final = re.compile(r"(?:^|[./_])(?:samples|wave|waveform|spectrum|fft|history)$", re.IGNORECASE)
+_CHANNELS_NAME: Final = re.compile(
+    r"(?:meter|channel|phase|relay|input|output|port|cell|string|sensor|probe|light|roller|zone)s$", re.IGNORECASE
+)
+_SAMPLES_NAME: Final = re.compile(r"(?:reading|sample|measurement|record|value|point)s$|history$", re.IGNORECASE)
 _JSON_STARTS: Final = ('{"', "[{")
 _MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, _JSON_STARTS)]))
 _COUNTER_MIN: Final = 256
@@ -77,6 +81,8 @@ class Reader(Collector):
             if layout.has_names:
                 self.source, self.doubt = source_and_doubt(document, layout)
             self._read_object(document, layout, "", 1, scope)
+        if layout.bare_value and not layout.has_names and len(document) > 1:
+            self.doubt = doubt_of(free_texts(document, layout))
         if self._has_objects and not self.source:
             self.source = enveloped_source(document)
 
@@ -186,7 +192,7 @@ class Reader(Collector):
         )
         for key, raw in members.items():
             kind = raw.__class__
-            if not is_simple or key is special:
+            if not is_simple or key == special:
                 pass
             elif kind is float or kind is int or kind is bool:
                 if NUMBER_TINY < raw < NUMBER_END or -NUMBER_END < raw < -NUMBER_TINY or not raw:
@@ -256,7 +262,7 @@ class Reader(Collector):
         groups: dict[str, list[_Record]] = defaultdict(list)
         for record in records.values():
             groups[record.label.text].append(record)
-        if len(groups) == 1 and _are_channels(unnamed := groups.get("", ())):
+        if len(groups) == 1 and _are_channels(name, unnamed := groups.get("", ())):
             self._read_positions(name, items, level, _unless_names_differ(name, unnamed, scope))
             return
         if _may_count_rows(records.values()):
@@ -284,7 +290,7 @@ class Reader(Collector):
             if is_local_time(stamp) and self.uses_own_times:
                 self.report("time", f"The times in {quoted(name)} have no zone, so its values have the event's time.")
             return None
-        reason = "have no time zone" if is_local_time(stamp) else "are relative or implausible"
+        reason = "have no time zone" if is_local_time(stamp) else "are relative, in the future or implausible"
         return f"The times of the samples in {quoted(name)} {reason}."
 
     def read_record(
@@ -362,13 +368,18 @@ def _stamp(record: _Record) -> object:
     return next((one for one in stamps if one is not None and not isinstance(one, list)), None)
 
 
-def _are_channels(records: Sequence[_Record]) -> bool:
-    """Whether unnamed records are the channels of one device, because they are alike and are from the same moment."""
+def _are_channels(name: str, records: Sequence[_Record]) -> bool:
+    """Whether unnamed records are the channels of one device, and not the samples of one sensor.
+
+    Channels are alike, and are from the same moment. For a single record, the name of its list decides.
+    """
     stamps = [_stamp(record) for record in records]
-    if len(stamps) == 1:
-        return not stamps[0]
     is_alike = all(record.members.keys() == records[0].members.keys() for record in records)
-    return bool(stamps) and is_alike and stamps.count(stamps[0]) == len(stamps)
+    if not stamps or not is_alike or stamps.count(stamps[0]) < len(stamps):
+        return False
+    if not stamps[0] or _CHANNELS_NAME.search(name):
+        return True
+    return not _SAMPLES_NAME.search(name) and any(record.members != records[0].members for record in records)
 
 
 def _may_count_rows(records: Collection[_Record]) -> bool:

@@ -23,7 +23,11 @@ _DATA_TYPE: Final = re.compile(
 )
 _HARDWARE_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(?:[:-][0-9a-f]{2}){5,7}", re.IGNORECASE)
 _PERIOD_MS_MAX: Final = 400 * 86_400_000
-_KINDS_OF_MESSAGE: Final = frozenset({"type", "kind", "source", "topic", "group", "index", "idx"})
+_KINDS_OF_MESSAGE: Final = ("type", "kind", "source", "topic", "group", "model")
+_LOOSE_DEVICES: Final = frozenset({"device", "dev", "devicename", "devname", "thing"})
+"""Such a key may also name the hub or the receiver."""
+_CIRCUMSTANCES: Final = frozenset({"gateway", "gw", "receiver", "cell", "wifi", "network", "ap", "scene", "effect"})
+"""Their ids keep returning, although the sensor stays the same."""
 
 
 class Label(NamedTuple):
@@ -77,33 +81,39 @@ def source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]
 
 
 def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]:
+    """Beside one `value`, every name counts. Beside named fields, a name that may change is only a doubt."""
     has_value = layout.bare_value is not None
     parts = _sensor_parts(members, layout, 0, has_value=has_value)
-    if not has_value:
-        parts = {key: text for key, text in parts.items() if key not in layout.circumstances and not _is_gateways(key)}
+    doubts = {} if has_value else _take_guesses(parts, layout)
+    is_settled = not has_value and any(
+        key in parts and spelling_of(key) not in _LOOSE_DEVICES for key in layout.devices
+    )
     if layout.has_sender and (sender := _sender(members)):
         parts["from"] = sender
-    doubts = {}
     for key in layout.places:
         if text := _place(members[key]):
-            if (
-                has_value
-                or key == "model"
-                or _HARDWARE_ADDRESS.fullmatch(text)
-                or (key == "channel" and "model" in parts)
-            ):
+            is_radio_id = not is_settled and (key == "model" or (key == "channel" and "model" in parts))
+            if has_value or is_radio_id or _HARDWARE_ADDRESS.fullmatch(text):
                 parts[key] = text
-            elif spelling_of(key) not in _KINDS_OF_MESSAGE:
+            elif not spelling_of(key).endswith(_KINDS_OF_MESSAGE):
                 doubts[key] = text
     for key in layout.names:
         if text := _name(members, key, has_value=has_value):
-            if key.lower() != "id" or "model" in parts or not _SERIAL_TEXT.fullmatch(text):
-                parts[key] = text
-            else:
-                doubts[key] = text
+            may_count = key.lower() == "id" and "model" not in parts and _SERIAL_TEXT.fullmatch(text)
+            (doubts if is_settled or may_count else parts)[key] = text
     if has_value and not parts:
         doubts |= free_texts(members, layout)
     return _joined(parts, layout), doubt_of(doubts)
+
+
+def _take_guesses(parts: dict[str, str], layout: Layout) -> dict[str, str]:
+    """Remove the parts that need not name the sensor, and return those that may."""
+    taken = {key: parts.pop(key) for key in list(parts) if key in layout.guessed or _is_gateways(key)}
+    return {
+        key: text
+        for key, text in taken.items()
+        if key.lower().endswith("id") and layout.guessed.get(key, "gateway") not in _CIRCUMSTANCES
+    }
 
 
 def doubt_of(fields: dict[str, str]) -> str:

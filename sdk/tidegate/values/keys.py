@@ -49,6 +49,12 @@ _SENSOR: Final = _ranks("""
     sensor node asset machine meter station equipment probe tag point datapoint metric measurement measurand parameter
     param variable property obis signal item alias propertyalias path tagpath fqn
 """)
+_ASSET: Final = _ranks("""
+    pump motor tank valve boiler freezer fridge chiller compressor turbine oven fan robot inverter battery panel cabinet
+    charger connector vehicle truck beacon module plc controller unit slave server publisher datasetwriter channel
+    resource collection room zone line site
+""")
+"""With `_id` or `_name`, these name a sensor. Alone, they are often a state: `{"fan": "auto"}`."""
 _NAME: Final = _ranks("id key name n label")
 _PLACE: Final = _ranks("""
     model type kind quantity group source host channel ch address addr register reg slave port index idx phase line
@@ -61,7 +67,6 @@ _NOT_A_SENSOR: Final = _ranks("""
     display profile
 """)
 """A key such as `order_id` names something that passes while the sensor stays."""
-_CIRCUMSTANCES: Final = _ranks("gateway gw receiver cell wifi network ap scene effect song track trip driver app")
 _REMARK: Final = _ranks("""
     state status mode event message msg error reason cause source note comment description raw data payload hex crc
     context level severity result direction trend alarm type datatype valuetype messagetype text condition
@@ -71,6 +76,7 @@ _REMARK: Final = _ranks("""
 _RADIO: Final = frozenset({"rssi", "snr", "lorasnr"})
 _AIR_OR_SIGNAL: Final = re.compile(r"pm[0-9]|co2|voc|aqi|iaq|air|rssi|signal|snr")
 _NAMING_END: Final = re.compile(r"(.+?)(?:[-_ ](?i:ids?|name)|(?<=[a-z0-9])(?:Id|ID|Name))")
+_KIND_END: Final = re.compile(r"(?i:sensor|measurement|reading|metric|signal|parameter)[-_ ]?(?i:type|kind)")
 _UNIT_END: Final = re.compile(r"(.{3,}?)(?:[-_ ](?i:units?|uom)|(?<=[a-z0-9])Units?)")
 _TIME_START: Final = re.compile(r"[0-9]{4}[-0-9]{6}")
 _SEPARATORS: Final = re.compile(r"[\W_]+")
@@ -105,7 +111,7 @@ def _short_key_may_have_role(key: str) -> bool:
         word in _ALL_WORDS
         or "\0" in key
         or _stem(word) in _SENSOR
-        or bool(_NAMING_END.fullmatch(key) or _UNIT_END.fullmatch(key))
+        or bool(_NAMING_END.fullmatch(key) or _UNIT_END.fullmatch(key) or _KIND_END.fullmatch(key))
         or bool(_TIME_START.match(key) or _AIR_OR_SIGNAL.match(word))
     )
 
@@ -168,12 +174,11 @@ class Layout:
         sensors = [key for key, stem in stems.items() if stem not in _NOT_A_SENSOR and key not in self.devices]
         self.sensors = tuple(sorted(sensors, key=lambda key: (spelled[key], key)))
         """Keys such as `sensor`, `pumpId` and `tag_name`."""
-        guessed = {key for key in sensors if stems[key] not in _SENSOR}
-        is_named = bool(self.devices) or len(guessed) < len(sensors)
-        self.circumstances = frozenset(key for key in guessed if is_named or stems[key] in _CIRCUMSTANCES)
-        """Those of `sensors` that probably do not name the sensor of a whole payload."""
+        self.guessed = {key: stems[key] for key in sensors if stems[key] not in _SENSOR and stems[key] not in _ASSET}
+        """Those of `sensors` that may as well name what the sensor is working on, with their stems."""
         is_radio = not _RADIO.isdisjoint(spelled.values())
         self.places = tuple(key for key in having(_PLACE) if not (is_radio and spelled[key] in {"channel", "ch"}))
+        self.places += tuple(sorted(filter(_KIND_END.fullmatch, spelled)))
         """Keys such as `channel`, which tell records apart, but may also change for one sensor."""
         self.has_sender = "from" in spelled
         naming = (*self.devices, *self.sensors, *self.names, *self.places, *self.tags, *self.headers)

@@ -34,6 +34,19 @@ COUNT_FOR_RELOAD: Final = """
 """
 """Each sink ends its transactions with this, because a sink that is running does part of a reload's work."""
 
+NOTE_UNFINISHED: Final = """
+    INSERT INTO {repairs} (command, alive_until) VALUES ('unfinished ' || $1::text, '-infinity') ON CONFLICT DO NOTHING
+"""
+NOTE_FINISHED: Final = """
+    DELETE FROM {repairs} WHERE command = 'unfinished ' || $1::text OR $2::boolean AND command LIKE 'unfinished %'
+"""
+READ_UNFINISHED: Final = f"""
+    SELECT substr(command, length('unfinished ') + 1) FROM {{repairs}} WHERE command LIKE 'unfinished %'
+    AND NOT EXISTS (SELECT FROM {{repairs}} WHERE command LIKE 'remap %' AND alive_until > {_UNTIL} - interval '90 s')
+    ORDER BY 1 LIMIT 10
+"""
+"""What each remap had selected that has not finished, unless one is running now."""
+
 
 class Lease:
     """The row of one command."""

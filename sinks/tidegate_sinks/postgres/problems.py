@@ -21,6 +21,7 @@ from tidegate.sink_report import SinkNotice
 from tidegate.values import Problem
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.definitions import NEEDS_ATTENTION
+from tidegate_sinks.postgres.lease import READ_UNFINISHED
 from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -30,6 +31,7 @@ SERIES: Final = "series"
 SHARED: Final = "shared"
 MIXED: Final = "mixed"
 CLIENT_IDS: Final = "client_ids"
+UNFINISHED: Final = "unfinished"
 UPGRADE: Final = "upgrade"
 """The kinds that the sink adds to those of a payload's `Problem`."""
 
@@ -163,7 +165,16 @@ async def current_notices(connection: Connection, schema: Schema) -> list[SinkNo
     await schema.is_current(connection)
     if schema.version < 3:
         return [SinkNotice(UPGRADE, "", "", schema.upgrade_advice)]
-    return [SinkNotice(*row) for row in await fetch(connection, schema.statement(_READ_NOTICES))]
+    rows = [
+        (UNFINISHED, "", "", f"A remap of {what} did not finish, so their values are read in two different ways.")
+        for (what,) in await fetch(connection, schema.statement(READ_UNFINISHED))
+    ]
+    return [SinkNotice(*row) for row in (*rows, *await fetch(connection, schema.statement(_READ_NOTICES)))]
+
+
+async def mixed_topics(connection: Connection, schema: Schema) -> list[tuple[str, str]]:
+    """Return the edges and topics whose history is reported as mixed."""
+    return await fetch(connection, schema.statement(f"SELECT edge, topic FROM {{findings}} WHERE kind = '{MIXED}'"))
 
 
 async def clear_problems(

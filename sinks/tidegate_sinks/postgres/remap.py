@@ -27,8 +27,8 @@ from tidegate.values import read_values
 from tidegate_sinks.postgres import summaries
 from tidegate_sinks.postgres.content_type import StoredValue, is_only_cbor, may_need_content_type, with_content_type
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
-from tidegate_sinks.postgres.lease import Lease
-from tidegate_sinks.postgres.problems import SERIES, Findings, clear_problems
+from tidegate_sinks.postgres.lease import NOTE_FINISHED, NOTE_UNFINISHED, Lease
+from tidegate_sinks.postgres.problems import SERIES, Findings, clear_problems, mixed_topics
 from tidegate_sinks.postgres.remap_index import Content, EventEntry, RemapIndex, ValueKey
 from tidegate_sinks.postgres.remap_scans import Scans, Selection, chunks, decode_value, value_arrays
 from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US, as_arrays, unnest_of
@@ -109,6 +109,8 @@ async def replace_values(
         await _check_tables(connection, schema)
         if lease is not None:
             await stack.enter_async_context(lease.held())
+            async with transaction(connection):
+                await connection.execute(schema.statement(NOTE_UNFINISHED), [str(selection)])
 
         async def one_round() -> RemapCounts:
             try:
@@ -128,7 +130,18 @@ async def replace_values(
             counts.series_added += second.series_added
             counts.series_removed += second.series_removed
             counts.is_limited = second.is_limited
+        if lease is not None:
+            await _note_finished(connection, schema, selection)
         return counts
+
+
+async def _note_finished(connection: Connection, schema: Schema, selection: Selection) -> None:
+    """A remap can do no more for a mixed topic whose events are all deleted, so that report ends too."""
+    async with transaction(connection):
+        selected = [pair for pair in await mixed_topics(connection, schema) if selection.has(*pair)]
+        await clear_problems(connection, schema, selected, of_history=True)
+        is_all = not (selection.topics or selection.sites)
+        await connection.execute(schema.statement(NOTE_FINISHED), [str(selection), is_all])
 
 
 async def _check_tables(connection: Connection, schema: Schema) -> None:

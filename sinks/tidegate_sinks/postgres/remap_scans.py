@@ -86,6 +86,10 @@ class Selection:
             except MalformedPacketError as error:
                 raise ConfigError(f"--topic: {error}") from error
 
+    def __str__(self) -> str:
+        options = [*(f"--topic {one!a}" for one in self.topics), *(f"--site {one!a}" for one in self.sites)]
+        return f"the events with {' '.join(sorted(options))}"[:500] if options else "all events"
+
     def has(self, edge: str, topic: str) -> bool:
         """Whether the events of this edge and topic are selected."""
         if self.sites and edge not in self.sites:

@@ -13,6 +13,7 @@ the rows in each transaction. So a rollback, a restore or another sink can't mis
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -46,6 +47,13 @@ _READ_SOURCES: Final = """
     WHERE (edge, stream, device, topic) IN (SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[]))
     GROUP BY 1, 2, 3, 4
 """
+_READ_LISTS: Final = r"""
+    SELECT DISTINCT edge, stream, device, topic, (regexp_match(field, '^(|.*?\.)0\.'))[1] FROM {series}
+    WHERE (edge, stream, device, topic) IN (SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[]))
+    AND may_be_mixed AND field ~ '(^|\.)0\.'
+"""
+"""The start of each name under which tables 2 stored the first object of a list."""
+_POSITION: Final = re.compile(r"[0-9]+\.")
 _SHARE: Final = """
     UPDATE {series} SET is_shared = true,
         field = CASE WHEN may_be_mixed OR source = '' THEN field ELSE source || '/' || field END,
@@ -186,6 +194,8 @@ class SeriesCatalog:
         unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
         taken = {row[0] for row in await self._select(connection, _BY_ID, [one.plain_id for one in unsettled])}
         room = await self._limits.room(connection, unsettled)
+        if self._schema.version > 2:
+            await self._report_positions(connection, wanted, findings)
         found, changed = {}, {}
         for one in sorted(wanted, key=lambda one: one.takes_any_unit):
             if (row := one.best_row()) is None:
@@ -207,6 +217,21 @@ class SeriesCatalog:
         if rows := [(*origin, *row.columns()) for origin, row in changed.values()]:
             await connection.execute(self._schema.statement(_STORE[max(self._schema.version, 2)]), as_lists(rows))
         return found
+
+    async def _report_positions(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> None:
+        """Report each topic whose lists tables 2 named by position, when their records first get names of their own."""
+        new = [one for one in wanted if not one.rows]
+        if not (origins := {one.origin for one in new}):
+            return
+        lists = defaultdict(list)
+        for *origin, start in await fetch(connection, self._schema.statement(_READ_LISTS), *as_lists(origins)):
+            lists[tuple(origin)].append(start)
+        for one in new:
+            rests = (one.name[len(start) :] for start in lists.get(one.origin, ()) if one.name.startswith(start))
+            if not all(map(_POSITION.match, rests)) and (event := one.series.event) is not None:
+                del lists[one.origin]
+                detail = f"Before the upgrade, records such as {quoted(one.name)} were stored by their position."
+                findings.add(event, MIXED, detail, [received_ms(event)], needs_attention=True)
 
     async def _share(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> set[Origin]:
         """Rename the series of each origin that shows its second source now. Return all that are shared."""
