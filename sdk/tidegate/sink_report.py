@@ -28,6 +28,7 @@ MAPPINGS_UNREAD: Final = "mappings"
 METADATA_LENGTH_MAX: Final = 4096
 NOTICES_LENGTH_MAX: Final = 2048
 """Every commit repeats the report for each partition, so the notices get only a part of what Kafka allows."""
+_CERTIFICATES_MAX: Final = 4
 _NAME_LENGTH_MAX: Final = 256
 _DETAIL_LENGTH_MAX: Final = 400
 
@@ -80,7 +81,9 @@ class SinkReport:
 
     def encode(self) -> str:
         """Return the metadata, which is JSON without the empty fields, with as many notices as fit."""
-        fields = asdict(replace(self, notices=(), more_notices=self.more_notices + len(self.notices)))
+        soonest = tuple(sorted(self.certificates, key=lambda one: one.expires_ms)[:_CERTIFICATES_MAX])
+        fields = asdict(replace(self, certificates=soonest, notices=()))
+        fields["more_notices"] += len(self.notices)
         room = min(NOTICES_LENGTH_MAX, METADATA_LENGTH_MAX - len(_json(fields)) - len(',"notices":[]\0'))
         notices = []
         for notice in self.notices:

@@ -3,7 +3,7 @@
 import json
 from collections import defaultdict
 from contextlib import ExitStack
-from datetime import UTC
+from datetime import UTC, datetime, timedelta
 from statistics import fmean
 
 import pytest
@@ -49,8 +49,10 @@ def assert_values_and_summaries_are_those_of(dsn, events):
     )
     # The ledger has no measurements, so those are compared with the payloads.
     by_hour, measured = defaultdict(list), []
-    for device, time, payload in query(dsn, "SELECT device, event_time, payload FROM readings"):
-        measured.append((device, time, value := json.loads(payload)["value"]))
+    for device, payload in query(dsn, "SELECT device, payload FROM readings"):
+        sample = json.loads(payload)
+        time = datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=sample["time_ms"])
+        measured.append((device, time, value := sample["value"]))
         by_hour[device, time.astimezone(UTC).replace(minute=0, second=0, microsecond=0)].append(value)
     stored = query(dsn, "SELECT device, event_time, value FROM readings_fields WHERE field = 'value'")
     assert sorted(stored) == sorted(measured)

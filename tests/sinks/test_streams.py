@@ -35,6 +35,7 @@ COMPLETE = "SELECT streams, (extract(epoch FROM complete_up_to) * 1000)::bigint 
 @pytest.fixture
 def core(tmp_path, monkeypatch):
     """A core of its own, because these sinks copy every stream. Its stream `events` has two events."""
+    monkeypatch.setattr("tidegate_runtime.tls.identity._files_in_use", {})  # those of this process's earlier tests
     monkeypatch.setattr("gc.set_threshold", lambda _: None)
     monkeypatch.setattr("tidegate_sinks.runner.STREAMS_CHECK_INTERVAL_S", 0.1)
     monkeypatch.setattr("tidegate_sinks.postgres.completeness.INTERVAL_S", 0.1)

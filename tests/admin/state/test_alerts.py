@@ -425,3 +425,10 @@ def test_offline_sites_do_not_hide_a_failed_card(world: FeedState) -> None:
         report(world, status_report(f"farm-{number}", online=False), NOW_MS - 60_000)
     report(world, status_report("oslo-4", disk_trouble="disk I/O error"), NOW_MS)
     assert _alerts(world, NOW_MS)[0].kind == "disk failed"
+
+
+def test_a_sinks_report_keeps_the_certificates_that_expire_first():
+    certificates = tuple(CertificateExpiry(f"ca-{n}", NOW_MS - n, is_ca=True) for n in range(200))
+    metadata = SinkReport(sink="postgres", time_ms=NOW_MS, certificates=certificates).encode()
+    assert len(metadata) < 4096
+    assert SinkReport.decode(metadata).certificates[0].name == "ca-199"
