@@ -18,6 +18,7 @@ from tidegate_admin.state.integrity import AuditResult
 from tidegate_admin.state.model import Alert, Health, LinkState, Source
 from tidegate_admin.state.tracker import FeedState
 from tidegate_cli.status_report import to_text
+from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
 MINUTE_MS = 60_000
