@@ -122,8 +122,6 @@ class EventWriter:
                 count, held = await self._insert_new(connection, rest, with_json=with_json, reads_back=reads_back)
                 inserted += count
                 stored += held
-        if can_copy:
-            await store_last(connection, self._schema, events, with_json=with_json)
         if self.has_values and stored:
             had_values = await self._write_values(
                 connection, stored, expects_duplicates=not can_copy, is_retry=is_retry
@@ -153,6 +151,7 @@ class EventWriter:
                 await asyncio.sleep(0)
                 count += len(rows)
             await copy.write(COPY_TRAILER)
+        await store_last(connection, self._schema, encoder.groups, with_json=with_json)
         return count
 
     async def _insert_new(
@@ -173,8 +172,9 @@ class EventWriter:
         if self.has_values and new_ids:  # a replay has brought an event that was set aside before
             await connection.execute(statement(_FORGET_REJECTED), [list(new_ids)])
         for is_replay in (True, False):
-            chosen = (event for event in held if (event.id in new_ids) != is_replay)
-            await store_last(connection, self._schema, chosen, with_json=with_json, is_replay=is_replay)
+            encoder = RowEncoder(with_json=False)
+            encoder.encode(event for event in held if (event.id in new_ids) != is_replay)
+            await store_last(connection, self._schema, encoder.groups, with_json=with_json, is_replay=is_replay)
         return len(new_ids), held
 
     async def store_one(self, connection: Connection, event: Event, with_json: bool) -> None:

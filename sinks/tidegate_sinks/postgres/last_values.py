@@ -7,7 +7,6 @@ same, so the stored event holds its place only for a while, and only if both tim
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final
 
@@ -58,18 +57,15 @@ _REFILL_LAST: Final = f"""
 
 
 async def store_last(
-    connection: Connection, schema: Schema, events: Iterable[Event], *, with_json: bool, is_replay: bool = False
+    connection: Connection, schema: Schema, groups: Iterable[list[Event]], *, with_json: bool, is_replay: bool = False
 ) -> None:
-    """Store the newest of the events, in the caller's transaction. With `is_replay`, they were stored before."""
-    if rows := RowEncoder(with_json=with_json).encode(_newest(events)):
+    """Store the newest event of each of `RowEncoder.groups`. With `is_replay`, the events were stored before."""
+    if rows := RowEncoder(with_json=with_json).encode(_newest(groups)):
         await connection.execute(schema.statement(_REFILL_LAST if is_replay else UPDATE_LAST), as_arrays(rows))
 
 
-def _newest(events: Iterable[Event]) -> Iterable[Event]:
-    groups: defaultdict[tuple[str, ...], list[Event]] = defaultdict(list)
-    for event in events:
-        groups[event.edge, event.stream, event.device, event.topic].append(event)
-    for group in groups.values():
+def _newest(groups: Iterable[list[Event]]) -> Iterable[Event]:
+    for group in groups:
         newest = _newest_of(group)
         if newest.sparkplug_context is None or not is_historical(newest):
             yield newest

@@ -92,8 +92,10 @@ class RowEncoder:
     def __init__(self, *, with_json: bool = True) -> None:
         self.size_bytes = 0
         """The size of all rows so far."""
+        self.groups: list[list[Event]] = []
+        """The events so far, with one list for each edge, stream, device and topic."""
         self._with_json = with_json
-        self._series: dict[SeriesKey, tuple[bytes, bytes]] = {}  # the first four columns, and the start of the ids
+        self._series: dict[SeriesKey, tuple[bytes, bytes, list[Event]]] = {}  # four columns, and the start of the ids
 
     def encode(self, events: Iterable[Event], bytes_max: float = math.inf) -> list[bytes]:
         """The row of each event. It takes no more events from an iterator once the rows have `bytes_max`."""
@@ -101,7 +103,8 @@ class RowEncoder:
         size_bytes = 0
         for event in events:
             key = (event.edge, event.stream, event.device, event.topic)
-            beginning, id_start = self._series.get(key) or self._add_series(key)
+            beginning, id_start, group = self._series.get(key) or self._add_series(key)
+            group.append(event)
             sequence, event_ms, receive_ms = event.sequence, event.event_time_ms, event.receive_time_ms
             payload = event.payload
             if (
@@ -136,10 +139,11 @@ class RowEncoder:
         self.size_bytes += size_bytes
         return rows
 
-    def _add_series(self, key: SeriesKey) -> tuple[bytes, bytes]:
+    def _add_series(self, key: SeriesKey) -> tuple[bytes, bytes, list[Event]]:
         edge, stream = key[:2]
         beginning = _ROW_START + b"".join(map(text_field, key))
-        series = self._series[key] = beginning, encoded(f"{edge}/{stream}/") if edge else b""
+        self.groups.append([])
+        series = self._series[key] = beginning, encoded(f"{edge}/{stream}/") if edge else b"", self.groups[-1]
         return series
 
 

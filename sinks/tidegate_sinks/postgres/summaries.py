@@ -132,8 +132,11 @@ def by_hour(all_series: Iterable[Series]) -> Hours:
     """Group the points of the series."""
     hours: Hours = defaultdict(list)
     for series in all_series:
+        last_hour, points = None, []
         for point in series.points:
-            hours[series.id, point[1] // HOUR_MS].append(point)
+            if (hour := point[1] // HOUR_MS) != last_hour:
+                last_hour, points = hour, hours[series.id, hour]
+            points.append(point)
     return hours
 
 
