@@ -13,6 +13,7 @@ from json.encoder import encode_basestring
 from typing import Final, Self
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
+from tidegate_wire.uplink.receipts import StreamReceipts, Verdict, read_receipts, read_verdicts
 from tidegate_wire.uplink.resumption import Behind, StreamLog, read_behind, read_logs
 
 PROTOCOL_VERSION: Final = 1
@@ -56,6 +57,8 @@ class Feature(StrEnum):
     """The bridge takes copies of latest values (`latest`)."""
     BRIDGES = "bridges"
     """The bridge sends the addresses of all bridges (`bridge_list`), and the edge fails over between them."""
+    RECEIPTS = "receipts"
+    """The bridge checks that the core still has what it acknowledged to the edge (`receipts`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,6 +89,10 @@ class Hello:
     """The edge's address as the edge sees it. A bridge can't see it through a broker."""
     logs: dict[str, StreamLog] = field(default_factory=dict)
     """The state of each stream. It is sent only with a request for a producer id."""
+    cluster: str = ""
+    """The id of the cluster that gave the receipts."""
+    receipts: dict[str, StreamReceipts] = field(default_factory=dict)
+    """What the bridge is to check, by stream."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -110,6 +117,8 @@ class Hello:
             instance=get(fields, "instance", str, ""),
             address=get(fields, "address", str, ""),
             logs=read_logs(get(fields, "logs", dict, {})),
+            cluster=get(fields, "cluster", str, ""),
+            receipts=read_receipts(get(fields, "receipts", dict, {})),
         )
 
 
@@ -139,6 +148,12 @@ class Welcome:
     """The address of another edge with the same id."""
     behind: dict[str, Behind] = field(default_factory=dict)
     """Streams in which the edge had got further than its log knows. It gets no producer id until it has caught up."""
+    topic_ids: dict[str, str] = field(default_factory=dict)
+    """With `Feature.RECEIPTS`, the topic id of each granted stream, unless the `Hello`'s receipts name the same."""
+    verdicts: dict[str, Verdict] = field(default_factory=dict)
+    """With `Feature.RECEIPTS`, the granted streams in which the core has more or less than the receipts say."""
+    inherited: dict[str, StreamReceipts] = field(default_factory=dict)
+    """For streams in `behind`: receipts for what the edge delivered before it was restored, oldest first."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
@@ -175,6 +190,9 @@ class Welcome:
             address=get(fields, "address", str, ""),
             twin_address=get(fields, "twin_address", str, ""),
             behind=read_behind(get(fields, "behind", dict, {})),
+            topic_ids={str(k): str(v) for k, v in get(fields, "topic_ids", dict, {}).items()},
+            verdicts=read_verdicts(get(fields, "verdicts", dict, {})),
+            inherited=read_receipts(get(fields, "inherited", dict, {})),
         )
 
 

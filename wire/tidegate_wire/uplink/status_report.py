@@ -15,11 +15,12 @@ crashed soon ends.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from typing import Any, Final, Self
 
 from tidegate_wire.uplink.card_life import CARD_YEARS_MIN, WEAR_KNOWN_AFTER_MS, card_life_years
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
+from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
 STATUS_REPORT_BYTES_MAX: Final = 32 * 1024
@@ -34,6 +35,7 @@ DEVICES_MAX: Final = 200
 _LEFT_OUT_IF_EMPTY: Final = (
     *("policy_trouble", "policy_note", "refused_streams"),
     *("budget_delay_ms", "disk_trouble", "evicted_messages", "evicted_sessions"),
+    *("checks", "check_trouble", "resends"),
 )
 
 
@@ -165,6 +167,14 @@ class StatusReport:
     """The digest of those accounts. It is empty if it takes none, or is too old to report it."""
     complete_ms: int | None = None
     """Every event received before this time has left the log, except in streams with an earlier `complete_ms`."""
+    has_receipts: bool = False
+    """Whether the edge and its bridge check that the core still has what it acknowledged. Older versions don't."""
+    checks: dict[str, str] = field(default_factory=dict)
+    """The streams whose check has not passed, each with its `receipts.Check`. Their `complete_ms` is 0."""
+    check_trouble: str = ""
+    """Why a check's result is unknown."""
+    resends: tuple[Resend, ...] = ()
+    """The streams in which the core has lost events lately, and how far they are repaired."""
     streams: tuple[StreamStatus, ...] = ()
     devices: tuple[DeviceStatus, ...] = ()
     """The most recently seen devices first, as many as fit."""
@@ -263,6 +273,10 @@ class StatusReport:
             accounts=get(fields, "accounts", str, ""),
             accounts_digest=get(fields, "accounts_digest", str, ""),
             complete_ms=get_optional(fields, "complete_ms", int),
+            has_receipts=get(fields, "has_receipts", bool, False),
+            checks={name: str(check) for name, check in get(fields, "checks", dict, {}).items()},
+            check_trouble=get(fields, "check_trouble", str, ""),
+            resends=tuple(map(Resend.from_fields, _list(fields, "resends"))),
             streams=tuple(_stream(stream) for stream in _list(fields, "streams")),
             devices=tuple(_device(device) for device in _list(fields, "devices")) if with_devices else (),
         )
