@@ -83,7 +83,8 @@ def _account(event: Event, streams: tuple[str, ...], verification: Verification)
     if event.stream == LOSS_STREAM:
         fields = from_json(event.payload, "loss record")
         if get(fields, "stream", str) in streams:
-            verification.add_loss(event.edge, max(0, get(fields, "count", int)), get(fields, "device", str, ""))
+            count = max(0, get(fields, "count", int)) - max(0, get(fields, "recovered", int, 0))
+            verification.add_loss(event.edge, count, get(fields, "device", str, ""))
     elif (report := StatusReport.decode(event.payload, with_devices=False)).streams:  # a last will has none
         verification.set_filtered(
             report.edge, sum(max(0, one.filtered) for one in report.streams if one.name in streams)

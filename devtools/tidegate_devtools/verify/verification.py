@@ -228,13 +228,13 @@ class Verification:
         self._filtered[edge, ""] = count
 
     def add_loss(self, edge: str, count: int, device: str = "") -> None:
-        """Add a loss record of one of the verified streams."""
+        """Add a loss record of one of the verified streams. `count` is negative for events that were recovered."""
         self._recorded[edge, device] += count
 
     def verdict(self) -> Verdict:
         """What the comparison has found so far."""
         devices = [device for name in sorted(self._names) for device in self._names[name].devices(name)]
-        filtered_left, recorded_left = self._filtered.copy(), self._recorded.copy()
+        filtered_left, recorded_left = self._filtered.copy(), +self._recorded
         some_edges = sorted(
             {edge for one in devices for edge in one.edges} or {edge for edge, _ in filtered_left + recorded_left}
         )

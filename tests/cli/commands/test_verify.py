@@ -88,6 +88,18 @@ def test_a_loss_a_double_and_a_swap_are_found_with_their_offsets(core: Core, led
 
 
 @pytest.mark.slow
+def test_a_loss_record_no_longer_explains_events_that_were_recovered(core: Core, ledger: Path) -> None:
+    stream = write_stream(core, EVENTS[5:])
+    producer = core.producer()
+    for fields in ({"count": 40, "kept": 38}, {"count": 0, "recovered": 38}):
+        producer.produce("tidegate.losses", json.dumps({"stream": stream} | fields).encode())
+    assert producer.flush(10) == 0
+    result = tidegate("verify", "--core", core.address, "--ledger", str(ledger), "--stream", stream, "--json")
+    counts = json.loads(result.stdout)
+    assert (counts["lost"], counts["in_loss_records"], result.returncode) == (5, 2, 5)
+
+
+@pytest.mark.slow
 def test_several_ledgers_and_streams_are_taken_together(core: Core, tmp_path: Path) -> None:
     ledgers = [
         write_ledger(tmp_path / f"{device}.jsonl", [event for event in EVENTS if event[0] == device])
