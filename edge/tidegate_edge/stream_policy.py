@@ -8,6 +8,7 @@ WhenFull = Literal["refuse", "drop_oldest"]
 
 PRIORITY_DEFAULT: Final = 5
 PRIORITY_MAX: Final = 9
+KEEP_DELIVERED_S_DEFAULT: Final = 3 * 86_400
 
 
 class StreamPolicy(NamedTuple):
@@ -19,6 +20,7 @@ class StreamPolicy(NamedTuple):
     backlog_bytes_max: int | None = None
     when_full: WhenFull | None = None
     latest: bool = False
+    keep_delivered_ms: int = 1000 * KEEP_DELIVERED_S_DEFAULT
 
     def linger_ms(self, default_ms: float) -> float:
         """How long events are delayed for batching. It is never so long that they expire meanwhile."""

@@ -14,7 +14,7 @@ from tidegate_edge.devices.event_time import zone_named
 from tidegate_edge.devices.exception_rule import ExceptionRule, Threshold
 from tidegate_edge.devices.rate_limit import RateRule
 from tidegate_edge.devices.screening import IntakePolicy
-from tidegate_edge.stream_policy import PRIORITY_DEFAULT, PRIORITY_MAX, StreamPolicy, WhenFull
+from tidegate_edge.stream_policy import KEEP_DELIVERED_S_DEFAULT, PRIORITY_DEFAULT, PRIORITY_MAX, StreamPolicy, WhenFull
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.topics import check_topic_filter
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM
@@ -125,6 +125,13 @@ class StreamSettings(BaseModel):
         examples=["drop_oldest"],
         description="What happens to this stream at its own limit or at the edge's. The default is the edge's "
         "when_full",
+    )
+    keep_delivered_s: int = Field(
+        default=KEEP_DELIVERED_S_DEFAULT,
+        ge=0,
+        le=2**32,
+        description="How long delivered events stay in spare space, so that the edge can resend them if the core loses "
+        "them. With 0, none are kept",
     )
     latest: bool = Field(
         default=False,
@@ -239,6 +246,7 @@ class StreamSettings(BaseModel):
             backlog_bytes_max=self.backlog_bytes_max,
             when_full=self.when_full,
             latest=self.latest,
+            keep_delivered_ms=1000 * self.keep_delivered_s,
         )
 
     @field_validator("name")

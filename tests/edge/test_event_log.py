@@ -18,6 +18,7 @@ from tidegate_edge.errors import (
 )
 from tidegate_edge.event_log import AddBatchSet, EncodedBatch, EventLog, RecordedBatch, Refusal, Rows, SettleBatchSet
 from tidegate_edge.event_log.opening import FILE_NAME
+from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.uplink.event import LOSS_STREAM, partition_for
 
@@ -232,7 +233,7 @@ async def test_a_stream_that_is_no_longer_configured_keeps_its_events(tmp_path: 
 @pytest.mark.slow
 async def test_disk_space_is_given_back_after_a_drain(tmp_path: Path) -> None:
     path = tmp_path / FILE_NAME
-    async with open_log(tmp_path) as log:
+    async with open_log(tmp_path, limits=small_disk(policies={"events": StreamPolicy(keep_delivered_ms=0)})) as log:
         for group in range(40):
             await log.append([event(group * 1000 + number, payload=b"x" * 500) for number in range(1000)])
         full = path.stat().st_size

@@ -5,24 +5,28 @@ from __future__ import annotations
 import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
-from tests.edge.support import event, open_log, query
+from tests.edge.support import event, open_log, query, small_disk
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.event_log.schema import PAGE_BYTES
 from tidegate_edge.event_log.wal import frames, wal_of
 from tidegate_edge.event_log.wear import DAY_S, WearBudget
+from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_wire.uplink.card_life import card_life_years
 
 BUDGET = 4 * 10**9
 COMMIT_BYTES = 7_000
+NOT_KEPT = small_disk(policies=dict.fromkeys(["events", "alarms"], StreamPolicy(keep_delivered_ms=0)))
 
 
-@pytest.mark.parametrize("partitions", [1, 4])
-async def test_an_event_that_is_stored_cut_and_settled_costs_one_page_of_a_file_that_does_not_grow(
-    tmp_path, monkeypatch, partitions
+@pytest.mark.parametrize(
+    ("partitions", "limits", "pages_max"), [(1, NOT_KEPT, 100), (4, NOT_KEPT, 100), (1, None, 140)]
+)
+async def test_an_event_that_is_stored_cut_and_settled_costs_about_one_page_of_a_file_that_does_not_grow(
+    tmp_path, monkeypatch, partitions, limits, pages_max
 ):
     monkeypatch.setattr("tidegate_edge.event_log.writer.FLUSH_AFTER_S", 1000)
     path, core = tmp_path / FILE_NAME, Core()
-    async with open_log(tmp_path, "events", "alarms") as log:
+    async with open_log(tmp_path, "events", "alarms", limits=limits) as log:
         size_bytes = wal_of(path).stat().st_size
         courier = await Courier(log, core.produce, partitions).start()
         await log.append([event(0), event(0, stream="alarms")])
@@ -31,14 +35,14 @@ async def test_an_event_that_is_stored_cut_and_settled_costs_one_page_of_a_file_
         for n in range(100):
             await log.append([event(n, stream="events" if n % 3 else "alarms", device=f"d{n}")], b"note")
             await courier.drain()
-        assert len(list(frames(path, PAGE_BYTES))) - before == 100
+        assert 100 <= len(list(frames(path, PAGE_BYTES))) - before <= pages_max
         assert wal_of(path).stat().st_size == size_bytes
     assert sum(map(len, core.records.values())) == 102
 
 
 async def test_a_group_that_outgrows_the_head_costs_one_page_more(tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate_edge.event_log.writer.FLUSH_AFTER_S", 1000)
-    async with open_log(tmp_path) as log:
+    async with open_log(tmp_path, limits=NOT_KEPT) as log:
         courier = await Courier(log, Core().produce).start()
         written = []
         for _ in range(11):

@@ -232,4 +232,4 @@ async def test_each_event_is_kept_delivered_or_in_one_loss_record(tmp_path, cloc
                     if loss["stream"] == name:
                         found += range(loss["first_sequence"], loss["first_sequence"] + loss["count"])
                 assert sorted(found) == list(range(1, state.next_sequence))
-                assert state.stored_bytes == runs.stored_bytes(connection, state, 0)
+                assert state.stored_bytes == runs.stored_bytes(connection, state, state.first_kept)

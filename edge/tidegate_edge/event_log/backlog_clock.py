@@ -71,15 +71,18 @@ class BacklogClock:
         state, now_ms = transaction.state, self.now_ms()
         if appends and abs(transaction.now_ms - now_ms - state.clock_spans[-1].wall_ahead_ms) >= JUMP_MS_MIN:
             _begin_span(state, now_ms, self.boot_id)
-        if state.clock_saved_ms is None:
-            is_due = appends or state.events > 0
-        else:
-            is_due = (is_last or now_ms - state.clock_saved_ms >= SAVE_INTERVAL_MS) and state.events > 0
-        if is_due:
-            state.clock_saved_ms = now_ms
-            state.store_meta(_META_KEY, [self._boot.boot_id, self._base_ms, now_ms, state.clock_spans])
-            if not appends:  # `meta` is only written together with a stream
-                transaction.stream(next(name for name, stream in state.streams.items() if stream.events))
+        is_new = state.clock_saved_ms is None
+        if is_new or is_last or now_ms - (state.clock_saved_ms or 0) >= SAVE_INTERVAL_MS:
+            aging = next((name for name, one in state.streams.items() if one.events or one.kept_events), None)
+            if aging is not None or (is_new and appends):
+                self.save(state)
+            if aging is not None and not appends:  # `meta` is only written together with a stream
+                transaction.stream(aging)
+
+    def save(self, state: LogState) -> None:
+        """Have the clock written together with the next change of a stream."""
+        state.clock_saved_ms = now_ms = self.now_ms()
+        state.store_meta(_META_KEY, [self._boot.boot_id, self._base_ms, now_ms, state.clock_spans])
 
     def age_ms(self, stats: LogStats, stream: str, sequence: int, receive_time_ms: int, now_ms: int) -> int:
         """How long before the steady time `now_ms` an event was received."""

@@ -190,26 +190,41 @@ class SettleBatchSet(Change[None]):
                     record_count=batch.record_count,
                     refusal=refusal,
                 )
-        if self.returned:
-            self._return_rows(transaction, state, batches)
-        else:
-            state.events -= sum(batch.record_count for batch in batches)
-            state.settled += ((batches[0].first_sequence, batches[0].last_sequence),)
         if self.returned or self.refused:
+            self._sort_rows(transaction, state, batches)
             _drop_plans(transaction)
+        else:
+            count = sum(batch.record_count for batch in batches)
+            transaction.note_delivered(state, count, batches[0].last_sequence)
+            state.events -= count
+            state.settled += ((batches[0].first_sequence, batches[0].last_sequence),)
         state.batches = tuple(batch for batch in state.batches if batch.cut != self.cut)
 
-    def _return_rows(self, transaction: Transaction, state: StreamState, batches: Sequence[RecordedBatch]) -> None:
+    def _sort_rows(self, transaction: Transaction, state: StreamState, batches: Sequence[RecordedBatch]) -> None:
+        """Leave the returned rows in the backlog, and remove the refused ones.
+
+        The stored ones are kept unless backlog precedes them, because kept events must be below `first_kept`.
+        """
         first, last = batches[0].first_sequence, batches[0].last_sequence
         rows = transaction.read(state, first, last)
-        staying: set[int] = set()
+        returned: set[int] = set()
+        stored: set[int] = set()
         for batch in batches:
-            if batch.number in self.returned:
-                staying.update(batch.own(rows).sequences[self.stored_records.get(batch.number, 0) :])
-        if len(staying) < len(rows):
-            kept = rows.pick([at for at, sequence in enumerate(rows.sequences) if sequence in staying])
-            state.events -= transaction.remove(state, first, last, but=kept)
-        state.first_unbatched = min(state.first_unbatched, first)
+            if batch.number not in self.refused:
+                own = batch.own(rows).sequences
+                count = self.stored_records.get(batch.number, 0) if batch.number in self.returned else len(own)
+                stored.update(own[:count])
+                returned.update(own[count:])
+        backlog_first = min(returned, default=last + 1)
+        is_kept = transaction.keeps(state) and first <= state.first_kept
+        kept = {sequence for sequence in stored if is_kept and sequence < backlog_first}
+        if len(kept) + len(returned) < len(rows):
+            staying = [at for at, sequence in enumerate(rows.sequences) if sequence in kept or sequence in returned]
+            transaction.remove(state, first, last, but=rows.pick(staying))
+        transaction.note_delivered(state, len(kept), max(stored, default=0))
+        state.events -= len(rows) - len(returned)
+        if returned:
+            state.first_unbatched = min(state.first_unbatched, EventSequence(backlog_first) if kept else first)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

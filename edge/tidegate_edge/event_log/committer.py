@@ -10,7 +10,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -18,11 +18,12 @@ from tidegate_edge.errors import BatchSetConflict, EventLogFailed
 from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.event import EventEncoder, Incoming
+from tidegate_edge.event_log.kept_limits import KeptLimits
 from tidegate_edge.event_log.procedures import Procedures
 from tidegate_edge.event_log.retention import Retention
 from tidegate_edge.event_log.room import Blocked, Room
 from tidegate_edge.event_log.schema import used_bytes
-from tidegate_edge.event_log.space import Reserve, free_bytes, is_out_of_space
+from tidegate_edge.event_log.space import Reserve, disk_bytes, free_bytes, is_out_of_space
 from tidegate_edge.event_log.state import LogLimits, LogState
 from tidegate_edge.event_log.transaction import NeedsDatabase, Transaction
 from tidegate_edge.event_log.wal import preallocate, reaches
@@ -38,6 +39,9 @@ VACUUM_SLACK_BYTES: Final = 4 * 1024 * 1024
 
 VACUUM_BYTES: Final = 2 * 1024 * 1024
 """The bytes that one vacuum step frees. Appends wait about ten milliseconds for it."""
+
+_KEPT_SLACK_PART: Final = 16
+"""Free pages of up to this part of the kept events' size stay too. New events soon fill what expired ones leave."""
 
 _DRAINED_BYTES: Final = 512 * 1024
 """This many bytes of free pages show that a backlog has drained. An uplink that keeps up leaves fewer."""
@@ -99,11 +103,13 @@ class Committer:
         self.limits = limits
         self.room = Room(limits, state.streams)
         self.backlog_clock = BacklogClock(connection, state)
+        self.kept_limits = KeptLimits(limits, self.backlog_clock)
         self.estimated_bytes = 0
         """The estimated bytes written since the log was opened, for kernels that do not count them."""
         self._connection = connection
         self._path = path
         self._directory = path.parent
+        self._disk_bytes = 0
         self._encoder = EventEncoder(edge)
         self._procedures = Procedures(connection)
         self._has_space_until_s = 0.0
@@ -125,6 +131,7 @@ class Committer:
         """
         connection, path, limits = self._connection, self._path, self.limits
         with self._if_possible():
+            self._disk_bytes = disk_bytes(self._directory)
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()  # a torn commit is discarded permanently
             wal_bytes = CHECKPOINT_BYTES + _LOOK_BYTES
             if self._reserve.hold() and free_bytes(self._directory) > limits.disk_free_bytes_min + 4 * wal_bytes:
@@ -183,10 +190,18 @@ class Committer:
 
     def needs_maintenance(self, *, is_idle: bool) -> bool:
         """Whether `maintain` has something to do."""
-        return self._is_checkpoint_due or self._wants_vacuum(is_idle=is_idle) or (is_idle and self._has_vacuumed)
+        if self._is_checkpoint_due or self.kept_limits.has_work(self.state):
+            return True
+        return self._wants_vacuum(is_idle=is_idle) or (is_idle and self._has_vacuumed)
+
+    def check_kept(self) -> None:
+        """Check the disk's free space and the kept events' age, so that `needs_maintenance` is up to date."""
+        with suppress(OSError):  # the next write reports a failed disk
+            self.kept_limits.note_disk(self.state, free_bytes(self._directory), self._disk_bytes)
+        self.kept_limits.note_time(self.state)
 
     def maintain(self, *, is_idle: bool) -> int | None:
-        """Vacuum free pages and checkpoint the write-ahead log, as far as each is due.
+        """Delete kept events, vacuum free pages and checkpoint the write-ahead log, as far as each is due.
 
         Return the size of the write-ahead log, if a checkpoint measured it.
 
@@ -194,6 +209,8 @@ class Committer:
             EventLogFailed: the log can't be used any more.
         """
         wal_bytes = None
+        if self.kept_limits.has_work(self.state):
+            self._trim_kept()
         with self._if_possible():
             if self._wants_vacuum(is_idle=is_idle):
                 self._vacuum(VACUUM_BYTES // self.state.page_bytes)
@@ -213,6 +230,9 @@ class Committer:
         Raises:
             EventLogFailed: the log can't be used any more.
         """
+        self.check_kept()
+        if self.kept_limits.has_work(self.state):
+            self._trim_kept()
         if self._is_shrunk and not self.state.free_bytes:
             return
         with self._if_possible():
@@ -284,12 +304,45 @@ class Committer:
 
     def _has_space(self) -> bool:
         if time.monotonic() >= self._has_space_until_s:
-            spare_bytes = free_bytes(self._directory) - max(1, self.limits.disk_free_bytes_min)
+            disk_free_bytes = free_bytes(self._directory)
+            self.kept_limits.note_disk(self.state, disk_free_bytes, self._disk_bytes)
+            spare_bytes = disk_free_bytes - max(1, self.limits.disk_free_bytes_min)
             if spare_bytes < 0:
-                return False
+                return self._gives_way()
             if spare_bytes >= _PLENTY_BYTES:
                 self._has_space_until_s = time.monotonic() + _PLENTY_S
-        return self._reserve.hold()
+        return self._reserve.hold() or self._gives_way()
+
+    def _gives_way(self) -> bool:
+        """Whether kept events, or the pages that they have left, still make room on a disk that is short of space."""
+        return self.state.kept_events > 0 or self._wants_vacuum_for_disk()
+
+    def _trim_kept(self) -> None:
+        """Take one step of `KeptLimits`. On a full disk, the reserve makes room for it."""
+        is_stepped = self._step_kept()
+        if not is_stepped and self._has_no_room_to_write() and self.make_space():
+            is_stepped = self._step_kept()
+        if not is_stepped:
+            self.kept_limits.postpone()
+
+    def _has_no_room_to_write(self) -> bool:
+        with suppress(OSError):
+            return free_bytes(self._directory) < CHECKPOINT_BYTES
+        return False
+
+    def _step_kept(self) -> bool:
+        before = self.state
+        with self._if_possible():
+            transaction = self._begin(self._connection)
+            self._connection.execute("BEGIN IMMEDIATE")
+            is_done = self.kept_limits.step(transaction)
+            transaction.finish()
+            transaction.write()
+            self._connection.execute("COMMIT")
+            self.state = transaction.state
+            self.kept_limits.stepped(is_done=is_done)
+            self._look_at_wal()
+        return self.state is not before
 
     def _weigh(self, draft: Transaction) -> None:
         """Update the sizes after a committed draft.
@@ -301,7 +354,7 @@ class Committer:
             return
         state.file_bytes, state.free_bytes = state.file_bytes + grown_bytes, max(0, state.free_bytes - grown_bytes)
         self._unmeasured_bytes += grown_bytes
-        is_near_limit = state.used_bytes + 4 * _UNMEASURED_BYTES_MAX >= self.room.bytes_max
+        is_near_limit = state.log_bytes + 4 * _UNMEASURED_BYTES_MAX >= self.room.bytes_max
         if draft.has_swept or is_near_limit or self._unmeasured_bytes >= _UNMEASURED_BYTES_MAX:
             with self._if_possible():
                 state.file_bytes, state.free_bytes = used_bytes(self._connection, state.page_bytes)
@@ -320,10 +373,18 @@ class Committer:
         excess_bytes = self.state.free_bytes - VACUUM_SLACK_BYTES
         if excess_bytes < VACUUM_BYTES:
             return False
+        if self._wants_vacuum_for_disk():
+            return True
+        if excess_bytes < self.state.kept_bytes // _KEPT_SLACK_PART:
+            return False
         unbatched_bytes = (
             self.state.used_bytes if any(stream.unbatched for stream in self.state.streams.values()) else 0
         )
         return (is_idle or self._is_checkpoint_due) and excess_bytes >= 50 * unbatched_bytes
+
+    def _wants_vacuum_for_disk(self) -> bool:
+        """Whether pages that kept events have left must go back to the file system now."""
+        return self.kept_limits.owes_space and self.state.free_bytes >= VACUUM_SLACK_BYTES + VACUUM_BYTES
 
     def _vacuum(self, pages: int) -> None:
         # It gives a row without columns for each page, at which `execute` would stop after the first.

@@ -40,7 +40,7 @@ def begin_epochs(connection: sqlite3.Connection, edge: str, state: LogState) -> 
             newest = b"".join(runs.read(connection, edge, stream, last, last).bodies) or secrets.token_bytes()
             newest += b"".join(salt for (salt,) in connection.execute(_SALT))
             epochs = [Epoch(hashlib.sha256(newest).digest()[:_NAME_BYTES].hex(), stream.first_kept, last)]
-        _begin(state, stream, [epoch for epoch in epochs if epoch.last >= stream.first_kept], last + 1)
+        _begin(state, stream, [epoch for epoch in epochs if epoch.last >= stream.first_delivered], last + 1)
     return state
 
 
@@ -74,7 +74,7 @@ class DropDelivered(Change[tuple[int, int | None]]):
             gone.update(own.between(one.first, one.last).sequences)
         staying = rows.pick([at for at, sequence in enumerate(rows.sequences) if sequence not in gone])
         stream.events -= transaction.remove(stream, rows.sequences[0], rows.sequences[-1], but=staying)
-        stream.plan = None
+        stream.plan, stream.delivered_last = None, max([stream.delivered_last, *gone])
         return len(gone), rows.sequences[-1] + 1
 
 
@@ -95,7 +95,8 @@ class Renumber(Change[int]):
         stream.plan = None
         first, last, shift = stored_meta(transaction.connection, key) or (1, 0, 0)
         if not transaction.read(stream, first, last, 1):
-            first, last = _oldest(transaction, stream, self.behind.shared + 1), stream.next_sequence - 1
+            unchanged = max(self.behind.shared, stream.delivered_last)
+            first, last = _oldest(transaction, stream, unchanged + 1), stream.next_sequence - 1
             shift = max(0, self.behind.reached + 1 - first)
             stream.next_sequence = EventSequence(stream.next_sequence + shift)
         rows = NO_ROWS

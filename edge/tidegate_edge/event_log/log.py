@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 import structlog
 
 from tidegate_edge.errors import EventLogFailed
-from tidegate_edge.event_log import runs
+from tidegate_edge.event_log import kept, runs
 from tidegate_edge.event_log.backlog_clock import JUMP_MS_MIN, EndSpan
 from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.event_log.changes import Change
@@ -341,6 +341,22 @@ class EventLog:
             return convert(rows) if rows else None
 
         return await self._read(work)
+
+    async def read_kept(
+        self, stream: str, first: int, last: int, convert: Callable[[Rows], T], *, rows_max: int, bytes_max: int
+    ) -> T | None:
+        """Like `read`, for the delivered events that are kept. The oldest of them may be deleted at any time.
+
+        Raises:
+            EventLogFailed: the log can't be read.
+        """
+        state = self.stats.streams[stream]
+
+        def work(connection: sqlite3.Connection) -> T | None:
+            rows = kept.read(connection, self._edge, state, first, last, rows_max=rows_max, bytes_max=bytes_max)
+            return convert(rows) if rows else None
+
+        return await self._read(work) if state.kept_events else None
 
     async def backlog_age_ms(self) -> int | None:
         """How long the oldest event has waited in the log; None if the log is empty. No wall clock affects it.

@@ -18,7 +18,7 @@ import structlog
 from crc32c import crc32c
 
 from tidegate_edge.errors import EventLogDamaged, EventLogInUse, EventLogTooNew, WrongEdge
-from tidegate_edge.event_log import format1, runs, schema
+from tidegate_edge.event_log import format1, kept, runs, schema
 from tidegate_edge.event_log.changes import AddBatchSet
 from tidegate_edge.event_log.committer import Committer, is_locked
 from tidegate_edge.event_log.database import read_only
@@ -136,7 +136,7 @@ def open_log(
         if not committer.room.needs_size(stream.name):
             stream.stored_bytes = None
         elif stream.stored_bytes is None:
-            stream.stored_bytes = runs.stored_bytes(connection, stream, 0)
+            stream.stored_bytes = runs.stored_bytes(connection, stream, stream.weighed_from)
     assume_implied_batch_sets(connection, edge, committer)
     return committer
 
@@ -298,18 +298,24 @@ def _load(connection: sqlite3.Connection) -> LogState:
     state = LogState.of(dict(execute("SELECT key, value FROM meta")), execute("PRAGMA page_size").fetchone()[0])
     state.file_bytes, state.free_bytes = schema.used_bytes(connection, state.page_bytes)
     state.streams = {row[1]: StreamState.of(*row) for row in execute("SELECT id, stream, state, crc FROM queues")}
-    for queue, name, text, crc, data in execute("SELECT * FROM head").fetchall():
+    kept_runs: dict[str, bytes] = {}
+    for queue, name, text, crc, data in execute("SELECT * FROM head ORDER BY queue").fetchall():
         if not isinstance(data, bytes) or (queue == 0 and crc != crc32c(data)):
             raise Damage("a row of the table head is corrupted")
         if queue == 0:
             state.notes = data
             continue
+        if queue < 0:
+            kept_runs[name] = data
+            continue
         stream = state.streams[name] = StreamState.of(queue, name, text, crc)
-        stream.head = unpack_runs(name, data)
+        stream.head = unpack_runs(name, kept_runs.get(name, b"") + data)
         state.head = {**state.head, name: (queue, name, text, crc)}
     for stream in state.streams.values():
         stream.format1_last = format1.last_sequence(connection, stream.queue)
         (last,) = execute(f"SELECT max(last_sequence) FROM runs_{stream.queue}").fetchone()
         stream.stored_last = last or stream.format1_last
+        stream.event_bytes = stream.event_bytes or state.log_bytes // max(1, state.events)
+        kept.load(connection, stream)
     state.next_batch = max((batch.number for batch in state.batches), default=0) + 1
     return state

@@ -89,6 +89,9 @@ class _MemoryTransaction(Transaction):
             self.remaining.remove(stream.name, sequence, sequence)
         return len(removed)
 
+    def keeps(self, stream: StreamState) -> bool:  # noqa: ARG002 - the signature of `Transaction`
+        return False
+
 
 class _MemoryCommitter(Committer):
     """Applies changes to the state alone. One that has to write to the file fails, and the others go on."""
@@ -112,6 +115,9 @@ class _MemoryCommitter(Committer):
 
     def needs_maintenance(self, *, is_idle: bool) -> bool:  # noqa: ARG002 - the signature of `Committer`
         return False
+
+    def check_kept(self) -> None:
+        pass
 
     def _apply(self, change: Change[Any]) -> Any:
         transaction = _MemoryTransaction(self._connection, self.state, self._encoder, self.limits, 0)

@@ -19,6 +19,7 @@ from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.corrected_times import Times
 from tidegate_edge.event_log.event import INDEX_BYTES, NO_ROWS, RUN_BYTES, Damage, Incoming, Rows
+from tidegate_edge.event_log.kept_limits import give_way
 from tidegate_edge.event_log.room import Room
 from tidegate_edge.event_log.sparkplug import Births, birth_topic
 from tidegate_edge.event_log.state import LossReason, StreamState
@@ -119,7 +120,8 @@ class _Drop:
         """Take the next event. Returns the bodies that are dropped because of it."""
         sequence, body = rows.sequences[at], rows.bodies[at]
         self._sequences.append(sequence)
-        if (topic := birth_topic(body)) and sequence > self._transaction.state.streams[self.name].format1_last:
+        stream = self._transaction.state.streams[self.name]
+        if (topic := birth_topic(body)) and sequence > max(stream.format1_last, stream.delivered_last):
             return self._births.keep(topic, rows.pick([at]))
         return (body,)
 
@@ -162,6 +164,8 @@ class Retention:
             if size_bytes is not None and limits.drops(name) and self._stream_bytes(name) >= size_bytes:
                 self._drop_overdue([name])
                 self._shrink(self._stream_limit(name, size_bytes), [name], is_last_resort=True)
+        if transaction.state.kept_events and transaction.used_bytes() >= room.bytes_max:
+            give_way(transaction, STEPS_MAX * STEP_BYTES)
         if not self._is_full(room):
             return True
         transaction.free(at_once=True)
@@ -238,14 +242,15 @@ class Retention:
         if limits.backlog_events_max is not None and state.events >= limits.backlog_events_max:
             return True
         # Without events the log is never full, or refused batches could block it for good.
-        return self._transaction.used_bytes() >= room.bytes_max and state.events > 0
+        return self._transaction.used_bytes() >= room.bytes_max and state.events > 0 and not state.kept_events
 
     def _log_limits(self, room: Room) -> Iterator[_Limit]:
         state, limits = self._transaction.state, self._transaction.limits
         size_bytes = room.bytes_max
-        yield _Limit(
-            size_bytes, True, self._margin_bytes(size_bytes), self._transaction.used_bytes, self._all_unsent_bytes
-        )
+        if not state.kept_events:
+            yield _Limit(
+                size_bytes, True, self._margin_bytes(size_bytes), self._transaction.used_bytes, self._all_unsent_bytes
+            )
         if (events := limits.backlog_events_max) is not None:
             margin = min(max(events // _MARGIN_PART, _MARGIN_EVENTS_SMALL_LOG), _MARGIN_EVENTS_MAX, events // 2)
             margin = max(2, min(margin, 2 + _MARGIN_EVENTS_PER_LOSS * state.streams[LOSS_STREAM].events))
@@ -284,14 +289,16 @@ class Retention:
     def _stream_unsent_bytes(self, name: str) -> int:
         stream = self._transaction.state.streams[name]
         return stream.size_bytes - runs.stored_bytes(
-            self._transaction.connection, stream, 0, stream.first_unbatched - 1
+            self._transaction.connection, stream, stream.weighed_from, stream.first_unbatched - 1
         )
 
     def _all_unsent_bytes(self) -> int:
         streams, connection = self._unsent(), self._transaction.connection
         if sum(one.unbatched for one in streams) >= _WEIGHED_EVENTS_MAX:
             return runs.UNLIMITED
-        return sum(runs.stored_bytes(connection, one, one.first_unbatched) + one.head.size_bytes for one in streams)
+        return sum(
+            runs.stored_bytes(connection, one, one.first_unbatched) + one.backlog_head.size_bytes for one in streams
+        )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

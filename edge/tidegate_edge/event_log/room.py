@@ -84,7 +84,7 @@ class Room:
         The log keeps the size that its file had when the space ran out. It does not drop events to give space back,
         because another program may take that too.
         """
-        before, size_bytes = self.disk_bytes_max, state.used_bytes + state.free_bytes
+        before, size_bytes = self.disk_bytes_max, state.log_bytes + state.free_bytes
         self.disk_bytes_max = None if has_space else min(size_bytes, size_bytes if before is None else before)
         return self.disk_bytes_max != before
 
@@ -109,6 +109,8 @@ class Room:
             if events >= limits.backlog_events_max + rank * share and not has_own:
                 return "backlog_full"
         share = self.share_bytes
+        if stats.kept_events:  # they give way first
+            return ""
         if rank and sum(one.size_bytes for one in peers if one.events) < share:
             return ""
         used_bytes = stats.used_bytes - rank * share

@@ -1,7 +1,8 @@
 """Reads, inserts and removes a stream's events on disk, with as few SQL steps as possible (ADR 0008).
 
 From oldest to newest, events are in `format1_N` (see `format1`), in `runs_N`, and in the head, of which `StreamState`
-has a copy. Events before `first_kept` count as removed, even if their run has not been deleted yet.
+has a copy. Events before `first_kept` have left the backlog. Those from `first_delivered` on are kept (see `kept`), and
+the others count as removed, even if their run has not been deleted yet.
 """
 
 from __future__ import annotations
@@ -44,6 +45,7 @@ def read(
     *,
     rows_max: int = UNLIMITED,
     bytes_max: int = UNLIMITED,
+    with_kept: bool = False,
 ) -> Rows:
     """The oldest events from `first` to `last`: at most `rows_max`, and no further run once there are `bytes_max`.
 
@@ -51,7 +53,7 @@ def read(
         sqlite3.Error: the database can't be read, or is damaged.
     """
     rows = NO_ROWS
-    first = max(first, stream.first_kept)
+    first = max(first, stream.first_delivered if with_kept else stream.first_kept)
     stored_last = min(last, stream.first_in_head - 1)
     while first <= stored_last:
         if first <= stream.format1_last:
@@ -73,7 +75,7 @@ def read(
 def inserting(stream: StreamState, runs: Sequence[Run], now_ms: int) -> list[Statement]:
     """The statements that store runs whose sequences no other run has. Adds the runs to the stream's size."""
     if stream.stored_bytes is not None:
-        stream.stored_bytes += sum([len(run.data) for run in runs])
+        stream.stored_bytes += sum([len(run.data) for run in runs if run.last_sequence >= stream.weighed_from])
     statements: list[Statement] = []
     for start in range(0, len(runs), _INSERT_RUNS_MAX):
         values: list[object] = []
@@ -108,7 +110,8 @@ def remove(connection: sqlite3.Connection, stream: StreamState, first: int, last
         return count
     span = (first, max(last, *(end for end, _, _ in ends)))
     where = f"FROM {table} WHERE last_sequence BETWEEN ? AND ?"
-    events, size_bytes = connection.execute(f"SELECT sum(events), sum(length(run)) {where}", span).fetchone()
+    sums = f"SELECT sum(events), sum(length(run) * (last_sequence >= ?)) {where}"
+    events, size_bytes = connection.execute(sums, (stream.weighed_from, *span)).fetchone()
     count += int(events)
     if stream.stored_bytes is not None:
         stream.stored_bytes -= size_bytes
@@ -134,10 +137,11 @@ def stored_bytes(connection: sqlite3.Connection, stream: StreamState, first: int
 
 
 def sweeping(stream: StreamState) -> list[Statement]:
-    """Return the statements that delete the runs that are entirely below `first_kept`."""
-    statements: list[Statement] = [(f"DELETE FROM runs_{stream.queue} WHERE last_sequence < ?", (stream.first_kept,))]
+    """Return the statements that delete the runs that are entirely below `first_delivered`."""
+    first = (stream.first_delivered,)
+    statements: list[Statement] = [(f"DELETE FROM runs_{stream.queue} WHERE last_sequence < ?", first)]
     if stream.swept < stream.format1_last:
-        statements.append((f"DELETE FROM format1_{stream.queue} WHERE sequence < ?", (stream.first_kept,)))
+        statements.append((f"DELETE FROM format1_{stream.queue} WHERE sequence < ?", first))
     return statements
 
 
@@ -147,7 +151,7 @@ def verify(connection: sqlite3.Connection, stream: StreamState) -> None:
     Raises:
         sqlite3.DatabaseError: one is damaged or missing.
     """
-    count, kept = len(stream.head), stream.first_kept
+    count, kept = len(stream.backlog_head), stream.first_kept
     if stream.format1_last:
         count += format1.count(connection, stream.queue, kept)
     for last, events, run in connection.execute(f"SELECT last_sequence, events, run FROM runs_{stream.queue}"):

@@ -173,7 +173,8 @@ def _rebuild(remains: _IntactData, new: sqlite3.Connection, edge: str) -> tuple[
     state.streams = {LOSS_STREAM: StreamState(0, LOSS_STREAM)} | remains.streams
     gaps = {}
     for queue, (name, stream) in enumerate(state.streams.items(), start=1):
-        stream.queue, stream.stored_bytes = queue, None
+        # Delivered events are not kept: on a free page, they look like events that were dropped or refused.
+        stream.queue, stream.stored_bytes, stream.kept_events = queue, None, 0
         schema.create_queue(new, stream.row())
         gaps[name] = _refill(new, stream, remains.events(name), now_ms)
         new.execute("REPLACE INTO queues (id, stream, state, crc) VALUES (?, ?, ?, ?)", stream.row())

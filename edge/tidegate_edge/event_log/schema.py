@@ -2,7 +2,7 @@
 
 A commit writes every page that it touches. So everything that a small commit changes is on one page, the table `head`:
 the state of recently active streams, their newest events, and the broker's newest notes. What outgrows that page moves
-to `queues`, `runs_N` and `notes`. An event that the core acknowledges in time never moves. See
+to `queues`, `runs_N` and `notes`. Delivered events that are kept move a full page at a time. See
 docs/development/edge-formats.md.
 """
 
@@ -37,7 +37,7 @@ CREATE TABLE queues (          -- the events of queue N are in runs_N
 );
 
 CREATE TABLE head (            -- never more than one page
-  queue  INTEGER PRIMARY KEY,  -- 0: data has notes
+  queue  INTEGER PRIMARY KEY,  -- 0: data has notes; -N: kept events of queue N
   stream TEXT,
   state  TEXT,
   crc    INTEGER,

@@ -62,6 +62,12 @@ def free_bytes(directory: Path) -> int:
     return stat.f_bavail * stat.f_frsize
 
 
+def disk_bytes(directory: Path) -> int:
+    """The size of the file system of `directory`."""
+    stat = os.statvfs(directory)
+    return stat.f_blocks * stat.f_frsize
+
+
 def sync(path: Path) -> None:
     """Sync a file, or the entries of a directory, to disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

@@ -80,7 +80,7 @@ class StreamState:
     first_unbatched: EventSequence = _FIRST
     """The first unbatched event. All batched events precede it."""
     events: int = 0
-    """The number of the stream's events in the log."""
+    """The number of events in the stream's backlog."""
     batches: tuple[RecordedBatch, ...] = ()
     """The unsettled batches, in the order in which they were built."""
     plan: BatchSetPlan | None = None
@@ -89,7 +89,7 @@ class StreamState:
     last_batch_sets: tuple[int, ...] = ()
     """The numbers of the last `BATCH_SETS_RECOGNISED - 1` batch sets, settled or not."""
     head: Rows = field(default_factory=lambda: NO_ROWS)
-    """The newest events, up to `next_sequence`, that are not in a table of runs yet."""
+    """The newest events, up to `next_sequence`, that are not in a table of runs yet. The oldest may be kept ones."""
     planned: Rows = field(default_factory=lambda: NO_ROWS)
     """The events appended under the plan, while they are few, so that batching need not read them from the file."""
     settled: tuple[tuple[int, int], ...] = ()
@@ -99,7 +99,19 @@ class StreamState:
     """The tables have rows that end above `swept`, up to here."""
     format1_last: int = 0
     stored_bytes: int | None = None
-    """The size of the stream's rows in the tables. It is only counted where a limit depends on it."""
+    """The size of the rows that end at `weighed_from` or later. It is only counted where a limit depends on it."""
+    weighed_from: int = 0
+    """`first_kept` as of the last transaction."""
+    event_bytes: int = 0
+    """The mean size of the backlog's events."""
+    delivered_last: int = 0
+    """The highest sequence that the core has ever acknowledged. Events up to here never change, even after a rewind."""
+    kept_events: int = 0
+    """The number of delivered events that are kept (see `kept`). They are not part of `events`."""
+    kept_from: int = 0
+    """`first_delivered`, while there are kept events."""
+    delivery_marks: tuple[tuple[int, int], ...] = ()
+    """Pairs of a steady time and a sequence, oldest first. The events before that sequence were delivered by then."""
 
     @classmethod
     def of(cls, queue: int, name: str, text: str, crc: int) -> StreamState:
@@ -113,7 +125,10 @@ class StreamState:
         stored = json.loads(text)
         batches = tuple(RecordedBatch.of(name, values) for values in stored.get("batches", ()))
         self = cls(queue, name, stored["next"], stored.get("uncut", stored["kept"]), stored["events"], batches)
-        self.stored_bytes = stored.get("bytes")
+        self.stored_bytes, self.weighed_from = stored.get("bytes", stored.get("size")), self.first_kept
+        # A version that keeps no delivered events leaves this out whenever it changes the stream.
+        delivered = stored.get("delivered", (self.first_kept - 1, 0, 0, 0))
+        self.delivered_last, self.kept_events, self.kept_from, self.event_bytes = delivered
         if "plan" in stored:
             producer_id, epoch, device_partitions, partition, *bases = stored["plan"]
             self.plan = BatchSetPlan(producer_id, epoch, device_partitions, partition, dict(bases))
@@ -127,8 +142,11 @@ class StreamState:
             text += f',"uncut":{self.first_unbatched},"batches":{_numbers([*map(_batch_values, self.batches)])}'
         if self.plan is not None and self.is_batch_set_implied:
             text += f',"plan":{_numbers([*self.plan[:4], *self.plan.base_sequences.items()])}'
+        if self.delivered_last or self.first_kept > _FIRST:
+            text += f',"delivered":[{self.delivered_last},{self.kept_events},{self.kept_from},{self.event_bytes}]'
         if self.stored_bytes is not None:
-            text += f',"bytes":{self.stored_bytes:13}'  # a fixed width, because it changes while the head is fitted
+            key = "size" if self.kept_events else "bytes"  # 0.3.0 would subtract the kept runs from `bytes`
+            text += f',"{key}":{self.stored_bytes:13}'  # a fixed width, because it changes while the head is fitted
         text += "}"
         return self.queue, self.name, text, crc32c(f"{self.name}{text}".encode())
 
@@ -144,11 +162,21 @@ class StreamState:
     @property
     def size_bytes(self) -> int:
         """What counts against the stream's own `backlog_bytes_max`."""
-        return (self.stored_bytes or 0) + self.head.size_bytes
+        return (self.stored_bytes or 0) + self.backlog_head.size_bytes
+
+    @property
+    def backlog_head(self) -> Rows:
+        """The events in the head that are not delivered."""
+        return self.head.between(self.first_kept, self.next_sequence)
+
+    @property
+    def first_delivered(self) -> int:
+        """The lowest sequence that may still be kept. Every row from here to below `first_kept` was acknowledged."""
+        return self.kept_from if self.kept_events else self.first_kept
 
     @property
     def first_kept(self) -> int:
-        """The lowest sequence that may still be in the log."""
+        """The lowest sequence that may still be in the backlog."""
         return min(self.batches[0].first_sequence, self.first_unbatched) if self.batches else self.first_unbatched
 
     @property
@@ -225,13 +253,33 @@ class LogStats:
     """The clock spans, oldest first."""
 
     @property
-    def used_bytes(self) -> int:
-        """What counts against `backlog_bytes_max`."""
+    def log_bytes(self) -> int:
+        """The bytes of the pages that the backlog and the kept events use together."""
         return max(0, self.file_bytes - self.host_bytes)
 
     @property
+    def used_bytes(self) -> int:
+        """The backlog's size, which counts against `backlog_bytes_max`.
+
+        Kept events share pages with the backlog, so it is an estimate while there are any. No limit applies then.
+        """
+        if not self.kept_events:
+            return self.log_bytes
+        return min(self.log_bytes, sum([stream.events * stream.event_bytes for stream in self.streams.values()]))
+
+    @property
+    def kept_bytes(self) -> int:
+        """The bytes that the kept events use."""
+        return self.log_bytes - self.used_bytes
+
+    @property
+    def kept_events(self) -> int:
+        """Delivered events that are kept."""
+        return sum([stream.kept_events for stream in self.streams.values()])
+
+    @property
     def events(self) -> int:
-        """Events in the log."""
+        """Events in the backlog."""
         return sum(stream.events for stream in self.streams.values())
 
 

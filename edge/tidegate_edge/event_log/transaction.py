@@ -9,10 +9,10 @@ from typing import Final
 
 from crc32c import crc32c
 
-from tidegate_edge.event_log import runs
+from tidegate_edge.event_log import kept, runs
 from tidegate_edge.event_log.database import Statement
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventBurst, EventEncoder, Incoming, Rows, count_events
-from tidegate_edge.event_log.packing import BURST_EVENTS_MIN, Run, pack_burst, pack_records, pack_run
+from tidegate_edge.event_log.packing import BURST_EVENTS_MIN, Run, pack_burst, pack_records
 from tidegate_edge.event_log.schema import used_bytes
 from tidegate_edge.event_log.state import LogLimits, LogState, LossReason, StreamState
 from tidegate_wire.identifiers import EventSequence
@@ -90,20 +90,22 @@ class Transaction:
         for name in names:
             own = events if len(names) == 1 else [event for event in events if event[0] == name]
             stream, start = self.stream(name), 0
-            first = stream.next_sequence
+            first, before_bytes = stream.next_sequence, self._appended_bytes
             packed: list[Run] = []
             for at, one in enumerate(own):
                 if isinstance(one, EventBurst) and len(one.payloads) >= BURST_EVENTS_MIN:
                     if start < at or stream.head.bodies:
                         self._append_records(stream, own[start:at])
-                        packed += pack_records(name, stream.head)
+                        packed += _pack_head(stream, stream.head)
                         stream.head = NO_ROWS
                     packed += self._append_burst(stream, one)
                     start = at + 1
             if packed:
                 self._store(stream, packed)
             rows = self._append_records(stream, own[start:]) if start < len(own) else NO_ROWS
+            backlog_bytes = stream.events * stream.event_bytes + self._appended_bytes - before_bytes
             stream.events += stream.next_sequence - first
+            stream.event_bytes = round(backlog_bytes / max(1, stream.events))
             if stream.plan is not None and stream.plan.is_open:
                 rows = self._encoder.encode(range(first, stream.next_sequence), own) if packed else rows
                 stream.plan = stream.plan.after_append(rows.size_bytes)
@@ -181,33 +183,89 @@ class Transaction:
             self._spill(stream)
         return runs.remove(self.connection, stream, first, last, but)
 
+    def keeps(self, stream: StreamState) -> bool:
+        """Whether the events that the core acknowledges now are kept."""
+        is_wanted = self.limits.policy(stream.name).keep_delivered_ms > 0
+        return stream.kept_events > 0 or (is_wanted and stream.first_kept > stream.format1_last)
+
+    def note_delivered(self, stream: StreamState, count: int, last: int) -> None:
+        """Count events that the core has acknowledged, before `first_kept` moves. `last` is their highest sequence."""
+        stream.delivered_last = max(stream.delivered_last, last)
+        if self.keeps(stream):
+            stream.kept_from = stream.first_delivered
+            stream.kept_events += count
+
+    def remove_kept(self, stream: StreamState, first: int, last: int, but: Rows = NO_ROWS) -> int:
+        """Like `remove`, for the kept events in a range. `but` has only events of that range that are kept."""
+        first, last = max(first, stream.first_delivered), min(last, stream.first_kept - 1)
+        count = self.remove(stream, first, last, but) if first <= last else 0
+        stream.kept_events -= count
+        return count
+
+    def read_kept(
+        self,
+        stream: StreamState,
+        first: int,
+        last: int,
+        rows_max: int = runs.UNLIMITED,
+        bytes_max: int = runs.UNLIMITED,
+    ) -> Rows:
+        """Kept events as of this transaction; see `kept.read`."""
+        edge = self._encoder.edge
+        return kept.read(self.connection, edge, stream, first, last, rows_max=rows_max, bytes_max=bytes_max)
+
+    def rewind(self, stream: StreamState, first: int) -> int:
+        """Make the kept events from `first` on backlog again, and return how many they are.
+
+        `stream` comes from `Transaction.stream`, and has no batches.
+        """
+        assert not stream.batches, "the batches in flight must be settled first"
+        self.free(at_once=True)
+        count = kept.rewind(self.connection, stream, first, self.state.kept_bytes // max(1, self.state.kept_events))
+        stream.plan, stream.planned, stream.is_batch_set_implied = None, NO_ROWS, False
+        self.set_delivery_marks(stream, [(ms, min(end, stream.first_kept)) for ms, end in stream.delivery_marks])
+        return count
+
+    def set_delivery_marks(self, stream: StreamState, marks: Sequence[tuple[int, int]]) -> None:
+        """Replace the stream's `delivery_marks`, without those that no kept event precedes."""
+        stream.delivery_marks = tuple(mark for mark in marks if mark[1] > stream.first_delivered)
+        self.state.store_meta(kept.marks_key(stream), stream.delivery_marks)
+
     def used_bytes(self) -> int:
         """What counts against `backlog_bytes_max`, with the events of this transaction."""
         self._measure()
-        return self.state.used_bytes + max(0, self._appended_bytes - self.spilled_bytes)
+        unmeasured_bytes = 0 if self.state.kept_events else max(0, self._appended_bytes - self.spilled_bytes)
+        return self.state.used_bytes + unmeasured_bytes
 
     def free(self, *, at_once: bool) -> None:
-        """Delete the runs whose events have left the log.
+        """Delete the runs whose events have left the backlog and are not kept.
 
         Unless `at_once` is set, a few may be left for a later deletion.
         """
         for known in list(self.state.streams.values()):
-            if not known.settled and known.swept >= known.stored_last:
-                continue
-            kept = known.first_kept
             for first, last in known.settled:
                 stream = self.stream(known.name)
                 stream.settled = ()
-                if last >= kept:
-                    self.remove(stream, first, last)
-            gone = min(kept - 1, known.stored_last) - known.swept
-            is_weighed = known.stored_bytes is not None
-            if gone > 0 and (at_once or is_weighed or gone >= SWEEP_EVENTS or kept > known.stored_last):
+                if last >= stream.first_kept:  # only events below `first_kept` can be kept
+                    stream.kept_events = max(0, stream.kept_events - self.remove(stream, first, last))
+            stream = self.state.streams[known.name]
+            is_weighed = stream.stored_bytes is not None
+            if is_weighed and stream.weighed_from < stream.first_kept:
+                self._weigh(self.stream(known.name))
+            first = stream.first_delivered
+            gone = min(first - 1, stream.stored_last) - stream.swept
+            if gone > 0 and (at_once or is_weighed or gone >= SWEEP_EVENTS or first > stream.stored_last):
                 stream = self.stream(known.name)
-                if stream.stored_bytes is not None:
-                    stream.stored_bytes -= runs.stored_bytes(self.connection, stream, 0, kept - 1)
                 self._add(*runs.sweeping(stream))
-                stream.swept, self.has_swept = kept - 1, True
+                stream.swept, self.has_swept = first - 1, True
+
+    def _weigh(self, stream: StreamState) -> None:
+        """Subtract the runs that have left the backlog from the stream's size."""
+        if stream.stored_bytes is not None and stream.weighed_from <= stream.stored_last:
+            stream.stored_bytes -= runs.stored_bytes(
+                self.connection, stream, stream.weighed_from, stream.first_kept - 1
+            )
+        stream.weighed_from = stream.first_kept
 
     def finish(self, *, copies_states: bool = False) -> None:
         """Add the statements that store the state, as the last step before `write`.
@@ -218,7 +276,7 @@ class Transaction:
         self.free(at_once=not self._appended_bytes)
         for name in state.unwritten:
             stream = self.stream(name)
-            stream.head = stream.head.between(stream.first_kept, runs.UNLIMITED)
+            stream.head = stream.head.between(stream.first_delivered, runs.UNLIMITED)
             stream.is_batch_set_implied = state.implies_batch_sets and stream.may_imply_batch_set()
             state.head = {**state.head, name: stream.row()}
         if state.unwritten_meta and state.unwritten:
@@ -259,7 +317,7 @@ class Transaction:
         state = self.state
         room = state.page_bytes - _PAGE_OVERHEAD_BYTES
         states = sum(len(name) + len(text) + _ROW_OVERHEAD_BYTES for _, name, text, _ in state.head.values())
-        events = sum(state.streams[name].head.size_bytes for name in state.head)
+        events = sum(kept.head_bytes(state.streams[name]) for name in state.head)
         if states + events + len(state.notes) <= room:
             return
         if states + events > room:
@@ -285,12 +343,14 @@ class Transaction:
     def _write_head(self) -> None:
         state = self.state
         values: list[object] = [crc32c(state.notes), state.notes]
+        count = 0
         for name, row in state.head.items():
-            rows = state.streams[name].head
-            values += (*row, pack_run(name, rows) if rows else b"")
+            for one in kept.head_rows(state.streams[name], row):
+                values += one
+                count += 1
         self._add(
             ("DELETE FROM head", ()),  # first, or the page would split for a moment
-            (f"INSERT INTO head VALUES (0,NULL,NULL,?,?){',(?,?,?,?,?)' * len(state.head)}", values),
+            (f"INSERT INTO head VALUES (0,NULL,NULL,?,?){',(?,?,?,?,?)' * count}", values),
         )
 
     def _copy_states(self) -> None:
@@ -301,7 +361,7 @@ class Transaction:
         """Move the head's events, or the oldest of them, to the stream's table."""
         rows, staying = (stream.head, NO_ROWS) if count is None else (stream.head[:count], stream.head[count:])
         if rows:
-            self._store(stream, pack_records(stream.name, rows))
+            self._store(stream, _pack_head(stream, rows))
             stream.head = staying
             if stream.stored_bytes is not None and stream.name in self.state.head:
                 self.state.head = {**self.state.head, stream.name: stream.row()}
@@ -318,6 +378,14 @@ class Transaction:
         """Measure the sizes. A draft keeps the sizes that it began with for as long as it has no statement."""
         if self._connection is not None or self.statements:
             self.state.file_bytes, self.state.free_bytes = used_bytes(self.connection, self.state.page_bytes)
+
+
+def _pack_head(stream: StreamState, rows: Rows) -> list[Run]:
+    """Pack events of the head. Where the stream's size counts, kept events share no run with the backlog."""
+    if stream.stored_bytes is None:
+        return pack_records(stream.name, rows)
+    parts = rows.between(0, stream.first_kept - 1), rows.between(stream.first_kept, runs.UNLIMITED)
+    return [run for part in parts for run in pack_records(stream.name, part)]
 
 
 def read_notes(connection: sqlite3.Connection) -> bytes:

@@ -21,6 +21,7 @@ from tidegate_edge.event_log.backlog_clock import SAVE_INTERVAL_MS
 from tidegate_edge.event_log.changes import Change, Flush
 from tidegate_edge.event_log.committer import Committed, Committer, DiskFull, Group, Locked
 from tidegate_edge.event_log.database import Database, resolve
+from tidegate_edge.event_log.kept_limits import KEPT_CHECK_S_MIN
 from tidegate_edge.event_log.room import HINTS, Blocked
 from tidegate_edge.event_log.space import written_bytes
 from tidegate_edge.event_log.state import CommitStats, LogStats
@@ -112,6 +113,8 @@ class Writer:
         """Whether the generator waits to be woken, so that the committer may be used from this thread."""
         self._flush_timer: asyncio.TimerHandle | None = None
         self._clock_timer = self._loop.call_later(SAVE_INTERVAL_MS / 1000, self._save_clock)
+        self._kept_timer = self._loop.call_later(KEPT_CHECK_S_MIN, self._check_kept)
+        self._is_kept_check_due = False
         self._hang_timer: asyncio.TimerHandle | None = None
         self._unwritten_since_s: float | None = None
         self._database = database
@@ -170,6 +173,7 @@ class Writer:
         """Commit what waits, as far as there is room, and end."""
         self._closing = True
         self._clock_timer.cancel()
+        self._kept_timer.cancel()
         if self._flush_timer is not None:
             self._flush_timer.cancel()
         self._wake()
@@ -248,6 +252,14 @@ class Writer:
         if self._committer.state.events and self._failure is None and self._blocked != "disk_full":
             self._flush()
 
+    def _check_kept(self) -> None:
+        """Have the kept events checked, because they also age, and the disk also fills, while no event arrives."""
+        committer = self._committer
+        self._kept_timer = self._loop.call_later(committer.kept_limits.check_interval_s, self._check_kept)
+        if committer.state.kept_events:
+            self._is_kept_check_due = True
+            self._wake()
+
     def _flush(self) -> None:
         self._enqueue(self._changes, Flush()).cancel()  # nobody waits for it
         self._wake_soon()
@@ -266,6 +278,7 @@ class Writer:
                 while self._changes or (self._groups and (is_retry or not self._blocked)):
                     is_retry = False
                     yield from self._commit_in_turn()
+                    yield from self._check_kept_if_due()
             with suppress(DiskFull, Locked):  # then the next start is like one after a crash
                 yield partial(self._committer.commit, (), [Flush(is_last=True)])
         except EventLogFailed as error:
@@ -279,6 +292,11 @@ class Writer:
             self._give_up(self._failure or EventLogClosed("the event log was closed before there was room"))
             self.turn.between_commits.set()
             self._ended.set()
+
+    def _check_kept_if_due(self) -> Steps:
+        if self._is_kept_check_due:
+            self._is_kept_check_due = False
+            yield self._committer.check_kept
 
     def _commit_in_turn(self) -> Steps:
         while self.turn.holders:
@@ -294,6 +312,7 @@ class Writer:
         """Wait until there is new work, or blocked groups are due for a retry. Maintain the log meanwhile."""
         if self._closing:
             return
+        yield from self._check_kept_if_due()
         is_retry = bool(self._blocked and self._groups)
         needs_maintenance = self._committer.needs_maintenance(is_idle=True)
         pause_s = self._retry_s if is_retry else MAINTENANCE_PAUSE_S if needs_maintenance else None

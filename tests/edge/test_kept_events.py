@@ -1,0 +1,112 @@
+"""Delivered events stay in spare space: exactly those, as no backlog, and only while nothing else needs the space."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from dataclasses import dataclass
+from random import Random
+
+import pytest
+
+from tests.edge.courier import Core, Courier, crashed, drained
+from tests.edge.support import burst, event, open_log, query, small_disk
+from tidegate_edge.event_log import Change, Refusal, SettleBatchSet, runs
+from tidegate_edge.event_log.changes import Flush
+from tidegate_edge.event_log.event import NO_ROWS
+from tidegate_edge.event_log.opening import FILE_NAME, verify
+from tidegate_edge.stream_policy import StreamPolicy
+
+ALL = {"rows_max": 2**62, "bytes_max": 2**62}
+
+
+@dataclass
+class Rewind(Change[int]):
+    first: int
+    without: tuple[int, int] = (1, 0)
+
+    def apply(self, transaction):
+        stream = transaction.stream("events")
+        transaction.remove_kept(stream, *self.without)
+        return transaction.rewind(stream, self.first)
+
+
+async def kept(log, stream="events"):
+    return await log.read_kept(stream, 0, 2**62, lambda rows: rows, **ALL) or NO_ROWS
+
+
+async def backlog(log):
+    return await log.read("events", 0, 2**62, lambda rows: rows, **ALL) or NO_ROWS
+
+
+async def settle_one_set(courier, chance, acknowledged):
+    """Deliver a batch set, of which one batch may be refused or returned. Updates what must be kept."""
+    log = courier.log
+    one, *_ = await courier.cut(target_bytes=chance.choice([400, 5_000, 90_000]), sends=False)
+    rows = (await backlog(log)).between(one.first_sequence, one.last_sequence)
+    own, roll = one.own(rows).sequences, chance.random()
+    if roll < 0.1:
+        refused = {one.number: Refusal(reason="no", record_batch=b"")}
+        await log.change(SettleBatchSet(cut=one.cut, refused=refused))
+        acknowledged.update(set(rows.sequences) - set(own))
+    elif roll < 0.2:
+        await log.change(SettleBatchSet(cut=one.cut, returned={one.number}, stored_records={one.number: 1}))
+        acknowledged.update(rows.between(0, own[1] - 1).sequences if own[1:] else rows.sequences)
+    else:
+        await log.change(SettleBatchSet(cut=one.cut))
+        acknowledged.update(rows.sequences)
+
+
+@pytest.mark.parametrize(("partitions", "backlog_bytes_max"), [(1, None), (3, None), (1, 20_000), (3, 20_000)])
+async def test_exactly_the_acknowledged_events_are_kept_through_crashes_drops_and_rewinds(
+    tmp_path, monkeypatch, partitions, backlog_bytes_max
+):
+    monkeypatch.setattr("tidegate_edge.event_log.writer.FLUSH_AFTER_S", 1000)  # nothing writes while files are copied
+    monkeypatch.setattr("tidegate_edge.event_log.writer.KEPT_CHECK_S_MIN", 1000)
+    chance, directory, acknowledged = Random(partitions), tmp_path / "first", set()
+    policy = StreamPolicy(backlog_bytes_max=backlog_bytes_max)
+    limits = small_disk(backlog_events_max=200, when_full="drop_oldest", policies={"events": policy})
+    for life in range(4):
+        async with open_log(directory, limits=limits) as log:
+            assert not list(directory.glob("damaged*"))
+            for batch in log.batches:
+                acknowledged.update(batch.own(await backlog(log)).between(0, batch.last_sequence).sequences)
+            courier = await Courier(log, lambda *_: None, partitions).start()
+            for _ in range(60):
+                stream, roll = log.stats.streams["events"], chance.random()
+                if roll < 0.45:
+                    numbers = range(chance.choice([1, 1, 1, 2, 5, 20, 150]))
+                    events = [event(number, device=f"d{number % 7}") for number in numbers]
+                    await log.append([burst(numbers)] if roll < 0.1 else events)
+                elif roll < 0.93 and stream.unbatched:
+                    await settle_one_set(courier, chance, acknowledged)
+                elif roll >= 0.93:
+                    first = stream.first_kept - chance.randrange(100)
+                    without = range(first + 3, first + chance.choice([0, 9]))
+                    before = (await kept(log)).between(first, 2**62)
+                    returning = [sequence for sequence in before.sequences if sequence not in without]
+                    assert await log.change(Rewind(first, (without.start, without.stop - 1))) == len(returning)
+                    assert (await backlog(log)).sequences[: len(returning)] == returning
+                    acknowledged -= set(before.sequences)
+                    await courier.take_producer()
+                assert (await kept(log)).sequences == sorted(acknowledged)
+                assert log.stats.streams["events"].kept_events == len(acknowledged)
+            await log.change(Flush())
+            assert query(directory, "SELECT count(*) FROM all_events") == [(log.stats.events,)]
+            with closing(sqlite3.connect(directory / FILE_NAME)) as connection:
+                assert verify(connection) == log.stats.events
+                stream = log.stats.streams["events"]
+                assert stream.stored_bytes in {None, runs.stored_bytes(connection, stream, stream.first_kept)}
+            directory = crashed(directory, tmp_path / str(life))
+    assert acknowledged
+
+
+async def test_rewound_events_are_sent_again_unchanged(tmp_path):
+    async with open_log(tmp_path) as log:
+        await log.append([event(1), burst(range(2, 40)), event(40)])
+        first = await drained(log)
+        assert (log.stats.used_bytes, log.stats.streams["events"].delivered_last) == (0, 40)
+    async with open_log(tmp_path) as log:
+        assert await log.change(Rewind(0)) == 40
+        again = await drained(log, Core())
+    assert again.records == first.records
