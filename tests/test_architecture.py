@@ -52,6 +52,7 @@ SANS_IO = (
     "core/tidegate_core/front/access/*.py",
     "core/tidegate_core/log/client_offsets.py",
     "core/tidegate_core/log/control.py",
+    "core/tidegate_core/log/leaps.py",
     "core/tidegate_core/log/producers.py",
     "core/tidegate_core/protocol/*.py",
     "core/tidegate_core/raft/*.py",

@@ -49,6 +49,7 @@ from tidegate_core.log.identity import METADATA_TOPIC, METADATA_TOPIC_ID
 from tidegate_core.partition.data_dir import DataDir
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
+from tidegate_core.partition.restore_note import read_restore_note
 from tidegate_core.partition.scrubber import Scrubber
 from tidegate_core.protocol.error_codes import refusal_of
 from tidegate_core.raft.messages import Timing, VoteState
@@ -113,6 +114,7 @@ class ClusterNode:
                 random=random,
                 wall_clock_ms=clock_ms,
                 address=peer,
+                restored=read_restore_note(data_dir.path),
             )
             stack.push_async_callback(replicas.close)
             metadata = MetadataLog(logs)
@@ -174,7 +176,7 @@ class ClusterNode:
                 metadata_caught_up=membership.metadata_caught_up,
                 refusals=RefusalLog(clock_ms),
                 scrub=scrubber.stats,
-                producer_ids=ProducerIds(link.allocate_producer_ids),
+                producer_ids=ProducerIds(link.allocate_producer_ids, clock_ms),
             )
             info = NodeInfo(
                 host=advertised.host,

@@ -4,7 +4,8 @@
     BACKUP/node-N/backup.json    its node and time, the end of each log, and the CRC-32C of each file
 
 The nodes need not be backed up at the same moment. A restored node detects the rollback and votes only in unanimous
-elections (ADR 0023), so the replica with the longest log leads each partition.
+elections (ADR 0023), so the replica with the longest log leads each partition. If records can be missing, the
+partition's offsets then jump ahead (ADR 0055).
 """
 
 from __future__ import annotations
@@ -34,13 +35,14 @@ from tidegate_core.log.identity import IDENTITY_NAME, METADATA_TOPIC, load_ident
 from tidegate_core.log.segment import SEGMENT_SUFFIX, crc_fits, read_forward
 from tidegate_core.log.snapshots import RESET_NAME, load_app_state
 from tidegate_core.log.swap import CLEANED_SUFFIX, SWAP_SUFFIX
-from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, RESTORED_NAME, prepare_directory, read_meta
+from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, prepare_directory, read_meta
+from tidegate_core.partition.restore_note import RestoreNote
 from tidegate_runtime.enrolment import SITES_STREAM, SYNC_HINT
 from tidegate_runtime.files import allow_open_files
 from tidegate_wire.errors import ConfigError, IntegrityError
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.records import HEADER_BYTES, BatchHeader, iter_batches, read_records
-from tidegate_wire.uplink.event import PRODUCERS_STREAM
+from tidegate_wire.uplink.event import EDGES_STREAM, PRODUCERS_STREAM
 
 FORMAT_VERSION: Final = 1
 MANIFEST_NAME: Final = "backup.json"
@@ -51,7 +53,7 @@ RETRY_S: Final = 0.1
 
 _CHUNK_BYTES: Final = 1024 * 1024
 _METADATA: Final = f"{METADATA_TOPIC}-0"
-_COPIED_FIRST: Final = ("__consumer_offsets-", f"{PRODUCERS_STREAM}-")
+_COPIED_FIRST: Final = ("__consumer_offsets-", f"{PRODUCERS_STREAM}-", f"{EDGES_STREAM}-")
 """These record the progress of consumers and edges, which must not be ahead of the copied streams."""
 _PASSING: Final = frozenset({PARTIAL_SUFFIX, DELETED_SUFFIX, CLEANED_SUFFIX})
 _NAMED_MAX: Final = 8
@@ -367,7 +369,8 @@ def restore(backup: Path, copy: NodeCopy, data_dir: Path, *, replace: bool = Fal
                 )
             with _staging(staging):
                 _unpack(backup / copy.name, copy, staging)
-                replace_file(staging / RESTORED_NAME, b"", durable=True)
+                ends = {name: (log.topic_id, log.end_offset) for name, log in copy.logs.items()}
+                RestoreNote(copy.time_ms, ends).write(staging)
                 _give(data_dir, staging.rglob("*"))
                 _exchange(data_dir, old, staging)
 

@@ -13,7 +13,8 @@ from tidegate_core.errors import (
 )
 from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.control import VoterSets, begins_epoch, read_hidden, read_voters
+from tidegate_core.log.control import VoterSets, begins_epoch, read_hidden, read_loss, read_voters
+from tidegate_core.log.leaps import Loss
 from tidegate_core.log.segment import OFFSET_MAX
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.records import (
@@ -93,8 +94,8 @@ class ReplicatedBatches:
     headers: list[BatchHeader]
     voter_sets: list[tuple[Offset, tuple[NodeId, ...]]]
     """The voter sets in their control records, with the offsets."""
-    controls: list[tuple[Offset, int]]
-    """The offset of each control record, and the number of offsets hidden after it."""
+    controls: list[tuple[Offset, int, Loss | None]]
+    """The offset of each control record, the number of offsets hidden after it, and the reason for its jump."""
     compacted_to: Offset | None
     """The offset before which the leader's compaction removed records, or None if none are missing."""
 
@@ -103,9 +104,9 @@ class ReplicatedBatches:
         for offset, voters in self.voter_sets:
             if offset < end:
                 voter_sets.note(offset, voters)
-        for offset, hidden in self.controls:
+        for offset, hidden, loss in self.controls:
             if offset < end:
-                client_offsets.note(offset, hidden)
+                client_offsets.note(offset, hidden, loss)
 
 
 def check_replicated_batches(
@@ -117,7 +118,7 @@ def check_replicated_batches(
     """
     headers: list[BatchHeader] = []
     voter_sets: list[tuple[Offset, tuple[NodeId, ...]]] = []
-    controls: list[tuple[Offset, int]] = []
+    controls: list[tuple[Offset, int, Loss | None]] = []
     compacted_to: Offset | None = None
     epoch = max(last_epoch, 0)
     try:
@@ -135,7 +136,7 @@ def check_replicated_batches(
                     f"epoch {last_epoch}"
                 )
             if header.is_control:
-                controls.append((header.base_offset, read_hidden(batch)))
+                controls.append((header.base_offset, read_hidden(batch), read_loss(batch)))
                 voters = read_voters(batch)
                 if voters is not None:
                     voter_sets.append((header.base_offset, voters))

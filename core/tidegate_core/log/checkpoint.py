@@ -8,6 +8,7 @@
 - `segment_created_ms`: when the segment of the recovery point was created, for `segment.ms`.
 - `segment_times`: each segment's end and time of last append, on the node's `RunningClock`.
 - `controls`: the offset of each control record, and the number of offsets hidden from clients after it.
+- `jumps`: the client offsets that were skipped after a loss, and when.
 
 A missing or damaged file costs a full scan of the log, but never a record. The file holds its content twice, because
 the voters can't be recovered from anywhere else once their records are deleted.
@@ -27,6 +28,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from tidegate_core.log.client_offsets import JumpEntries, decode_jump_entries
 from tidegate_core.log.files import DamagedFile, replace_file, seal, seal_twice, sync_directory, unseal, unseal_either
 from tidegate_core.log.segment import OFFSET_ZERO, LogPosition
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
@@ -52,6 +54,7 @@ class Checkpoint:
     segment_times: tuple[tuple[int, int], ...] | None = ()
     controls: tuple[tuple[int, int], ...] | None = ()
     """The control records. Both fields are None in a file from a version that did not store them."""
+    jumps: JumpEntries = ()
 
     def encode(self) -> bytes:
         """Encode the checkpoint as readable JSON after a checksummed header."""
@@ -65,6 +68,7 @@ class Checkpoint:
             "compacted_to": self.compacted_to,
             "segment_times": self.segment_times,
             "controls": self.controls,
+            "jumps": self.jumps,
         }
         return seal_twice(_KIND, json.dumps(fields).encode() + b"\n")
 
@@ -86,6 +90,7 @@ class Checkpoint:
                 compacted_to=Offset(fields.get("compacted_to", OFFSET_ZERO)),
                 segment_times=_pairs(fields.get("segment_times")),
                 controls=_pairs(fields.get("controls")),
+                jumps=decode_jump_entries(fields.get("jumps", ())),
             )
         except (KeyError, TypeError) as error:
             raise DamagedFile(f"a field is missing or has the wrong type: {error}") from error

@@ -7,6 +7,9 @@ Each control record stores how many offsets are hidden after it, so that all rep
 record without that number was written while an older node, which reports plain log offsets, was a voter. Nothing is
 hidden after such a record, so it leaves a gap. Clients never receive a control record of either kind, and the end
 offset that they see excludes trailing ones.
+
+After a loss, a control record makes that number negative, so that client offsets jump ahead (ADR 0055). The end offset
+stays where it was until a record follows.
 """
 
 from __future__ import annotations
@@ -14,24 +17,35 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from crc32c import crc32c
 
+from tidegate_core.log.leaps import PER_MS, Loss
 from tidegate_wire.identifiers import LeaderEpoch, Offset
+from tidegate_wire.kafka.offset_jumps import OffsetJump, is_in_jump
 from tidegate_wire.records.header import ATTRIBUTE_CONTROL, CRC_START, HEADER, HEADER_BYTES, LENGTH_PREFIX_BYTES, MAGIC
 
 _OFFSET: Final = struct.Struct(">q")
 _BATCH: Final = struct.Struct(">qi9xhi30xi")  # base offset, length, attributes, last offset delta, records
-_SPAN_MAX: Final = 2**31
+SPAN_MAX: Final = 2**31
+"""The most offsets that one batch can cover."""
+
+JUMPS_MAX: Final = 100
+"""How many jumps a partition remembers for its clients. The translation does not need them."""
+
+JumpEntries = tuple[tuple[int, OffsetJump], ...]
+"""Jumps, each with the log offset of its control record."""
 
 
 class ClientOffsets:
     """A log's control records: the offset of each, and the number of offsets hidden after it."""
 
-    __slots__ = ("_controls", "_hidden", "_next")
+    __slots__ = ("_controls", "_hidden", "_next", "jump_entries")
 
-    def __init__(self, entries: Iterable[tuple[int, int]] = ()) -> None:
+    def __init__(self, entries: Iterable[tuple[int, int]] = (), jump_entries: JumpEntries = ()) -> None:
+        self.jump_entries = jump_entries
+        """The newest jumps. They outlast their control records."""
         self._controls: list[int] = []
         self._hidden: list[int] = []
         self._next: list[int] = []
@@ -49,16 +63,35 @@ class ClientOffsets:
         """How many offsets are hidden at the log's end."""
         return self._hidden[-1] if self._hidden else 0
 
-    def note(self, offset: int, hidden: int) -> None:
+    @property
+    def jumps(self) -> tuple[OffsetJump, ...]:
+        """The ranges of client offsets that were skipped, oldest first."""
+        return tuple(jump for _, jump in self.jump_entries)
+
+    def is_in_jump(self, offset: int) -> bool:
+        """Return whether a client offset was skipped. A record that once had this offset is lost."""
+        return is_in_jump(self.jumps, offset)
+
+    def note(self, offset: int, hidden: int, loss: Loss | None = None) -> None:
         """Record a control record at `offset`. One that is already known from a checkpoint is ignored."""
         if not self._controls or offset > self._controls[-1]:
+            if hidden < min(self.hidden, 0) and (not self.jump_entries or offset > self.jump_entries[-1][0]):
+                self._note_jump(offset, offset + 1 - hidden, loss)
             self._controls.append(offset)
             self._hidden.append(hidden)
             self._next.append(offset + 1 - hidden)
 
+    def _note_jump(self, offset: int, to_offset: int, loss: Loss | None) -> None:
+        if loss is None and self.jump_entries and not self._controls:
+            return  # an election after the last jump, whose own entry was dropped
+        # A checkpoint of version 0.3.0 keeps only the offsets, which then give the time.
+        jump = OffsetJump(self.from_log(offset), to_offset, *(loss or Loss(to_offset // PER_MS)))
+        self.jump_entries = (*self.jump_entries, (offset, jump))[-JUMPS_MAX:]
+
     def before(self, offset: int) -> ClientOffsets:
         """Return the table for the log truncated at `offset`."""
-        return ClientOffsets(self.entries[: bisect_left(self._controls, offset)])
+        jump_entries = tuple(entry for entry in self.jump_entries if entry[0] < offset)
+        return ClientOffsets(self.entries[: bisect_left(self._controls, offset)], jump_entries)
 
     def cut_start(self, offset: int) -> None:
         """Drop the entries that are not needed once the log starts at `offset`."""
@@ -116,11 +149,16 @@ class ClientOffsets:
         return b"".join(pieces), Offset(end)
 
 
+def decode_jump_entries(listed: Iterable[tuple[int, Sequence[Any]]]) -> JumpEntries:
+    """Read `ClientOffsets.jump_entries` from parsed JSON. Raise TypeError or ValueError if they are malformed."""
+    return tuple((int(offset), OffsetJump(*jump)) for offset, jump in listed)
+
+
 def empty_batches(start: int, end: int, epoch: LeaderEpoch) -> bytes:
     """Return empty batches that cover the offsets from `start` to `end`, so that readers skip that range."""
     batches = []
-    for base in range(start, end, _SPAN_MAX):
+    for base in range(start, end, SPAN_MAX):
         head = base, HEADER_BYTES - LENGTH_PREFIX_BYTES, epoch, MAGIC
-        body = 0, min(end - base, _SPAN_MAX) - 1, -1, -1, -1, -1, -1, 0
+        body = 0, min(end - base, SPAN_MAX) - 1, -1, -1, -1, -1, -1, 0
         batches.append(HEADER.pack(*head, crc32c(HEADER.pack(*head, 0, *body)[CRC_START:]), *body))
     return b"".join(batches)

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate_core.errors import CorruptBatchRefused
+from tidegate_core.log.leaps import Loss
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.records import BatchError, RecordBatchBuilder, read_records
 
@@ -24,6 +25,7 @@ LEADER_CHANGE: Final = 2
 VOTERS: Final = 6
 
 _HIDDEN: Final = b"hidden-offsets"
+_LOSS: Final = b"loss"
 _KEY: Final = struct.Struct(">hh")
 _LEADER: Final = struct.Struct(">hi")
 _VOTER: Final = struct.Struct(">ib")
@@ -39,10 +41,13 @@ class ControlRecord:
     key: bytes
     value: bytes
 
-    def to_batch(self, now_ms: int, hidden: int = 0) -> bytearray:
+    def to_batch(self, now_ms: int, hidden: int = 0, loss: Loss | None = None) -> bytearray:
         """Return an unstamped batch of this record. After it, client offsets are `hidden` less than log offsets."""
         builder = RecordBatchBuilder(is_control=True)
-        builder.append(now_ms, self.key, self.value, [(_HIDDEN, b"%d" % hidden)] if hidden else ())
+        headers = [(_HIDDEN, b"%d" % hidden)] if hidden else []
+        if loss is not None:
+            headers.append((_LOSS, json.dumps(loss._asdict()).encode()))
+        builder.append(now_ms, self.key, self.value, headers)
         return bytearray(builder.build())
 
 
@@ -74,6 +79,18 @@ def read_hidden(batch: bytes | memoryview) -> int:
         return sum(int(dict(record.headers).get(_HIDDEN) or 0) for record in read_records(batch))
     except (BatchError, ValueError) as error:
         raise CorruptBatchRefused(f"a control record can't be read: {error!r}") from error
+
+
+def read_loss(batch: bytes | memoryview) -> Loss | None:
+    """Return why a control batch makes client offsets jump, or None. Raise CorruptBatchRefused if it is unreadable."""
+    try:
+        for record in read_records(batch):
+            if text := dict(record.headers).get(_LOSS):
+                fields = json.loads(text)
+                return Loss(fields["time_ms"], fields["backup_ms"])
+    except (BatchError, ValueError, KeyError, TypeError) as error:
+        raise CorruptBatchRefused(f"a control record can't be read: {error!r}") from error
+    return None
 
 
 def read_voters(batch: bytes | memoryview) -> tuple[NodeId, ...] | None:

@@ -34,6 +34,7 @@ from tidegate_core.log.segment import (
 )
 from tidegate_core.log.swap import CleanedSegment, cleaned_path
 from tidegate_wire.identifiers import LeaderEpoch, Offset
+from tidegate_wire.kafka.offset_jumps import count_offsets
 from tidegate_wire.records import HEADER_BYTES, BatchHeader, iter_batches
 from tidegate_wire.records.header import CRC_OFFSET, CRC_START, HEADER, LENGTH_PREFIX_BYTES, MAGIC
 
@@ -285,8 +286,9 @@ class SegmentRepair:
         return empty_batches(first, after, self._epoch_at(first, epoch))
 
     def _set_aside(self, file: SuspectFile, start: int, end: int, first: int, after: int) -> None:
-        first = self.client_offsets.from_log(first)
-        lost = self.client_offsets.from_log(after) - first
+        offsets = self.client_offsets
+        first = offsets.from_log(first)
+        lost = count_offsets(offsets.jumps, first, offsets.from_log(after))
         path = self.directory / f"{first:020d}-{lost}{DAMAGED_SUFFIX}"
         replace_file(path, file.read(start, end), durable=True)
         _logger.error("damage_set_aside", path=str(path), first_offset=first, lost_records=lost, hint=DAMAGE_HINT)

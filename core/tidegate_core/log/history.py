@@ -63,6 +63,7 @@ def take_snapshot(log: Log, producers: ProducerStates, high_watermark: Offset, n
         app_state=app_state,
         compacted_to=Offset(log.tombstones_removed_to() + 1),
         controls=log.client_offsets.before(start).entries,
+        jumps=log.client_offsets.before(start).jump_entries,
     ).encode()
 
 

@@ -285,6 +285,7 @@ class Log:
             compacted_to=self.compacted_to,
             segment_times=tuple((segment.end_offset, segment.last_append_ms) for segment in self.segments),
             controls=self.client_offsets.entries,
+            jumps=self.client_offsets.jump_entries,
         )
         self._unindexed.clear()
         self._appended_since_checkpoint = 0
@@ -455,6 +456,7 @@ class Log:
                 compacted_to=min(self.compacted_to, end.offset),
                 segment_times=tuple((min(one.end_offset, end.offset), one.last_append_ms) for one in self.segments),
                 controls=self.client_offsets.before(end.offset).entries,
+                jumps=self.client_offsets.before(end.offset).jump_entries,
             )
             self._checkpoint.truncate(content)
         except OSError as error:
@@ -504,7 +506,7 @@ class Log:
         self.segments, self._bases, self._active = [segment], [base], segment
         self.log_start_offset = base
         self.compacted_to = snapshot.compacted_to
-        self.client_offsets = ClientOffsets(snapshot.controls)
+        self.client_offsets = ClientOffsets(snapshot.controls, snapshot.jumps)
         self.is_dense = True
         self._active_created_ms = now_ms
         self._unindexed.clear()

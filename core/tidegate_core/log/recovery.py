@@ -26,7 +26,7 @@ from tidegate_core.errors import CorruptBatchRefused, PartitionDamaged
 from tidegate_core.log.checkpoint import CHECKPOINT_NAME, Checkpoint, SyncedEnd, load_checkpoint
 from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.control import LeaderEpochs, VoterSets, begins_epoch, read_hidden, read_voters
+from tidegate_core.log.control import LeaderEpochs, VoterSets, begins_epoch, read_hidden, read_loss, read_voters
 from tidegate_core.log.damage import SuspectFile
 from tidegate_core.log.files import DELETED_SUFFIX, PARTIAL_SUFFIX, DamagedFile, OpenFiles, replace_file, sync_directory
 from tidegate_core.log.identity import PartitionIdentity
@@ -165,7 +165,7 @@ def open_log(
         is_dense=not config.compacts and not (directory / COMPACTION_NAME).exists(),
         epochs=LeaderEpochs(checkpoint.leader_epochs),
         voter_sets=VoterSets(checkpoint.voter_sets or [(-1, identity.voters)]),
-        client_offsets=ClientOffsets(checkpoint.controls or ()),
+        client_offsets=ClientOffsets(checkpoint.controls or (), checkpoint.jumps),
         now_ms=now_ms,
         compacted_to=checkpoint.compacted_to,
     )
@@ -462,7 +462,7 @@ def _take_note(scan: _Scan, base: Offset, position: int, header: BatchHeader, ba
     if header.is_control and not problem:
         try:
             voters = read_voters(batch)
-            scan.client_offsets.note(offset, read_hidden(batch))
+            scan.client_offsets.note(offset, read_hidden(batch), read_loss(batch))
         except CorruptBatchRefused as error:
             problem = str(error)
         else:
@@ -481,7 +481,7 @@ def _epoch_problem(scan: _Scan, header: BatchHeader, batch: memoryview) -> str:
     Before the recovery point, the checkpoint lists the epochs. After it, each epoch must start with its control record.
     """
     epoch, latest = header.leader_epoch, scan.epochs.latest
-    if latest is None and scan.is_alone:
+    if latest is None and scan.is_alone and not header.base_offset:  # a later start may follow a restore's epoch
         latest = LeaderEpoch(0)
     if header.base_offset < scan.recovery_offset:
         expected = scan.epochs.at(header.base_offset)

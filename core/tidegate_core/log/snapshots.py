@@ -23,6 +23,7 @@ from typing import Final
 import structlog
 
 from tidegate_core.log.checkpoint import CHECKPOINT_NAME, Checkpoint
+from tidegate_core.log.client_offsets import JumpEntries, decode_jump_entries
 from tidegate_core.log.files import DELETED_SUFFIX, DamagedFile, replace_file, seal, sync_directory, unseal
 from tidegate_core.log.identity import IDENTITY_NAME
 from tidegate_core.log.producers import ProducerStates
@@ -148,6 +149,7 @@ class PartitionSnapshot:
     """Records before this offset were removed by compaction, tombstones among them."""
     controls: tuple[tuple[int, int], ...] = ()
     """The entries of `ClientOffsets` before `offset`."""
+    jumps: JumpEntries = ()
 
     def encode(self) -> bytes:
         """Encode the snapshot for transfer to a follower."""
@@ -161,6 +163,7 @@ class PartitionSnapshot:
                 "has_app_state": self.app_state is not None,
                 "compacted_to": self.compacted_to,
                 "controls": self.controls,
+                "jumps": self.jumps,
             }
         ).encode()
         return b"".join((_HEAD_BYTES.pack(len(head)), head, producers, self.app_state or b""))
@@ -186,6 +189,7 @@ class PartitionSnapshot:
                 app_state=data[end:] if head["has_app_state"] else None,
                 compacted_to=Offset(int(head["compacted_to"])),
                 controls=tuple((int(offset), int(hidden)) for offset, hidden in head.get("controls", ())),
+                jumps=decode_jump_entries(head.get("jumps", ())),
             )
         except (struct.error, KeyError, TypeError, RecursionError) as error:
             raise ValueError(f"not a partition's snapshot: {error!r}") from error
@@ -218,6 +222,7 @@ def carry_out_reset(directory: Path, snapshot: PartitionSnapshot) -> tuple[Check
         voter_sets=((-1, snapshot.voters),),
         compacted_to=snapshot.compacted_to,
         controls=snapshot.controls,
+        jumps=snapshot.jumps,
     )
     replace_file(directory / CHECKPOINT_NAME, checkpoint.encode(), durable=True)
     segment_path(directory, offset).touch(0o640)

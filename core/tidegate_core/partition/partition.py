@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 import structlog
 
@@ -27,11 +28,12 @@ from tidegate_core.errors import (
 )
 from tidegate_core.log.admission import check_new_batch, check_replicated_batches
 from tidegate_core.log.client_offsets import ClientOffsets
-from tidegate_core.log.control import ControlRecord, read_voters
+from tidegate_core.log.control import ControlRecord, leader_change, read_voters
 from tidegate_core.log.damage import SetAside, find_set_aside
 from tidegate_core.log.files import storage_error
 from tidegate_core.log.history import rebuild_producers, take_snapshot
 from tidegate_core.log.identity import PartitionIdentity, write_identity
+from tidegate_core.log.leaps import Loss, offset_after_loss
 from tidegate_core.log.log import Log
 from tidegate_core.log.producers import ProducerStates
 from tidegate_core.log.segment import LogPosition, Segment
@@ -40,7 +42,11 @@ from tidegate_core.partition.storage import AppendResult, ReadResult, Storage, d
 from tidegate_core.partition.watermarks import HighWatermark, OffsetWaits, ReadWait, ReadWaits, Syncing
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
+from tidegate_wire.kafka.offset_jumps import offset_after
 from tidegate_wire.records import BatchHeader, stamp, stamp_log_append_time
+
+JUMP_INTERVAL_MS: Final = 600_000
+"""The least time between two jumps that receipts cause, because a stolen edge can claim a loss at will."""
 
 _logger = structlog.get_logger()
 
@@ -51,6 +57,7 @@ class Partition:
     __slots__ = (
         "_committed_waits",
         "_high_watermark",
+        "_jumped_ms",
         "_lost_to",
         "_read_waits",
         "_running_ms",
@@ -102,6 +109,7 @@ class Partition:
         self.set_aside: list[SetAside] = []
         """Repaired damage whose `.damaged` files still exist."""
         self._lost_to = 0
+        self._jumped_ms: int | None = None
         self.note_set_aside()
         self.news = storage.news
         self._storage = storage
@@ -243,30 +251,60 @@ class Partition:
             told(base_offset), log.log_end_offset, self.leader_epoch, append_time_ms, told(log.log_start_offset), False
         )
 
-    def append_control(self, record: ControlRecord, now_ms: int, *, may_hide: bool = False) -> Offset:
+    def append_control(
+        self, record: ControlRecord, now_ms: int, *, may_hide: bool = False, loss: Loss | None = None, claimed: int = 0
+    ) -> Offset:
         """Append a control record as leader, and return the offset after it.
 
         With `may_hide`, all voters support `log.client_offsets`, so the record takes no client offset. Once one record
-        is hidden, all later ones are. Raises the storage errors of `append_as_leader`.
+        is hidden, all later ones are. With `loss`, client offsets jump, also past a `claimed` one. Raises the storage
+        errors of `append_as_leader`.
         """
         assert self.is_leader
         if self.failure is not None:
             raise self.failure.with_traceback(None)
         base_offset = self.log.log_end_offset
         hidden = self.client_offsets.hidden
-        if may_hide or hidden:
+        if loss is not None:
+            next_offset = self.client_offsets.from_log(base_offset)
+            hidden = base_offset + 1 - offset_after_loss(next_offset, now_ms, loss.backup_ms, claimed=claimed)
+        elif may_hide or hidden:
             hidden += 1
-        batch = memoryview(record.to_batch(now_ms, hidden))
+        batch = memoryview(record.to_batch(now_ms, hidden, loss))
         voters = read_voters(batch)
         if voters is not None:
             self._share()
         stamp(batch, base_offset, self.leader_epoch)
         self._write(batch, (BatchHeader.parse(batch),), self._running_ms())
-        self.client_offsets.note(base_offset, hidden)
+        self.client_offsets.note(base_offset, hidden, loss)
+        if loss is not None:
+            self.request_checkpoint()  # a second copy of the jump, in case its record is damaged
+            to_offset = base_offset + 1 - hidden
+            _logger.info(
+                "offsets_jumped", topic=self.topic, partition=self.index, from_offset=next_offset, to_offset=to_offset
+            )
         if voters is not None:
             self.log.voter_sets.note(base_offset, voters)
         self.news.appended(self)
         return self.log.log_end_offset
+
+    async def jump_past(self, offset: int, now_ms: int) -> bool:
+        """Make client offsets jump, because an edge has a receipt for the client `offset` and the record is gone.
+
+        Returns whether it jumped, once that is committed. It does nothing if a jump has already passed that offset, or
+        if a receipt caused one within `JUMP_INTERVAL_MS`. Raises the errors of `append_control` and `committed`.
+        """
+        if not self.is_leader or self.is_draining or not self.is_epoch_begun:
+            raise self._not_leader()
+        jumps, running_ms = self.client_offsets.jumps, self._running_ms()
+        is_recent = self._jumped_ms is not None and running_ms - self._jumped_ms < JUMP_INTERVAL_MS
+        if is_recent or (jumps and offset < jumps[-1].to_offset):
+            return False
+        record = leader_change(self._storage.node_id, self.voters)
+        end = self.append_control(record, now_ms, loss=Loss(now_ms), claimed=offset)
+        self._jumped_ms = running_ms
+        await self.committed(end)
+        return True
 
     def append_as_follower(self, batches: memoryview) -> None:
         """Append whole batches from the leader, with their offsets and epochs. They are synced in the background.
@@ -493,7 +531,8 @@ class Partition:
         self.set_aside = find_set_aside(self.log.directory)
         for first_offset, lost_records, _ in self.set_aside:
             if lost_records:
-                self._lost_to = max(self._lost_to, self.client_offsets.to_log(first_offset + lost_records))
+                end = offset_after(self.client_offsets.jumps, first_offset, lost_records)
+                self._lost_to = max(self._lost_to, self.client_offsets.to_log(end))
 
     def end_offset_for_epoch(self, epoch: LeaderEpoch) -> tuple[LeaderEpoch, Offset]:
         """The largest epoch at or below `epoch` and where it ends (KIP-101, KIP-279); (-1, -1) if there is none."""

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from tidegate_core.errors import (
-    OffsetOutOfRange,
-)
+from tidegate_core.errors import NotLeader, OffsetOutOfRange
 from tidegate_core.log import history
-from tidegate_core.log.client_offsets import empty_batches
+from tidegate_core.log.client_offsets import SPAN_MAX, empty_batches
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.storage import ReadResult
 from tidegate_wire.identifiers import LeaderEpoch, Offset
@@ -24,6 +22,7 @@ def read_for_client(partition: Partition, offset: Offset, bytes_max: int) -> Rea
 
     Raises:
         OffsetOutOfRange, PartitionDamaged, StorageFailed, PartitionClosed: as `Partition.read`.
+        NotLeader: `offset` is beyond the end, but may be inside a jump that is not written yet.
     """
     offsets, high_watermark = partition.client_offsets, partition.high_watermark
     start, end = partition.client_span
@@ -34,6 +33,8 @@ def read_for_client(partition: Partition, offset: Offset, bytes_max: int) -> Rea
     first = offsets.to_log(offset)
     if first >= high_watermark and partition.log.failure is not None:  # the real end of the log is unknown
         raise partition.log.failure.with_traceback(None)
+    if first > partition.log_end_offset and partition.is_leader and not partition.is_epoch_begun:
+        raise NotLeader(f"{partition.topic}-{partition.index} can't start its epoch yet", hint="try again")
     with partition.reading(can_wait=True):
         buffers, read_to = tuple(partition.log.read(first, bytes_max, partition.committed_end)), high_watermark
     if buffers and not offsets.is_same_from(first):
@@ -41,8 +42,9 @@ def read_for_client(partition: Partition, offset: Offset, bytes_max: int) -> Rea
         buffers = (batches,) if batches else ()
     if not buffers and offset < end:  # no records remain in this range, but the reader must advance
         epoch = partition.log.epochs.at(first) or LeaderEpoch(0)
-        buffers = (empty_batches(offset, min(offsets.from_log(read_to), end), epoch),)
-    # an older version gave this reader a control record, so it is at the end
+        until = min(offsets.from_log(read_to), end)
+        buffers = (empty_batches(max(offset, until - SPAN_MAX), until, epoch),)  # one batch, also across a jump
+    # The reader is at the end: its offset is inside a jump, or an older version gave it a control record.
     if end < offset <= offsets.from_log(high_watermark):
         end = offset
     return ReadResult(buffers, sum(map(len, buffers)), end, start)

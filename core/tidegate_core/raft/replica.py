@@ -51,6 +51,7 @@ class Replica:
     """The Raft state machine of one replica. It has the same owner as its log."""
 
     __slots__ = (
+        "_epoch_min",
         "_granted",
         "_is_partial",
         "_log",
@@ -63,6 +64,7 @@ class Replica:
         "epoch",
         "epoch_start",
         "high_watermark",
+        "is_doubted",
         "leader",
         "leader_high_watermark",
         "may_vote",
@@ -83,8 +85,15 @@ class Replica:
         timing: Timing,
         high_watermark: Offset,
         is_partial: bool = False,
+        epoch_min: Callable[[bool], int] = lambda _: 0,
     ) -> None:
-        """With `is_partial`, the log is a new copy that is not yet known to have all committed records."""
+        """With `is_partial`, the log is a new copy that is not yet known to have all committed records.
+
+        `epoch_min` returns the lowest epoch to stand in, given whether the election `is_doubted`.
+        """
+        self._epoch_min = epoch_min
+        self.is_doubted = False
+        """Whether a majority of the voters that elected this leader may have lost records, and so may the leader."""
         self.node_id = node_id
         self._log = log
         self._is_partial = is_partial
@@ -175,8 +184,9 @@ class Replica:
             self._wait_for_leader(now_ms)
 
     def lead_alone(self) -> None:
-        """Keep leading in the same epoch, which is safe because the partition never had another voter."""
+        """Keep leading without an election, which is safe because the partition never had another voter."""
         assert self._log.voters == (self.node_id,)
+        self.epoch = LeaderEpoch(max(self.epoch, self._epoch_min(self.is_doubted)))
         self.role = Role.LEADER
         self.leader = self.node_id
         self.epoch_start = Offset(0)
@@ -266,9 +276,10 @@ class Replica:
 
     def _stand(self, now_ms: int) -> None:
         """Start a new epoch and vote for this replica. The other voters are asked once that vote is saved."""
+        epoch_min = self._epoch_min(self._is_majority_conditional())
         self._detach()
         self.role = Role.CANDIDATE
-        self.epoch = LeaderEpoch(self.epoch + 1)
+        self.epoch = LeaderEpoch(max(self.epoch + 1, epoch_min))
         self.voted_for = self.node_id
         self._stood_ms = now_ms
         self.unsaved = self.vote_state()
@@ -325,7 +336,13 @@ class Replica:
         else:
             self._lead(now_ms)
 
+    def _is_majority_conditional(self) -> bool:
+        """Whether the voters that may have lost records could have committed some without the others."""
+        granted, voters = self._granted or {self.node_id: self.may_vote}, self._log.voters
+        return sum(granted.get(voter) is False for voter in voters) > len(voters) // 2
+
     def _lead(self, now_ms: int) -> None:
+        self.is_doubted = self._is_majority_conditional()
         self.role = Role.LEADER
         self.leader = self.node_id
         self.deadline_ms = None

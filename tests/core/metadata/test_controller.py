@@ -139,7 +139,7 @@ async def test_no_producer_id_is_given_twice_whoever_allocates(majority: Majorit
     majority.depose(2)
     majority.elect(3)
     third = await majority.controller().allocate_producer_ids()
-    assert (first.start, second.start, third.start) == (0, PRODUCER_ID_BLOCK, 2 * PRODUCER_ID_BLOCK)
+    assert first.stop <= second.start < second.stop <= third.start
     assert len(third) == PRODUCER_ID_BLOCK
 
 
@@ -386,7 +386,7 @@ async def test_many_changes_at_once_are_made_one_after_the_other(controller: Con
     refused = [outcome.code for outcome in outcomes if isinstance(outcome, KafkaError)]
     assert refused == [ErrorCode.topic_already_exists] * 15
     blocks = await asyncio.gather(*(controller.allocate_producer_ids() for _ in range(10)))
-    assert sorted(block.start for block in blocks) == [number * PRODUCER_ID_BLOCK for number in range(10)]
+    assert len({producer_id for block in blocks for producer_id in block}) == 10 * PRODUCER_ID_BLOCK
 
 
 async def _written(majority: Majority, end: int) -> None:

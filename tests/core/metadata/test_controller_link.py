@@ -68,7 +68,7 @@ async def test_the_controller_itself_answers(majority: Majority) -> None:
     away = Away(NOBODY)
     link = ControllerLink(majority.controller(), LeaderDirectory(), away)
     assert await link.ask(Forward(b"", "host"), 1) is None
-    assert await link.allocate_producer_ids() == range(1000)
+    assert len(await link.allocate_producer_ids()) == 1000
     assert not away.asked
 
 
@@ -94,7 +94,7 @@ async def test_a_request_that_waits_is_answered_here_once_this_node_is_the_contr
     await asyncio.sleep(0.05)
     assert not waiting.done()
     majority.elect(1)
-    assert await waiting == range(1000)
+    assert len(await waiting) == 1000
 
 
 async def test_without_a_controller_the_wait_ends(majority: Majority) -> None:
@@ -198,7 +198,7 @@ async def test_leaders_are_waited_for_all_of_them(majority: Majority) -> None:
 
 
 async def test_producer_ids_come_from_blocks_and_a_block_is_taken_once() -> None:
-    blocks = [range(3), range(10, 12), range(20, 23)]
+    blocks = [range(3), range(10, 12), range(20, 23), range(30, 33)]
     taken: list[range] = []
 
     async def allocate() -> range:
@@ -206,10 +206,13 @@ async def test_producer_ids_come_from_blocks_and_a_block_is_taken_once() -> None
         taken.append(blocks[len(taken)])
         return taken[-1]
 
-    ids = ProducerIds(allocate)
+    now_ms = 0
+    ids = ProducerIds(allocate, lambda: now_ms)
     given = await asyncio.gather(*(ids.take() for _ in range(7)))
     assert sorted(given) == [0, 1, 2, 10, 11, 20, 21]
     assert len(taken) == 3
+    now_ms = 86_400_000  # the VM resumes from a snapshot, and has given id 22 away before
+    assert await ids.take() == 30
 
 
 async def test_a_block_that_can_not_be_had_is_asked_for_again() -> None:
@@ -220,7 +223,7 @@ async def test_a_block_that_can_not_be_had_is_asked_for_again() -> None:
             raise failures.pop()
         return range(5, 7)
 
-    ids = ProducerIds(allocate)
+    ids = ProducerIds(allocate, lambda: 0)
     for _ in range(2):
         with pytest.raises(KafkaError):
             await ids.take()

@@ -67,7 +67,7 @@ async def test_an_old_data_directory_is_taken_over_whole(tmp_path: Path, data: P
             await everything_is_there(client)
             assert (await client.produce("kept", batch_of(b"new"))).base_offset == 2 + start
             response = await client.ask(Api.INIT_PRODUCER_ID, 4)
-            assert response.producer_id == 1000 * (start + 1)
+            assert response.producer_id >= 1000 * (start + 1)
     assert json.loads((data / "meta.json").read_text())["format_version"] == 2
 
 

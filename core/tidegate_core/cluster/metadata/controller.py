@@ -42,6 +42,7 @@ from tidegate_core.cluster.metadata.image import (
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
 from tidegate_core.cluster.metadata.topic_settings import check_min_insync_replicas, check_topic_name
 from tidegate_core.errors import NotLeader
+from tidegate_core.log.leaps import first_producer_id
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_runtime.address import Address
@@ -52,7 +53,7 @@ from tidegate_wire.kafka.scram import Credential, Scram
 from tidegate_wire.records import RecordBatchBuilder
 
 PRODUCER_ID_BLOCK: Final = 1000
-"""The number of ids that one record reserves, as in Kafka. A node restart wastes at most this many of 2**63."""
+"""The number of ids that one record reserves, as in Kafka. Each block starts at the clock (ADR 0055)."""
 
 COMMIT_TIMEOUT_S: Final = 5.0
 """How long to wait for a commit. It outlasts an election, but does not keep clients waiting for a lost majority."""
@@ -113,6 +114,7 @@ class Controller:
         self._random = random
         self._clock_ms = clock_ms
         self._changing = asyncio.Lock()
+        self._has_allocated = False
 
     @property
     def is_active(self) -> bool:
@@ -414,9 +416,12 @@ class Controller:
     async def allocate_producer_ids(self) -> range:
         """Reserve a block of unused producer ids. Raise KafkaError or PartitionError if the write fails."""
         async with self._turn():
-            first = self.image.next_producer_id
+            first = first_producer_id(
+                self.image.next_producer_id, self._clock_ms(), may_have_lost=not self._has_allocated
+            )
             end = ProducerId(first + PRODUCER_ID_BLOCK)
             await self._write(producer_ids_taken(end))
+            self._has_allocated = True
         return range(first, end)
 
     # --- writing

@@ -159,11 +159,17 @@ def _check(code: ErrorCode, message: str | None) -> None:
         raise KafkaError(code, message or f"the controller returned {code.name}")
 
 
+BLOCK_LIFETIME_MS: Final = 60_000
+"""How long a block of producer ids is used. A VM snapshot that includes the memory would bring an old block back."""
+
+
 class ProducerIds:
     """Hands out producer ids from blocks that `allocate` gets from the controller."""
 
-    def __init__(self, allocate: Callable[[], Awaitable[range]]) -> None:
+    def __init__(self, allocate: Callable[[], Awaitable[range]], clock_ms: Callable[[], int]) -> None:
         self._allocate = allocate
+        self._clock_ms = clock_ms
+        self._allocated_ms = 0
         self._block = iter(range(0))
         self._taking = asyncio.Lock()
 
@@ -171,7 +177,8 @@ class ProducerIds:
         """Return an unused producer id. Raise KafkaError or PartitionError if no block can be allocated."""
         async with self._taking:
             taken = next(self._block, None)
-            if taken is None:
+            if taken is None or abs(self._clock_ms() - self._allocated_ms) > BLOCK_LIFETIME_MS:
                 self._block = iter(await self._allocate())
+                self._allocated_ms = self._clock_ms()
                 taken = next(self._block)
             return ProducerId(taken)

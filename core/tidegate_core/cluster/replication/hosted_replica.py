@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 from tidegate_core.cluster.replication.transport.messages import NO_OFFSET
 from tidegate_core.cluster.replication.wakeup import Wakeup
+from tidegate_core.log.leaps import Loss
 from tidegate_core.partition.partition import Partition
 from tidegate_core.raft.messages import ReplicaKey, Standing, VoteState
 from tidegate_core.raft.replica import Replica
@@ -54,6 +55,8 @@ class HostedReplica:
     """Whether the log is damaged and will be fetched again once a leader is known."""
     stands_in: bool = False
     """Whether this log replaces a damaged one and has not caught up yet."""
+    loss: Loss | None = None
+    """Why this leader's offsets must jump, until the record that starts its epoch is written."""
     sealed: Committed = NOTHING_COMMITTED
     """The committed prefix known before this start. The high watermark itself does not survive a restart."""
 

@@ -12,6 +12,7 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import partial
 from random import Random
 from uuid import UUID
 
@@ -25,6 +26,7 @@ from tidegate_core.cluster.replication.fetch.leader import FollowerSessions, Sna
 from tidegate_core.cluster.replication.hosted_replica import NOTHING_COMMITTED, Deadlines, HostedReplica
 from tidegate_core.cluster.replication.placement.node_health import DiskSpace, Followers, HealthMonitor
 from tidegate_core.cluster.replication.rollback.detector import RollbackDetector
+from tidegate_core.cluster.replication.rollback.losses import LossJudge
 from tidegate_core.cluster.replication.rollback.marker import RollbackMarker, RollbackMarkerWriter
 from tidegate_core.cluster.replication.transport.messages import (
     HIDES_CONTROL_RECORDS,
@@ -46,6 +48,7 @@ from tidegate_core.errors import DiskFull, PartitionError, StorageError
 from tidegate_core.log.control import leader_change, voters_record
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
+from tidegate_core.partition.restore_note import RestoreNote
 from tidegate_core.raft.messages import BeginEpoch, EndEpoch, ReplicaKey, Role, Standing, Timing, VoteState
 from tidegate_core.raft.replica import Replica
 from tidegate_runtime.address import Address
@@ -94,6 +97,7 @@ class ReplicaManager:
         random: Random,
         wall_clock_ms: Callable[[], int],
         address: Address | None = None,
+        restored: RestoreNote | None = None,
     ) -> None:
         self.node_id = node_id
         self.leaders = LeaderDirectory()
@@ -107,6 +111,7 @@ class ReplicaManager:
         self._rules = rules
         self._room = room
         self._seal = seal
+        self._losses = LossJudge(logs, restored, wall_clock_ms)
         self._random = random
         self._wall_clock_ms = wall_clock_ms
         self._loop = asyncio.get_running_loop()
@@ -252,6 +257,7 @@ class ReplicaManager:
             timing=self._rules.timing,
             high_watermark=partition.high_watermark,
             is_partial=partition.identity.stands_in,
+            epoch_min=partial(self._losses.epoch_min, partition),
         )
         hosted = self._hosted[key] = HostedReplica(key, partition, replica)
         if self._is_alone(partition):
@@ -332,7 +338,11 @@ class ReplicaManager:
         partition, replica = hosted.partition, hosted.replica
         hosted.led_since_ms = self.now_ms()
         partition.lead(replica.epoch)
-        if not self._is_alone(partition):
+        hosted.loss = self._losses.loss_of(partition, is_doubted=replica.is_doubted)
+        if self._is_alone(partition):
+            with contextlib.suppress(PartitionError):  # appends are refused, and the leader balancer retries
+                self.begin_epoch(hosted)
+        else:
             self.elections_won += 1
             _log.info("leader_elected", topic=partition.topic, partition=partition.index, epoch=replica.epoch)
             try:
@@ -352,10 +362,13 @@ class ReplicaManager:
         Raises DiskFull if a retry may work, and otherwise the errors of `Partition.append_control`.
         """
         partition, replica = hosted.partition, hosted.replica
-        if 0 < replica.epoch_start == partition.log_end_offset and not self._is_alone(partition):
+        is_missing = 0 < replica.epoch_start == partition.log_end_offset and not self._is_alone(partition)
+        if is_missing or hosted.loss is not None:
             partition.is_epoch_begun = False
             record = leader_change(self.node_id, partition.voters)
-            partition.append_control(record, self._wall_clock_ms(), may_hide=self._may_hide(hosted, ()))
+            may_hide = self._may_hide(hosted, ())
+            partition.append_control(record, self._wall_clock_ms(), may_hide=may_hide, loss=hosted.loss)
+            hosted.loss = None
         partition.is_epoch_begun = True
 
     def _may_hide(self, hosted: HostedReplica, voters: Iterable[NodeId]) -> bool:

@@ -18,7 +18,9 @@ from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, re
 from tidegate_core.protocol.translate import Fields
 from tidegate_runtime.enrolment.erasure import ERASED, ERASES
 from tidegate_runtime.tls.identity import certificate_expiries
+from tidegate_wire.kafka import acls
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.offset_jumps import JUMPS_SETTING, encode_jumps
 from tidegate_wire.uplink import certificate_expiry
 
 if TYPE_CHECKING:
@@ -79,8 +81,11 @@ async def describe_configs(node: Node, request: DescribeConfigsRequest, client: 
         refusal = ACCEPTED
         configs: list[dict[str, Any]] = []
         try:
-            _check_allowed(client, resource)
-            configs = _configs_of(node, resource, request)
+            if _may_ask_for_jumps(client, resource):
+                configs = [_jumps_of(node, resource.resource_name)]
+            else:
+                _check_allowed(client, resource)
+                configs = _configs_of(node, resource, request)
         except Exception as error:  # becomes this resource's answer
             refusal = refusal_of(error)
         keys = resource.configuration_keys
@@ -101,6 +106,23 @@ def _check_allowed(client: Client, resource: Any) -> None:
         client.check_topic(resource.resource_name)
     else:
         client.check_cluster()
+
+
+def _may_ask_for_jumps(client: Client, resource: Any) -> bool:
+    """Whether the client asks only for a topic's jumps. They are offsets, so they need what ListOffsets needs."""
+    is_asked = resource.resource_type == ResourceType.TOPIC and list(resource.configuration_keys or ()) == [
+        JUMPS_SETTING
+    ]
+    return is_asked and client.may(acls.Operation.DESCRIBE, acls.ResourceType.TOPIC, resource.resource_name)
+
+
+def _jumps_of(node: Node, name: str) -> dict[str, Any]:
+    topic = node.image.topics.get(name)
+    if topic is None:
+        raise KafkaError(ErrorCode.unknown_topic_or_partition, f"there is no topic {name!r}")
+    here = (node.replicas.partitions.get((name, index)) for index in range(topic.partition_count))
+    jumps = {partition.index: partition.client_offsets.jumps for partition in here if partition is not None}
+    return _read_only(JUMPS_SETTING, encode_jumps(jumps), _Type.STRING)
 
 
 def _configs_of(node: Node, resource: Any, request: DescribeConfigsRequest) -> list[dict[str, Any]]:
@@ -191,19 +213,20 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "tidegate.damage": (node.logs.describe_damage(), _Type.STRING),
         certificate_expiry.NODE_SETTING: (json.dumps([*map(asdict, certificate_expiries())]), _Type.STRING),
     }
-    return [
-        {
-            "name": setting,
-            "value": value,
-            "read_only": True,
-            "config_source": _Source.STATIC_BROKER,
-            "is_sensitive": False,
-            "synonyms": [],
-            "config_type": kind,
-            "documentation": None,
-        }
-        for setting, (value, kind) in values.items()
-    ]
+    return [_read_only(setting, value, kind) for setting, (value, kind) in values.items()]
+
+
+def _read_only(setting: str, value: str, kind: _Type) -> dict[str, Any]:
+    return {
+        "name": setting,
+        "value": value,
+        "read_only": True,
+        "config_source": _Source.STATIC_BROKER,
+        "is_sensitive": False,
+        "synonyms": [],
+        "config_type": kind,
+        "documentation": None,
+    }
 
 
 Settings = Mapping[str, str]

@@ -116,6 +116,9 @@ def _end_for_reader(partition: Partition, epoch: LeaderEpoch) -> tuple[LeaderEpo
     """Return an epoch's end for a consumer. Consumers read only committed records, which are never truncated."""
     found, end = partition.end_offset_for_epoch(epoch)
     end = partition.client_offsets.from_log(end)
+    jumps = partition.client_offsets.jumps
+    if jumps and 0 <= end < jumps[-1].to_offset:  # a position among lost records stays valid, since none is reused
+        end = Offset(jumps[-1].to_offset)
     return found, max(end, partition.client_span[1]) if found == epoch else end
 
 

@@ -89,7 +89,7 @@ class LeaderBalancer:
                 if hosted.key in self._handing_over or not hosted.replica.is_leader:
                     continue
                 try:
-                    if hosted.replica.is_settled:
+                    if hosted.replica.is_settled and (hosted.loss is None or hosted.partition.failure is not None):
                         await self._attend(hosted)
                     else:
                         self._begin_late(hosted)

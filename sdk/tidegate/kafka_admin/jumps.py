@@ -1,0 +1,68 @@
+"""Reads which offsets the partitions of the built-in core have skipped after a restore. Other clusters skip none."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from kio.schema.describe_configs.v2 import request as describe_configs
+
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin.client import KafkaAdmin, leader_of
+from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
+from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, JUMPS_SETTING, OffsetJump, decode_jumps
+
+Jumps = dict[StreamPartition, tuple[OffsetJump, ...]]
+
+_TOPIC: Final = 2
+
+
+async def read_jumps(admin: KafkaAdmin, partitions: Iterable[StreamPartition]) -> Jumps:
+    """Return each partition's jumps, oldest first. It needs only the Describe permission on the streams.
+
+    A partition is left out if its leader does not answer.
+    """
+    missing, found = set(partitions), Jumps()
+    with suppress(CoreUnreachable):
+        if not missing or not await admin.is_built_in_core():
+            return dict.fromkeys(missing, ())
+        cluster = await admin.known_cluster()
+        by_leader: dict[int, set[StreamPartition]] = {}
+        for partition in missing:
+            if (leader := leader_of(cluster, partition)) is not None:
+                by_leader.setdefault(leader, set()).add(partition)
+        too_old: set[StreamPartition] = set()
+        for told, untold in await asyncio.gather(*(_ask(admin, node, led) for node, led in by_leader.items())):
+            found |= told
+            too_old |= untold
+        if too_old:  # a leader of version 0.3.0 keeps the jumps, but only a newer replica can report them
+            found |= dict.fromkeys(too_old, ())
+            for told, _ in await asyncio.gather(*(_ask(admin, node, too_old) for node in cluster.nodes)):
+                found |= {partition: jumps for partition, jumps in told.items() if jumps}
+    return found
+
+
+async def read_jumps_below(admin: KafkaAdmin, ends: Mapping[StreamPartition, int]) -> Jumps:
+    """Return the jumps that counting up to these end offsets needs. It sends no request unless a partition jumped."""
+    jumped = [partition for partition, end in ends.items() if end >= JUMPED_MIN]
+    return {partition: () for partition, end in ends.items() if end < JUMPED_MIN} | await read_jumps(admin, jumped)
+
+
+async def _ask(admin: KafkaAdmin, node: int, partitions: set[StreamPartition]) -> tuple[Jumps, set[StreamPartition]]:
+    """Return the jumps that a node reports, and the partitions for which it does not know the setting."""
+    schema: Any = describe_configs  # kio has a distinct type for every number
+    resources = tuple(
+        schema.DescribeConfigsResource(resource_type=_TOPIC, resource_name=name, configuration_keys=(JUMPS_SETTING,))
+        for name in sorted({partition.stream for partition in partitions})
+    )
+    try:
+        results = (await admin.call_node(node, schema.DescribeConfigsRequest(resources=resources))).results
+        streams = {one.resource_name: decode_jumps(one.configs[0].value) for one in results if one.configs}
+    except (ApiMissing, CoreUnreachable, RequestRefused, ValueError):
+        return {}, set()
+    told = {
+        one: streams[one.stream][one.partition] for one in partitions if one.partition in streams.get(one.stream, ())
+    }
+    return told, {partition for partition in partitions if partition.stream not in streams}
