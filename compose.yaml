@@ -56,6 +56,7 @@ services:
     profiles: *built-in
     build: {context: ., target: server}
     command: [bridge, "--broker=mqtt://broker:1883", "--core=core:19092"]
+    volumes: ["bridge:/var/lib/tidegate"]  # the cluster's id, with which the bridge notices a wiped core
     depends_on: [broker, core]
 
   broker:
@@ -138,6 +139,7 @@ services:
     profiles: [kafka]
     build: {context: ., target: server}
     command: [bridge, "--listen=0.0.0.0:1884", "--core=kafka-1:19092,kafka-2:19092,kafka-3:19092"]
+    volumes: ["bridge-kafka:/var/lib/tidegate"]
     depends_on:
       kafka-1: {condition: service_healthy}
       kafka-2: {condition: service_healthy}
@@ -153,6 +155,7 @@ services:
 
 volumes:
   core:
+  bridge:
   edge:
   postgres:
   archive:
@@ -160,3 +163,4 @@ volumes:
   kafka-2:
   kafka-3:
   edge-kafka:
+  bridge-kafka:

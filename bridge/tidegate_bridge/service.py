@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from tidegate_bridge.errors import BridgeConfigError, Chance
-from tidegate_bridge.kafka.move_fence import MoveFence
+from tidegate_bridge.kafka.cluster_fence import ClusterFence, cluster_file
 from tidegate_bridge.metrics import BridgeMetrics
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.admission import EdgeRoles, UplinkGate
@@ -44,7 +44,7 @@ async def run(settings: BridgeSettings) -> None:
     Raises:
         ConfigError: the address can't be listened on, or a file of the TLS identity can't be used.
         OSError: the ready file can't be written.
-        RefusedError: the gateway has moved to another cluster.
+        RefusedError: the gateway has moved to another cluster, or the cluster was wiped or replaced.
     """
     chance = SystemRandom().random
     if settings.tls_identity is not None:
@@ -67,7 +67,7 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
     )
     service = UplinkService(settings, transport.publish, chance=chance)
     service.closed_because = lambda: gate.closed_because
-    fence = MoveFence(service.client)
+    fence = ClusterFence(service.client, cluster_file(settings))
     async with (
         service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
@@ -115,7 +115,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
     service = UplinkService(settings, transport.publish, chance=chance)
     gate = UplinkGate()
     service.closed_because = lambda: gate.closed_because or ("" if transport.is_up else _NO_BROKER)
-    fence = MoveFence(service.client)
+    fence = ClusterFence(service.client, cluster_file(settings))
     async with (
         service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,

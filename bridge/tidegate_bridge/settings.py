@@ -41,6 +41,13 @@ class BridgeSettings(BaseModel):
         description="A file in which the bridge keeps the addresses of the core's nodes. With it, the bridge also "
         "starts while all nodes in core are offline. The addresses are ignored once core changes.",
     )
+    cluster_file: Path | None = Field(
+        default=None,
+        examples=["/var/lib/tidegate/bridge/cluster.json"],
+        description="A file in which the bridge keeps its cluster's id. The bridge then refuses a wiped or different "
+        "cluster, except after `tidegate cluster move`. Unset: cluster.json in an installed service's state "
+        "directory, or beside core_nodes_file.",
+    )
     tls_certificate: Path | None = Field(
         default=None,
         description="This bridge's certificate (PEM). If it is set, the bridge uses TLS with edges and with the core.",

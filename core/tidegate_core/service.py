@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from random import Random
 from uuid import uuid4
 
 import structlog
 
+from tidegate_core.cluster.known_cluster import GuardedIdentity, KnownCluster
 from tidegate_core.cluster.known_voters import KnownVoters
 from tidegate_core.cluster.metadata.controller_link import CONTROLLER_WAIT_S
 from tidegate_core.cluster.replication.bootstrap import HandshakeResponder, find_cluster
@@ -20,7 +21,7 @@ from tidegate_core.front.memory import keep_freed_buffers
 from tidegate_core.front.revocations import credentials_kept
 from tidegate_core.front.server import KafkaServer
 from tidegate_core.metrics import CoreMetrics
-from tidegate_core.partition.data_dir import DataDir, new_cluster_id
+from tidegate_core.partition.data_dir import DataDir
 from tidegate_core.partition.log_manager import wall_clock_ms
 from tidegate_core.settings import CoreSettings
 from tidegate_runtime.address import Address
@@ -38,12 +39,13 @@ async def run(settings: CoreSettings) -> None:
 
     Raises:
     - DataDirError if the data directory is another node's or cluster's, too new, or in use.
+    - IntegrityError if the data is gone and no other node has it, or is not that of the node's known cluster.
     - PartitionDamaged or BatchError if the metadata log is unreadable and no other node has it.
     - ConfigError if the address or a TLS file is unusable, or the id or voters conflict with the other nodes.
     - OSError if the disk fails.
     """
     node_id = NodeId(settings.node_id)
-    data_dir = DataDir.claim(settings.data_dir, node_id=node_id)
+    known, data_dir = _claim(settings)
     async with AsyncExitStack() as stack:
         stack.callback(data_dir.release)
         name = PeerName(node_id, data_dir.directory_id, data_dir.cluster_id or "")
@@ -71,7 +73,11 @@ async def run(settings: CoreSettings) -> None:
         metrics_at = await stack.enter_async_context(metrics)
         was_founded = data_dir.cluster_id is not None
         await find_cluster(
-            data_dir, network, voters=tuple(told), incarnation=incarnation, new_cluster_id=new_cluster_id
+            GuardedIdentity(data_dir, known),
+            network,
+            voters=tuple(told),
+            incarnation=incarnation,
+            new_cluster_id=known.new_cluster_id,
         )
         assert data_dir.cluster_id is not None
         network.set_name(PeerName(node_id, data_dir.directory_id, data_dir.cluster_id))
@@ -87,6 +93,7 @@ async def run(settings: CoreSettings) -> None:
             was_founded=was_founded,
         )
         stack.push_async_callback(core.close)
+        known.remember(data_dir.cluster_id)
         peers.handler = core
         handshake_responder.current_voters = core.membership.voters
         server.serve(core.node)
@@ -97,9 +104,7 @@ async def run(settings: CoreSettings) -> None:
         stack.callback(registering.cancel)
         await asyncio.wait([registering], timeout=CONTROLLER_WAIT_S)
         further = {"listeners": {name: str(at) for name, at in listeners.items()}} if listeners else {}
-        keep_freed_buffers()
-        gc.collect()
-        gc.freeze()  # exclude long-lived objects from later collections, which block the event loop
+        _settle_memory()
         announce_ready(
             settings.ready_file, listen=str(listening), node_id=settings.node_id, metrics=metrics_at, **further
         )
@@ -109,3 +114,16 @@ async def run(settings: CoreSettings) -> None:
         finally:
             await core.leave()
             _log.info("core_stopped", node_id=settings.node_id)
+
+
+def _claim(settings: CoreSettings) -> tuple[KnownCluster, DataDir]:
+    known = KnownCluster(settings)
+    with suppress(PermissionError, NotADirectoryError):  # `claim` explains these
+        known.check(KnownVoters(settings, Address.parse(settings.listen)).addresses)
+    return known, DataDir.claim(settings.data_dir, node_id=NodeId(settings.node_id))
+
+
+def _settle_memory() -> None:
+    keep_freed_buffers()
+    gc.collect()
+    gc.freeze()  # exclude long-lived objects from later collections, which block the event loop

@@ -135,6 +135,15 @@ class CoreSettings(BaseModel):
             "that setting changes, so a node with a new disk rejoins a cluster that has grown."
         ),
     )
+    cluster_file: Path | None = Field(
+        default=None,
+        examples=["/var/lib/tidegate/core-tls/cluster.json"],
+        description=(
+            "A file outside data_dir in which this node keeps its cluster's id. If the data is gone or is another "
+            "cluster's, the node then refuses to start as a new cluster. Unset: cluster.json beside voters_file, or "
+            "in an installed service's /var/lib/tidegate/core-tls."
+        ),
+    )
     tls_certificate: Path | None = Field(
         default=None,
         description="This node's certificate (PEM). With it, clients and nodes must connect with mutual TLS.",

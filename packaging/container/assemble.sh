@@ -45,11 +45,13 @@ data_dir = "/var/lib/tidegate/edge"
 metrics_listen = "0.0.0.0:9101"
 END
 cat >etc/tidegate/bridge.toml <<END
+cluster_file = "/var/lib/tidegate/bridge/cluster.json"
 metrics_listen = "0.0.0.0:9102"
 END
 cat >etc/tidegate/core.toml <<END
 listen = "0.0.0.0:9092"
 data_dir = "/var/lib/tidegate/core"
+cluster_file = "/var/lib/tidegate/core-tls/cluster.json"
 metrics_listen = "0.0.0.0:9103"
 END
 cat >etc/tidegate/sink.toml <<END

@@ -319,10 +319,10 @@ class Installation:
         values = dict(settings)
         files = {name: path for name in SECRETS if (path := values.get(name)) and self._is_private(path)}
         certificate, lines = values.get("tls_certificate"), []
-        if certificate == self.renewed:
+        if certificate == self.renewed or self.component == "core":  # a node also keeps its cluster's id there
             lines.append(f"StateDirectory=tidegate/{self.renewed.parent.name}")
         # Otherwise a manually renewed certificate would be paired with the old key.
-        elif certificate and "tls_key" in files:
+        if certificate and certificate != self.renewed and "tls_key" in files:
             files["tls_certificate"] = certificate
         named_by_properties = {}
         if (properties := values.get("client_properties")) and (named_by_properties := self._files_of(properties)):

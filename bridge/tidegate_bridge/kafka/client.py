@@ -148,8 +148,8 @@ class KafkaClient(ClusterClient[ProducerConnection]):
             request_timeout_ms=request_timeout_ms,
         )
         self.limits = ClusterLimits(batch_bytes_max)
-        self.before_use: Callable[[], Awaitable[None]] | None = None
-        """Awaited before topics are looked up for use. It raises `CoreUnreachable` to keep the bridge off them."""
+        self.before_use: Callable[[ClusterInfo], Awaitable[None]] | None = None
+        """Awaited before topics are created or used. It raises `CoreUnreachable` to keep the bridge off them."""
         self.after_creation: Callable[[], Awaitable[None]] | None = None
         """Awaited when this client has created topics."""
         self.inherited_restored_ms = 0
@@ -237,9 +237,9 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         Raises:
             CoreUnreachable: the core does not answer, or new partitions got no leader in time.
         """
-        if self.before_use is not None:
-            await self.before_use()
         cluster = await self.refresh(specs)
+        if self.before_use is not None:
+            await self.before_use(cluster)
         topics = dict(cluster.topics)
         missing = {
             name: spec for name, spec in specs.items() if cluster.error_of(name) is ErrorCode.unknown_topic_or_partition

@@ -41,6 +41,7 @@ that you add can connect. If anything fails, the command undoes its changes.
 You can run it again at any time, for example after an upgrade. It keeps the CA, the settings and the data, and restarts
 the services. After `tidegate cluster move`, run it with --client-properties or --use-core to switch the bridge to the
 new cluster. Over a restored CA's folder, it sets up the same gateway again, and renews what has expired.
+If the core's data is gone, the command refuses: run `tidegate server restore`, or give --new-cluster.
 """
 
 UNINSTALL_HELP = """\b
@@ -95,6 +96,14 @@ def _install(
     use_core: Annotated[
         bool, typer.Option("--use-core", help="After `tidegate cluster move`, switch the bridge to that core node.")
     ] = False,
+    new_cluster: Annotated[
+        bool,
+        typer.Option(
+            "--new-cluster",
+            help="Go on without the lost data, if there is no backup. The sites stay, and resend the events that they "
+            "still have. Add the readers and the streams' settings again.",
+        ),
+    ] = False,
     values: Annotated[
         list[str] | None,
         typer.Option("--set", metavar="core|bridge.NAME=VALUE", help="A setting of a component; may be repeated."),
@@ -115,8 +124,12 @@ def _install(
         with_core=with_core,
         use_core=use_core,
         port=port,
+        new_cluster=new_cluster,
     )
     show_notices(server.notices)
+    if new_cluster:
+        then = "" if server.services[0].has_systemd else "once the services run, run `tidegate site sync`; "
+        say(f"note: {then}the sites resend the events that they still have; add the readers and the mappings again")
     say(_next_steps(server))
 
 

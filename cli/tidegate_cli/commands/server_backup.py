@@ -25,7 +25,8 @@ Examples:
 
 Copy everything that this server needs into a new folder inside FOLDER: the settings, the CA's folder, the current
 certificates, the sinks' logins, and the core node's data. The services keep running. The backup is read back and
-verified, and only root can read it. Older backups are deleted only after that.
+verified, and only root can read it. Older backups are deleted only after that. Backups of another cluster, or from
+before a rollback of this server, are never deleted.
 """
 
 RESTORE_HELP = """\b
@@ -60,7 +61,8 @@ def back_up(
     made = back_up_server(layout, folder, keep=keep, with_ca_key=not without_ca_key, daily=daily)
     show_notices(made.notices)
     key = "with the CA's key" if made.backup.manifest.has_ca_key else "without the CA's key"
-    say(f"{made.backup.path}: {size(made.size_bytes)}, verified, {key}")
+    state = "readable, but of another cluster than the earlier backups" if made.is_doubtful else "verified"
+    say(f"{made.backup.path}: {size(made.size_bytes)}, {state}, {key}")
     for path in made.deleted:
         say(f"deleted {path}, because --keep is {keep}")
     if daily:
@@ -87,13 +89,16 @@ def restore(
 ) -> None:
     """Restore a server."""
     from tidegate_admin.machine.backup.folder import find_backup
+    from tidegate_admin.machine.backup.history import notices_about_choice
     from tidegate_admin.machine.backup.restoring import restore_server
     from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.machine.server.lost_data import remembered_cluster_id
 
     layout = None if check else ServerLayout(prepare_root(context, root))
-    backup = find_backup(folder.absolute())
+    backup = find_backup(folder.absolute(), remembered_cluster_id(layout or ServerLayout(root)))
     manifest = backup.manifest
     say(f"{backup.path}: {manifest.host} at {manifest.moment}, with {', '.join(manifest.services)}")
+    show_notices(notices_about_choice(backup))
     if layout is None:
         backup.check()
         say("every file is intact" + ("" if manifest.has_ca_key else "; the CA's key is not in this backup"))

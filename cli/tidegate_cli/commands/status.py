@@ -13,7 +13,7 @@ import typer
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_cli.commands.confirmation import cluster_name
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
-from tidegate_wire.errors import UnreachableError
+from tidegate_wire.errors import TidegateError, UnreachableError
 
 HELP = """\b
 Examples:
@@ -43,11 +43,19 @@ def status(
 ) -> None:
     """Print the state of the gateway."""
     from tidegate_admin.machine.backup.report import backup_report
+    from tidegate_admin.machine.server.lost_data import cluster_alerts, diagnose
     from tidegate_admin.state.once import take_snapshot
     from tidegate_cli import status_report
 
     ca_dir = login.context.ca_dir if login.context else None
-    snapshot = ask_core(core, login, partial(take_snapshot, core=core, login=login.resolve(), ca_dir=ca_dir), _ANSWER_S)
+    try:
+        read = partial(take_snapshot, core=core, login=login.resolve(), ca_dir=ca_dir)
+        snapshot = ask_core(core, login, read, _ANSWER_S)
+    except TidegateError as error:
+        if lost := diagnose(core, answers=False):
+            raise UnreachableError(str(lost), hint=lost.hint) from error
+        raise
+    snapshot = replace(snapshot, alerts=(*cluster_alerts(core, snapshot.now_ms), *snapshot.alerts))
     if backup := backup_report(login.context):
         snapshot = replace(snapshot, alerts=(*snapshot.alerts, *backup.alerts(snapshot.now_ms)))
     if as_json:

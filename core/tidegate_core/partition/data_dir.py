@@ -5,7 +5,7 @@ Each directory gets a random id when it is created, so that a node with a wiped 
 - `lock`: held with flock while the core runs. Contains its process id.
 - `meta.json`: format version, node id and directory id, and later the cluster's id and founders.
 - `clock`: how long the node has run, which is the clock by which records and producers age.
-- `restored`: an empty file whose time is that of the last restore from a backup, if any.
+- `restored`: describes the last restore from a backup, if any. The file's time is that of the restore.
 - `votes`: the election state of all partitions.
 - `TOPIC-INDEX/`: one partition.
 """

@@ -280,6 +280,9 @@ def test_install_over_restored_files_renews_what_has_expired_or_says_that_it_can
     options = [one for one in server.server_install() if "bridge.listen" not in one and "join_listen" not in one]
 
     assert "localhost" in server.run("server", "install", "--host", "127.0.0.1").stderr
+    if restored == ".":  # these are the settings of a server that has run
+        assert "the core's data is gone" in server.run(*options).stderr
+        options.append("--new-cluster")
     key = (pki / "authority.key").rename(tmp_path / "key")
     certificates = {file: file.read_bytes() for file in server.etc.glob("*/core-1.crt")}
     for file, content in certificates.items():  # without the sealed renewals, the node can't renew it by itself
@@ -392,3 +395,15 @@ def test_a_retirement_can_be_repeated_after_a_restore_with_the_key_that_it_wrote
         assert (new.etc / name).read_bytes() == (server.etc / name).read_bytes()
     assert "plant-1" in StoredSiteList(new.etc / "pki/site-list.jsonl").joined
     new.token("plant-2")
+
+
+def test_the_backups_of_a_rolled_back_server_do_not_push_out_those_that_it_lacks(server, folder, tmp_path):
+    server.must("server", "backup", folder, "--keep=1")
+    snapshot = shutil.copytree(server.etc, tmp_path / "snapshot", symlinks=True)
+    server.must("server", "backup", folder, "--keep=1")
+    (better,) = folder.glob("*Z")
+    shutil.copytree(snapshot, server.etc, dirs_exist_ok=True)
+    for _ in range(2):
+        assert "before this server was rolled back" in server.must("server", "backup", folder, "--keep=1").stderr
+    assert (better.exists(), len(list(folder.glob("*Z")))) == (True, 2)
+    assert f"{better} is a backup of this cluster" in server.must("server", "restore", folder, "--check").stderr

@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, fields
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-from tidegate_admin.units import utc
+from tidegate_admin.units import size, utc
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError, IntegrityError
 
@@ -60,6 +60,9 @@ class Manifest:
     files_sha256: str
     previous_order: int = 0
     """The `order` of the server's newest backup in the same folder when this one was made."""
+    history: str = ""
+    number: int = 0
+    """These two say which earlier backups this one continues (see `history.py`)."""
 
     @property
     def order(self) -> int:
@@ -125,6 +128,13 @@ class ServerBackup:
         except (ConfigError, IntegrityError) as error:
             raise IntegrityError(str(error), hint=_OLDER) from error
 
+    @property
+    def cluster_id(self) -> str:
+        """The cluster of the core node's data. It is empty without a node, or if that node's manifest is damaged."""
+        with suppress(IntegrityError, OSError):
+            return copy.cluster_id if (copy := self.node_copy()) else ""
+        return ""
+
     def with_newer(self) -> list[Path]:
         """Return the folder of this backup, and those of the server's newer ones."""
         others = backups_of(self.path.parent, self.manifest.host)
@@ -186,11 +196,13 @@ def backups_of(folder: Path, host: str) -> list[ServerBackup]:
     return sorted((one for one in found if one.manifest.host == host), key=lambda one: one.manifest.order)
 
 
-def find_backup(path: Path) -> ServerBackup:
+def find_backup(path: Path, cluster_id: str = "") -> ServerBackup:
     """Return the backup at this path, or the newest one in this folder. A damaged one is never passed over.
 
+    If the folder has backups of several clusters, the newest one of `cluster_id` is returned.
+
     Raises:
-        ConfigError: there is none, or the folder has those of several servers.
+        ConfigError: there is none, or the folder has those of several servers, or of several other clusters.
         IntegrityError: its manifest is damaged.
     """
     if not os.access(path, os.R_OK | os.X_OK):
@@ -206,7 +218,22 @@ def find_backup(path: Path) -> ServerBackup:
     if len(newest) > 1:
         choices = " or ".join(map(str, newest.values()))
         raise ConfigError(f"{path} holds the backups of {len(newest)} servers", hint=f"give {choices}")
-    last = backups_of(path, ServerBackup.open(*newest.values()).manifest.host)[-1]
+    backups = backups_of(path, ServerBackup.open(*newest.values()).manifest.host)
+    last, by_cluster = backups[-1], {cluster: one for one in backups if (cluster := one.cluster_id)}
+    if len(by_cluster) > 1:
+        if cluster_id not in by_cluster:
+            choices = " or ".join(map(_with_size, by_cluster.values()))
+            raise ConfigError(
+                f"{path} holds the backups of {len(by_cluster)} clusters, because the server has started anew at some "
+                "time; the newest backup may lack the events that you want",
+                hint=f"give {choices}",
+            )
+        last = by_cluster[cluster_id]
     for later in complete[complete.index(last.path) + 1 :]:  # a damaged one among these may be the newest
-        ServerBackup.open(later)
+        ServerBackup.open(later).node_copy()
     return last
+
+
+def _with_size(backup: ServerBackup) -> str:
+    copy = backup.node_copy()
+    return f"{backup.path} (cluster {backup.cluster_id}, {size(copy and copy.size_bytes)})"

@@ -26,10 +26,12 @@ from tidegate_admin.machine.backup.folder import (
     write_files,
     write_manifest,
 )
+from tidegate_admin.machine.backup.history import is_predecessor, notices_about, take_place
 from tidegate_admin.machine.backup.last import LastBackup, ca_digest
 from tidegate_admin.machine.backup.schedule import Schedule
 from tidegate_admin.machine.installation import SECRETS
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
+from tidegate_admin.machine.server.lost_data import bridge_refusal, known_cluster
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import size
 from tidegate_runtime.address import Address
@@ -53,12 +55,14 @@ class MadeBackup:
     deleted: Sequence[Path]
     """The oldest backups, which `keep` did not allow."""
     notices: Sequence[Notice]
+    is_doubtful: bool = False
+    """Whether it follows backups of another cluster, and is the first of its own or holds no events."""
 
 
 def back_up_server(
     layout: ServerLayout, folder: Path, *, keep: int, with_ca_key: bool, daily: bool = False
 ) -> MadeBackup:
-    """Write a new backup into `folder`, and then delete all but this server's newest `keep`.
+    """Write a new backup into `folder`, and then delete all but the newest `keep` of this server's history.
 
     With `daily`, a timer then repeats this.
 
@@ -124,6 +128,8 @@ def _back_up(
     services = layout.installed()
     settings = {name: dict(layout.installation(name).settings()) for name in services}
     host, data_dir = _host(settings), settings.get("core", {}).get("data_dir")
+    if data_dir:
+        _check_has_cluster(layout, has_own_bridge=not settings.get("bridge", {}).get("client_properties"))
     for own in (layout.etc, layout.root / "var/lib/tidegate", *filter(None, [data_dir])):
         if folder.resolve().is_relative_to(own.resolve()):
             raise ConfigError(f"{folder} is inside {own}, which is backed up", hint="keep a backup on another disk")
@@ -142,6 +148,7 @@ def _back_up(
     older = backups_of(folder, host)
     if any(one.manifest.time_ms // 1000 == int(time.time()) for one in older):
         time.sleep(1)  # the name has whole seconds
+    place = take_place(data_dir or layout.etc, older)
     time_ms, ca_sha256 = time.time_ns() // 1_000_000, ca_digest(layout.etc)
     entries, notices = _collect(layout, settings, with_ca_key=with_ca_key)
     ca_key = str(CaFolder(layout.pki).ca.key.relative_to(layout.root))
@@ -154,6 +161,8 @@ def _back_up(
         has_ca_key=any(entry.name == ca_key and entry.content for entry in entries),
         files_sha256=write_files(staging, entries + further),
         previous_order=older[-1].manifest.order if older else 0,
+        history=place.history,
+        number=place.number,
     )
     if data_dir:
         from tidegate_admin.cluster.backup import back_up_node  # noqa: PLC0415 # a bridge needs no core
@@ -167,12 +176,31 @@ def _back_up(
     last = LastBackup.read(layout.etc) if further else LastBackup()  # without a timer, no backup is the daily one
     last.followed_by(made.path, time_ms, ca_sha256, is_daily=is_daily).write(layout.etc)
 
-    deleted = [one.path for one in older[: max(0, len(older) - keep + 1)]]
+    continued = [one for one in older if is_predecessor(one, made)]
+    others = [one for one in older if one not in continued]
+    notices += notices_about(others, made)
+    is_doubtful = any(one.cluster_id not in ("", made.cluster_id) for one in others) and (
+        not continued or not _has_events(made)
+    )
+    deleted = [one.path for one in continued[: max(0, len(continued) - keep + 1)]]
     for path in deleted:  # a half-deleted backup must not look like a complete one
         shutil.rmtree(path.rename(staging))
     if shares_disk:
         notices.append(Notice("warning", f"{folder} is on the server's own disk; copy the backup to another machine"))
-    return MadeBackup(backup=made, size_bytes=_size_of(made.path), deleted=deleted, notices=notices)
+    return MadeBackup(
+        backup=made, size_bytes=_size_of(made.path), deleted=deleted, notices=notices, is_doubtful=is_doubtful
+    )
+
+
+def _check_has_cluster(layout: ServerLayout, *, has_own_bridge: bool) -> None:
+    known = known_cluster(layout, layout.installation("core").settings())
+    if error := known.foreign_data() or known.lost_data() or (bridge_refusal(layout) if has_own_bridge else None):
+        raise IntegrityError(f"no backup was made, because {error}", hint=error.hint)
+
+
+def _has_events(backup: ServerBackup) -> bool:
+    logs = copy.logs if (copy := backup.node_copy()) else {}
+    return any(log.records for name, log in logs.items() if not name.startswith(("tidegate.", "__")))
 
 
 def _host(settings: Mapping[str, Mapping[str, Any]]) -> str:

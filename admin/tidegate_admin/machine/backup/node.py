@@ -14,10 +14,14 @@ from tidegate_admin.machine.backup.folder import ServerBackup
 from tidegate_admin.machine.backup.last import LATER_NODES, read_later
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.rollback import Rollback
+from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.server.lost_data import forget_cluster, known_cluster
 from tidegate_core.cluster.backup import NodeCopy
+from tidegate_core.partition.data_dir import read_meta
 from tidegate_runtime.learned_addresses import LearnedAddresses
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError, UnreachableError
+from tidegate_wire.identifiers import NodeId
 
 _QUORUM_NODES: Final = 3
 """With fewer nodes, the first one is the only voter."""
@@ -63,12 +67,24 @@ def restore_node(
         rollback.install(node, node.settings_with({"voters": listed}, {}))
     if not result.is_empty:
         Backup(backup.path).restore_node(copy.node_id, settings["data_dir"], node.config, replace=replace)
-    elif any(settings["data_dir"].glob("meta.json")):
+    elif (read_meta(settings["data_dir"], NodeId(copy.node_id)) or {}).get("cluster_id"):
         raise RefusedError(
             f"the other nodes have newer data than the backup, and {settings['data_dir']} is not empty",
             hint="a node that still has its data needs no restore; otherwise move that folder's content away",
         )
+    _remember(node, copy.cluster_id, rollback)
     return result
+
+
+def _remember(node: Installation, cluster_id: str, rollback: Rollback) -> None:
+    """Make the node expect the restored cluster, whichever one this machine had since, and the bridge accept it."""
+    layout = ServerLayout(node.root)
+    if known_cluster(layout, node.settings()).cluster_id != cluster_id:
+        forget_cluster(layout, "core", node.settings(), rollback)
+    if layout.has_service("bridge"):
+        settings = layout.installation("bridge").settings()
+        if not dict(settings)["client_properties"]:
+            forget_cluster(layout, "bridge", settings, rollback)
 
 
 def _surviving_cluster(settings: dict[str, Any], later: Iterable[str]) -> ClusterInfo | None:

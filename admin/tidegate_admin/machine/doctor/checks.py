@@ -41,6 +41,7 @@ from tidegate_admin.machine.doctor.site_list import check_against_folder, check_
 from tidegate_admin.machine.doctor.start import (
     judge_accounts,
     judge_config_mode,
+    judge_lost_cluster,
     judge_name,
     judge_owner,
     judge_service,
@@ -236,7 +237,7 @@ def _data_dir_checks(plan: Plan) -> Iterator[Check]:
         found.append(data_dir)
         room = judge_room(data_dir, free_bytes_min=plan.free_bytes_min, backlog_bytes_max=plan.backlog_bytes_max)
         file_system = judge_file_system(data_dir)
-        foreign = None if data_dir.problem else judge_owner(plan.component, path, plan.settings)
+        foreign = None if data_dir.problem else judge_owner(plan.component, path, plan.settings, plan.config)
         return [foreign or judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
 
     def time_it() -> list[Finding]:
@@ -309,6 +310,9 @@ def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
     ]
     if plan.core is not None:
         about_core = [skipped(f"core {plan.core}", _UNUSABLE)] if is_unusable else _core(plan.core, plan)
+        is_answered = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in about_core)
+        if lost := judge_lost_cluster(plan.core, answers=is_answered):  # the cause takes the place of its symptoms
+            return [*found, lost]
         found += about_core
     answers = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in found)
     if answers and plan.tls is not None and plan.settings.get("join"):

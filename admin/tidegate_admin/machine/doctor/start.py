@@ -27,8 +27,10 @@ _FILES = (
 )
 
 
-def judge_owner(component: str | None, data_dir: Path, settings: Mapping[str, Any]) -> Finding | None:
-    """Report data that belongs to another edge or node, or can't be opened; otherwise None. Nothing is modified."""
+def judge_owner(
+    component: str | None, data_dir: Path, settings: Mapping[str, Any], config: Path | None = None
+) -> Finding | None:
+    """Report data that is gone, belongs to another edge, node or cluster, or can't be opened. Nothing is modified."""
     try:
         if component == "edge" and (owner := _edge_of(data_dir)) and settings.get("id") not in (None, owner):
             found = f"{data_dir} belongs to the edge {owner!r}, not to {settings['id']!r}"
@@ -37,6 +39,7 @@ def judge_owner(component: str | None, data_dir: Path, settings: Mapping[str, An
             )
         if component == "core" and isinstance(settings.get("node_id"), int):
             _check_core(data_dir, settings["node_id"])
+            return _judge_cluster(settings, config)
     except TidegateError as error:
         return failed("data directory", str(error), error.hint, error.exit_code)
     except (OSError, sqlite3.Error) as error:
@@ -63,6 +66,36 @@ def _check_core(data_dir: Path, node_id: int) -> None:
     from tidegate_wire.identifiers import NodeId
 
     read_meta(data_dir, NodeId(node_id))
+
+
+def _judge_cluster(settings: Mapping[str, Any], config: Path | None) -> Finding | None:
+    from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.machine.server.lost_data import known_cluster, obstacle_to_node
+    from tidegate_core.settings import CoreSettings
+
+    is_installed = config is not None and config.absolute().match("etc/tidegate/core.toml")
+    layout = ServerLayout(config.absolute().parents[2]) if config and is_installed else None
+    names = ("node_id", "data_dir", "voters", "voters_file", "cluster_file")
+    try:
+        node = CoreSettings.model_validate({name: settings[name] for name in names if settings.get(name) is not None})
+    except ValueError:  # the settings check has reported it
+        return None
+    node = node.model_copy(update={"tls_certificate": (file := settings.get("tls_certificate")) and Path(file)})
+    if error := obstacle_to_node(layout, node):
+        return failed("data directory", str(error), error.hint)
+    if error := known_cluster(layout, node).lost_data():
+        return warning("data directory", str(error), f"the node copies from the other nodes; otherwise, {error.hint}")
+    return None
+
+
+def judge_lost_cluster(core: str, *, answers: bool) -> Finding | None:
+    """Report that this machine's node or bridge has lost the cluster at these addresses; otherwise return None."""
+    with suppress(ModuleNotFoundError):  # an edge has no server's packages
+        from tidegate_admin.machine.server.lost_data import diagnose
+
+        if error := diagnose(core, answers=answers):
+            return failed("cluster", str(error), error.hint)
+    return None
 
 
 def judge_name(component: str | None, identity: TlsIdentity, settings: Mapping[str, Any]) -> Finding | None:

@@ -28,6 +28,8 @@ from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.certificates import renew_expired
 from tidegate_admin.machine.server.kafka import check_kafka, copy_properties
 from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.server.lost_data import bridge_refusal
+from tidegate_admin.machine.server.new_cluster import check_has_data, give_up_cluster
 from tidegate_admin.machine.server.progress import CaCreated, OnProgress, ServiceStarted
 from tidegate_admin.machine.server.settings import bridge_settings, node_settings, public_address
 from tidegate_admin.machine.server.switch import check_has_moved
@@ -91,11 +93,13 @@ def install_server(
     with_core: bool = False,
     use_core: bool = False,
     port: int | None = None,
+    new_cluster: bool = False,
 ) -> Server:
     """Install a server, or update and restart an installed one. The CA, the data and the settings are kept.
 
     `with_core` adds a core node to a server that uses Kafka. After a move, `use_core` switches the bridge to that node,
     and `client_properties` switches it to Kafka. `port` is one port for all that sites need, and 0 removes it.
+    `new_cluster` gives up a cluster that is lost.
 
     Raises:
         TidegateError, OSError: the installation failed, and the machine is as it was before. Only an update whose
@@ -123,7 +127,7 @@ def install_server(
         if client_properties is not None:  # the bridge's settings can't be checked without the copy
             copy_properties(client_properties, layout.client_properties, rollback)
         texts = _settings_texts(layout, record, services, given, switches=switches)
-        lacks_data = has_node and _check_empty_node(layout, dict(services["core"].parse(texts["core"])))
+        lacks_data = _check_data(layout, record, services, texts, rollback, new_cluster=new_cluster)
         ports = _check_addresses(host, services, texts)
         bridge = dict(services["bridge"].parse(texts["bridge"]))
         join, uplink = (public_address(host, bridge[setting], setting) for setting in ("join_listen", "listen"))
@@ -144,14 +148,14 @@ def install_server(
         _save_context(layout, record, ",".join(bridge["core"]), rollback, replaces=has_moved)
         if has_node and record.uses_kafka:
             _save_node_context(layout, rollback)
-        is_restored = (is_new or lacks_data) and bool(CaFolder(layout.pki).sites_with_tokens())
+        is_restored = (is_new or lacks_data or new_cluster) and bool(CaFolder(layout.pki).sites_with_tokens())
         obstacle = ""
         if _start(services, rollback, on_progress):
             obstacle = admit_sites(layout, join, notices, is_restored=is_restored)
         if obstacle and is_new:
-            raise _not_admitting(obstacle)
+            raise _not_admitting(layout, obstacle)
     if obstacle:  # undoing an update would not bring back another machine
-        raise _not_admitting(obstacle)
+        raise _not_admitting(layout, obstacle)
     return Server(
         host=host,
         services=list(services.values()),
@@ -173,9 +177,9 @@ def _start(services: Mapping[str, Installation], rollback: Rollback, on_progress
     return True
 
 
-def _not_admitting(obstacle: str) -> UnreachableError:
+def _not_admitting(layout: ServerLayout, obstacle: str) -> TidegateError:
     hint = "journalctl -u tidegate-bridge -u tidegate-core -n 40"
-    return UnreachableError(f"the bridge admits no edge: {obstacle}", hint=hint)
+    return bridge_refusal(layout) or UnreachableError(f"the bridge admits no edge: {obstacle}", hint=hint)
 
 
 def _record(layout: ServerLayout, hosts: Sequence[str], client_properties: Path | None) -> ServerRecord:
@@ -263,6 +267,24 @@ def _knows_addresses(layout: ServerLayout, join: Address, uplink: Address, share
         known = BridgeAddresses.read(layout.pki)
         return (known.joins[0], known.uplink, known.shared) == (join, f"mqtts://{uplink}", shared)
     return False
+
+
+def _check_data(
+    layout: ServerLayout,
+    record: ServerRecord,
+    services: Mapping[str, Installation],
+    texts: Mapping[str, str],
+    rollback: Rollback,
+    *,
+    new_cluster: bool,
+) -> bool:
+    """Return whether the server's node has no data. Only a new server, or `new_cluster`, may begin a cluster."""
+    settings = {name: service.parse(texts[name]) for name, service in services.items()}
+    if (is_new := not layout.record.exists()) or new_cluster:
+        give_up_cluster(layout, settings, rollback, only_if_lost=not is_new and not record.uses_kafka)
+    elif "core" in settings:
+        check_has_data(layout, settings["core"])
+    return "core" in settings and _check_empty_node(layout, dict(settings["core"]))
 
 
 def _check_empty_node(layout: ServerLayout, settings: Mapping[str, Any]) -> bool:

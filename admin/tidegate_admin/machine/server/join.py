@@ -25,6 +25,7 @@ from tidegate_admin.machine.server.context import provide_context
 from tidegate_admin.machine.server.install import obstacle_to_edges
 from tidegate_admin.machine.server.kafka import check_kafka, copy_properties
 from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.server.lost_data import forget_cluster
 from tidegate_admin.machine.server.progress import NodeGrowing, OnProgress
 from tidegate_admin.machine.server.settings import bridge_settings, node_settings, public_address
 from tidegate_admin.machine.server.token import ServerToken
@@ -62,6 +63,7 @@ class Joining:
                 check_ports(self.service, text)
             else:
                 text = self._enrol(given, client_properties, rollback)
+                forget_cluster(self._layout, self.service.component, self.service.parse(text), rollback)
             try:
                 self._start(text, rollback)
             except TidegateError as error:
