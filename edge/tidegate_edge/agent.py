@@ -34,12 +34,14 @@ from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
+from tidegate_edge.uplink.repairs import release_resends
 from tidegate_edge.uplink.uplink import RECONNECT_FIRST_S
 from tidegate_runtime.address import Address
 from tidegate_runtime.tasks import first_of, spawn
 from tidegate_runtime.tls.identity import ServerTls
 from tidegate_wire.errors import ConfigError, UnreachableError
-from tidegate_wire.uplink.commands import COMMAND_TOPICS
+from tidegate_wire.uplink.commands import COMMAND_TOPICS, Command
+from tidegate_wire.uplink.receipts import RESEND_HANDLER
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
 _FAILED_HINT: Final = (
@@ -117,6 +119,7 @@ class Agent:
         self._log = await self._open_log()
         stats = self._log.stats
         log.info("edge.log_opened", events=stats.events, batches=len(self._log.batches), lost=stats.lost_events)
+        self.handlers[RESEND_HANDLER] = self._release_resends
         downlink = Downlink(settings, self._log, self.handlers)
         await _unless_log_fails(downlink.load)
         store = BrokerStore(settings, self._log, self._devices, self._uplink_bytes_max, downlink)
@@ -183,6 +186,10 @@ class Agent:
             await self.running.downlink.close()
         if self._log is not None:
             await self._log.close()
+
+    async def _release_resends(self, command: Command) -> bytes:
+        assert self._log is not None
+        return await release_resends(self._log, command)
 
     async def _open_log(self) -> EventLog:
         """A read-only directory without a log is a wrong setting, and not a failed disk."""

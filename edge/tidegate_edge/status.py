@@ -18,6 +18,7 @@ from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.event import LOSS_STREAM
+from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.status_report import DEVICES_MAX, StatusReport, StreamStatus
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
@@ -123,6 +124,7 @@ class EdgeStatus:
             settings_version=self._desired()[0],
             upgrade=self._upgrade(),
             complete_ms=0 if self.log.failure else None,
+            resends=self._resends(),
             streams=self._streams() if self.log.is_readable else (),
         )
 
@@ -156,6 +158,13 @@ class EdgeStatus:
             return None if identity is None else round(1000 * identity.validity().ends.timestamp())
         except ConfigError:  # the next code that uses the file reports the error
             return None
+
+    def _resends(self) -> tuple[Resend, ...]:
+        reports = (
+            stream.repair.as_of(stream.first_delivered, stream.first_kept).report(name, _now_ms())
+            for name, stream in self.log.stats.streams.items()
+        )
+        return tuple(filter(None, reports))
 
     def _streams(self) -> tuple[StreamStatus, ...]:
         return tuple(

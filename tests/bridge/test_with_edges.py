@@ -360,11 +360,10 @@ async def test_edges_go_on_when_the_core_is_put_back_to_an_older_state(site, tmp
         await stop(site.core_task)
         shutil.rmtree(tmp_path / "core")
         shutil.move(tmp_path / "copy", tmp_path / "core")
-        del site.published[10:]
         await site.start_core()
         await site.publish(edge, 300)
         await site.all_arrive(edge)
-    assert len(site.said("uplink.sequence_lost")) == 1
+    assert len(site.said("uplink.core_lost_events")) == 1
 
 
 async def test_the_pause_grows_after_connections_that_end_soon_after_their_welcome(site, monkeypatch):

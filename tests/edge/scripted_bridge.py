@@ -14,7 +14,8 @@ from tidegate_edge.uplink.link import FastPings
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.packets import Connect
 from tidegate_wire.records import BatchHeader, Record, check_batch, read_records
-from tidegate_wire.uplink.messages import Ack, AckError, Batch, Hello, StreamInfo, Welcome
+from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, StreamInfo, Welcome
+from tidegate_wire.uplink.receipts import CHECK_AGAIN, CHECK_REQUEST, Shortfall, Verdict
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.topics import FROM_EDGE, UplinkKind, filter_for, parse_topic, topic
 
@@ -38,8 +39,13 @@ class ScriptedBridge:
     status_reports: list[StatusReport] = field(default_factory=list)
     stored: dict[tuple[str, int], list[Record]] = field(default_factory=dict)
     next_producer_id: int = 1000
+    checks_receipts: bool = False
+    cause: str = Shortfall.ROLLED_BACK
+    batches: list[tuple[str, int, BatchHeader]] = field(default_factory=list)
+    """The stream, partition and header of each stored batch."""
     _ends: dict[tuple[str, int, int], int] = field(default_factory=dict)
-    _seen: set[tuple[str, int, int, int]] = field(default_factory=set)
+    _seen: dict[tuple[str, int, int, int], int] = field(default_factory=dict)
+    _is_fenced: bool = False
     _client: BrokerClient | None = None
 
     async def __aenter__(self) -> ScriptedBridge:
@@ -62,6 +68,24 @@ class ScriptedBridge:
 
     async def until_stored(self, count: int, stream: str = "events", timeout_s: float = 20.0) -> None:
         await until(lambda: len(self.records(stream)) >= count, f"{count} events of {stream} are stored", timeout_s)
+
+    def roll_back(self, batches: int) -> None:
+        """Keep only the first batches, and ask the edge for a handshake."""
+        while len(self.batches) > batches:
+            stream, partition, header = self.batches.pop()
+            del self.stored[stream, partition][-header.record_count :]
+            del self._seen[stream, partition, header.producer_id, header.base_sequence]
+            self._ends[stream, partition, header.producer_id] = header.base_sequence
+        self._is_fenced = True
+        self._send(UplinkKind.WELCOME, CHECK_REQUEST)
+
+    def _verdicts(self, hello: Hello) -> dict[str, Verdict]:
+        verdicts = {}
+        for stream, (_, receipts) in hello.receipts.items():
+            held = tuple(self._ends.get((stream, one.partition, one.producer_id), 0) for one in receipts)
+            if held != tuple(one.records for one in receipts):
+                verdicts[stream] = Verdict(held, self.cause)
+        return verdicts
 
     def _send(self, kind: UplinkKind, payload: bytes) -> None:
         assert self._client is not None
@@ -90,7 +114,10 @@ class ScriptedBridge:
             streams=tuple(StreamInfo(name=name, partitions=self.partitions) for name in hello.streams),
             batch_bytes_max=self.batch_bytes_max,
             window_batches_max=self.window_batches_max,
+            features=(Feature.RECEIPTS,) if self.checks_receipts else (),
+            verdicts=self._verdicts(hello) if self.checks_receipts else {},
         )
+        self._is_fenced = False
         self._send(UplinkKind.WELCOME, welcome.encode())
 
     def _batch(self, payload: bytes) -> None:
@@ -99,6 +126,8 @@ class ScriptedBridge:
         header = check_batch(memoryview(batch.record_batch))
         assert len(batch.record_batch) <= self.batch_bytes_max
         error = self.rule(batch, header) if self.rule is not None else None
+        if self._is_fenced:
+            error = AckError(code=CHECK_AGAIN, reason="rolled back", retriable=True)
         if error is None:
             error = self._store(batch, header)
         if self.is_answering:
@@ -108,7 +137,7 @@ class ScriptedBridge:
                 producer_id=header.producer_id,
                 producer_epoch=header.producer_epoch,
                 base_sequence=header.base_sequence,
-                offset=None,
+                offset=self._seen.get((batch.stream, batch.partition, header.producer_id, header.base_sequence)),
                 error=error,
             )
             self._send(UplinkKind.ACK, ack.encode())
@@ -119,7 +148,8 @@ class ScriptedBridge:
             return None
         if header.base_sequence != self._ends.get(chain, 0):
             return AckError(code="out_of_order_sequence_number", reason="a gap", retriable=True)
-        self._seen.add((*chain, header.base_sequence))
+        self._seen[*chain, header.base_sequence] = len(self.stored.get(chain[:2], ()))
+        self.batches.append((batch.stream, batch.partition, header))
         self._ends[chain] = header.base_sequence + header.record_count
         self.stored.setdefault((batch.stream, batch.partition), []).extend(read_records(batch.record_batch))
         return None

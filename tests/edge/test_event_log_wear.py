@@ -6,6 +6,7 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.support import event, open_log, query, small_disk
+from tidegate_edge.event_log.changes import Flush
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.event_log.schema import PAGE_BYTES
 from tidegate_edge.event_log.wal import frames, wal_of
@@ -29,15 +30,17 @@ async def test_an_event_that_is_stored_cut_and_settled_costs_about_one_page_of_a
     async with open_log(tmp_path, "events", "alarms", limits=limits) as log:
         size_bytes = wal_of(path).stat().st_size
         courier = await Courier(log, core.produce, partitions).start()
-        await log.append([event(0), event(0, stream="alarms")])
-        await courier.drain()
+        for _ in range(2):  # the first batch of each partition begins a receipt, which the next commit stores
+            await log.append([event(0, stream=name, device=f"d{n}") for name in ("events", "alarms") for n in range(8)])
+            await courier.drain()
+        await log.change(Flush())
         before = len(list(frames(path, PAGE_BYTES)))
         for n in range(100):
             await log.append([event(n, stream="events" if n % 3 else "alarms", device=f"d{n}")], b"note")
             await courier.drain()
         assert 100 <= len(list(frames(path, PAGE_BYTES))) - before <= pages_max
         assert wal_of(path).stat().st_size == size_bytes
-    assert sum(map(len, core.records.values())) == 102
+    assert sum(map(len, core.records.values())) == 132
 
 
 async def test_a_group_that_outgrows_the_head_costs_one_page_more(tmp_path, monkeypatch):
@@ -45,11 +48,11 @@ async def test_a_group_that_outgrows_the_head_costs_one_page_more(tmp_path, monk
     async with open_log(tmp_path, limits=NOT_KEPT) as log:
         courier = await Courier(log, Core().produce).start()
         written = []
-        for _ in range(11):
+        for _ in range(12):
             await log.append([event(n, payload=bytes(140)) for n in range(12)])
             await courier.drain()
             written.append(len(list(frames(tmp_path / FILE_NAME, PAGE_BYTES))))
-    assert written[-1] - written[0] == 20
+    assert written[-1] - written[1] == 20  # the second commit also stores the receipt
 
 
 async def test_more_busy_streams_than_the_head_has_room_for_lose_nothing(tmp_path):

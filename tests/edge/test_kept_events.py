@@ -13,9 +13,11 @@ from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.support import burst, event, open_log, query, small_disk
 from tidegate_edge.event_log import Change, Refusal, SettleBatchSet, runs
 from tidegate_edge.event_log.changes import Flush
+from tidegate_edge.event_log.epochs import DropDelivered
 from tidegate_edge.event_log.event import NO_ROWS
 from tidegate_edge.event_log.opening import FILE_NAME, verify
 from tidegate_edge.stream_policy import StreamPolicy
+from tidegate_wire.uplink.resumption import Delivered
 
 ALL = {"rows_max": 2**62, "bytes_max": 2**62}
 
@@ -23,12 +25,9 @@ ALL = {"rows_max": 2**62, "bytes_max": 2**62}
 @dataclass
 class Rewind(Change[int]):
     first: int
-    without: tuple[int, int] = (1, 0)
 
     def apply(self, transaction):
-        stream = transaction.stream("events")
-        transaction.remove_kept(stream, *self.without)
-        return transaction.rewind(stream, self.first)
+        return transaction.rewind(transaction.stream("events"), self.first)
 
 
 async def kept(log, stream="events"):
@@ -51,7 +50,7 @@ async def settle_one_set(courier, chance, acknowledged):
         acknowledged.update(set(rows.sequences) - set(own))
     elif roll < 0.2:
         await log.change(SettleBatchSet(cut=one.cut, returned={one.number}, stored_records={one.number: 1}))
-        acknowledged.update(rows.between(0, own[1] - 1).sequences if own[1:] else rows.sequences)
+        acknowledged.update(set(rows.sequences) - set(own[1:]))
     else:
         await log.change(SettleBatchSet(cut=one.cut))
         acknowledged.update(rows.sequences)
@@ -82,12 +81,13 @@ async def test_exactly_the_acknowledged_events_are_kept_through_crashes_drops_an
                     await settle_one_set(courier, chance, acknowledged)
                 elif roll >= 0.93:
                     first = stream.first_kept - chance.randrange(100)
-                    without = range(first + 3, first + chance.choice([0, 9]))
-                    before = (await kept(log)).between(first, 2**62)
-                    returning = [sequence for sequence in before.sequences if sequence not in without]
-                    assert await log.change(Rewind(first, (without.start, without.stop - 1))) == len(returning)
-                    assert (await backlog(log)).sequences[: len(returning)] == returning
-                    acknowledged -= set(before.sequences)
+                    returning = (await kept(log)).between(first, 2**62).sequences
+                    assert await log.change(Rewind(first)) == len(returning)
+                    assert set(returning) <= set((await backlog(log)).sequences)
+                    held = Delivered(first + 3, first + chance.choice([0, 9]))
+                    await log.change(DropDelivered(stream="events", delivered=(held,), first=0, keeps=True))
+                    acknowledged -= set(returning)
+                    acknowledged.update((await kept(log)).between(held.first, held.last).sequences)
                     await courier.take_producer()
                 assert (await kept(log)).sequences == sorted(acknowledged)
                 assert log.stats.streams["events"].kept_events == len(acknowledged)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from tests.edge.scripted_bridge import ScriptedBridge, quiet
 from tests.edge.support import EDGE, event, open_log, query, small_disk
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
-from tests.support.processes import Process, mosquitto_broker
+from tests.support.processes import Process
 from tests.support.waiting import until
 from tidegate_broker import MqttEndpoint
 from tidegate_edge.devices.table import DeviceTable
@@ -30,14 +30,6 @@ from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.messages import AckError, Batch
 
 pytestmark = pytest.mark.peer("mosquitto")
-
-
-@pytest.fixture
-def broker(tmp_path: Path) -> Iterator[int]:
-    directory = tmp_path / "broker"
-    directory.mkdir()
-    with mosquitto_broker(require_peer("mosquitto"), directory) as port:
-        yield port
 
 
 def options(port: int, *, by_device: tuple[str, ...] = (), linger_ms: int = 20) -> UplinkOptions:

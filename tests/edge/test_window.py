@@ -293,11 +293,12 @@ def test_after_a_refusal_the_rest_is_heard_out_before_it_is_cut_again() -> None:
         SendBatch(number=2),
         SendBatch(number=3),
     ]
-    assert script.ack(batches[2]) == [Settle(cut=3)]  # an earlier copy of it was stored
+    assert script.ack(batches[2]) == []  # an earlier copy of it was stored
     script.ack(batches[1], "out_of_order_sequence_number", retriable=True)
     outputs = script.wait(RETRY_MS)
     assert outputs == [SendBatch(number=2)]
     assert script.ack(batches[1], "out_of_order_sequence_number", retriable=True) == [
+        Settle(cut=3),
         Settle(cut=2, returned=frozenset({2})),
         Settle(cut=1, refused={1: "corrupt_message: a test"}),
     ]
@@ -504,8 +505,7 @@ def test_a_core_that_lost_batches_gets_all_that_follow_anew_after_two_answers() 
     script = Script()
     script.greet()
     batches = in_flight(script, 3)
-    notice, *settles = stays_out_of_order(script, batches[0])
-    assert notice.event == "uplink.sequence_lost"
+    settles = stays_out_of_order(script, batches[0])
     assert settles == [Settle(cut=batch.cut, returned=frozenset({batch.number})) for batch in reversed(batches)]
 
 

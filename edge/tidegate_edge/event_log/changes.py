@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
 from tidegate_edge.errors import BatchSetConflict
+from tidegate_edge.event_log.acknowledged import Stored, note_stored
 from tidegate_edge.event_log.batches import (
     BATCH_SETS_RECOGNISED,
     IMPLIED_APPENDS_MAX,
@@ -18,6 +19,7 @@ from tidegate_edge.event_log.batches import (
     Refusal,
 )
 from tidegate_edge.event_log.event import NO_ROWS
+from tidegate_edge.event_log.receipts import NO_OFFSET, Acknowledgement, Place
 from tidegate_edge.event_log.state import HeldProducer, LogState, LossReason, StreamState
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
@@ -170,10 +172,14 @@ class SettleBatchSet(Change[None]):
     """The permanently refused batches, by number. They are kept for the operator, and are lost for consumers."""
     stored_records: Mapping[int, int] = field(default_factory=dict)
     """For returned batches, by number: how many of their first records the core has anyway. Those leave the log."""
+    place: Place = field(default_factory=Place)
+    offsets: Mapping[int, int] = field(default_factory=dict)
+    received_ms: int = 0
+    """What the receipts need to know of the stored batches; see `Acknowledgement`."""
 
-    def can_wait(self, _state: LogState, /) -> bool:
+    def can_wait(self, state: LogState, /) -> bool:
         """Whether all batches are stored. After a crash they would be resent, and recognised as duplicates."""
-        return not (self.returned or self.refused)
+        return not (self.returned or self.refused or any(one.repair.recovering for one in state.streams.values()))
 
     def apply(self, transaction: Transaction) -> None:
         """Forget the batches; write loss records."""
@@ -191,40 +197,44 @@ class SettleBatchSet(Change[None]):
                     refusal=refusal,
                 )
         if self.returned or self.refused:
-            self._sort_rows(transaction, state, batches)
+            stored = self._sort_rows(transaction, state, batches)
             _drop_plans(transaction)
         else:
+            stored = [self._stored(batch, batch.record_count, batch.last_sequence) for batch in batches]
             count = sum(batch.record_count for batch in batches)
             transaction.note_delivered(state, count, batches[0].last_sequence)
             state.events -= count
             state.settled += ((batches[0].first_sequence, batches[0].last_sequence),)
         state.batches = tuple(batch for batch in state.batches if batch.cut != self.cut)
+        note_stored(transaction, state, self.place, stored)
 
-    def _sort_rows(self, transaction: Transaction, state: StreamState, batches: Sequence[RecordedBatch]) -> None:
-        """Leave the returned rows in the backlog, and remove the refused ones.
+    def _stored(self, batch: RecordedBatch, records: int, last_sequence: int) -> Stored:
+        ack = Acknowledgement(self.offsets.get(batch.number, NO_OFFSET), self.received_ms)
+        return Stored(batch, ack, records, last_sequence)
 
-        The stored ones are kept unless backlog precedes them, because kept events must be below `first_kept`.
-        """
+    def _sort_rows(
+        self, transaction: Transaction, state: StreamState, batches: Sequence[RecordedBatch]
+    ) -> list[Stored]:
+        """Leave the returned rows in the backlog, keep the stored ones, and remove the refused ones."""
         first, last = batches[0].first_sequence, batches[0].last_sequence
         rows = transaction.read(state, first, last)
         returned: set[int] = set()
-        stored: set[int] = set()
+        delivered: set[int] = set()
+        stored = []
         for batch in batches:
             if batch.number not in self.refused:
                 own = batch.own(rows).sequences
                 count = self.stored_records.get(batch.number, 0) if batch.number in self.returned else len(own)
-                stored.update(own[:count])
+                delivered.update(own[:count])
                 returned.update(own[count:])
-        backlog_first = min(returned, default=last + 1)
-        is_kept = transaction.keeps(state) and first <= state.first_kept
-        kept = {sequence for sequence in stored if is_kept and sequence < backlog_first}
-        if len(kept) + len(returned) < len(rows):
-            staying = [at for at, sequence in enumerate(rows.sequences) if sequence in kept or sequence in returned]
-            transaction.remove(state, first, last, but=rows.pick(staying))
-        transaction.note_delivered(state, len(kept), max(stored, default=0))
-        state.events -= len(rows) - len(returned)
+                if count:
+                    stored.append(self._stored(batch, count, own[count - 1]))
+        if len(returned) < len(rows):
+            state.events -= transaction.remove(state, first, last, but=rows.among(returned))
+            transaction.keep_removed(state, rows.among(delivered))
         if returned:
-            state.first_unbatched = min(state.first_unbatched, EventSequence(backlog_first) if kept else first)
+            state.first_unbatched = min(state.first_unbatched, first)
+        return stored
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

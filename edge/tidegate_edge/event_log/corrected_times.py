@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tidegate_edge.event_log.event import Rows
 from tidegate_wire.records.varint import decode_varint, encode_varint
 from tidegate_wire.uplink.event import HEADER_CLOCK, HEADER_CORRECTED
 
@@ -67,3 +68,9 @@ class Times:
         )
         is_edges_time = event_time_ms == self.clock_ms + self.correction_ms
         return received_ms if is_edges_time else event_time_ms, b"".join(parts)
+
+
+def received_ms(rows: Rows) -> int:
+    """Return the header `received` of the first event."""
+    times = Times(rows.bodies[0])
+    return times.clock_ms + times.correction_ms

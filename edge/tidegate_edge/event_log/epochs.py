@@ -10,12 +10,13 @@ from __future__ import annotations
 import hashlib
 import secrets
 import sqlite3
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
 from tidegate_edge.event_log import runs
 from tidegate_edge.event_log.changes import Change
-from tidegate_edge.event_log.event import NO_ROWS
+from tidegate_edge.event_log.event import NO_ROWS, Rows
 from tidegate_edge.event_log.state import LogState, StreamState, stored_meta
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import EventSequence
@@ -57,6 +58,8 @@ class DropDelivered(Change[tuple[int, int | None]]):
     stream: str
     delivered: tuple[Delivered, ...]
     first: int
+    keeps: bool = False
+    """Whether the removed events are kept. A restored edge has no receipts that would tell when to resend them."""
 
     def apply(self, transaction: Transaction) -> tuple[int, int | None]:
         """Return how many events were removed, and where the next step begins if one is needed."""
@@ -67,15 +70,23 @@ class DropDelivered(Change[tuple[int, int | None]]):
         rows = transaction.read(stream, first, last, STEP_EVENTS_MAX)
         if not rows:
             return 0, None
-        gone: set[int] = set()
-        dealt = {count: rows.by_partition(count) for count in {one.device_partitions for one in self.delivered} - {0}}
-        for one in self.delivered:
-            own = dealt[one.device_partitions].get(one.partition, NO_ROWS) if one.device_partitions else rows
-            gone.update(own.between(one.first, one.last).sequences)
-        staying = rows.pick([at for at, sequence in enumerate(rows.sequences) if sequence not in gone])
-        stream.events -= transaction.remove(stream, rows.sequences[0], rows.sequences[-1], but=staying)
+        if gone := covered(rows, self.delivered):
+            staying = rows.among(set(rows.sequences) - gone)
+            stream.events -= transaction.remove(stream, rows.sequences[0], rows.sequences[-1], but=staying)
+            if self.keeps:
+                transaction.keep_removed(stream, rows.among(gone))
         stream.plan, stream.delivered_last = None, max([stream.delivered_last, *gone])
         return len(gone), rows.sequences[-1] + 1
+
+
+def covered(rows: Rows, ranges: Sequence[Delivered]) -> set[int]:
+    """Return the sequences of the rows that lie in one of the ranges."""
+    found: set[int] = set()
+    dealt = {count: rows.by_partition(count) for count in {one.device_partitions for one in ranges} - {0}}
+    for one in ranges:
+        own = dealt[one.device_partitions].get(one.partition, NO_ROWS) if one.device_partitions else rows
+        found.update(own.between(one.first, one.last).sequences)
+    return found
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

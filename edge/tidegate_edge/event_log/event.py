@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import accumulate, repeat
@@ -212,6 +212,10 @@ class Rows:
             array("H", [self.packet_ids[at] for at in positions]),
             [self.bodies[at] for at in positions],
         )
+
+    def among(self, sequences: Container[int]) -> Rows:
+        """Return the events that have one of these sequences."""
+        return self.pick([at for at, sequence in enumerate(self.sequences) if sequence in sequences])
 
     def by_partition(self, partitions: int) -> dict[int, Rows]:
         """Split the events by their device's partition, in the order of the partitions."""

@@ -4,22 +4,23 @@ They stay where they are, in `runs_N` and the head, from `first_delivered` to be
 dropped or refused are taken out of their runs, so every row in that range was acknowledged. `kept_limits` deletes them.
 
 Version 0.3.0 must be able to open the log. It counts every event from `first_kept` on as backlog, so an event that
-leaves the backlog before an earlier one is not kept. It also counts every event in a stream's row of the head, so the
-kept events of the head are in a row of their own, with the number `-N`. That version reads the row as a state of the
-stream, and then replaces that state with the row `N`.
+leaves the backlog before an earlier one moves to `runs_N_aside`. It also counts every event in a stream's row of the
+head, so the kept events of the head are in a row of their own, with the number `-N`. That version reads the row as a
+state of the stream, and then replaces that state with the row `N`.
 """
 
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing
 from functools import lru_cache
 from typing import Final
 
 from crc32c import crc32c
 
 from tidegate_edge.event_log import runs, schema
-from tidegate_edge.event_log.event import Rows
-from tidegate_edge.event_log.packing import pack_run
+from tidegate_edge.event_log.event import NO_ROWS, Rows
+from tidegate_edge.event_log.packing import pack_again, pack_run, unpack_runs
 from tidegate_edge.event_log.state import StreamState, stored_meta
 from tidegate_wire.identifiers import EventSequence
 
@@ -35,6 +36,9 @@ def marks_key(stream: StreamState) -> str:
 
 def load(connection: sqlite3.Connection, stream: StreamState) -> None:
     """Complete the state of a stream whose head and `stored_last` are loaded."""
+    if schema.has_table(connection, _aside(stream)):
+        stream.aside_last = _aside_last(connection, stream)
+        stream.stored_last = max(stream.stored_last, stream.aside_last)
     if stream.stored_last < stream.kept_from and stream.first_in_head >= stream.first_kept:
         stream.kept_events = 0  # all were in the head, which an older version has rewritten for another stream
     marks = stored_meta(connection, marks_key(stream))
@@ -71,18 +75,58 @@ def read(
     Raises:
         sqlite3.Error: the database can't be read, or is damaged.
     """
-    last = min(last, stream.first_kept - 1)
-    return runs.read(connection, edge, stream, first, last, rows_max=rows_max, bytes_max=bytes_max, with_kept=True)
+    if not stream.kept_events:
+        return NO_ROWS
+    first, end = max(first, stream.first_delivered), min(last, stream.first_kept - 1)
+    rows = runs.read(connection, edge, stream, first, end, rows_max=rows_max, bytes_max=bytes_max, with_kept=True)
+    if stream.aside_last < first:
+        return rows
+    if rows and (len(rows) >= rows_max or rows.size_bytes >= bytes_max):
+        last = rows.sequences[-1]
+    parts, count, size_bytes = [], 0, 0
+    select = f"SELECT last_sequence, run FROM {_aside(stream)} WHERE last_sequence >= ? ORDER BY 1"
+    with closing(connection.execute(select, (first,))) as cursor:
+        for run_last, run in cursor:
+            parts.append(part := unpack_runs(stream.name, run).between(first, last))
+            count, size_bytes = count + len(part), size_bytes + part.size_bytes
+            if run_last >= last or count >= rows_max or size_bytes >= bytes_max:
+                last = min(last, run_last)
+                break
+    rows = Rows.joined([rows, *parts])
+    return rows.pick(sorted(range(len(rows)), key=rows.sequences.__getitem__)).between(first, last)[:rows_max]
+
+
+def put_aside(connection: sqlite3.Connection, stream: StreamState, rows: Rows, now_ms: int) -> None:
+    """Store acknowledged events that were taken out of the middle of the backlog."""
+    schema.create_runs(connection, _aside(stream))
+    packed = [(last, stream.name, events, now_ms, data) for last, events, data in pack_again(stream.name, rows)]
+    connection.executemany(f"INSERT INTO {_aside(stream)} VALUES (?,?,?,?,?)", packed)
+    stream.aside_last = max(stream.aside_last, rows.sequences[-1])
+
+
+def clear_aside(connection: sqlite3.Connection, stream: StreamState, before: int = runs.UNLIMITED) -> None:
+    """Delete the runs that were put aside and end before a sequence."""
+    if stream.aside_last:
+        connection.execute(f"DELETE FROM {_aside(stream)} WHERE last_sequence < ?", (before,))
+        stream.aside_last = _aside_last(connection, stream)
 
 
 def rewind(connection: sqlite3.Connection, stream: StreamState, first: int, kept_event_bytes: int) -> int:
     """See `Transaction.rewind`. It reads no run, unless the kept sequences have a gap or the stream's size counts."""
-    end = stream.first_kept
+    end, table = stream.first_kept, f"runs_{stream.queue}"
     first = min(max(first, stream.first_delivered), end)
-    if stream.stored_bytes is None and stream.kept_events == end - stream.first_delivered:
+    if stream.stored_bytes is None and not stream.aside_last and stream.kept_events == end - stream.first_delivered:
         count = end - first
     else:
-        count, size_bytes = _measure(connection, stream, first, end)
+        count, size_bytes = _measure(connection, table, first, end)
+        count += len(stream.head.between(first, end - 1))
+        if stream.aside_last >= first:
+            aside_count, aside_bytes = _measure(connection, _aside(stream), first, runs.UNLIMITED)
+            count, size_bytes = count + aside_count, size_bytes + aside_bytes
+            where = f"FROM {_aside(stream)} WHERE last_sequence >= ?"
+            connection.execute(f"INSERT INTO {table} SELECT * {where}", (first,))
+            connection.execute(f"DELETE {where}", (first,))
+            stream.aside_last = _aside_last(connection, stream)
         if stream.stored_bytes is not None:
             stream.stored_bytes += size_bytes
     backlog_bytes = stream.events * stream.event_bytes + count * kept_event_bytes
@@ -98,12 +142,20 @@ def forget(connection: sqlite3.Connection, stream: StreamState, before: int, byt
 
     `Transaction.free` must precede this, and deletes the runs afterwards.
     """
-    first, end, size_bytes = stream.first_delivered, min(before, stream.first_kept), 0
+    first, size_bytes = stream.first_delivered, 0
+    # Those after the backlog's first event go last, and only when all are to go.
+    is_aside_only = first >= stream.first_kept and before == runs.UNLIMITED
+    end = before if is_aside_only else min(before, stream.first_kept)
     if end <= first:
         return 0
-    sizes = f"SELECT last_sequence, length(run) FROM runs_{stream.queue} WHERE last_sequence BETWEEN ? AND ? ORDER BY 1"
+    tables = [f"runs_{stream.queue}"] * (not is_aside_only) + [_aside(stream)] * bool(stream.aside_last)
+    if not tables:
+        stream.kept_events = 0
+        return 0
+    each = (f"SELECT last_sequence, length(run) FROM {table} WHERE last_sequence BETWEEN ?1 AND ?2" for table in tables)
+    sizes = f"{' UNION ALL '.join(each)} ORDER BY 1"
     # One statement for many runs, because each row that Python fetches releases the GIL (ADR 0008).
-    taken = f"WITH taken(last, size) AS ({sizes} LIMIT ?) SELECT max(last), total(size) FROM taken"
+    taken = f"WITH taken(last, size) AS ({sizes} LIMIT ?3) SELECT max(last), total(size) FROM taken"
     following, runs_max = first, 1
     while True:
         last, more_bytes = connection.execute(taken, (following, end - 1, runs_max)).fetchone()
@@ -114,23 +166,33 @@ def forget(connection: sqlite3.Connection, stream: StreamState, before: int, byt
             end = following
             break
         runs_max = max(1, min(2 * runs_max, (bytes_max - size_bytes) * runs_max // int(more_bytes)))
-    stream.kept_events -= (
-        stream.kept_events if end == stream.first_kept else _measure(connection, stream, first, end)[0]
-    )
-    stream.kept_from = end
+    if end == stream.first_kept > stream.aside_last:
+        stream.kept_events = 0
+    else:
+        stream.kept_events -= sum(_measure(connection, table, first, end)[0] for table in tables)
+        stream.kept_events -= 0 if is_aside_only else len(stream.head.between(first, end - 1))
+    clear_aside(connection, stream, end)
+    stream.kept_from = min(end, stream.first_kept)
     return size_bytes
 
 
-def _measure(connection: sqlite3.Connection, stream: StreamState, first: int, end: int) -> tuple[int, int]:
-    """Count the events from `first` to before `end`, and the bytes of the runs that end there."""
-    table = f"runs_{stream.queue}"
+def _aside(stream: StreamState) -> str:
+    return f"runs_{stream.queue}_aside"
+
+
+def _aside_last(connection: sqlite3.Connection, stream: StreamState) -> int:
+    return connection.execute(f"SELECT max(last_sequence) FROM {_aside(stream)}").fetchone()[0] or 0
+
+
+def _measure(connection: sqlite3.Connection, table: str, first: int, end: int) -> tuple[int, int]:
+    """Count a table's events from `first` to before `end`, and the bytes of the runs that end there."""
     count, size_bytes = connection.execute(
         "SELECT total(max(0, min(last_sequence + 1, :end) - max(last_sequence + 1 - events, :first))),"
         f" total(length(run) * (last_sequence < :end)) FROM {table} WHERE last_sequence BETWEEN :first"
         f" AND coalesce((SELECT min(last_sequence) FROM {table} WHERE last_sequence >= :end), :end)",
         {"first": first, "end": end},
     ).fetchone()
-    return int(count) + len(stream.head.between(first, end - 1)), int(size_bytes)
+    return int(count), int(size_bytes)
 
 
 @lru_cache(schema.STREAMS_MAX + 1)

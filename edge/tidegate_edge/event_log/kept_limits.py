@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidegate_edge.event_log import kept
+from tidegate_edge.event_log import kept, runs
 from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.state import LogLimits, LogState, StreamState
 from tidegate_edge.event_log.transaction import Transaction
@@ -124,7 +124,7 @@ class KeptLimits:
 
     def _expired_before(self, stream: StreamState, now_ms: int) -> int:
         if not (keep_ms := self._keep_ms(stream)):
-            return stream.first_kept
+            return runs.UNLIMITED
         return max((end for marked_ms, end in stream.delivery_marks if now_ms - marked_ms >= keep_ms), default=0)
 
     def _keep_ms(self, stream: StreamState) -> int:
@@ -146,7 +146,7 @@ def give_way(transaction: Transaction, size_bytes: int) -> None:
 
     for known in sorted((one for one in state.streams.values() if one.kept_events), key=order):
         stream = transaction.stream(known.name)
-        size_bytes -= kept.forget(transaction.connection, stream, stream.first_kept, size_bytes)
+        size_bytes -= kept.forget(transaction.connection, stream, runs.UNLIMITED, size_bytes)
         if size_bytes <= 0:
             break
     transaction.free(at_once=True)

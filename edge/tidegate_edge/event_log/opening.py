@@ -11,6 +11,7 @@ import re
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -18,7 +19,7 @@ import structlog
 from crc32c import crc32c
 
 from tidegate_edge.errors import EventLogDamaged, EventLogInUse, EventLogTooNew, WrongEdge
-from tidegate_edge.event_log import format1, kept, runs, schema
+from tidegate_edge.event_log import acknowledged, format1, kept, runs, schema
 from tidegate_edge.event_log.changes import AddBatchSet
 from tidegate_edge.event_log.committer import Committer, is_locked
 from tidegate_edge.event_log.database import read_only
@@ -133,6 +134,8 @@ def open_log(
     committer = Committer(connection, path, edge, load(connection, edge), limits)
     committer.prepare_files()
     for stream in committer.state.streams.values():
+        if not stream.kept_events:  # there can be some from before a downgrade
+            _with_reserve(partial(kept.clear_aside, connection, stream), path, limits)
         if not committer.room.needs_size(stream.name):
             stream.stored_bytes = None
         elif stream.stored_bytes is None:
@@ -317,5 +320,6 @@ def _load(connection: sqlite3.Connection) -> LogState:
         stream.stored_last = last or stream.format1_last
         stream.event_bytes = stream.event_bytes or state.log_bytes // max(1, state.events)
         kept.load(connection, stream)
+        acknowledged.load(connection, stream)
     state.next_batch = max((batch.number for batch in state.batches), default=0) + 1
     return state

@@ -29,6 +29,7 @@ from tidegate_edge.event_log.epochs import DropDelivered, Renumber
 from tidegate_edge.event_log.event import NO_ROWS, Incoming, Rows
 from tidegate_edge.event_log.log import EventLog
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, assume_implied_batch_sets, check_owner, load
+from tidegate_edge.event_log.repair import Inherit
 from tidegate_edge.event_log.space import drop_cached
 from tidegate_edge.event_log.state import LogLimits, LogState, StreamState
 from tidegate_edge.event_log.transaction import Transaction
@@ -82,6 +83,9 @@ class _MemoryTransaction(Transaction):
         bytes_max: int = runs.UNLIMITED,
     ) -> Rows:
         return self.remaining.read(stream, first, last, rows_max, bytes_max)
+
+    def keep_removed(self, stream: StreamState, rows: Rows) -> None:
+        """The file still has them."""
 
     def remove(self, stream: StreamState, first: int, last: int, but: Rows = NO_ROWS) -> int:
         removed = sorted(set(self.read(stream, first, last).sequences).difference(but.sequences))
@@ -190,7 +194,7 @@ class ReadOnlyLog(EventLog):
         match change:
             case TakeProducer():
                 return None
-            case AddBatchSet() | RefuseEvent() | DropDelivered() | Renumber():
+            case AddBatchSet() | Inherit() | RefuseEvent() | DropDelivered() | Renumber():
                 return change.stream
             case SettleBatchSet():
                 return next(batch.stream for batch in self.batches if batch.cut == change.cut)

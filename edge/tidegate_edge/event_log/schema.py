@@ -99,8 +99,13 @@ def has_small_defaults(connection: sqlite3.Connection) -> bool:
 def create_queue(connection: sqlite3.Connection, row: tuple[int, str, str, int]) -> None:
     """Create a stream's tables. `row` is `StreamState.row`."""
     connection.execute("INSERT INTO queues (id, stream, state, crc) VALUES (?, ?, ?, ?)", row)
+    create_runs(connection, f"runs_{row[0]}")
+
+
+def create_runs(connection: sqlite3.Connection, table: str) -> None:
+    """Create a table of runs, unless it exists."""
     connection.execute(
-        f"CREATE TABLE runs_{row[0]} (last_sequence INTEGER PRIMARY KEY, stream TEXT NOT NULL,"
+        f"CREATE TABLE IF NOT EXISTS {table} (last_sequence INTEGER PRIMARY KEY, stream TEXT NOT NULL,"
         " events INTEGER NOT NULL, stored_ms INTEGER NOT NULL, run BLOB NOT NULL)"
     )
 

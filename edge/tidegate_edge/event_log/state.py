@@ -13,12 +13,14 @@ from crc32c import crc32c
 
 from tidegate_edge.event_log.batches import BATCH_FIELDS, BatchSetPlan, RecordedBatch
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
+from tidegate_edge.event_log.receipts import NO_RECEIPTS, Receipts
+from tidegate_edge.event_log.repair_state import NO_REPAIR, Repair
 from tidegate_edge.stream_policy import DEFAULT_POLICY, StreamPolicy, WhenFull
 from tidegate_runtime.observability.metric import COUNT_BOUNDS, Histogram
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.uplink.resumption import Epoch
 
-LossReason = Literal["backlog_full", "refused", "too_large", "damaged", "expired", "rate_limit", "crash"]
+LossReason = Literal["backlog_full", "refused", "too_large", "damaged", "expired", "rate_limit", "crash", "core"]
 
 _MIB = 1024 * 1024
 _FIRST: Final = EventSequence(1)
@@ -110,6 +112,12 @@ class StreamState:
     """The number of delivered events that are kept (see `kept`). They are not part of `events`."""
     kept_from: int = 0
     """`first_delivered`, while there are kept events."""
+    aside_last: int = 0
+    """The highest sequence in `runs_N_aside`, or 0."""
+    receipts: Receipts = NO_RECEIPTS
+    repair: Repair = NO_REPAIR
+    loaded_marks: list[list[int]] | None = None
+    """`Receipts.fresh_marks` as the stored state had them, for `acknowledged.load`."""
     delivery_marks: tuple[tuple[int, int], ...] = ()
     """Pairs of a steady time and a sequence, oldest first. The events before that sequence were delivered by then."""
 
@@ -129,6 +137,7 @@ class StreamState:
         # A version that keeps no delivered events leaves this out whenever it changes the stream.
         delivered = stored.get("delivered", (self.first_kept - 1, 0, 0, 0))
         self.delivered_last, self.kept_events, self.kept_from, self.event_bytes = delivered
+        self.loaded_marks = stored.get("marks")
         if "plan" in stored:
             producer_id, epoch, device_partitions, partition, *bases = stored["plan"]
             self.plan = BatchSetPlan(producer_id, epoch, device_partitions, partition, dict(bases))
@@ -144,6 +153,8 @@ class StreamState:
             text += f',"plan":{_numbers([*self.plan[:4], *self.plan.base_sequences.items()])}'
         if self.delivered_last or self.first_kept > _FIRST:
             text += f',"delivered":[{self.delivered_last},{self.kept_events},{self.kept_from},{self.event_bytes}]'
+        if self.receipts.is_stored:
+            text += f',"marks":{_numbers([*self.receipts.fresh_marks])}'
         if self.stored_bytes is not None:
             key = "size" if self.kept_events else "bytes"  # 0.3.0 would subtract the kept runs from `bytes`
             text += f',"{key}":{self.stored_bytes:13}'  # a fixed width, because it changes while the head is fitted

@@ -195,12 +195,12 @@ class Transaction:
             stream.kept_from = stream.first_delivered
             stream.kept_events += count
 
-    def remove_kept(self, stream: StreamState, first: int, last: int, but: Rows = NO_ROWS) -> int:
-        """Like `remove`, for the kept events in a range. `but` has only events of that range that are kept."""
-        first, last = max(first, stream.first_delivered), min(last, stream.first_kept - 1)
-        count = self.remove(stream, first, last, but) if first <= last else 0
-        stream.kept_events -= count
-        return count
+    def keep_removed(self, stream: StreamState, rows: Rows) -> None:
+        """Keep acknowledged events that `remove` took out of the middle of the backlog, before `first_kept` moves."""
+        if rows:
+            self.note_delivered(stream, len(rows), rows.sequences[-1])
+            if self.keeps(stream):
+                kept.put_aside(self.connection, stream, rows, self.now_ms)
 
     def read_kept(
         self,
@@ -218,6 +218,7 @@ class Transaction:
         """Make the kept events from `first` on backlog again, and return how many they are.
 
         `stream` comes from `Transaction.stream`, and has no batches.
+        Kept events that follow the backlog's first event always return.
         """
         assert not stream.batches, "the batches in flight must be settled first"
         self.free(at_once=True)
@@ -246,9 +247,15 @@ class Transaction:
             for first, last in known.settled:
                 stream = self.stream(known.name)
                 stream.settled = ()
-                if last >= stream.first_kept:  # only events below `first_kept` can be kept
-                    stream.kept_events = max(0, stream.kept_events - self.remove(stream, first, last))
+                if last >= stream.first_kept:
+                    rows = self.read(stream, first, last) if stream.kept_events else NO_ROWS
+                    self.remove(stream, first, last)
+                    if rows:
+                        kept.put_aside(self.connection, stream, rows, self.now_ms)
             stream = self.state.streams[known.name]
+            if stream.aside_last >= stream.first_kept and not stream.events:  # so that those expire in time
+                stream = self.stream(known.name)
+                stream.first_unbatched = stream.next_sequence
             is_weighed = stream.stored_bytes is not None
             if is_weighed and stream.weighed_from < stream.first_kept:
                 self._weigh(self.stream(known.name))

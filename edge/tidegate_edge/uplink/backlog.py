@@ -21,6 +21,8 @@ from tidegate_edge.event_log import (
 )
 from tidegate_edge.event_log import TakeProducer as RememberProducer
 from tidegate_edge.event_log.epochs import DropDelivered, Renumber
+from tidegate_edge.event_log.receipts import Place
+from tidegate_edge.event_log.repair import Inherit
 from tidegate_edge.uplink.encoder import BatchEncoder, EncodedBatchSet, TooLarge
 from tidegate_edge.uplink.outputs import (
     BuildBatchSet,
@@ -64,7 +66,11 @@ class Backlog:
     def __init__(self, event_log: EventLog, edge: str) -> None:
         self.batches = {batch.number: batch for batch in event_log.batches if batch.stream not in event_log.halted}
         """The batches that are built and not settled."""
+        self.streams_sent: set[str] = set()
+        """The streams of which this process has built a batch."""
         self._log = event_log
+        self._received_ms: dict[int, int] = {}
+        """By batch set, when its first event was received."""
         self._encoder = BatchEncoder(edge)
         self._encoded: dict[int, bytes] = {}
         self._ahead: dict[str, _EncodedAhead] = {}
@@ -112,12 +118,18 @@ class Backlog:
             for number, reason in settle.refused.items()
         }
 
-    async def settle(self, settle: Settle, refused: Mapping[int, Refusal]) -> None:
+    async def settle(self, settle: Settle, refused: Mapping[int, Refusal], place: Place) -> None:
         """Free the rows of a batch set, or return them to be batched again."""
         numbers = [number for number, batch in self.batches.items() if batch.cut == settle.cut]
         await self._log.change(
             SettleBatchSet(
-                cut=settle.cut, returned=settle.returned, refused=refused, stored_records=settle.stored_records
+                cut=settle.cut,
+                returned=settle.returned,
+                refused=refused,
+                stored_records=settle.stored_records,
+                place=place,
+                offsets=settle.offsets,
+                received_ms=self._received_ms.pop(settle.cut, 0),
             )
         )
         for number in numbers:
@@ -184,6 +196,8 @@ class Backlog:
                 target_bytes=requested.target_bytes,
             )
         )
+        self.streams_sent.add(requested.stream)
+        self._received_ms[batches[0].cut] = encoded.received_ms
         for batch, made in zip(batches, encoded.batches, strict=True):
             self.batches[batch.number] = batch
             self._encoded[batch.number] = made.record_batch
@@ -233,11 +247,15 @@ class Resumption:
             name: StreamLog(
                 self._first_unsent.get(name, 0),
                 self._by_device.get(name, False),
-                tuple(one._replace(first=max(one.first, stats.streams[name].first_kept)) for one in epochs),
+                tuple(one._replace(first=max(one.first, first)) for one in epochs if one.last >= first),
             )
             for name, epochs in list(stats.epochs.items())[:EPOCHS_MAX]
-            if name in streams
+            if name in streams and (first := stats.streams[name].first_kept)
         }
+
+    def rewound(self, name: str) -> None:
+        """Ask again about a stream that was rewound before its first batch. A later copy may have done the resend."""
+        self._first_unsent[name] = self._log.stats.streams[name].first_unbatched
 
     def welcomed(self, welcome: Welcome, streams: Set[str]) -> dict[str, Behind]:
         """Return what must be passed to `catch_up` before the next handshake. It is nearly always empty."""
@@ -250,13 +268,18 @@ class Resumption:
         self.is_busy = bool(behind)
         return behind
 
-    async def catch_up(self, streams: Mapping[str, Behind]) -> None:
+    async def catch_up(self, streams: Mapping[str, Behind], welcome: Welcome | None = None) -> None:
         """Remove the events that the core has, and renumber the rest to follow them.
+
+        The receipts for those events are taken from `welcome`.
 
         Raises:
             EventLogFailed: the log can't be written.
         """
         for name, behind in streams.items():
+            if welcome is not None and (inherited := welcome.inherited.get(name)) is not None:
+                place = Place(welcome.cluster, inherited.topic_id)
+                await self._log.change(Inherit(name, place, inherited.receipts, behind.reached))
             dropped = renumbered = 0
             first: int | None = 0
             while first is not None:

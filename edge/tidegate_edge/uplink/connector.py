@@ -60,6 +60,7 @@ class UplinkOptions:
     """The policies by stream."""
     bytes_per_s_max: int | None = None
     metered: bool = False
+    resend_bytes_max: int | None = None
     clock_repair: bool = True
     tls: ClientTls | None = None
     """The TLS configuration, or None for plain text."""

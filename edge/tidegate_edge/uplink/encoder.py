@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate_edge.event_log.batches import BatchSetPlan, EncodedBatch, RecordedBatch
+from tidegate_edge.event_log.corrected_times import received_ms
 from tidegate_edge.event_log.event import Damage, Rows
 from tidegate_edge.uplink.outputs import BuildBatchSet
 from tidegate_wire.identifiers import EventSequence
@@ -25,6 +26,8 @@ class EncodedBatchSet:
     batches: tuple[EncodedBatch, ...]
     encoded_bytes: int
     """The size before compression."""
+    received_ms: int
+    """When the first event was received."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -76,6 +79,7 @@ class BatchEncoder:
             last_sequence=EventSequence(max(own.sequences[-1] for own in taken.values())),
             batches=batches,
             encoded_bytes=sum(HEADER_BYTES + own.size_bytes for own in taken.values()),
+            received_ms=received_ms(rows),
         )
 
     def again(self, batch: RecordedBatch, rows: Rows, records_max: int | None = None) -> bytes:

@@ -17,6 +17,7 @@ from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.event_log.clock_repair import TrueTime
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.uplink.broker_client import BrokerClient, in_words
+from tidegate_edge.uplink.checks import Checks
 from tidegate_edge.uplink.connector import UplinkOptions
 from tidegate_edge.uplink.link import FlowLimit, Meter
 from tidegate_edge.uplink.reports import ReportSchedule
@@ -234,7 +235,9 @@ class Reporter:
         has_batches: Callable[[], bool],
         drain_s: Callable[[], float | None],
         stuck: Callable[[], Mapping[str, RecordedBatch]],
+        checks: Checks,
     ) -> None:
+        self._checks = checks
         self.schedule = ReportSchedule(options.presence_interval_s, metered=options.metered)
         self._status = status
         self._options = options
@@ -249,6 +252,10 @@ class Reporter:
     def begin(self) -> None:
         """A bridge has answered on a new connection."""
         self.schedule.begin()
+        self._report_now.set()
+
+    def look(self) -> None:
+        """Check now whether a report is due."""
         self._report_now.set()
 
     def called(self, call: Call) -> None:
@@ -266,10 +273,26 @@ class Reporter:
                     await self._report_now.wait()
             self._report_now.clear()
             self._condition.check_clock()
-            report = self._with_uplink(await self._status.online(session))
+            unproven = self._checks.unproven  # a repair may end while the status is being read
+            report = self._with_checks(self._with_uplink(await self._status.online(session)), unproven)
             slow_bytes_per_s = self._flow.slow_bytes_per_s if self._has_batches() else None
             if self.schedule.is_due(time.monotonic(), report, self._condition.sent.total_bytes, slow_bytes_per_s):
                 await self._say(client, report, slow_bytes_per_s, broker_bytes_max)
+
+    def offline(self, session: str) -> StatusReport:
+        """Return the last status report of an edge that is stopping."""
+        report = self._with_checks(self._status.offline(session), {})
+        return replace(report, complete_ms=0) if report.checks else report
+
+    def _with_checks(self, report: StatusReport, unproven_before: Mapping[str, str]) -> StatusReport:
+        checks = {**unproven_before, **self._checks.unproven}
+        return replace(
+            report,
+            has_receipts=self._checks.has_receipts,
+            checks=checks,
+            check_trouble=self._checks.trouble,
+            streams=tuple(replace(one, complete_ms=0) if one.name in checks else one for one in report.streams),
+        )
 
     def _with_uplink(self, report: StatusReport) -> StatusReport:
         options, condition = self._options, self._condition

@@ -121,6 +121,8 @@ class InFlightBatch:
     pause: Pause | None = None
     """Set once the batch counts as stuck."""
     stored_records: int = 0
+    offset: int | None = None
+    """Where the core has stored the batch or its probe, if it has said so."""
     fate: Fate | None = None
     reason: str = ""
 
@@ -209,6 +211,7 @@ class BatchSet:
             returned=frozenset(item.batch.number for item in self.flights if item.fate == "returned"),
             refused={item.batch.number: item.reason for item in self.flights if item.fate == "refused"},
             stored_records={item.batch.number: item.stored_records for item in self.flights if item.stored_records},
+            offsets={item.batch.number: item.offset for item in self.flights if item.offset is not None},
         )
 
     def is_stored(self) -> bool:
@@ -229,6 +232,10 @@ class StreamWindow:
     """The number of partitions, or 0 until a `Welcome` grants the stream."""
     is_held: bool = False
     """Whether the bridge refuses the stream. Its rows and batches then wait until a later `Welcome` grants it."""
+    is_paused: bool = False
+    """Whether the stream waits for the check of its receipts. It then neither builds nor sends a batch."""
+    repair: Literal["", "due", "running"] = ""
+    """A repair is due until the stream's batches are settled. The stream gets no producer id until it has ended."""
     producer: tuple[ProducerId, ProducerEpoch] | None = None
     """The producer for new batches, or None at the start and after a gap in one of the stream's chains.
 
@@ -286,7 +293,7 @@ class StreamWindow:
     @property
     def is_waiting(self) -> bool:
         """Whether the stream has anything to send."""
-        return not self.is_held and (self.unbatched_rows > 0 or self.has_unsent)
+        return not (self.is_held or self.repair) and (self.unbatched_rows > 0 or self.has_unsent)
 
     def count_rows(self, now_ms: float, count: int) -> None:
         """Set the number of unbatched rows. Rows found at startup have waited for an unknown time."""

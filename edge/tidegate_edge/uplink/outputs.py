@@ -69,6 +69,15 @@ class Settle:
     """The reason for each refused batch, by batch number."""
     stored_records: Mapping[int, int] = field(default_factory=dict)
     """For returned batches, by number: how many of their first records the core has anyway."""
+    offsets: Mapping[int, int] = field(default_factory=dict, compare=False)
+    """Where the core has stored the batches, by number, as far as it has said."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StartRepair:
+    """Rewind a stream that now has no batches, or report its loss. Then call `Window.repaired`."""
+
+    stream: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,4 +95,4 @@ class Notice:
     facts: Mapping[str, object]
 
 
-Output = SendHello | SendBatch | TakeProducer | BuildBatchSet | Settle | Reconnect | Notice
+Output = SendHello | SendBatch | TakeProducer | BuildBatchSet | Settle | StartRepair | Reconnect | Notice

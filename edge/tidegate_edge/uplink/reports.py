@@ -112,6 +112,8 @@ def _state(report: StatusReport) -> tuple[object, ...]:
         report.accounts,
         report.accounts_digest,
         report.possible_duplicates,
+        report.checks,
+        [(one.noticed_ms, bool(one.waiting), one.withheld, one.lost) for one in report.resends],
     )
 
 
@@ -124,6 +126,7 @@ def _has_moved(last: StatusReport, now: StatusReport) -> bool:
     fewer, more = sorted((last.backlog_events, now.backlog_events))
     return (
         last.lost_events != now.lost_events
+        or last.resends != now.resends
         or last.refused_streams != now.refused_streams
         or last.budget_delay_ms != now.budget_delay_ms
         or bool(last.evicted_messages or last.evicted_sessions) != bool(now.evicted_messages or now.evicted_sessions)

@@ -12,6 +12,8 @@ a timeout, the chain is resent unchanged from that batch on (go-back-N). After a
 the producer id, each remaining batch is still sent until it is answered, because an earlier transmission may have been
 stored. Only then does that stream get a new producer id (ADR 0003). Other streams go on meanwhile.
 
+Stored batch sets are settled in their order, so that a stream's receipts never cover a batch that is still in flight.
+
 A batch that is too large for the core, the bridge or a broker may have been stored earlier, under a higher limit. Once
 it is first in its chain, the edge sends a probe: the batch's first record alone, with the same sequence (ADR 0020). If
 the probe is stored, the core never had the batch and never will, so the rest is returned. If the probe is out of order,
@@ -24,9 +26,11 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
+from itertools import takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple
 
+from tidegate_edge.event_log.receipts import unwrapped
 from tidegate_edge.uplink.in_flight import (
     COMPRESSION_MAX,
     BatchSet,
@@ -176,6 +180,8 @@ class Sender:
             if flight is not None and ack.error is None:
                 if ack.may_be_duplicate and flight.tries > 1:
                     self._may_store_twice(flight, "the bridge can't find out whether the cluster had the batch")
+                if ack.offset is not None and ack.offset >= 0:
+                    flight.offset = ack.offset
                 self._stored(now_ms, chain, flight, ack.records)
             elif flight is not None and ack.error is not None and flight.is_meant_by(ack.records):
                 self._failed(now_ms, chain, flight, ack.error)
@@ -215,6 +221,22 @@ class Sender:
             for flight in list(chain.flights):
                 self._resolve(chain, flight, "returned")
 
+    def return_lost(self, stream: StreamWindow, held: Mapping[tuple[int, int], int]) -> None:
+        """Return the batches after the records that the core holds, by producer id and partition, even stored ones."""
+        stream.producer = None
+        for cut in [cut for cut in stream.batch_sets.values() if not cut.is_settling]:
+            for flight in cut.flights:
+                batch = flight.batch
+                count = held.get((batch.producer_id, batch.partition))
+                if count is None or unwrapped(batch.base_sequence, count) < count:
+                    continue
+                flight.stored_records = 0
+                if flight.fate is None:
+                    self._resolve(self._chains[ChainKey.of(batch)], flight, "returned")
+                elif flight.fate == "stored":
+                    flight.fate = "returned"
+                    self._returning.add(stream.name)
+
     # What comes next -------------------------------------------------------------------------------------------------
 
     def sort_out(self, now_ms: float, limit: SizeLimit | None, cutting: str | None) -> None:
@@ -236,7 +258,7 @@ class Sender:
                 (self.priorities.rank(stream), chain, flight)
                 for chain in self._chains.values()
                 if (flight := chain.next_to_send()) is not None
-                and not (stream := self._streams[chain.key.stream]).is_held
+                and not ((stream := self._streams[chain.key.stream]).is_held or stream.is_paused)
                 and now_ms >= max(chain.ready_ms(self._connected_ms, self.heard_ms), free_at_ms[stream.priority])
             ]
             if not ready:
@@ -399,11 +421,7 @@ class Sender:
             flight.is_absent = True
             self._probe(chain)  # an earlier process may have left its probe in this place
         else:
-            if not chain.is_broken:
-                reason = "the core lacks batches that it had acknowledged: was it restored from a backup?"
-                key = chain.key
-                self.notice("uplink.sequence_lost", stream=key.stream, producer_id=key.producer_id, reason=reason)
-            self._return_from(chain, flight)
+            self._return_from(chain, flight)  # the handshake for the next producer id checks what else the core lacks
 
     def _return_from(self, chain: Chain, flight: InFlightBatch) -> None:
         """Return a batch that the core lacks, and all later ones, to be rebuilt under another producer id.
@@ -430,9 +448,9 @@ class Sender:
         if not chain.flights:
             del self._chains[chain.key]
         stream = self._streams[chain.key.stream]
-        cut = stream.batch_sets[flight.batch.cut]
-        if cut.is_stored():
-            self._settle(cut)
+        for cut in takewhile(BatchSet.is_stored, stream.batch_sets.values()):
+            if not cut.is_settling:
+                self._settle(cut)
         if fate != "stored":
             stream.producer = None  # the chain has a gap
             self._returning.add(stream.name)

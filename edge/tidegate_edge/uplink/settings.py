@@ -15,7 +15,12 @@ from tidegate_runtime.proxy import ProxyUrl
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink.topics import is_edge_id
 
-METERED: Final = {"uplink_linger_ms": 300_000, "keepalive_s": 240, "reconnect_delay_s_max": 300.0}
+METERED: Final = {
+    "uplink_linger_ms": 300_000,
+    "keepalive_s": 240,
+    "reconnect_delay_s_max": 300.0,
+    "resend_bytes_max": 20_000_000,
+}
 """The defaults that `metered` implies. Carriers' NATs drop an idle connection after five minutes or more."""
 
 
@@ -62,7 +67,13 @@ class UplinkSettings(BaseModel):
     metered: bool = Field(
         default=False,
         description="For links that are billed by the byte. The edge sends fewer status reports, and the defaults "
-        "become " + ", ".join(f"{name} = {value:g}" for name, value in METERED.items()),
+        "become " + ", ".join(f"{name} = {value:.0f}" for name, value in METERED.items()),
+    )
+    resend_bytes_max: int | None = Field(
+        default=None,
+        ge=0,
+        description="How many bytes of events, before compression, the edge resends in a day by itself after the core "
+        "has lost them. A larger resend waits for `tidegate site resend`. By default there is no limit",
     )
     clock_repair: bool = Field(
         default=True, description="Whether the times of unsent events are corrected when the edge learns the true time"
@@ -126,6 +137,7 @@ class UplinkSettings(BaseModel):
             policies=policies,
             bytes_per_s_max=self.uplink_bytes_per_s_max,
             metered=self.metered,
+            resend_bytes_max=self.resend_bytes_max,
             clock_repair=self.clock_repair,
             by_device=by_device,
             linger_ms=self.linger_ms,

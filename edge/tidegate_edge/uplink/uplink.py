@@ -9,6 +9,7 @@ import socket
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -24,6 +25,7 @@ from tidegate_edge.uplink.broker_client import (
     BrokerClient,
     BrokerUnreachable,
 )
+from tidegate_edge.uplink.checks import Checks, Finding
 from tidegate_edge.uplink.connector import Connector, UplinkOptions
 from tidegate_edge.uplink.drain import DrainEstimate, backlog_bytes
 from tidegate_edge.uplink.failover import Failover
@@ -39,8 +41,10 @@ from tidegate_edge.uplink.outputs import (
     SendBatch,
     SendHello,
     Settle,
+    StartRepair,
     TakeProducer,
 )
+from tidegate_edge.uplink.repairs import Repairs
 from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
 from tidegate_runtime.enrolment.renewal import check_soon
@@ -49,6 +53,7 @@ from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.bridge_list import BridgeList
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
+from tidegate_wire.uplink.receipts import CHECK_AGAIN, is_check_request
 from tidegate_wire.uplink.status_report import Call
 from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
 
@@ -135,6 +140,10 @@ class Uplink:
             policies=options.policies,
             bytes_per_s_max=options.bytes_per_s_max,
         )
+        self._repairs = Repairs(event_log, options.resend_bytes_max)
+        self._checks = Checks(self._window, self._streams, self._repairs.receipts)
+        for name in self._repairs.interrupted(self._streams):
+            self._checks.release(name, is_interrupted=True)
         self._drain = DrainEstimate()
         self._latest_streams = [
             name for name, policy in options.policies.items() if policy.latest and name in self._streams
@@ -149,6 +158,7 @@ class Uplink:
             has_batches=lambda: bool(self._backlog.batches),
             drain_s=lambda: self.drain_s,
             stuck=lambda: self._window.stuck,
+            checks=self._checks,
         )
         self._unbatched: dict[str, int] = {}
         self._inbox: deque[Callable[[float], None]] = deque()
@@ -255,6 +265,7 @@ class Uplink:
         self.condition.trouble = "connected, and waiting for a bridge to answer the handshake"
         limit = self._broker_limit(client)
         self._window.connected(_now_ms(), self._session, limit)
+        self._checks.doubt()
         reporting = self._work(self._reporter.run(client, self._session, None if limit is None else limit.size_bytes))
         while self._connection_lost is None:
             await self._step()
@@ -295,7 +306,7 @@ class Uplink:
             work.cancel()
         await asyncio.gather(*self._works, return_exceptions=True)
         if self._client is not None:
-            goodbye = self._status.offline(self._session).encode()
+            goodbye = self._reporter.offline(self._session).encode()
             self._client.publish(self._topics[UplinkKind.STATUS_REPORT], goodbye, retain=True)
             await self._client.close(CLOSE_TIMEOUT_S)
             self._client = None
@@ -337,6 +348,8 @@ class Uplink:
                 self._unbatched[name] = state.unbatched
                 if name in self._streams:
                     self._window.rows_available(now_ms, name, state.unbatched)
+            if state.repair.is_released and not self._log.failure:
+                self._checks.release(name)
         while self._inbox:
             self._inbox.popleft()(now_ms)
 
@@ -351,6 +364,8 @@ class Uplink:
             case Settle():
                 # Here, not in the task: the log has to get settlements in their order.
                 self._ask_log(self._settle(output, await self._backlog.refusals(output)))
+            case StartRepair():
+                self._work(self._repair(output.stream, self._checks.begin_repair(output.stream)))
             case TakeProducer():
                 self._ask_log(self._take_producer(output))
             case Reconnect() if self._client is not None:
@@ -390,6 +405,7 @@ class Uplink:
     def _send_hello(self, hello: SendHello) -> None:
         if self._client is None or self._resumption.is_busy:
             return
+        cluster, receipts = self._checks.ask()
         message = Hello(
             edge=self._options.edge,
             session=hello.session,
@@ -400,6 +416,8 @@ class Uplink:
             instance=self._instance,
             address=f"{socket.gethostname()} at {self._client.local_address}",
             logs=self._resumption.logs(hello.for_streams),
+            cluster=cluster,
+            receipts=receipts,
         )
         self._hello = (hello, _now_ms())
         self._client.publish(
@@ -428,10 +446,19 @@ class Uplink:
             self._input(lambda now_ms: self._window.batches_built(now_ms, wanted.stream, *made))
 
     async def _settle(self, settle: Settle, refused: Mapping[int, Refusal]) -> None:
-        await self._backlog.settle(settle, refused)
+        await self._backlog.settle(settle, refused, self._checks.place(self._backlog.batches[settle.cut].stream))
         self._connector.settled_batch()
         self._failover.delivered()
         self._input(lambda now_ms: self._window.settled(now_ms, settle.cut))
+
+    async def _repair(self, name: str, finding: Finding) -> None:
+        if await self._repairs.run(name, finding) and name not in self._backlog.streams_sent:
+            self._resumption.rewound(name)
+        self._input(partial(self._repaired, name))
+
+    def _repaired(self, name: str, now_ms: float) -> None:
+        self._checks.repaired(now_ms, name)
+        self._reporter.look()
 
     async def _take_producer(self, take: TakeProducer) -> None:
         await self._backlog.take_producer(take)
@@ -442,8 +469,9 @@ class Uplink:
     def _committed(self, stats: LogStats) -> None:
         if self._client is None:  # the first step of a connection reads the counts
             return
-        if any(self._unbatched.get(name) != state.unbatched for name, state in stats.streams.items()):
-            self._wake.set()
+        for name, state in stats.streams.items():
+            if self._unbatched.get(name) != state.unbatched or state.repair.is_released:
+                self._wake.set()
 
     def _confirmed(self, send: SendBatch, code: ReasonCode) -> None:
         if code is ReasonCode.PACKET_TOO_LARGE:
@@ -498,6 +526,8 @@ class Uplink:
                 self._allow_polls()
             elif name != self._topics[UplinkKind.WELCOME]:
                 log.warning("uplink.unknown_request", topic=name, size_bytes=len(payload))
+            elif is_check_request(payload):
+                self._input(self._doubt)
             elif (bridges := BridgeList.decode(payload)) is not None:
                 self._learn(bridges)
             elif (call := Call.decode(payload)) is None:
@@ -519,17 +549,27 @@ class Uplink:
             self._latest.acknowledged(ack)
         else:
             self._window.ack(now_ms, ack)
+            if ack.error is not None and ack.error.code == CHECK_AGAIN:
+                self._doubt(now_ms)
+
+    def _doubt(self, now_ms: float) -> None:
+        if self._checks.doubt():
+            self._window.hello_by(now_ms)
 
     def _welcomed(self, welcome: Welcome, now_ms: float) -> None:
         if self._hello is None or welcome.session != self._hello[0].session:
             return
         (hello, asked_ms), self._hello = self._hello, None
-        if behind := self._resumption.welcomed(welcome, hello.for_streams):
-            catching_up = self._work(self._resumption.catch_up(behind))
+        self._checks.welcomed(welcome)
+        behind = {name: one for name, one in welcome.behind.items() if not self._checks.is_open(name)}
+        if behind := self._resumption.welcomed(replace(welcome, behind=behind), hello.for_streams):
+            catching_up = self._work(self._resumption.catch_up(behind, welcome))
             catching_up.add_done_callback(lambda _: self._input(self._window.hello_by))
             return
         is_first = not self._window.is_welcomed
         self._window.welcome(now_ms, welcome)
+        if (check_ms := self._checks.next_check_ms(now_ms)) is not None:
+            self._window.hello_by(check_ms)
         self.condition.welcomed(welcome, asked_ms, now_ms)
         self._judge()
         self._reporter.schedule.can_be_called = Feature.WATCH in welcome.features
@@ -537,6 +577,8 @@ class Uplink:
             self._allow_polls()
         if is_first:
             self._reporter.begin()
+        else:
+            self._reporter.look()
         if self._latest_streams and self._sending_latest is None:
             self._start_latest(welcome)
         if is_first and Feature.ROLL_CALL in welcome.features and self._may_hear_roll_call and self._client is not None:

@@ -24,7 +24,15 @@ from tidegate_edge.uplink.in_flight import (
     StreamWindow,
 )
 from tidegate_edge.uplink.link import FlowLimit
-from tidegate_edge.uplink.outputs import BuildBatchSet, Output, Reconnect, SendBatch, SendHello, TakeProducer
+from tidegate_edge.uplink.outputs import (
+    BuildBatchSet,
+    Output,
+    Reconnect,
+    SendBatch,
+    SendHello,
+    StartRepair,
+    TakeProducer,
+)
 from tidegate_edge.uplink.sender import RETRY_MS, STREAM_NOT_ALLOWED, Sender, SizeLimit
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX
@@ -208,6 +216,28 @@ class Window:
         if self._greeting is not None:
             self._greeting.again_by(time_ms)
 
+    def pause(self, name: str, *, is_paused: bool) -> None:
+        """Stop or continue a stream's batches. A repair that is not running yet waits for the next check."""
+        stream = self._streams[name]
+        stream.is_paused = is_paused
+        if is_paused and stream.repair == "due":
+            stream.repair = ""
+
+    def repair(self, name: str, held: Mapping[tuple[int, int], int]) -> None:
+        """Settle a stream's batches, and then ask for its repair.
+
+        `held` names the chains that the core can't continue, by producer id and partition, with their record counts.
+        """
+        stream = self._streams[name]
+        stream.is_paused, stream.repair = False, "due"
+        self._sender.return_lost(stream, held)
+
+    def repaired(self, now_ms: float, name: str) -> None:
+        """Note that a stream's repair has ended. Its rows have waited long enough."""
+        stream = self._streams[name]
+        stream.repair, stream.due_rows = "", stream.unbatched_rows
+        self._now_ms = now_ms
+
     def producer_taken(self, now_ms: float) -> None:
         """Note that the producer id is recorded and may be used."""
         assert self._taking is not None
@@ -278,6 +308,10 @@ class Window:
     def take_outputs(self) -> list[Output]:
         """Return the pending actions in order. Each is returned only once."""
         self._sender.sort_out(self._now_ms, self.limit, self._cutting)
+        for stream in self._streams.values():
+            if stream.repair == "due" and not (stream.batch_sets or self._taking) and stream.name != self._cutting:
+                stream.repair = "running"
+                self._outputs.append(StartRepair(stream=stream.name))
         if self._greeting is not None:
             self._say_hello(self._now_ms, self._greeting)
         if (welcome := self._sender.welcome) is not None:
@@ -307,8 +341,12 @@ class Window:
     def has_due_events(self, name: str, now_ms: float) -> bool:
         """Whether a stream has events that wait only for their turn on the link, and whose sequences are final."""
         stream = self._streams[name]
-        is_ready = self.is_welcomed and stream.producer is not None and not stream.is_held
+        is_ready = self.is_welcomed and stream.producer is not None and not (stream.is_held or stream.is_paused)
         return is_ready and stream.unbatched_rows > 0 and now_ms >= stream.gathered_ms()
+
+    def flights(self, name: str) -> list[InFlightBatch]:
+        """Return a stream's unsettled batches, oldest first."""
+        return [flight for cut in self._streams[name].batch_sets.values() for flight in cut.flights]
 
     def priority(self, name: str) -> int:
         """Return a stream's priority."""
@@ -318,6 +356,11 @@ class Window:
     def stuck(self) -> dict[str, RecordedBatch]:
         """By stream, the oldest batch that does not get through, and that is sent ever more rarely."""
         return {name: flight.batch for name, stream in self._streams.items() if (flight := stream.stuck) is not None}
+
+    @property
+    def cluster(self) -> str:
+        """The id of the cluster for which the batches were built."""
+        return self._cluster
 
     @property
     def is_welcomed(self) -> bool:
@@ -360,7 +403,7 @@ class Window:
         streams with batches of earlier ids, or the bridge would take those ids for finished and retire them.
         """
         streams = self._streams.values()
-        lacking = [one for one in streams if one.producer is None and not one.is_held]
+        lacking = [one for one in streams if one.producer is None and not (one.is_held or one.repair)]
         if not lacking or self._taking is not None:
             return frozenset()
         if self._has_foreign_batches and (self._cutting is not None or any(one.batch_sets for one in streams)):
@@ -373,7 +416,9 @@ class Window:
 
     def _may_switch(self, stream: StreamWindow) -> bool:
         """Whether a stream can move to a new producer id: it has no batch of an id that it has already left."""
-        return not stream.has_earlier_batches and (stream.producer is not None or stream.name != self._cutting)
+        if stream.repair or stream.has_earlier_batches:
+            return False
+        return stream.producer is not None or stream.name != self._cutting
 
     def _enter(self, cluster: str) -> None:
         """Handle a change of cluster.
@@ -448,7 +493,7 @@ class Window:
 
     def _awaits_producer(self, stream: StreamWindow) -> bool:
         """Whether the stream's events wait only for the next producer id. Its `Hello` can't overtake a batch."""
-        is_changing = stream.producer is None or stream.has_earlier_batches
+        is_changing = stream.is_paused or stream.producer is None or stream.has_earlier_batches
         return is_changing and stream.is_waiting and not self._sender.is_retrying(stream)
 
     def _is_due(self, stream: StreamWindow, welcome: Welcome) -> bool:
@@ -470,7 +515,9 @@ class Window:
 
     def _may_build(self, stream: StreamWindow, welcome: Welcome) -> bool:
         """Whether the stream may build another batch set: none of another producer is open, and others keep room."""
-        if stream.is_held or stream.producer is None or stream.has_earlier_batches or stream.has_unsent:
+        if stream.is_held or stream.is_paused or stream.producer is None:
+            return False
+        if stream.has_earlier_batches or stream.has_unsent:
             return False
         if stream.span >= min(SPAN_BATCHES_MAX, welcome.partition_batches_max, welcome.window_batches_max):
             return False

@@ -1,0 +1,216 @@
+"""Defines the changes that repair a stream after the core has lost some of its events (ADR 0054).
+
+`Resend` rewinds the stream to the first missing event. `SkipHeld` then takes out, step by step, the later events that
+the core still has. Its last step knows how many missing events were kept, and writes a loss record for the others.
+A restart continues with those steps before the stream sends anything. All of this needs a stream without batches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from tidegate_edge.event_log import runs
+from tidegate_edge.event_log.acknowledged import store_receipts, store_repair
+from tidegate_edge.event_log.changes import Change
+from tidegate_edge.event_log.corrected_times import received_ms
+from tidegate_edge.event_log.epochs import DropDelivered
+from tidegate_edge.event_log.receipts import INHERITED, Place, Receipts
+from tidegate_edge.event_log.repair_state import Missing, Repair, Rewinding, Withheld
+from tidegate_edge.event_log.state import StreamState
+from tidegate_edge.event_log.transaction import Transaction
+from tidegate_wire.uplink.receipts import Receipt, Shortfall
+from tidegate_wire.uplink.resumption import Delivered
+
+WITHHELD_MAX: Final = 32
+"""The most withheld resends of a stream. Beyond that, the oldest counts as lost."""
+
+_CAUSES: Final[dict[str, str]] = {
+    Shortfall.ROLLED_BACK: "it was restored from a backup, or has lost its data",
+    Shortfall.OTHER_CLUSTER: "another cluster has taken its place",
+    Shortfall.DELETED: "the stream was deleted",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Inherit(Change[None]):
+    """Adds the receipts for what a later copy of this log has delivered, up to the sequence `reached`."""
+
+    stream: str
+    place: Place
+    receipts: Sequence[Receipt]
+    reached: int
+
+    def apply(self, transaction: Transaction) -> None:
+        """Store them."""
+        stream = transaction.stream(self.stream)
+        receipts = stream.receipts.at(self.place).inheriting(self.receipts, stream.first_kept, self.reached)
+        store_receipts(transaction, stream, receipts)
+
+
+@dataclass(frozen=True, slots=True)
+class ForgetReceipts(Change[None]):
+    """Forgets the receipts of a cluster that the gateway has left, and the resends that were meant for it."""
+
+    stream: str
+
+    def apply(self, transaction: Transaction) -> None:
+        """Store empty ones."""
+        stream = transaction.stream(self.stream)
+        store_receipts(transaction, stream, Receipts())
+        store_repair(transaction, stream, stream.repair.as_of(runs.UNLIMITED, stream.first_kept))
+
+
+@dataclass(frozen=True, slots=True)
+class Resend(Change[None]):
+    """Rewinds the stream. `left` is the receipts without the missing events. `rewinds` is False if none is kept."""
+
+    stream: str
+    cause: str
+    missing: Missing
+    left: Receipts
+    rewinds: bool
+
+    def apply(self, transaction: Transaction) -> None:
+        """`SkipHeld` must follow."""
+        stream, missing = transaction.stream(self.stream), self.missing
+        store_receipts(transaction, stream, self.left)
+        repair = _noticing(transaction, stream, self.cause, missing)
+        has_no_gap = 0 < stream.kept_events == stream.first_kept - stream.first_delivered and not stream.aside_last
+        is_prefix = has_no_gap and missing.first < stream.first_delivered and not missing.is_inherited
+        gone_last = min(missing.last, stream.first_delivered - 1) if is_prefix else missing.last
+        rewinding = Rewinding((), 0, 0, None)
+        if self.rewinds:
+            rewinding = _rewind(transaction, stream, missing.resend_from, missing.last)
+        rewinding = rewinding._replace(missing=missing, gone_last=gone_last)
+        store_repair(transaction, stream, repair._replace(last=max(repair.last, missing.last), rewinding=rewinding))
+
+
+@dataclass(frozen=True, slots=True)
+class Withhold(Change[None]):
+    """Writes a loss record for missing events, about `kept` of which can be resent later."""
+
+    stream: str
+    cause: str
+    missing: Missing
+    left: Receipts
+    kept: int
+    reason: str
+
+    def apply(self, transaction: Transaction) -> None:
+        """The stream then goes on with its backlog."""
+        stream, missing = transaction.stream(self.stream), self.missing
+        store_receipts(transaction, stream, self.left)
+        repair = _noticing(transaction, stream, self.cause, missing)
+        withheld = (*repair.withheld, Withheld(missing.first, missing.last, missing.resend_from, self.kept))
+        lost = max(0, missing.events - self.kept) + sum(one.events for one in withheld[:-WITHHELD_MAX])
+        repair = repair._replace(
+            withheld=withheld[-WITHHELD_MAX:], withheld_reason=self.reason, lost=repair.lost + lost
+        )
+        store_repair(transaction, stream, repair)
+        advice = f"`tidegate site resend` sends the {self.kept:,} that the site still has"
+        _record_loss(transaction, stream, missing, advice, kept=self.kept)
+
+
+@dataclass(frozen=True, slots=True)
+class Release(Change[int]):
+    """Asks the uplink for the withheld resends of a stream."""
+
+    stream: str
+
+    def apply(self, transaction: Transaction) -> int:
+        """Return about how many events that is."""
+        known = transaction.state.streams[self.stream]
+        repair = known.repair.as_of(known.first_delivered, known.first_kept)
+        if repair.withheld:
+            store_repair(transaction, transaction.stream(self.stream), repair._replace(is_released=True))
+        return sum(one.events for one in repair.withheld)
+
+
+@dataclass(frozen=True, slots=True)
+class ResendWithheld(Change[None]):
+    """Rewinds the stream to the first withheld event."""
+
+    stream: str
+
+    def apply(self, transaction: Transaction) -> None:
+        """`SkipHeld` must follow."""
+        stream = transaction.stream(self.stream)
+        repair = stream.repair.as_of(stream.first_delivered, stream.first_kept)._replace(is_released=False)
+        if withheld := repair.withheld:
+            last = max(one.last for one in withheld)
+            rewinding = _rewind(transaction, stream, min(one.resend_from for one in withheld), last)
+            repair = repair._replace(last=max(repair.last, last), rewinding=rewinding)
+        store_repair(transaction, stream, repair)
+
+
+@dataclass(frozen=True, slots=True)
+class SkipHeld(Change[None]):
+    """Takes one step of `Repair.rewinding`."""
+
+    stream: str
+
+    def apply(self, transaction: Transaction) -> None:
+        """The last step sets `rewinding` to None."""
+        stream = transaction.stream(self.stream)
+        repair = stream.repair
+        assert repair.rewinding is not None
+        held, first, events, missing, gone_last = repair.rewinding
+        step = DropDelivered(stream=self.stream, delivered=held, first=first, keeps=True)
+        skipped, following = step.apply(transaction)
+        if following is not None:
+            rewinding = repair.rewinding._replace(next_sequence=following, events=events - skipped)
+            store_repair(transaction, stream, repair._replace(rewinding=rewinding))
+            return
+        repair = repair._replace(rewinding=None, waiting=repair.waiting + events, changed_ms=transaction.now_ms)
+        if missing is None:
+            lost = max(0, repair.lost + sum(one.events for one in repair.withheld) - events)
+            recovering = (*repair.recovering, *_shared_out(repair.withheld, events))[-WITHHELD_MAX:]
+            store_repair(transaction, stream, repair._replace(lost=lost, withheld=(), recovering=recovering))
+            return
+        lost = max(0, missing.events - events)
+        store_repair(transaction, stream, repair._replace(lost=repair.lost + lost))
+        if lost or (not missing.is_counted and events <= missing.last - missing.first):
+            gone = missing._replace(last=gone_last, events=lost)
+            _record_loss(transaction, stream, gone, "the site no longer has them")
+
+
+def _noticing(transaction: Transaction, stream: StreamState, cause: str, missing: Missing) -> Repair:
+    """Return the repair for a further loss. It continues one that has not ended."""
+    repair = stream.repair.as_of(stream.first_delivered, stream.first_kept)
+    if repair.waiting:  # what had returned is missing again
+        repair = repair._replace(returned=max(0, repair.returned - missing.events))
+    elif not repair.withheld:
+        repair = Repair()
+    return repair._replace(cause=cause, noticed_ms=transaction.now_ms, changed_ms=transaction.now_ms)
+
+
+def _rewind(transaction: Transaction, stream: StreamState, first: int, missing_last: int) -> Rewinding:
+    events = transaction.rewind(stream, first)
+    held = [trail.span for trail in stream.receipts.trails if trail.device_partitions != INHERITED]
+    held.append(Delivered(missing_last + 1, stream.receipts.unproven_last))
+    first = stream.first_kept
+    return Rewinding(tuple(one for one in held if one.last >= max(first, one.first)), first, events, None)
+
+
+def _shared_out(withheld: Sequence[Withheld], events: int) -> list[Withheld]:
+    """Replace the estimated counts by shares of the exact one. The oldest events are deleted first."""
+    shares: list[Withheld] = []
+    for one in reversed(withheld):
+        count = events if one is withheld[0] else min(events, one.events)
+        shares.insert(0, one._replace(events=count))
+        events -= count
+    return shares
+
+
+def _record_loss(transaction: Transaction, stream: StreamState, gone: Missing, advice: str, **facts: object) -> None:
+    cause = stream.repair.cause
+    after = transaction.read_kept(stream, gone.last + 1, runs.UNLIMITED, 1)
+    after = after or transaction.read(stream, gone.last + 1, runs.UNLIMITED, 1)
+    facts["to_ms"] = received_ms(after) if after else transaction.now_ms
+    if gone.from_ms:
+        facts["from_ms"] = gone.from_ms
+    reason = f"lost in the core: {_CAUSES.get(cause, 'it lacks events that it had acknowledged')}; {advice}"
+    count = gone.events if gone.is_counted else 0
+    transaction.add_loss(stream.name, gone.first, gone.last, count, why="core", reason=reason, cause=cause, **facts)

@@ -1,0 +1,250 @@
+"""Checks at each handshake that the core still has what it acknowledged, and starts a repair if not. No I/O.
+
+    due --short--> deep --short--> repair --> due
+     |              |
+     +--------------+--> passed, or unknown
+
+A stream is paused while it is `due` or `deep`, so that no new event overtakes a missing one. A stream that has passed
+is checked again in each later handshake, and goes on meanwhile (ADR 0054).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from tidegate_edge.event_log.receipts import NO_OFFSET, Acknowledgement, Place, Receipts
+from tidegate_edge.uplink.window import Window
+from tidegate_wire.uplink.messages import Feature, Welcome
+from tidegate_wire.uplink.receipts import (
+    NEEDS_SAMPLES,
+    UNKNOWN,
+    Check,
+    Receipt,
+    Shortfall,
+    StreamReceipts,
+    Verdict,
+)
+
+HELLO_SAMPLES: Final = 1_000
+"""A `Hello` takes no further stream once it has this many receipts and samples, which are about 20 kB."""
+
+UNKNOWN_FIRST_MS: Final = 60_000.0
+UNKNOWN_LONGEST_MS: Final = 3_600_000.0
+"""The pause before a check with an unknown result is repeated. It doubles each time."""
+
+REASON_LENGTH_MAX: Final = 500
+
+Stage = Literal["due", "deep", "repair", "passed", "unknown"]
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """What a stream's repair has to deal with. Without `cause`, a resend was released or interrupted."""
+
+    cause: str = ""
+    held: Mapping[tuple[int, int], int] = field(default_factory=dict)
+    """How many records the core has left, for each producer id and partition of which it lacks some."""
+
+
+@dataclass(slots=True)
+class _Stream:
+    stage: Stage = "due"
+    asked: tuple[Receipt, ...] | None = None
+    """The receipts in the pending `Hello`."""
+    was_deep: bool = False
+    """Whether those were all receipts."""
+    has_gone_unchecked: bool = False
+    """Whether batches were stored after a handshake without a result. The newest receipts then prove too little."""
+    is_refused: bool = False
+    reason: str = ""
+    finding: Finding = Finding()
+    is_repair_running: bool = False
+    place: Place = field(default_factory=Place)
+
+
+class Checks:
+    """Owns the check of each stream. `receipts(stream)` returns a stream's receipts as the log has them."""
+
+    def __init__(self, window: Window, streams: Iterable[str], receipts: Callable[[str], Receipts]) -> None:
+        self.has_receipts = True
+        """False if the last bridge was too old to check."""
+        self._window = window
+        self._streams = {name: _Stream() for name in sorted(streams, key=window.priority, reverse=True)}
+        self._receipts = receipts
+        self._unknown_pause_ms = UNKNOWN_FIRST_MS
+
+    def doubt(self) -> bool:
+        """Pause all streams until the next check. Return whether one of them was not waiting for that already."""
+        is_news = False
+        for name, stream in self._streams.items():
+            stream.asked = None
+            if not stream.is_repair_running:
+                is_news |= stream.stage not in ("due", "deep")
+                self._enter(name, "deep" if stream.stage == "deep" else "due")
+        return is_news
+
+    def ask(self) -> tuple[str, dict[str, StreamReceipts]]:
+        """Return `cluster` and `receipts` for a `Hello`. Streams that wait for it go first."""
+        cluster, samples, asked = None, 0, {}
+        for name, stream in sorted(self._streams.items(), key=lambda item: not _is_waiting(item[1])):
+            stream.asked = None
+            if stream.stage == "repair":
+                continue
+            known = self._known(name)
+            if not known.trails:
+                stream.asked = ()
+            elif cluster in (None, known.place.cluster) and samples < HELLO_SAMPLES:
+                cluster, stream.was_deep = known.place.cluster, stream.stage == "deep"
+                stream.asked = self._to_ask(name, known)
+                samples += sum(1 + len(one.samples) for one in stream.asked)
+                asked[name] = StreamReceipts(known.place.topic_id, stream.asked)
+        return cluster or "", asked
+
+    def welcomed(self, welcome: Welcome) -> None:
+        """Take the answer to the last `ask`."""
+        self.has_receipts = Feature.RECEIPTS in welcome.features
+        granted = {info.name for info in welcome.streams} - welcome.refused_streams.keys()
+        for name, stream in self._streams.items():
+            asked, stream.asked = stream.asked, None
+            stream.is_refused = name not in granted
+            known = self._known(name)
+            if asked is not None or not self.has_receipts:
+                same_id = known.place.topic_id if known.place.cluster == welcome.cluster else ""
+                stream.place = Place(welcome.cluster, welcome.topic_ids.get(name, same_id))
+            if stream.stage == "repair":
+                continue
+            if not self.has_receipts:
+                stream.has_gone_unchecked = True
+                self._enter(name, "passed")
+            elif not known.trails and _is_paused(stream):
+                self._enter(name, "passed")
+            elif stream.is_refused and known.trails:
+                stream.reason = "the bridge refuses the stream"
+                self._enter(name, "due")
+            elif asked and (not _is_paused(stream) or asked == self._to_ask(name, known)):  # else a late ack has come
+                self._judge(name, asked, welcome.verdicts.get(name))
+
+    def next_check_ms(self, now_ms: float) -> float | None:
+        """After a `Welcome`, return when the next `Hello` is needed."""
+        if any(map(_is_waiting, self._streams.values())):
+            return now_ms
+        if all(stream.stage != "unknown" for stream in self._streams.values()):
+            self._unknown_pause_ms = UNKNOWN_FIRST_MS
+            return None
+        pause_ms = self._unknown_pause_ms
+        self._unknown_pause_ms = min(UNKNOWN_LONGEST_MS, 2 * pause_ms)
+        return now_ms + pause_ms
+
+    def release(self, name: str, *, is_interrupted: bool = False) -> None:
+        """Start a resend that an operator has released, once the stream is checked. An interrupted one can't wait."""
+        if is_interrupted or self._streams[name].stage in ("passed", "unknown"):
+            self._repair(name, Finding(), {})
+
+    def begin_repair(self, name: str) -> Finding:
+        """Return what the repair that the window asks for has to do."""
+        stream = self._streams[name]
+        stream.is_repair_running = True
+        return stream.finding
+
+    def repaired(self, now_ms: float, name: str) -> None:
+        """Note that a repair has ended. The core may have changed again meanwhile."""
+        self._streams[name].is_repair_running = False
+        self._window.repaired(now_ms, name)
+        self._enter(name, "due")
+        self._window.hello_by(now_ms)
+
+    def place(self, name: str) -> Place:
+        """Where a stream's batches are stored now."""
+        return self._streams[name].place
+
+    def is_open(self, name: str) -> bool:
+        """Whether a stream's check or repair is still going on."""
+        return name in self._streams and self._streams[name].stage not in ("passed", "unknown")
+
+    @property
+    def unproven(self) -> dict[str, str]:
+        """The streams whose earlier events are not known to be in the core, each with its `Check`."""
+        return {
+            name: Check.UNKNOWN if stream.stage == "unknown" or stream.is_refused else Check.PENDING
+            for name, stream in self._streams.items()
+            if stream.stage == "repair" or (stream.stage != "passed" and self._known(name).trails)
+        }
+
+    @property
+    def trouble(self) -> str:
+        """Why a result is unknown."""
+        unknown = (name for name, check in self.unproven.items() if check == Check.UNKNOWN)
+        return next((f"{name}: {self._streams[name].reason}"[:REASON_LENGTH_MAX] for name in unknown), "")
+
+    def _enter(self, name: str, stage: Stage) -> None:
+        stream = self._streams[name]
+        stream.stage = stage
+        self._window.pause(name, is_paused=_is_paused(stream))
+
+    def _known(self, name: str) -> Receipts:
+        """Return the log's receipts, with the stored batches whose set is not settled yet."""
+        receipts = self._receipts(name)
+        for flight in self._window.flights(name):
+            if flight.fate == "stored":
+                batch, ack = flight.batch, Acknowledgement(NO_OFFSET if flight.offset is None else flight.offset)
+                receipts = receipts.at(self.place(name)).after(batch, ack, batch.record_count, batch.last_sequence)
+        return receipts
+
+    def _to_ask(self, name: str, known: Receipts) -> tuple[Receipt, ...]:
+        stream = self._streams[name]
+        if stream.stage != "deep":
+            trails = (
+                known.trails if stream.has_gone_unchecked else {one.partition: one for one in known.trails}.values()
+            )
+            return tuple(trail.receipt(with_all_samples=False) for trail in trails)
+        receipts = [trail.receipt(with_all_samples=True) for trail in known.trails]
+        if known.place.cluster == self._window.cluster:
+            chains = {(one.batch.partition, one.batch.producer_id) for one in self._window.flights(name)}
+            receipts += [Receipt(*chain, 0) for chain in sorted(chains - {one[:2] for one in receipts})]
+        return tuple(receipts)
+
+    def _judge(self, name: str, asked: tuple[Receipt, ...], verdict: Verdict | None) -> None:
+        stream = self._streams[name]
+        if verdict is None:
+            verdict = Verdict(tuple(one.records for one in asked))
+        elif len(verdict.held) != len(asked):
+            verdict = Verdict((UNKNOWN,) * len(asked), reason="the bridge's answer does not fit the receipts")
+        answers = list(zip(asked, verdict.held, strict=True))
+        short = {
+            (one.producer_id, one.partition): max(0, held)
+            for one, held in answers
+            if held == NEEDS_SAMPLES or 0 <= held < one.records
+        }
+        if verdict.cause == Shortfall.MOVED:
+            self._repair(name, Finding(Shortfall.MOVED), {})
+        elif short and not (stream.was_deep and stream.stage == "deep"):
+            self._enter(name, "deep")
+        elif short:
+            partitions = {partition for _, partition in short}
+            absent = {
+                (one.producer_id, one.partition): 0
+                for one, held in answers
+                if one.partition in partitions and not one.records and held <= 0
+            }
+            stream.has_gone_unchecked = False
+            self._repair(name, Finding(verdict.cause, short), short | absent)
+        else:
+            is_unknown = UNKNOWN in {one.partition: held for one, held in answers if one.records}.values()
+            stream.has_gone_unchecked, stream.reason = is_unknown, verdict.reason
+            self._enter(name, "unknown" if is_unknown else "passed")
+
+    def _repair(self, name: str, finding: Finding, ended_chains: Mapping[tuple[int, int], int]) -> None:
+        stream = self._streams[name]
+        stream.stage, stream.finding = "repair", finding
+        self._window.repair(name, ended_chains)
+
+
+def _is_paused(stream: _Stream) -> bool:
+    return stream.stage in ("due", "deep")
+
+
+def _is_waiting(stream: _Stream) -> bool:
+    """Whether another handshake would let the stream go on. A refused stream is retried at its own pace."""
+    return _is_paused(stream) and not stream.is_refused

@@ -1,0 +1,211 @@
+"""An edge notices what the core has lost, resends exactly that, and reports the rest."""
+
+from __future__ import annotations
+
+import json
+import random
+from collections import defaultdict
+from dataclasses import replace
+
+import pytest
+
+from tests.edge.scripted_bridge import ScriptedBridge
+from tests.edge.support import event, open_log
+from tests.edge.test_uplink import drained, options, running, sequences
+from tests.support.waiting import until
+from tidegate_edge.event_log import LogLimits
+from tidegate_edge.event_log.repair import SkipHeld
+from tidegate_edge.stream_policy import StreamPolicy
+from tidegate_edge.uplink.repairs import release_resends
+from tidegate_wire.uplink.commands import Command
+from tidegate_wire.uplink.event import LOSS_STREAM
+from tidegate_wire.uplink.messages import AckError
+from tidegate_wire.uplink.receipts import RESEND_HANDLER, Shortfall
+
+pytestmark = pytest.mark.peer("mosquitto")
+
+KEEPS_NOTHING = LogLimits(policies={"events": StreamPolicy(keep_delivered_ms=0)})
+BOTH_KINDS = pytest.mark.parametrize("by_device", [(), ("events",)], ids=["by edge", "by device"])
+
+
+async def deliver(log, count, groups=1):
+    for _ in range(groups):
+        first = log.stats.streams["events"].next_sequence
+        await log.append([event(n, device=f"d{n * n % 11}") for n in range(first, first + count)])
+        await drained(log)
+
+
+async def repaired(log, bridge, **counts):
+    def has_ended():
+        report = bridge.status_reports[-1]
+        resends = [one for one in report.resends if one.stream == "events"]
+        is_as_expected = resends and all(getattr(resends[0], name) == count for name, count in counts.items())
+        return is_as_expected and not (report.checks or resends[0].waiting or log.stats.events)
+
+    await until(has_ended, f"the edge reports the end of its repair, with {counts}")
+
+
+def losses(bridge):
+    return [json.loads(record.value) for record in bridge.records(LOSS_STREAM)]
+
+
+def assert_once_and_in_order(bridge, count):
+    assert sorted(sequences(bridge)) == list(range(1, count + 1))
+    by_device = defaultdict(list)
+    for record, sequence in zip(bridge.records(), sequences(bridge), strict=True):
+        by_device[record.key].append(sequence)
+    assert all(own == sorted(own) for own in by_device.values())
+
+
+@BOTH_KINDS
+async def test_exactly_the_missing_events_return_before_new_ones(tmp_path, broker, by_device):
+    async with open_log(tmp_path) as log, ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge:
+        settings = options(broker, by_device=by_device)
+        for _ in range(2):  # two producer ids
+            async with running(log, settings):
+                await deliver(log, 10, groups=6)
+        before = bridge.records()
+        bridge.roll_back(4)
+        missing = 120 - len(bridge.records())
+        await log.append([event(n) for n in range(121, 131)])
+        async with running(log, settings):
+            await repaired(log, bridge, returned=missing, lost=0)
+        assert_once_and_in_order(bridge, 130)
+        assert {record[2:] for record in before} <= {record[2:] for record in bridge.records()}
+        assert not losses(bridge)
+
+
+@BOTH_KINDS
+async def test_random_rollbacks_and_restarts_leave_each_event_once(tmp_path, broker, by_device):
+    chance, count = random.Random(42), 0
+    async with ScriptedBridge(broker, partitions=3, batch_bytes_max=600, checks_receipts=True) as bridge:
+        for _ in range(6):
+            async with open_log(tmp_path) as log, running(log, options(broker, by_device=by_device)):
+                for _ in range(2):
+                    await log.append([event(n, device=f"d{n * n % 11}") for n in range(count + 1, count + 61)])
+                    count += 60
+                    await bridge.until_stored(chance.randrange(len(bridge.records()), count + 1))
+                    bridge.roll_back(chance.randrange(len(bridge.batches) + 1))
+        async with open_log(tmp_path) as log, running(log, options(broker, by_device=by_device)):
+            await bridge.until_stored(count)
+            await drained(log)
+        assert_once_and_in_order(bridge, count)
+        assert not losses(bridge)
+
+
+async def test_events_that_are_not_kept_become_a_loss_record(tmp_path, broker):
+    async with (
+        open_log(tmp_path, limits=KEEPS_NOTHING) as log,
+        ScriptedBridge(broker, checks_receipts=True) as bridge,
+        running(log, options(broker)),
+    ):
+        await deliver(log, 10, groups=5)
+        bridge.roll_back(2)
+        await repaired(log, bridge, returned=0, lost=30)
+        (loss,) = losses(bridge)
+        assert (loss["first_sequence"], loss["last_sequence"], loss["count"]) == (21, 50, 30)
+        assert loss["from_ms"] <= event(21).receive_time_ms
+        assert loss["to_ms"] >= event(50).receive_time_ms
+
+        bridge.roll_back(2)  # now the loss record is lost, and returns
+        await until(lambda: losses(bridge), "the loss record is back")
+        assert losses(bridge) == [loss]
+
+
+async def test_a_refused_batch_does_not_return(tmp_path, broker):
+    async with open_log(tmp_path) as log, ScriptedBridge(broker, checks_receipts=True) as bridge:
+        async with running(log, options(broker)):
+            await deliver(log, 10)
+            refusal = AckError(code="corrupt_message", reason="no", retriable=False)
+            bridge.rule = lambda batch, _: refusal if batch.stream == "events" else None
+            await deliver(log, 10)
+            bridge.rule = None
+            await deliver(log, 10)
+            bridge.roll_back(0)
+            await repaired(log, bridge, returned=20, lost=0)
+        assert sequences(bridge) == [*range(1, 11), *range(21, 31)]
+        assert [loss["reason"][:8] for loss in losses(bridge)] == ["refused:"]
+
+
+@BOTH_KINDS
+@pytest.mark.parametrize("cause", [Shortfall.DELETED, Shortfall.ROLLED_BACK])
+async def test_a_withheld_resend_waits_for_the_command(tmp_path, broker, by_device, cause):
+    settings = replace(options(broker, by_device=by_device), resend_bytes_max=None if cause == "deleted" else 1_000)
+    async with (
+        open_log(tmp_path) as log,
+        ScriptedBridge(broker, partitions=3, checks_receipts=True, cause=cause) as bridge,
+        running(log, settings),
+    ):
+        await deliver(log, 10, groups=5)
+        bridge.roll_back(1)
+        missing = 50 - len(bridge.records())
+        await repaired(log, bridge, returned=0, withheld=missing)
+        await deliver(log, 10, groups=2)
+        assert len(bridge.records()) == 70 - missing
+        (loss,), before_resend = losses(bridge), len(bridge.batches)
+        assert (loss["count"], loss["kept"], loss["cause"]) == (missing, missing, cause)
+
+        command = Command(id="c1", edge="edge-1", device="", topic=RESEND_HANDLER, payload=b'{"streams": []}')
+        assert json.loads(await release_resends(log, command)) == {"events": {"events": missing}}
+        await repaired(log, bridge, returned=missing, withheld=0, lost=0)
+        await deliver(log, 10, groups=2)
+        assert sorted(sequences(bridge)) == list(range(1, 91))
+        recovery = losses(bridge)[1]
+        assert (recovery["first_sequence"], recovery["recovered"]) == (loss["first_sequence"], missing)
+
+        if cause == "deleted":  # the last producer id has a range that includes events of another one
+            bridge.cause = Shortfall.ROLLED_BACK
+            bridge.roll_back(before_resend)
+            await repaired(log, bridge, returned=missing + 20, lost=0)
+            assert sorted(sequences(bridge)) == list(range(1, 91))
+
+
+async def test_a_rewind_that_a_crash_interrupts_sends_nothing_twice(tmp_path, broker, monkeypatch):
+    settings = options(broker, by_device=("events",))
+    async with ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge:
+        monkeypatch.setattr(SkipHeld, "apply", lambda *_: None)
+        async with open_log(tmp_path) as log, running(log, settings):
+            await deliver(log, 30, groups=3)
+            bridge.roll_back(3)
+            await until(lambda: log.stats.streams["events"].repair.rewinding, "the stream is rewound")
+            assert log.stats.events > 90 - len(bridge.records())
+        monkeypatch.undo()
+        async with open_log(tmp_path) as log, running(log, settings):
+            await repaired(log, bridge, lost=0)
+        assert_once_and_in_order(bridge, 90)
+
+
+async def test_a_planned_move_resends_nothing(tmp_path, broker):
+    async with (
+        open_log(tmp_path) as log,
+        ScriptedBridge(broker, checks_receipts=True, cause=Shortfall.MOVED) as bridge,
+        running(log, options(broker)),
+    ):
+        await deliver(log, 10)
+        bridge.roll_back(0)
+        await deliver(log, 10)
+        assert sequences(bridge) == list(range(11, 21))
+        assert not losses(bridge)
+
+
+async def test_no_time_is_complete_until_the_check_has_passed(tmp_path, broker):
+    async with open_log(tmp_path) as log, ScriptedBridge(broker, checks_receipts=True) as bridge:
+        async with running(log, options(broker)):
+            await deliver(log, 10)
+            bridge.is_answering = False
+            bridge.roll_back(0)
+            await until(lambda: bridge.status_reports[-1].checks, "the edge reports the pending check")
+            assert {one.name: one.complete_ms for one in bridge.status_reports[-1].streams}["events"] == 0
+        await until(lambda: not bridge.status_reports[-1].online, "the last report is there")
+        assert bridge.status_reports[-1].complete_ms == 0
+
+
+async def test_a_loss_that_an_older_bridge_could_not_check_is_found_later(tmp_path, broker):
+    async with open_log(tmp_path) as log, ScriptedBridge(broker) as bridge, running(log, options(broker)):
+        await deliver(log, 10, groups=3)
+        bridge.roll_back(1)
+        await deliver(log, 10)
+        bridge.checks_receipts = True
+        bridge.roll_back(len(bridge.batches))
+        await repaired(log, bridge, returned=20, lost=0)
+        assert sorted(sequences(bridge)) == list(range(1, 41))
