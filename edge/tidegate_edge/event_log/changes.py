@@ -19,7 +19,7 @@ from tidegate_edge.event_log.batches import (
     Refusal,
 )
 from tidegate_edge.event_log.event import NO_ROWS
-from tidegate_edge.event_log.receipts import NO_OFFSET, Acknowledgement, Place
+from tidegate_edge.event_log.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place
 from tidegate_edge.event_log.state import HeldProducer, LogState, LossReason, StreamState
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
@@ -172,7 +172,7 @@ class SettleBatchSet(Change[None]):
     """The permanently refused batches, by number. They are kept for the operator, and are lost for consumers."""
     stored_records: Mapping[int, int] = field(default_factory=dict)
     """For returned batches, by number: how many of their first records the core has anyway. Those leave the log."""
-    place: Place = field(default_factory=Place)
+    place: Place = NOWHERE
     offsets: Mapping[int, int] = field(default_factory=dict)
     received_ms: int = 0
     """What the receipts need to know of the stored batches; see `Acknowledgement`."""

@@ -99,6 +99,9 @@ class Place(NamedTuple):
     topic_id: str = ""
 
 
+NOWHERE: Final = Place()
+
+
 class Acknowledgement(NamedTuple):
     """What the uplink knows of a batch that the core has stored."""
 
@@ -110,7 +113,7 @@ class Acknowledgement(NamedTuple):
 class Receipts(NamedTuple):
     """A stream's trails, in the order in which they began."""
 
-    place: Place = Place()
+    place: Place = NOWHERE
     trails: tuple[Trail, ...] = ()
     unproven_last: int = 0
     """Events up to this sequence were delivered without a trail: by an earlier version, or too many starts ago."""

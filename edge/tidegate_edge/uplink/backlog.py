@@ -21,7 +21,7 @@ from tidegate_edge.event_log import (
 )
 from tidegate_edge.event_log import TakeProducer as RememberProducer
 from tidegate_edge.event_log.epochs import DropDelivered, Renumber
-from tidegate_edge.event_log.receipts import Place
+from tidegate_edge.event_log.receipts import NOWHERE, Place
 from tidegate_edge.event_log.repair import Inherit
 from tidegate_edge.uplink.encoder import BatchEncoder, EncodedBatchSet, TooLarge
 from tidegate_edge.uplink.outputs import (
@@ -118,7 +118,7 @@ class Backlog:
             for number, reason in settle.refused.items()
         }
 
-    async def settle(self, settle: Settle, refused: Mapping[int, Refusal], place: Place) -> None:
+    async def settle(self, settle: Settle, refused: Mapping[int, Refusal], place: Place = NOWHERE) -> None:
         """Free the rows of a batch set, or return them to be batched again."""
         numbers = [number for number, batch in self.batches.items() if batch.cut == settle.cut]
         await self._log.change(

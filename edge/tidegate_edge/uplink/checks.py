@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from tidegate_edge.event_log.receipts import NO_OFFSET, Acknowledgement, Place, Receipts
+from tidegate_edge.event_log.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place, Receipts
 from tidegate_edge.uplink.window import Window
 from tidegate_wire.uplink.messages import Feature, Welcome
 from tidegate_wire.uplink.receipts import (
@@ -61,7 +61,7 @@ class _Stream:
     reason: str = ""
     finding: Finding = Finding()
     is_repair_running: bool = False
-    place: Place = field(default_factory=Place)
+    place: Place = NOWHERE
 
 
 class Checks:
