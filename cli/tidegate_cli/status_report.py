@@ -16,14 +16,16 @@ from tidegate_cli.commands.terminal import number, printable, table
 
 ROWS_MAX: Final = 3
 ALERTS_MAX: Final = 4
-"""With these limits, the text has at most 24 lines, and one more each for the backup, an upgrade and a note."""
+"""With these limits, the text has at most 24 lines, and one more each for the backup, an upgrade and two notes."""
 
 _NEVER_REPORTED: Final = {"state": SiteState.UNKNOWN, "note": ""} | dict.fromkeys(
     ("backlog_events", "estimated_backlog_events", "lost_events", "devices_connected", "reported_ms", "upgrade")
 )
 
 
-def to_text(snapshot: Snapshot, cluster: str, backup: BackupReport | None = None, *, everything: bool) -> str:
+def to_text(
+    snapshot: Snapshot, cluster: str, backup: BackupReport | None = None, *, everything: bool, notes: Sequence[str] = ()
+) -> str:
     """Return the summary, the sites and groups that are worst off, and the alerts."""
     edges = [
         one
@@ -34,6 +36,9 @@ def to_text(snapshot: Snapshot, cluster: str, backup: BackupReport | None = None
     groups = sorted(snapshot.groups, key=lambda group: -(group.lag_events or 0))
     groups = groups if everything else [group for group in groups if group.lag_events][:ROWS_MAX]
     summary = _summary(snapshot, cluster) + ([("backup", backup.summary(snapshot.now_ms))] if backup else [])
+    if notes[1:] and not everything:
+        notes = [f"{notes[0]} (--all lists the notes of {len(notes):,} streams)"]
+    summary += [("note", printable(text)) for text in notes]
     parts = [table((), summary + _notes(snapshot.edges, everything=everything))]
     rows = [(one.name, one.status_word, _backlog(one), age(one.reported_at_ms, snapshot.now_ms)) for one in edges]
     rows += [(name, SiteState.UNKNOWN, "-", "never") for name in snapshot.unreported_sites]

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, nodes, streams
+from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.groups import describe_all_groups
 from tidegate.kafka_admin.streams import StreamReport
 from tidegate_admin.cluster import stream_changes
+from tidegate_admin.cluster.stream_catalog import read_newest, record_stream
 from tidegate_admin.sites.events import with_side_streams
+from tidegate_admin.sites.sync import some_names
 from tidegate_admin.units import number_of
 from tidegate_wire.errors import ConfigError, RefusedError
+from tidegate_wire.records import Record
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+from tidegate_wire.uplink.status_report import StatusReport
 
 
 async def list_streams(admin: KafkaAdmin, *, with_internal: bool) -> list[StreamReport]:
@@ -45,7 +53,9 @@ async def create(
         return None
     count = partitions or (1 if stream_changes.is_internal(name) else stream_changes.PARTITIONS)
     given = {key: value for key, value in settings.items() if value is not None}
-    return await streams.create_stream(admin, name, partitions=count, replicas=replicas, settings=given)
+    differences = await streams.create_stream(admin, name, partitions=count, replicas=replicas, settings=given)
+    await record_stream(admin, name, is_chosen=True)  # after a failure, a bridge records it
+    return differences
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,9 +73,12 @@ class Alteration:
         """Make the change, and describe the settings for which the cluster has stored another value."""
         if self.partitions is not None:
             await streams.add_partitions(admin, self.name, self.partitions, only_check=only_check)
-        if not self.settings:
-            return []
-        return await streams.alter_settings(admin, self.name, self.settings, only_check=only_check)
+        differences = []
+        if self.settings:
+            differences = await streams.alter_settings(admin, self.name, self.settings, only_check=only_check)
+        if not only_check:
+            await record_stream(admin, self.name, is_chosen=True)  # as in `create`
+        return differences
 
 
 async def plan_alteration(
@@ -110,3 +123,55 @@ async def plan_deletion(admin: KafkaAdmin, names: Sequence[str]) -> list[StreamR
     """Describe the streams, and the side streams that are deleted with them."""
     topics = [await streams.find_stream(admin, name) for name in await with_side_streams(admin, names)]
     return await streams.describe_streams(admin, topics)
+
+
+async def consequences_of_deletion(admin: KafkaAdmin, reports: Sequence[StreamReport]) -> list[str]:
+    """Say what the streams hold, which sites still write to them, and how they will come back.
+
+    The settings are recorded here, so that the operator learns beforehand if that fails.
+    """
+    try:
+        sites = await _streams_by_site(admin)
+    except (CoreUnreachable, RequestRefused):
+        sites = None
+    lines = []
+    for one in reports:
+        held = "an unknown number of events" if one.events is None else number_of(one.events, "events")
+        lines.append(f"Stream {one.name} holds {held}.")
+        if stream_changes.is_internal(one.name):
+            continue
+        retention = stream_changes.retention_text({name: setting.value for name, setting in one.settings.items()})
+        how = f"with {number_of(len(one.partitions), 'partitions')} and retention {retention}, as now"
+        if problem := await record_stream(admin, one.name, is_chosen=False):
+            how = f"perhaps with other settings, because its own can't be recorded: {problem}"
+        if writers := sorted(site for site, names in (sites or {}).items() if names and one.name in names):
+            lines.append(f"These sites still write to {one.name}: {some_names(writers)}. It will come back, {how}.")
+        else:
+            is_known = sites is not None and None not in sites.values()
+            who = "No site reports that it writes" if is_known else "It is not known whether a site writes"
+            lines.append(f"{who} to {one.name}. If one does, the stream will come back, {how}.")
+    if not all(stream_changes.is_internal(one.name) for one in reports) and sites != {}:
+        lines.append(
+            "Sites report the deleted events as lost. They resend those that they still have only if you run "
+            "`tidegate site resend`."
+        )
+    return lines
+
+
+async def _streams_by_site(admin: KafkaAdmin) -> dict[str, set[str] | None] | None:
+    """Return the streams in each site's last full status report. None means that they are not known."""
+
+    def is_full(record: Record) -> bool:  # an edge's last will names no streams
+        return record.value is None or b'"stored"' in record.value
+
+    if EDGES_STREAM not in (await admin.describe_cluster()).topics:
+        return None if (await admin.allowed([EDGES_STREAM])).topics.get(EDGES_STREAM) == frozenset() else {}
+    sites: dict[str, set[str] | None] = {}
+    for record in await read_newest(admin, EDGES_STREAM, is_full):
+        if record.value is not None:
+            sites[site := (record.key or b"").decode(errors="replace")] = None
+            with suppress(UplinkMessageError):
+                sites[site] = {
+                    one.name for one in StatusReport.decode(record.value, with_devices=False).streams
+                } or None
+    return sites

@@ -163,7 +163,7 @@ class UplinkService:
             lambda edge, payload: publish(topic(edge, UplinkKind.COMMAND), payload),
         )
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
-        streams = StreamFinder(self.client, policy, edge_streams_max=settings.edge_streams_max)
+        streams = self._streams = StreamFinder(self.client, policy, edge_streams_max=settings.edge_streams_max)
         self._retention = Retention(self.client, partial(connect, request_timeout_ms=settings.request_timeout_ms))
         self._producers = Producers(self.client, lambda topic_id: self._retention.end_offsets.get(topic_id, ()))
         self._duplicates = Duplicates(self.client, self._producers)
@@ -227,6 +227,7 @@ class UplinkService:
             spawn(self._traces.run()),
             spawn(self._births.run()),
             spawn(self._retention.run()),
+            spawn(self._streams.catalog.run()),
             spawn(self.downlink.run()),
             spawn(self._nodes.follow(self.client.nodes)),
             spawn(self._read_producers()),
@@ -509,7 +510,7 @@ class UplinkService:
             uplink_address=self._advertised[0],
             join_address=self._advertised[1],
             shared_address=self._advertised[2],
-            warnings=self._retention.warnings,
+            warnings=self._streams.warnings + self._retention.warnings,
             closed_because=self.closed_because(),
             refused_edges=len(refused),
             refusals=tuple(Refusal(edge, refused[edge]) for edge in islice(refused, REFUSALS_MAX)),

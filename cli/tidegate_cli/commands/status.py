@@ -5,8 +5,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from functools import partial
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
@@ -14,6 +13,11 @@ from tidegate_admin.contexts.login import LoginOptions
 from tidegate_cli.commands.confirmation import cluster_name
 from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 from tidegate_wire.errors import TidegateError, UnreachableError
+
+if TYPE_CHECKING:
+    from tidegate.kafka_admin import KafkaAdmin
+    from tidegate_admin.cluster.stream_catalog import ReturnedStreams
+    from tidegate_admin.state.model import Snapshot
 
 HELP = """\b
 Examples:
@@ -42,25 +46,31 @@ def status(
     login: LoginOptions,
 ) -> None:
     """Print the state of the gateway."""
+    from tidegate_admin.cluster.stream_catalog import read_returned
     from tidegate_admin.machine.backup.report import backup_report
     from tidegate_admin.machine.server.lost_data import cluster_alerts, diagnose
     from tidegate_admin.state.once import take_snapshot
     from tidegate_cli import status_report
 
     ca_dir = login.context.ca_dir if login.context else None
+
+    async def read(admin: KafkaAdmin) -> tuple[Snapshot, ReturnedStreams]:
+        snapshot = await take_snapshot(admin, core=core, login=login.resolve(), ca_dir=ca_dir)
+        return snapshot, await read_returned(admin, snapshot.now_ms)
+
     try:
-        read = partial(take_snapshot, core=core, login=login.resolve(), ca_dir=ca_dir)
-        snapshot = ask_core(core, login, read, _ANSWER_S)
+        snapshot, returned = ask_core(core, login, read, _ANSWER_S)
     except TidegateError as error:
         if lost := diagnose(core, answers=False):
             raise UnreachableError(str(lost), hint=lost.hint) from error
         raise
-    snapshot = replace(snapshot, alerts=(*cluster_alerts(core, snapshot.now_ms), *snapshot.alerts))
+    snapshot = replace(snapshot, alerts=(*cluster_alerts(core, snapshot.now_ms), *snapshot.alerts, *returned.alerts))
     if backup := backup_report(login.context):
         snapshot = replace(snapshot, alerts=(*snapshot.alerts, *backup.alerts(snapshot.now_ms)))
     if as_json:
-        typer.echo(json.dumps(status_report.to_fields(snapshot, backup)))
+        typer.echo(json.dumps(status_report.to_fields(snapshot, backup) | {"notes": returned.notes}))
     else:
-        typer.echo(status_report.to_text(snapshot, cluster_name(core, login), backup, everything=everything))
+        name = cluster_name(core, login)
+        typer.echo(status_report.to_text(snapshot, name, backup, everything=everything, notes=returned.notes))
     if check and snapshot.alerts:
         raise typer.Exit(UnreachableError.exit_code)

@@ -97,7 +97,8 @@ Examples:
   tidegate stream delete furnaces kilns --yes
 
 Delete streams with all their events, the copies of their latest values, and the offsets that groups have committed in
-them. If an edge still sends to a deleted stream, a bridge creates it again.
+them. If a site still writes to a deleted stream, a bridge creates it again with the same partitions and settings. Sites
+report the deleted events as lost, and resend them only at `tidegate site resend`.
 """
 
 Name = Annotated[str, typer.Argument(help="The stream's name.", show_default=False)]
@@ -344,8 +345,7 @@ def _delete(
     for name in names:
         stream_changes.check_not_internal(name, force=force)
     found = ask_core(core, login, partial(streams.plan_deletion, names=names))
-    held = ["an unknown number of events" if one.events is None else number_of(one.events, "events") for one in found]
-    facts = [f"Stream {one.name} holds {events}." for one, events in zip(found, held, strict=True)]
+    facts = ask_core(core, login, partial(streams.consequences_of_deletion, reports=found))
     confirm(facts, f"Delete {', '.join(one.name for one in found)} on {cluster_name(core, login)}?", yes=yes)
     for one in found:
         ask_core(core, login, partial(delete_stream, name=one.name))

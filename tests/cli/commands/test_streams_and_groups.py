@@ -34,7 +34,8 @@ def test_a_terminal_is_asked_before_a_stream_is_deleted(core, answer, code):
     done = subprocess.run(command, stdin=terminal, capture_output=True, text=True, timeout=60, check=False)
     os.close(keyboard)
     os.close(terminal)
-    assert f"holds 7 events.\nDelete {stream} on {core.address}? [y/N]" in done.stderr
+    assert f"holds 7 events.\nNo site reports that it writes to {stream}." in done.stderr
+    assert f"as now.\nDelete {stream} on {core.address}? [y/N]" in done.stderr
     assert done.returncode == code
     assert (stream in Operator(core.address).run("stream list").stdout) == bool(code)
 

@@ -17,6 +17,7 @@ from enum import Enum, IntEnum
 from typing import Final
 
 from tidegate_runtime.enrolment import SITES_STREAM
+from tidegate_wire.kafka.stream_records import STREAMS_STREAM
 from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.records import Record
 from tidegate_wire.sparkplug.births import BIRTHS_STREAM
@@ -37,11 +38,12 @@ class Kind(Enum):
     BIRTHS = "Sparkplug births"
     LATEST = "latest values"
     MAPPINGS = "mappings"
+    STREAMS = "recorded settings of streams"
 
     @property
     def is_table(self) -> bool:
         """Whether only the last record of each key counts. In the other streams, every record does."""
-        return self in (Kind.EDGES, Kind.BIRTHS, Kind.LATEST, Kind.MAPPINGS)
+        return self in (Kind.EDGES, Kind.BIRTHS, Kind.LATEST, Kind.MAPPINGS, Kind.STREAMS)
 
 
 FIXED_STREAMS: Final = {
@@ -52,6 +54,7 @@ FIXED_STREAMS: Final = {
     LOSS_STREAM: Kind.LOSSES,
     BIRTHS_STREAM: Kind.BIRTHS,
     MAPPINGS_STREAM: Kind.MAPPINGS,
+    STREAMS_STREAM: Kind.STREAMS,
 }
 PREFIXES: Final = {f"{COMMANDS_STREAM}.": Kind.COMMANDS, LATEST_PREFIX: Kind.LATEST}
 

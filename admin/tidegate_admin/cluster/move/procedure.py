@@ -144,7 +144,7 @@ class Move:
         self._all_streams = [topic.name for topic in topics]
         if self.is_finished_already:
             topics = [topic for topic in topics if kind_of(topic.name) is Kind.COMMANDS]
-        elif not any(kind_of(topic.name) for topic in topics):
+        elif all(kind_of(topic.name) in (None, Kind.STREAMS) for topic in topics):
             hint = "are the two clusters the right way round? --core or the current context is the old one"
             raise RefusedError(f"no gateway has used the old cluster, {self._old.address}", hint=hint)
         self._streams = [topic.name for topic in topics]
