@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
 from random import Random
 
@@ -20,6 +20,7 @@ from tidegate_core.cluster.metadata.controller import Controller, ControllerRule
 from tidegate_core.cluster.metadata.controller_link import ControllerLink, ProducerIds
 from tidegate_core.cluster.metadata.image import MetadataImage, NodeInfo
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
+from tidegate_core.cluster.metadata.restored import RESTORED_METADATA_NAME
 from tidegate_core.cluster.replication.election.vote_store import VoteStore
 from tidegate_core.cluster.replication.placement.leader_balancer import LeaderBalancer, hand_over_all
 from tidegate_core.cluster.replication.placement.node_health import DiskSpace
@@ -29,6 +30,7 @@ from tidegate_core.cluster.replication.replicas import Change, ReplicaManager, R
 from tidegate_core.cluster.replication.rollback.marker import RollbackMarker
 from tidegate_core.cluster.replication.transport.messages import (
     METADATA_KEY,
+    CatchUp,
     Done,
     ElectPreferred,
     Forward,
@@ -61,7 +63,7 @@ from tidegate_wire.kafka.messages import ErrorCode, decode_request_header
 
 VOTES_NAME = "votes"
 
-_FOR_CONTROLLER = (Register, Moved)
+_FOR_CONTROLLER = (Register, Moved, CatchUp)
 
 _log = structlog.get_logger()
 
@@ -173,7 +175,7 @@ class ClusterNode:
                 clock_ms=clock_ms,
                 link=link,
                 voter_changes=VoterChanges(replicas, metadata.image),
-                metadata_caught_up=membership.metadata_caught_up,
+                metadata_caught_up=_with_later_metadata(membership, data_dir, stack),
                 refusals=RefusalLog(clock_ms),
                 scrub=scrubber.stats,
                 producer_ids=ProducerIds(link.allocate_producer_ids, clock_ms),
@@ -192,7 +194,7 @@ class ClusterNode:
     async def joined(self) -> None:
         """Wait until this node is registered and has its assigned replicas."""
         await self.membership.register(self._info)
-        await self.membership.metadata_caught_up()
+        await self.node.metadata_caught_up()
 
     async def leave(self) -> None:
         """Transfer this node's leaderships to other nodes."""
@@ -225,6 +227,17 @@ class ClusterNode:
             refusal = refusal_of(error)
             return Refused(refusal.code, refusal.message or str(error))
         return Forwarded(b"".join(buffers))
+
+
+def _with_later_metadata(
+    membership: Membership, data_dir: DataDir, stack: AsyncExitStack
+) -> Callable[[], Awaitable[None]]:
+    """Return `Node.metadata_caught_up`. On a restored node, it also waits until removed users are gone again."""
+    if not (file := data_dir.path / RESTORED_METADATA_NAME).exists():
+        return membership.metadata_caught_up
+    task = spawn(membership.catch_up(file), name="metadata from after the backup")
+    stack.callback(task.cancel)
+    return lambda: asyncio.shield(task)
 
 
 def _is_controller(replicas: ReplicaManager, metadata: MetadataLog) -> bool:

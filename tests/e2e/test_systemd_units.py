@@ -42,6 +42,7 @@ def printed_by(*command: str) -> str:
 
 def test_there_is_a_unit_for_each_part() -> None:
     others = {"tidegate-join.service", "tidegate-backup.service", "tidegate-backup.timer"}
+    others |= {"tidegate-backup-changes.service", "tidegate-backup-changes.timer"}
     others |= {"tidegate-upgrade.service", "tidegate-upgrade.path"}
     assert {path.name for path in UNITS.iterdir()} == {f"tidegate-{part}.service" for part in ALL} | others
 

@@ -15,6 +15,8 @@ accounts/SITE.json             a site's device accounts, with password hashes
 sites/SITE/DEVICE.crt          a folder for each site that got a token, with the certificates and keys of its devices
 sites/SITE/DEVICE.added        a device that got a token instead
 sites/SITE/adopted             marks a site that has got the labels of the reusable token with which it joined
+sites/SITE/token               the start time and the nonce of the site's newest token
+sites/SITE/join-in-doubt       the same, for a token that may have been used before the server was restored
 servers/NAME                   the host and the nonce of the newest token for a core node or a bridge
 readers/NAME                   marks a reader's name, which no site may get
 removed/SITE                   marks a removed site, so that the removal can be repeated
@@ -163,6 +165,14 @@ class CaFolder:
     def add_site(self, site: str) -> None:
         """Record that a site exists."""
         (self.path / "sites" / site).mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    def newest_token(self, site: str) -> Path:
+        """Return the file that describes a site's newest token."""
+        return self.path / "sites" / site / "token"
+
+    def join_in_doubt(self, site: str) -> Path:
+        """Return the file that describes a token whose use a restore may have lost."""
+        return self.path / "sites" / site / "join-in-doubt"
 
     def is_adopted(self, site: str) -> bool:
         """Whether `mark_adopted` was called for the site."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
+from tidegate_admin.cluster.later_metadata import hand_over, newest_image
+from tidegate_admin.contexts.store import ContextFile
 from tidegate_admin.settings.loading import read_toml
 from tidegate_core.cluster import backup
 from tidegate_wire.errors import ConfigError, IntegrityError
@@ -36,9 +38,19 @@ class Backup:
             raise IntegrityError(f"{self._folder} lacks whole partitions", hint=hint)
 
     def restore_node(
-        self, node_id: int | None, data_dir: Path | None, config: Path, *, replace: bool
+        self,
+        node_id: int | None,
+        data_dir: Path | None,
+        config: Path,
+        *,
+        replace: bool,
+        newer: Sequence[Path] | None = (),
     ) -> tuple[int, Path]:
-        """Restore a node, and return its id and data directory. With `replace`, existing data is moved aside."""
+        """Restore a node, and return its id and data directory. With `replace`, existing data is moved aside.
+
+        The node keeps the newest users, ACLs and streams that the existing data, this machine's copy, or one of the
+        `newer` copies of the node has. With None it does not, because it gets them from a cluster that still runs.
+        """
         directory, settings = _find_node(data_dir, config)
         known_ids = (node_id, settings.get("node_id"), backup.node_of(directory))
         node = next((one for one in known_ids if one is not None), None)
@@ -47,7 +59,11 @@ class Backup:
             what = "can't tell which node to restore:" if fitting else f"there is no copy of node {node}:"
             names = ", ".join(copy.name for copy in self._copies)
             raise ConfigError(f"{what} {self._folder} has {names}", hint="give --node-id")
-        backup.restore(self._folder, fitting[0], directory, replace=replace)
+        copy, etcs = fitting[0], [config.parent, ContextFile.of_machine().path.parent]
+        later = newest_image(copy.cluster_id, copy.node_id, directory, etcs, newer or ())
+        backup.restore(self._folder, copy, directory, replace=replace)
+        if later is not None and newer is not None:
+            hand_over(later, directory)
         return fitting[0].node_id, directory
 
 

@@ -8,7 +8,6 @@ from pathlib import Path
 from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.machine.backup.last import add_site_list
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_admin.sites.labels import parse_labels
 from tidegate_admin.sites.sync import SiteListReader
@@ -27,9 +26,7 @@ def adopt_from_cluster(directory: Path) -> None:
     try:
         SiteListReader(listed, read_pem(authorities), bridges, lambda _kind: order).compare()
     finally:
-        if not listed.is_saved:
-            listed.save()
-            add_site_list(directory)
+        listed.save()
         adopt(directory, listed)
 
 

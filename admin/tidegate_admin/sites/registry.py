@@ -16,7 +16,7 @@ from tidegate_admin.ca.authority import check_name, issue_for_device, read_autho
 from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
 from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.machine.backup.last import LATER_SITES, add_later, add_site_list
+from tidegate_admin.ca.lost_joins import joins_in_doubt, note_token, recovered_join
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.adoption import unreserved_names
 from tidegate_admin.sites.bridge_client import PAUSES_S, BridgeClient, join_address
@@ -33,6 +33,8 @@ from tidegate_runtime.tls.certificates import Revocations
 from tidegate_runtime.tls.identity import TlsTrust, read_certificate
 from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
 
+_DOUBTS_AT_ONCE: Final = 40
+"""Their names have to fit in one request to a bridge."""
 _TOKEN_CHARS_MAX: Final = 6_000
 """A token and a public key have to fit in one request to a bridge."""
 
@@ -122,9 +124,8 @@ class SiteRegistry:
         tokens = {name: self._join_token(name, sites[name].hosts, hours) for name in new}
         with self._inventory.locked():
             self._inventory.change_labels({name: site.labels for name, site in sites.items()})
-        for name in tokens:
-            self._folder.add_site(name)
-        add_later(self._directory, LATER_SITES, tokens)
+        for name, signed in tokens.items():
+            note_token(self._folder, name, signed)
         if with_accounts := sorted(tokens.keys() & self._inventory.sites_with_accounts()):
             command = "tidegate device sync" + f" {with_accounts[0]}" * (len(with_accounts) == 1)
             self._warn(f"a new edge has no device accounts; after it has joined, run `{command}`")
@@ -165,7 +166,7 @@ class SiteRegistry:
         before = listed.joins.get((name, listed.joined.get(name, 0)))
         self.lock_out(name, remove=False)
         signed = self._join_token(name, hosts or (before.statement.hosts if before else ()), hours)
-        self._folder.add_site(name)
+        note_token(self._folder, name, signed)
         if self.site_list.ask("list", "list").get("has_tokens"):
             self.site_list.record(replace(Statement.unverified(signed), kind="replace"))
             self.sync()
@@ -175,7 +176,6 @@ class SiteRegistry:
         """Have the bridges tell any new edge of these sites to admit no anonymous device."""
         statement = Statement(kind="reserve", nonce=REQUIRES_LOGIN, starts_s=starts_now_s(), expires_s=1)
         self.site_list.deliver([replace(statement, name=site) for site in sites])
-        add_site_list(self._directory)
 
     def device_line(self, name: str, *, hours: float) -> str:
         """Return the command with which a device gets its own key certified as `SITE/DEVICE`.
@@ -235,9 +235,6 @@ class SiteRegistry:
                 hint=f"the revocation is saved in {self._directory}; when a bridge and the core run, "
                 "`tidegate site sync` delivers it (--bridge HOST:PORT names another bridge)",
             ) from error
-        finally:
-            if problem := add_site_list(self._directory):
-                self._warn(f"{problem}; make a new backup now, or a restore would let {name} back in")
         try:
             if (difference := self.sync()).needs_sync:
                 self._warn(f"the cluster's site list was out of date; {difference.describe_repair()}")
@@ -280,6 +277,7 @@ class SiteRegistry:
         """Remember the cluster's joins and revocations in this folder, and return what the cluster lacks."""
         difference, remembered = self.site_list.compare(), self.site_list.remembered
         try:
+            self._recover_joins()
             remembered.save()
             self._save_list_order()
         except OSError as error:
@@ -288,15 +286,31 @@ class SiteRegistry:
             self._warn(f"{difference.unreadable} records of {SITES_STREAM} can't be read, and are skipped")
         return difference
 
-    def rotation_progress(self) -> tuple[int, dict[str, int]]:
-        """Return the bridge's step of a CA rotation, and the step that each component has followed."""
+    def _recover_joins(self) -> None:
+        """List the sites again whose join a restore has lost, once they have shown a bridge their certificate."""
+        remembered = self.site_list.remembered
+        while doubts := joins_in_doubt(self._folder, remembered):
+            if not (names := sorted(doubts.keys() & set(self.site_list.ask("list", "list").get("unlisted", ())))):
+                return
+            texts = self.site_list.ask("list", "list", certificates_of=names[:_DOUBTS_AT_ONCE])["certificates"]
+            joins = [one for text in texts if (one := recovered_join(self._folder, self._signer, doubts, str(text)))]
+            if not (joins := [one for one in joins if remembered.add(one)]):
+                return
+            self.site_list.send(joins)
+
+    def rotation_progress(self) -> tuple[int, dict[str, int], list[str]]:
+        """Return the bridge's step of a CA rotation, the step that each component has followed, and unlisted sites.
+
+        Those have connected with a certificate whose join the site list lacks.
+        """
         self.compare()
         listed = self.site_list.ask("list", "list")
-        return listed.get("step", 0), listed.get("steps", {})
+        return listed.get("step", 0), listed.get("steps", {}), listed.get("unlisted", [])
 
     def cluster_records(self) -> list[str]:
         """Return the joins and revocations of this folder and of the cluster, without saving any."""
         self.site_list.compare()
+        self._recover_joins()
         return list(self.site_list.remembered.records.values())
 
     def sync(self, *, is_restored: bool = False) -> Difference:
@@ -309,7 +323,6 @@ class SiteRegistry:
             self.site_list.record(Statement(kind="reserve", name=name, expires_s=1))
         difference = self.site_list.sync(is_restored=is_restored)
         self._save_list_order()
-        add_site_list(self._directory)
         if not remembered.records and self._folder.sites_with_tokens():
             self._warn(
                 "neither this folder nor the cluster lists a join; if sites were revoked before, revoke them again"

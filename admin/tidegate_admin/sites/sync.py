@@ -166,16 +166,19 @@ class SiteListSync(SiteListReader):
         """Write statements to the cluster, and then to the folder. Unlike `sync`, this opens no closed bridge."""
         if not self.ask("list", "list").get("has_tokens"):
             raise BridgeTooOldError("the bridge is too old", hint="upgrade the server")
-        for chunk in _chunks([self.record(statement).encode() for statement in statements]):
-            self.ask("sync", "sync", records=chunk)
+        self.send([self.record(statement) for statement in statements])
         self.remembered.save()
+
+    def send(self, records: Sequence[SiteRecord]) -> None:
+        """Write records to the cluster."""
+        for chunk in _chunks([record.encode() for record in records]):
+            self.ask("sync", "sync", records=chunk)
 
     def sync(self, *, is_restored: bool = False) -> Difference:
         """Write what the cluster lacks and then a new version, and return what the cluster lacked."""
         difference = self.compare()
         self.remembered.save()
-        for chunk in _chunks([record.encode() for record in difference.missing]):
-            self.ask("sync", "sync", records=chunk)
+        self.send(difference.missing)
         statement = Statement(kind="version", starts_s=max(starts_now_s(), self.remembered.version_s + 1), expires_s=1)
         if is_restored:
             before = self.remembered.version

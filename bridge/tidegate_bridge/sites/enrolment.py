@@ -62,6 +62,7 @@ CHECK_INTERVAL_S: Final = 86_400
 PAGE_RECORDS_MAX: Final = 1_000
 """The most records in one answer to `records`."""
 
+_UNLISTED_MAX: Final = 10_000
 _NEW_TOKEN: Final = "`tidegate site add` makes a new token"
 
 _log = structlog.get_logger()
@@ -104,6 +105,8 @@ class Sites:
         service.shut_out = self._list.known.removed
         service.joined, self._has_reported = self._joined_sites, service.has_reported
         self._contested = ContestedNames()
+        self._unlisted: dict[str, Certificate] = {}
+        """The sites that have connected with a certificate whose join the list lacks, as after a restore."""
         service.waiting = lambda: self._list.listed.waiting()  # noqa: PLW0108 # a restore replaces `listed`
         service.contested = lambda: self._contested.current(time.monotonic())
         gate.checks.append(self._check_listed)
@@ -160,7 +163,20 @@ class Sites:
             await self._list.note_joined(shown)
             self._gate.check_open()
             await self._restore_claim(shown)
+            if shown.role == "edge" and self._is_unlisted(shown) and len(self._unlisted) < _UNLISTED_MAX:
+                self._unlisted[shown.name or ""] = shown
         self._gate.check_open()
+
+    def _is_unlisted(self, shown: Certificate) -> bool:
+        name, starts_s = shown.name or "", shown.starts.timestamp()
+        return starts_s > self._list.listed.joined.get(name, 0) and not REVOKED.has(name, starts_s)
+
+    def _unlisted_sites(self, asked: object) -> Answer:
+        """Return the names of the unlisted sites, and the certificates of those that were asked for."""
+        self._unlisted = {name: one for name, one in self._unlisted.items() if self._is_unlisted(one)}
+        wanted = (one for name, one in self._unlisted.items() if isinstance(asked, list) and name in asked)
+        certificates = [pem(x509.load_der_x509_certificate(one.der)).decode() for one in wanted]
+        return {"unlisted": sorted(self._unlisted), "certificates": certificates}
 
     async def _answer(self, question: Mapping[str, Any], shown: bytes | None) -> Answer:
         asked = question.get("ask")
@@ -199,7 +215,8 @@ class Sites:
             case "list", "list":
                 known = self._list.known
                 listed = {"joined": known.joined, "revoked": REVOKED.until_s, "removed": sorted(known.removed)}
-                return listed | {"step": self._step, "steps": self._progress.steps, "has_tokens": True}
+                unlisted = self._unlisted_sites(question.get("certificates_of"))
+                return {**listed, **unlisted, "step": self._step, "steps": self._progress.steps, "has_tokens": True}
             case "records", "list":
                 await self._list.note_version(question.get("version"))
                 return self._page(question.get("offset"))

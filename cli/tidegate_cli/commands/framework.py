@@ -15,6 +15,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from tidegate_admin.extras import extra_required
 from tidegate_cli.commands.failures import failures_reported
+from tidegate_cli.commands.kept_changes import changes_kept
 
 HELP_FLAGS: Final = ("-h", "--help")
 
@@ -84,11 +85,16 @@ def _debug_option() -> Any:
     return typer.main.get_command(app).params[0]
 
 
-def _extra_named(context: Any) -> AbstractContextManager[None]:
+def _words(context: Any) -> list[str]:
     words: list[str] = []
     while context.parent is not None:
         words.insert(0, context.info_name)
         context = context.parent
+    return words
+
+
+def _extra_named(context: Any) -> AbstractContextManager[None]:
+    words = _words(context)
     name = next((name for name in (" ".join(words[:2]), " ".join(words[:1])) if name in EXTRAS), None)
     return nullcontext() if name is None else extra_required(name, EXTRAS[name])
 
@@ -121,8 +127,8 @@ class Command(TyperCommand):
         self.params.append(_debug_option())
 
     def invoke(self, ctx: Any) -> Any:
-        """Run the command, and report its errors."""
-        with _reported(ctx):
+        """Run the command, keep its changes with the server's backup, and report its errors."""
+        with _reported(ctx), changes_kept(_words(ctx) or [""], ctx.params.get("root")):
             return super().invoke(ctx)
 
     def format_options(self, ctx: Any, formatter: Any) -> None:

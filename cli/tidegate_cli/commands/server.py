@@ -60,6 +60,8 @@ def make_app() -> typer.Typer:
     app.command("add", help=growth.ADD_HELP, short_help="Print the command with which a server joins.")(growth.add)
     app.command("join", help=growth.JOIN_HELP, short_help="Make this machine a core node or a bridge.")(growth.join)
     app.command("backup", help=backup.BACKUP_HELP, short_help="Back up this server, once or daily.")(backup.back_up)
+    changes = "Keep the latest changes with the last backup."
+    app.command("backup-changes", help=backup.CHANGES_HELP, short_help=changes)(backup.back_up_changes)
     app.command("restore", help=backup.RESTORE_HELP, short_help="Rebuild a server from its backup.")(backup.restore)
     app.command("uninstall", help=UNINSTALL_HELP, short_help="Remove the services and keep the data.")(_uninstall)
     return app

@@ -5,18 +5,20 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from tidegate_admin.notices import Notice
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.machine import SYSTEM, Root, prepare_root
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.server_growth import show_progress
+from tidegate_wire.errors import ConfigError, UnreachableError
 
 if TYPE_CHECKING:
     from tidegate_admin.machine.backup.restoring import Restored
+
+_CHANGES_TIMEOUT_S: Final = 10.0
 
 BACKUP_HELP = """\b
 Examples:
@@ -27,6 +29,15 @@ Copy everything that this server needs into a new folder inside FOLDER: the sett
 certificates, the sinks' logins, and the core node's data. The services keep running. The backup is read back and
 verified, and only root can read it. Older backups are deleted only after that. Backups of another cluster, or from
 before a rollback of this server, are never deleted.
+"""
+
+CHANGES_HELP = """\b
+Examples:
+  sudo tidegate server backup-changes
+
+Write the current accounts, readers, sites, certificates and streams into the last backup, so that a restore undoes no
+change. Every command on the server does this by itself. For changes that come from elsewhere, such as a site that
+joins, `server backup --daily` installs a timer that runs this every minute. Without systemd, run it from cron.
 """
 
 RESTORE_HELP = """\b
@@ -52,12 +63,14 @@ def back_up(
 ) -> None:
     """Back up this server."""
     from tidegate_admin.machine import systemd
+    from tidegate_admin.machine.backup.changes import check_share_answers
     from tidegate_admin.machine.backup.making import back_up_server
     from tidegate_admin.machine.backup.schedule import Schedule
     from tidegate_admin.machine.server.layout import ServerLayout
     from tidegate_admin.units import size
 
     layout, folder = ServerLayout(prepare_root(context, root)), folder.absolute()
+    check_share_answers(layout, folder)
     made = back_up_server(layout, folder, keep=keep, with_ca_key=not without_ca_key, daily=daily)
     show_notices(made.notices)
     key = "with the CA's key" if made.backup.manifest.has_ca_key else "without the CA's key"
@@ -73,6 +86,19 @@ def back_up(
             say(f"systemd is not running here, so {schedule.timer} is written but not started; use cron instead")
 
 
+def back_up_changes(context: typer.Context, *, root: Root = SYSTEM) -> None:
+    """Keep this server's changes with its last backup."""
+    from tidegate_admin.machine.backup.changes import keep_changes
+    from tidegate_admin.machine.backup.last import LastBackup
+    from tidegate_admin.machine.server.layout import ServerLayout
+
+    layout = ServerLayout(prepare_root(context, root))
+    if not LastBackup.read(layout.etc).paths:
+        raise ConfigError("this server has no backup yet", hint="run `sudo tidegate server backup FOLDER --daily`")
+    if notices := keep_changes(layout, probe=True, timeout_s=_CHANGES_TIMEOUT_S):
+        raise UnreachableError("\n".join(notice.text for notice in notices))
+
+
 def restore(
     context: typer.Context,
     folder: Annotated[Path, typer.Argument(help="The folder of the backups, or one of them.", show_default=False)],
@@ -85,16 +111,22 @@ def restore(
         Path | None,
         typer.Option(metavar="FILE", help="The CA's key, if the backup lacks it. It is linked, not copied."),
     ] = None,
+    without_later_nodes: Annotated[
+        bool, typer.Option("--without-later-nodes", help="The nodes that joined after the backup are lost too.")
+    ] = False,
     root: Root = SYSTEM,
 ) -> None:
     """Restore a server."""
+    from tidegate_admin.machine.backup.changes import check_share_answers
     from tidegate_admin.machine.backup.folder import find_backup
     from tidegate_admin.machine.backup.history import notices_about_choice
     from tidegate_admin.machine.backup.restoring import restore_server
     from tidegate_admin.machine.server.layout import ServerLayout
     from tidegate_admin.machine.server.lost_data import remembered_cluster_id
+    from tidegate_admin.units import utc
 
     layout = None if check else ServerLayout(prepare_root(context, root))
+    check_share_answers(ServerLayout(root.absolute()), folder.absolute())
     backup = find_backup(folder.absolute(), remembered_cluster_id(layout or ServerLayout(root)))
     manifest = backup.manifest
     say(f"{backup.path}: {manifest.host} at {manifest.moment}, with {', '.join(manifest.services)}")
@@ -103,17 +135,22 @@ def restore(
         backup.check()
         say("every file is intact" + ("" if manifest.has_ca_key else "; the CA's key is not in this backup"))
         return
-    restored = restore_server(layout, backup, ca_key=ca_key, replace=replace, on_progress=show_progress)
+    restored = restore_server(
+        layout,
+        backup,
+        ca_key=ca_key,
+        replace=replace,
+        on_progress=show_progress,
+        with_later_nodes=not without_later_nodes,
+    )
     show_notices(restored.notices)
     for line in restored.missing:
         say(f"missing: {line}")
     if not restored.missing:
         say("no event is missing, because the cluster on the other machines has them")
     if layout.pki.is_dir():
-        say(f"missing: the changes to settings, labels and device accounts after {manifest.moment}")
-        show_notices(
-            [Notice("note", "`sudo tidegate site list` shows who is revoked; check it for recent revocations")]
-        )
+        moment = utc(restored.changes_ms, "%Y-%m-%d %H:%M:%S UTC")
+        say(f"sites, devices, readers and streams are as they were at {moment}, the last change that is known")
     _conclude(manifest.host, restored)
 
 

@@ -26,14 +26,13 @@ from typing import Final
 
 from crc32c import crc32c
 
-from tidegate_core.cluster.metadata.image import MetadataImage
-from tidegate_core.cluster.metadata.metadata_log import decode_snapshot
+from tidegate_core.cluster.metadata.restored import read_image
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.checkpoint import SyncedEnd, load_checkpoint
 from tidegate_core.log.files import DELETED_SUFFIX, PARTIAL_SUFFIX, DamagedFile, replace_file, sync_directory
 from tidegate_core.log.identity import IDENTITY_NAME, METADATA_TOPIC, load_identity
 from tidegate_core.log.segment import SEGMENT_SUFFIX, crc_fits, read_forward
-from tidegate_core.log.snapshots import RESET_NAME, load_app_state
+from tidegate_core.log.snapshots import RESET_NAME
 from tidegate_core.log.swap import CLEANED_SUFFIX, SWAP_SUFFIX
 from tidegate_core.partition.data_dir import LOCK_NAME, META_NAME, prepare_directory, read_meta
 from tidegate_core.partition.restore_note import RestoreNote
@@ -41,7 +40,7 @@ from tidegate_runtime.enrolment import SITES_STREAM, SYNC_HINT
 from tidegate_runtime.files import allow_open_files
 from tidegate_wire.errors import ConfigError, IntegrityError
 from tidegate_wire.identifiers import NodeId
-from tidegate_wire.records import HEADER_BYTES, BatchHeader, iter_batches, read_records
+from tidegate_wire.records import HEADER_BYTES
 from tidegate_wire.uplink.event import EDGES_STREAM, PRODUCERS_STREAM
 
 FORMAT_VERSION: Final = 1
@@ -228,15 +227,8 @@ def _listing(directory: Path) -> dict[str, int]:
 
 
 def _read_placement(directory: Path, node_id: NodeId) -> dict[str, tuple[str, Sequence[int]]]:
-    image = MetadataImage(node_id)
-    offset, snapshot = load_app_state(directory) or (0, b"")
     try:
-        image.begin_anew(decode_snapshot(snapshot) if snapshot else ())
-        for segment in sorted(directory.glob(f"*{SEGMENT_SUFFIX}")):
-            for batch in iter_batches(segment.read_bytes()):
-                for record in () if BatchHeader.parse(batch).is_control else read_records(batch):
-                    if record.offset >= offset:
-                        image.apply(record.key, record.value)
+        image = read_image(directory, node_id)
     except PartitionDamaged as error:
         raise IntegrityError(str(error), hint="see docs/operate/troubleshooting.md") from error
     return {
@@ -312,7 +304,7 @@ def describe(copies: Sequence[NodeCopy]) -> tuple[list[str], bool]:
     for moment, names in sorted(as_of.items()):
         which = "all partitions" if len(names) == len(newest.placement) else _some(names)
         lines.append(f"lacks: records stored after {moment} in {which}")
-    lines.append(f"lacks: changes to streams, users and rights after {newest.moment}")
+    lines.append(f"lacks: changes to streams, users and rights after {newest.moment}, unless a node still has them")
     if f"{SITES_STREAM}-0" in newest.placement:
         lines.append(f"lacks: joins and revocations after the backup; when a bridge runs again, {SYNC_HINT}")
     if missing:

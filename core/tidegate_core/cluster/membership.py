@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Final
 from uuid import UUID
 
@@ -20,11 +21,13 @@ from tidegate_core.cluster.metadata.controller import Controller, NewTopic
 from tidegate_core.cluster.metadata.controller_link import ControllerLink
 from tidegate_core.cluster.metadata.image import Changes, MetadataImage, NodeInfo
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
+from tidegate_core.cluster.metadata.restored import decode_image
 from tidegate_core.cluster.replication.election.leader_directory import LeaderDirectory
 from tidegate_core.cluster.replication.placement.reconciler import Reconciler
 from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.cluster.replication.transport.messages import (
     METADATA_KEY,
+    CatchUp,
     Channel,
     Done,
     Forward,
@@ -204,6 +207,25 @@ class Membership:
                 _log.info("not_registered_yet", node_id=self._node_id, reason=str(error))
             await asyncio.sleep(RETRY_S)
 
+    async def catch_up(self, file: Path) -> None:
+        """Have the controller write the metadata that a restore has left in a file, and then delete the file.
+
+        Raises PartitionDamaged if the file is malformed, and OSError if it can't be read or deleted.
+        """
+        snapshot = await asyncio.to_thread(file.read_bytes)
+        wanted_ms = decode_image(snapshot, self._node_id).access_changed_ms
+        await self.metadata_caught_up()
+        while True:
+            try:
+                await self.ask_controller(CatchUp(snapshot))
+                break
+            except KafkaError as error:
+                _log.warning("later_metadata_not_restored_yet", node_id=self._node_id, reason=str(error))
+            await asyncio.sleep(RETRY_S)
+        while self.image.access_changed_ms < wanted_ms:  # noqa: ASYNC110 # as in `register`
+            await asyncio.sleep(RETRY_S)
+        await asyncio.to_thread(file.unlink)
+
     async def moved(self, message: Moved) -> None:
         """Report a finished reassignment. The leader balancer repeats this until the metadata shows it."""
         try:
@@ -305,6 +327,8 @@ class Membership:
                     directory_id=message.directory_id,
                 )
                 await controller.register_node(message.node_id, info)
+            case CatchUp():
+                await controller.catch_up(decode_image(message.snapshot, self._node_id))
             case Moved():
                 await controller.moved(message.key, message.voters)
             case _:

@@ -14,7 +14,6 @@ import pytest
 
 from tests.support.server import Machine
 from tidegate_admin.ca import authority
-from tidegate_admin.ca.rotation import FolderRotation
 from tidegate_admin.contexts.store import ContextFile
 from tidegate_admin.machine.backup import making
 from tidegate_admin.machine.backup.folder import find_backup, write_manifest
@@ -71,7 +70,7 @@ def test_a_restore_brings_back_every_file_with_its_mode_also_under_another_root(
     password.write_text("wet")
     server.must("bridge", "install", f"--set=site_list_file={password}")  # any setting that names a file elsewhere
     assert "with the CA's key" in server.must("server", "backup", folder, "--daily").stderr
-    assert [path.stat().st_mode & 0o077 for path in (folder, *folder.rglob("*"))] == [0] * 5
+    assert [path.stat().st_mode & 0o077 for path in (folder, *folder.rglob("*"))] == [0] * 6
 
     assert "no event is missing" in new.must("server", "restore", folder).stderr
     moved = {
@@ -81,7 +80,8 @@ def test_a_restore_brings_back_every_file_with_its_mode_also_under_another_root(
         )
         for name, one in server.installed().items()
     }
-    assert new.installed() == moved
+    record = dict.fromkeys(["etc/tidegate/last-changes.json", "etc/tidegate/pki/sites/plant-1/join-in-doubt"])
+    assert new.installed() | record == moved | record
     assert (new.root / "srv/password").read_text() == "wet"
     for name in ("pki", "pki/authority.key", "tls/bridge-1.key", "tls/authority.crt"):
         assert (new.etc / name).stat().st_mode == (server.etc / name).stat().st_mode
@@ -143,7 +143,9 @@ def test_only_this_servers_oldest_backups_are_deleted_and_a_missed_night_is_repo
     assert "the backups of 2 servers" in server.run("server", "restore", folder, "--check").stderr
     assert (alerts(server, monkeypatch), alerts(server, monkeypatch, OVERDUE_MS + 1_000)) == ([], ["overdue"])
     shutil.copy(server.etc / "pki/site-authority.crt", server.etc / "tls/authority.crt")
-    assert alerts(server, monkeypatch) == ["outdated"]
+    shutil.rmtree(folder)
+    server.must("site", "label", "plant-1")
+    assert alerts(server, monkeypatch) == ["outdated", "changes"]
 
 
 def test_a_restore_that_cannot_work_changes_nothing(server, folder, new):
@@ -175,7 +177,7 @@ def test_a_revocation_after_the_backup_survives_a_restore(server, folder, new, m
     server.must("server", "backup", folder)
     away = folder if is_reachable else folder.rename(folder.with_name("away"))
     told = server.run("site", "revoke", "plant-1").stderr
-    assert ("a restore would let plant-1 back in" in told) != is_reachable
+    assert ("would undo this server's latest changes" in told) != is_reachable
     server.token("plant-2")
     machine = new if is_reachable else server  # then only the machine's own files know better
     assert "has revoked" not in machine.must("server", "restore", away, "--replace").stderr
@@ -231,24 +233,28 @@ def test_the_daily_backup_fails_while_its_disk_is_not_mounted(server, folder, mo
     assert alerts(server, monkeypatch) == []
 
 
-def test_a_restore_does_not_silently_undo_a_ca_rotation(server, folder, tmp_path, monkeypatch):
+def test_a_restore_does_not_undo_a_ca_rotation(server, folder, new, tmp_path, monkeypatch):
     monkeypatch.setattr(bridge_client.time, "sleep", lambda _: None)
+    monkeypatch.setattr(SiteRegistry, "sync", lambda _: None)
     server.must("server", "backup", folder)
-    rotation = FolderRotation(server.etc / "pki")
-    rotation.begin()
-    rotation.update_files()
-    server.must("server", "backup", tmp_path / "overlap")
-    assert "pki rotate --retire" in server.must("server", "restore", tmp_path / "overlap", "--replace").stderr
-    rotation.retire(is_stolen=False)
-    rotation.update_files()
-    rotation.finish()
+    unmounted = shutil.copytree(folder, tmp_path / "unmounted")
+    server.must("pki", "rotate")
+    assert "pki rotate --retire" in new.must("server", "restore", shutil.copytree(folder, tmp_path / "copy")).stderr
+    assert (new.etc / "pki/next-authority.pem").exists()
+    server.must("pki", "rotate", "--retire", "--yes")
     server.run("site", "revoke", "plant-1")
 
-    before, refused = server.installed(), server.run("server", "restore", folder, "--replace")
-    assert "would trust the old CA again" in refused.stderr
-    assert server.installed() == before
+    (new.etc / "tls/bridge-1.key").unlink()
+    new.must("server", "restore", folder, "--replace")
+    for name in ("tls/authority.crt", "tls/bridge-1.crt", "tls/site-authority.pem", "pki/authority.key"):
+        assert (new.etc / name).read_bytes() == (server.etc / name).read_bytes()
+    assert StoredSiteList(new.etc / "pki/site-list.jsonl").is_revoked("plant-1")
+
+    (server.etc / "tls/bridge-1.key").unlink()  # the machine's own files are of no use either
+    before, refused = server.installed(), server.run("server", "restore", unmounted, "--replace")
+    assert ("would trust the old CA again" in refused.stderr, server.installed()) == (True, before)
     (server.etc / "pki/rotations").unlink()
-    assert "has revoked plant-1;" in server.must("server", "restore", folder, "--replace").stderr
+    assert "has revoked plant-1;" in server.must("server", "restore", unmounted, "--replace").stderr
 
 
 def test_a_restore_names_the_service_that_it_leaves_stopped(server, folder):
@@ -357,7 +363,7 @@ def test_the_backup_of_a_damaged_server_replaces_no_good_one(server, folder, tmp
     elif name.startswith("pki/"):
         path.write_text("{")
     done = server.run("server", "backup", folder, "--keep=1")
-    assert (done.returncode, alerts(server, monkeypatch)) == (5, ["failed"]), done.stderr
+    assert (done.returncode, alerts(server, monkeypatch)) == (5, ["failed", "changes"]), done.stderr
     assert contents(folder) == before
 
     path.unlink(missing_ok=True)

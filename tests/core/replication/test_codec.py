@@ -15,6 +15,7 @@ from tidegate_core.cluster.replication.transport.codec import VERSION, PeerMessa
 from tidegate_core.cluster.replication.transport.messages import (
     METADATA_KEY,
     BeginEpochs,
+    CatchUp,
     Done,
     ElectPreferred,
     EndEpochs,
@@ -117,6 +118,7 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     ElectPreferred: st.builds(ElectPreferred, KEYS),
     Register: st.builds(Register, NODES, st.uuids(), TEXT, INT32, TEXT, INT32),
     Moved: st.builds(Moved, KEYS, EPOCHS, NODE_LISTS),
+    CatchUp: st.builds(CatchUp, DATA),
     Forward: st.builds(Forward, DATA, TEXT),
     Forwarded: st.builds(Forwarded, DATA),
     Refused: st.builds(Refused, ERRORS, TEXT),
@@ -168,6 +170,7 @@ EXAMPLES: list[PeerMessage] = [
     ElectPreferred(KEY),
     Register(NodeId(1), UUID(int=5), "host", 9092, "peer", 9093),
     Moved(KEY, LeaderEpoch(4), [NodeId(1)]),
+    CatchUp(b"a snapshot"),
     Forward(b"a frame", "host"),
     Forward(b"a frame", "host", "User:boiler"),
     Forwarded(b"a frame"),

@@ -3,7 +3,7 @@
 FOLDER/HOST-TIME/server-backup.json   the manifest, which is written last
 FOLDER/HOST-TIME/files.tar            settings, certificates, the CA's folder, and what the services have learned
 FOLDER/HOST-TIME/node-N/              the core node's data, as `tidegate cluster backup` writes it
-FOLDER/HOST-TIME/later-*              what was added afterwards (see `last.py`)
+FOLDER/HOST-TIME/later-files.ORDER    the newest version of those files (see `changes.py` and `later.py`)
 """
 
 from __future__ import annotations
@@ -110,12 +110,7 @@ class ServerBackup:
         content = file.read_bytes() if file.exists() else b""
         if hashlib.sha256(content).hexdigest() != self.manifest.files_sha256:
             raise IntegrityError(f"{file} is missing or damaged", hint=_OLDER)
-        with tarfile.open(fileobj=io.BytesIO(content)) as archive:
-            entries = [_entry(archive, member) for member in archive]
-        for entry in entries:
-            if entry.name.startswith("/") or ".." in PurePosixPath(entry.name).parts:
-                raise IntegrityError(f"{file} names {entry.name!r}, which is outside of the machine's root")
-        return entries
+        return unpack_entries(content, file)
 
     def node_copy(self) -> NodeCopy | None:
         """Return the manifest of the core node's data, if the server had a node."""
@@ -152,6 +147,16 @@ class ServerBackup:
                 raise IntegrityError(str(error), hint=_OLDER) from error
 
 
+def unpack_entries(content: bytes, file: Path) -> list[Entry]:
+    """Return the entries of an archive that was read from `file`. Raises `IntegrityError` if one is out of bounds."""
+    with tarfile.open(fileobj=io.BytesIO(content)) as archive:
+        entries = [_entry(archive, member) for member in archive]
+    for entry in entries:
+        if entry.name.startswith("/") or ".." in PurePosixPath(entry.name).parts:
+            raise IntegrityError(f"{file} names {entry.name!r}, which is outside of the machine's root")
+    return entries
+
+
 def _entry(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Entry:
     file = archive.extractfile(member) if member.isfile() else None
     return Entry(member.name, member.mode, None if file is None else file.read(), member.linkname)
@@ -159,6 +164,12 @@ def _entry(archive: tarfile.TarFile, member: tarfile.TarInfo) -> Entry:
 
 def write_files(path: Path, entries: Iterable[Entry]) -> str:
     """Write the files of a new backup, and return their checksum."""
+    replace_file(path / _FILES_NAME, content := pack_entries(entries), mode=0o600)
+    return hashlib.sha256(content).hexdigest()
+
+
+def pack_entries(entries: Iterable[Entry]) -> bytes:
+    """Return an archive of the entries."""
     buffer = io.BytesIO()
     with tarfile.open(fileobj=buffer, mode="w") as archive:
         for entry in entries:
@@ -167,8 +178,7 @@ def write_files(path: Path, entries: Iterable[Entry]) -> str:
             if entry.content is None:
                 member.type = tarfile.SYMTYPE if entry.link else tarfile.DIRTYPE
             archive.addfile(member, io.BytesIO(entry.content or b""))
-    replace_file(path / _FILES_NAME, buffer.getvalue(), mode=0o600)
-    return hashlib.sha256(buffer.getbuffer()).hexdigest()
+    return buffer.getvalue()
 
 
 def write_manifest(path: Path, manifest: Manifest) -> None:

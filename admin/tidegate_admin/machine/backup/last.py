@@ -1,32 +1,25 @@
-"""Remembers the server's last backup, and adds to it what must not be lost with the server.
-
-A restore must not let a revoked site back in, or make a grown cluster's first node believe that it is alone. So
-revocations, new nodes and the names of new sites are written into the last backup, and into the last daily one, at once
-if their folders can be reached.
-"""
+"""Remembers the server's last backup, and which of its later changes have been written into it."""
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
-from typing import Final, Self
+from typing import ClassVar, Final, NamedTuple, Self
 
-from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
+from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_runtime.files import replace_file
 
-LATER_SITE_LIST: Final = "later-site-list"
-LATER_NODES: Final = "later-nodes"
-LATER_SITES: Final = "later-sites"
-_NAME: Final = "last-backup.json"
+_ISSUED_MAX: Final = 256
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LastBackup:
     """The state of a server's backups. Every user may read it."""
+
+    NAME: ClassVar[str] = "last-backup.json"
 
     path: str = ""
     """The last good backup. It is empty if there is none."""
@@ -59,10 +52,15 @@ class LastBackup:
         mount = next(filter(Path.is_mount, path.resolve().parents))
         return replace(last, daily_path=str(path), daily_time_ms=time_ms, daily_mount=str(mount))
 
-    @staticmethod
-    def file(etc: Path) -> Path:
+    @property
+    def paths(self) -> list[str]:
+        """The backups that get the server's changes: the last one, and the last daily one."""
+        return sorted({self.path, self.daily_path} - {""})
+
+    @classmethod
+    def file(cls, etc: Path) -> Path:
         """The record's file."""
-        return etc / _NAME
+        return etc / cls.NAME
 
     def write(self, etc: Path) -> None:
         """Replace the record."""
@@ -76,31 +74,55 @@ def ca_digest(etc: Path) -> str:
     return ""
 
 
-def add_site_list(ca_dir: Path) -> str:
-    """Copy the CA's site list into the last backups, if there are any. Return why that failed, or an empty text."""
-    problems = []
-    for path in _last_backups(ca_dir):
-        try:
-            replace_file(Path(path, LATER_SITE_LIST), CaFolder(ca_dir).site_list.read_bytes(), mode=0o600)
-        except OSError as error:
-            problems.append(f"the backup {path} can't be written: {error.strerror}")
-    return "; ".join(problems)
+class Problem(NamedTuple):
+    """Why a backup lacks the server's changes, or could not be checked."""
+
+    kind: str
+    text: str
+    hint: str
 
 
-def _last_backups(ca_dir: Path) -> list[str]:
-    last = LastBackup.read(ca_dir.absolute().parent)
-    return sorted({last.path, last.daily_path} - {""})
+@dataclass(slots=True, kw_only=True)
+class KeptChanges:
+    """How far the backups have the server's changes. Each state of its files has an order, which only rises."""
 
+    NAME: ClassVar[str] = "last-changes.json"
 
-def add_later(ca_dir: Path, kind: str, names: Iterable[str]) -> None:
-    """Note new sites, or the addresses of new nodes, in the last backups, if that is possible."""
-    for path in _last_backups(ca_dir):
-        with suppress(OSError):
-            lines = sorted({*read_later(kind, [Path(path)]), *names})
-            replace_file(Path(path, kind), "".join(f"{line}\n" for line in lines).encode(), mode=0o600)
+    issued: list[int] = field(default_factory=list)
+    """The orders of the latest states."""
+    files_stamp: str = ""
+    metadata_stamp: str = ""
+    backup_with_ca: str = ""
+    """The backup that last got the CA's folder."""
+    orders: dict[str, int] = field(default_factory=dict)
+    """The order that each backup has, by its path."""
+    problems: dict[str, Problem] = field(default_factory=dict)
+    """By the backup's path."""
 
+    @classmethod
+    def read(cls, etc: Path) -> Self:
+        """Read the record in /etc/tidegate. One that is missing or damaged means that no backup has the changes."""
+        with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+            kept = cls(**json.loads((etc / cls.NAME).read_bytes()))
+            kept.issued, kept.orders = [*map(int, kept.issued)], dict(kept.orders)
+            kept.problems = {path: Problem(*one) for path, one in kept.problems.items()}
+            return kept
+        return cls()
 
-def read_later(kind: str, backups: Iterable[Path]) -> set[str]:
-    """Return what `add_later` has noted in these backups."""
-    files = filter(Path.exists, (backup / kind for backup in backups))
-    return {line for file in files for line in file.read_text(encoding="utf-8", errors="replace").split()}
+    def write(self, etc: Path) -> None:
+        """Replace the record, if it has changed."""
+        if self != self.read(etc):
+            replace_file(etc / self.NAME, json.dumps(asdict(self)).encode(), mode=0o644)
+
+    @property
+    def order(self) -> int:
+        """The order of the newest state."""
+        return self.issued[-1] if self.issued else 0
+
+    def changed(self, files_stamp: str, now_ms: int) -> None:
+        """Give a new state its order."""
+        self.files_stamp, self.issued = files_stamp, [*self.issued[-_ISSUED_MAX:], max(now_ms, self.order + 1)]
+
+    def is_foreign(self, order: int) -> bool:
+        """Whether this server has forgotten that it wrote a state, which means that it was rolled back."""
+        return order not in self.issued and order > min(self.issued, default=order)

@@ -27,7 +27,7 @@ from tidegate_admin.machine.backup.folder import (
     write_manifest,
 )
 from tidegate_admin.machine.backup.history import is_predecessor, notices_about, take_place
-from tidegate_admin.machine.backup.last import LastBackup, ca_digest
+from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, ca_digest
 from tidegate_admin.machine.backup.schedule import Schedule
 from tidegate_admin.machine.installation import SECRETS
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
@@ -92,7 +92,7 @@ def back_up_server(
         raise ConfigError(
             f"no backup was made: {error}", hint=f"check that {folder} is mounted and has room"
         ) from error
-    if daily:
+    if daily or (unit and not schedule.changes_timer.exists()):
         schedule.install(unit)
     return made
 
@@ -150,7 +150,7 @@ def _back_up(
         time.sleep(1)  # the name has whole seconds
     place = take_place(data_dir or layout.etc, older)
     time_ms, ca_sha256 = time.time_ns() // 1_000_000, ca_digest(layout.etc)
-    entries, notices = _collect(layout, settings, with_ca_key=with_ca_key)
+    entries, notices = collect(layout, settings, with_ca_key=with_ca_key)
     ca_key = str(CaFolder(layout.pki).ca.key.relative_to(layout.root))
     manifest = Manifest(
         host=host,
@@ -228,13 +228,14 @@ def _check_room(folder: Path, needed_bytes: int, *, shares_disk: bool) -> None:
         )
 
 
-def _collect(
+def collect(
     layout: ServerLayout, settings: Mapping[str, Mapping[str, Any]], *, with_ca_key: bool
 ) -> tuple[list[Entry], list[Notice]]:
     """Read everything except the core's data."""
     ca, units = CaFolder(layout.pki), Schedule(layout.root).service.parent
     secrets = {ca.ca.key, ca.next_ca, layout.pki.resolve().joinpath(ca.next_ca.name)}
-    left_out = {LastBackup.file(layout.etc), *(() if with_ca_key else (one for one in secrets if not one.is_symlink()))}
+    left_out = {LastBackup.file(layout.etc), layout.etc / KeptChanges.NAME}
+    left_out |= {one for one in secrets if not (with_ca_key or one.is_symlink())}
     tops = [layout.etc, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)]
     tops += units.glob("tidegate-*.d")
     named = [path for one in settings.values() for path in _named_files(one)]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
@@ -11,7 +11,6 @@ from typing import Any, Final
 from tidegate.kafka_admin import ClusterInfo, KafkaAdmin
 from tidegate_admin.cluster.backup import Backup
 from tidegate_admin.machine.backup.folder import ServerBackup
-from tidegate_admin.machine.backup.last import LATER_NODES, read_later
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.layout import ServerLayout
@@ -42,19 +41,21 @@ class RestoredNode:
 
 
 def restore_node(
-    node: Installation, backup: ServerBackup, copy: NodeCopy, rollback: Rollback, *, replace: bool
+    node: Installation, backup: ServerBackup, copy: NodeCopy, rollback: Rollback, *, later: Sequence[str], replace: bool
 ) -> RestoredNode:
-    """Restore the data of an installed node that is not running. Raises `TidegateError` or `OSError`."""
+    """Restore the data of an installed node that is not running. Raises `TidegateError` or `OSError`.
+
+    `later` are the addresses of the nodes that have joined after the backup.
+    """
     settings = dict(node.settings())
     knew = {one for _, replicas in copy.placement.values() for one in replicas} | {copy.node_id}
-    later = sorted(read_later(LATER_NODES, backup.with_newer()))
     cluster = _surviving_cluster(settings, later)
     if cluster is None:
         if len(knew) < _QUORUM_NODES <= len(knew) + len(later):
             raise RefusedError(
                 f"this backup is from before {' and '.join(later)} joined, and those nodes don't answer; restored "
                 "alone, this node would become a second cluster",
-                hint=f"start them; if they are lost too, delete the files {LATER_NODES} in {backup.path.parent}/*",
+                hint="start them; if they are lost too, add --without-later-nodes",
             )
         result = RestoredNode(waits_for=frozenset(knew - {copy.node_id}))
     else:
@@ -66,7 +67,8 @@ def restore_node(
         listed = ",".join(f"{one}@{address}" for one, address in sorted(voters.items()))
         rollback.install(node, node.settings_with({"voters": listed}, {}))
     if not result.is_empty:
-        Backup(backup.path).restore_node(copy.node_id, settings["data_dir"], node.config, replace=replace)
+        newer = None if result.is_replicated else [path / copy.name for path in reversed(backup.with_newer())]
+        Backup(backup.path).restore_node(copy.node_id, settings["data_dir"], node.config, replace=replace, newer=newer)
     elif (read_meta(settings["data_dir"], NodeId(copy.node_id)) or {}).get("cluster_id"):
         raise RefusedError(
             f"the other nodes have newer data than the backup, and {settings['data_dir']} is not empty",

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from tidegate_admin.contexts.store import Context, ContextFile
-from tidegate_admin.machine.backup.last import LastBackup, ca_digest
+from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, Problem, ca_digest
 from tidegate_admin.state.model import Alert, Health
 from tidegate_admin.units import age
 
@@ -23,6 +24,7 @@ class BackupReport:
     last: LastBackup
     is_daily: bool
     has_other_ca: bool
+    problems: Sequence[Problem] = ()
 
     def summary(self, now_ms: int) -> str:
         """Return the line for the status screen."""
@@ -35,6 +37,14 @@ class BackupReport:
         return text + ", daily" * self.is_daily
 
     def alerts(self, now_ms: int) -> list[Alert]:
+        """Report what is wrong with the backups, and with the changes that are kept with them."""
+        found = [(kind, f"{_capital(text)}.", f"{_capital(hint)}.") for kind, text, hint in self.problems]
+        return [
+            Alert(health=Health.WARNING, subject="backup", kind=kind, text=text, hint=hint, since_ms=now_ms)
+            for kind, text, hint in (*self._backup_problems(now_ms), *found)
+        ]
+
+    def _backup_problems(self, now_ms: int) -> list[Problem]:
         """Report a backup that has failed, predates a CA rotation, has no known age, or is overdue."""
         daily_ms = self.last.daily_time_ms or self.last.time_ms
         hint = "Run `sudo tidegate server backup FOLDER`."
@@ -57,7 +67,11 @@ class BackupReport:
             kind, text = "overdue", f"The daily backup has not run for {age(daily_ms, now_ms)}"
         else:
             return []
-        return [Alert(health=Health.WARNING, subject="backup", kind=kind, text=text, hint=hint, since_ms=now_ms)]
+        return [Problem(kind, text, hint)]
+
+
+def _capital(text: str) -> str:
+    return text[:1].upper() + text[1:]
 
 
 def backup_report(context: Context | None) -> BackupReport | None:
@@ -69,4 +83,7 @@ def backup_report(context: Context | None) -> BackupReport | None:
     if context.ca_dir is None and last == LastBackup():
         return None
     is_daily = (own.parents[1] / "systemd/system/tidegate-backup.timer").exists()
-    return BackupReport(last=last, is_daily=is_daily, has_other_ca=last.ca_sha256 not in ("", ca_digest(own.parent)))
+    kept = KeptChanges.read(own.parent)
+    has_changes = kept.orders.get(last.path) == kept.order
+    has_other_ca = not has_changes and last.ca_sha256 not in ("", ca_digest(own.parent))
+    return BackupReport(last=last, is_daily=is_daily, has_other_ca=has_other_ca, problems=[*kept.problems.values()])

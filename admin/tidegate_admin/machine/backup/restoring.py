@@ -12,8 +12,10 @@ from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.rotation import FolderRotation
 from tidegate_admin.machine import systemd
 from tidegate_admin.machine.backup import unpacking
+from tidegate_admin.machine.backup.changes import keep_changes
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup
-from tidegate_admin.machine.backup.last import LastBackup, ca_digest
+from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, ca_digest
+from tidegate_admin.machine.backup.later import combine
 from tidegate_admin.machine.backup.schedule import Schedule
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.preflight import UNCHANGED, check_host, check_ports, listen_addresses
@@ -39,6 +41,8 @@ class Restored:
     """A restored server."""
 
     services: Sequence[Installation]
+    changes_ms: int
+    """The accounts, readers and sites are as they were at this time."""
     missing: list[str] = field(default_factory=list)
     """What the gateway had and no longer has. If it is empty, no event is missing."""
     notices: list[Notice] = field(default_factory=list)
@@ -47,7 +51,13 @@ class Restored:
 
 
 def restore_server(
-    layout: ServerLayout, backup: ServerBackup, *, ca_key: Path | None, replace: bool, on_progress: OnProgress
+    layout: ServerLayout,
+    backup: ServerBackup,
+    *,
+    ca_key: Path | None,
+    replace: bool,
+    on_progress: OnProgress,
+    with_later_nodes: bool = True,
 ) -> Restored:
     """Restore a server, and start its services if systemd is running.
 
@@ -64,11 +74,17 @@ def restore_server(
             hint="--replace stops the services, and sets their settings and data aside",
         )
     backup.check()
-    entries = [unpacking.relocated(one, Path(manifest.root), layout.root) for one in backup.entries()]
+    combined = combine(layout, backup)
+    own_key = CaFolder(layout.pki).ca.key
+    entries = [one for one in combined.entries if not (ca_key and one.link and layout.root / one.name == own_key)]
     _check_ca(layout, entries)
     schedule = Schedule(layout.root)
     daily = next((one for one in entries if layout.root / one.name == schedule.service), None)
-    restored = Restored(services=[layout.installation(name) for name in manifest.services])
+    restored = Restored(
+        services=[layout.installation(name) for name in manifest.services],
+        changes_ms=combined.time_ms,
+        notices=combined.notices,
+    )
     unit = "" if daily is None else (daily.content or b"").decode()
     with Rollback() as rollback:
         if replace:
@@ -86,7 +102,10 @@ def restore_server(
             from tidegate_admin.machine.backup.node import restore_node  # noqa: PLC0415 # a bridge needs no core
 
             unpacking.state_directory(layout.root, "core", rollback)
-            node = restore_node(layout.installation("core"), backup, copy, rollback, replace=replace)
+            later = sorted(combined.new_nodes | unpacking.read_amendment(unpacking.LATER_NODES, backup))
+            later *= with_later_nodes
+            node = restore_node(layout.installation("core"), backup, copy, rollback, later=later, replace=replace)
+    KeptChanges(issued=[combined.order]).write(layout.etc)
     is_daily = schedule.writes_to(unit, backup.path.parent)
     LastBackup().followed_by(backup.path, manifest.time_ms, ca_digest(layout.etc), is_daily=is_daily).write(layout.etc)
     restored.missing = _missing(layout, manifest.moment, node)
@@ -97,6 +116,7 @@ def restore_server(
             schedule.install(unit)
         except TidegateError as error:
             restored.failures.append(error)
+    restored.notices += keep_changes(layout)
     return restored
 
 
@@ -130,6 +150,8 @@ def _restore_files(
     notices = []
     later, own_key = unpacking.later_records(layout, backup), CaFolder(layout.pki).ca.key
     if layout.etc.is_dir() and any(layout.etc.iterdir()):
+        rollback.protect(record := LastBackup.file(layout.etc))
+        record.unlink(missing_ok=True)  # if the restore is interrupted, these files must not count as the newest
         aside = unpacking.set_aside(layout, entries, rollback)
         notices.append(Notice("note", f"the files that were in {layout.etc} are now in {aside}"))
     unpacking.unpack(layout.root, entries, rollback)
@@ -140,13 +162,14 @@ def _restore_files(
         rollback.protect(own_key)
         own_key.symlink_to(ca_key.absolute())
         FolderRotation(layout.pki).check_key()
+    later += (line for file in layout.bridge_site_lists() for line in file.read_bytes().splitlines())
     unpacking.add_records(layout, later)
-    unpacking.add_sites(layout, backup)
+    unpacking.add_sites(layout, backup, rollback)
     if lost := unpacking.lost_revocations(layout, later):
         text = f"a CA that this backup lacks has revoked {', '.join(sorted(lost))}; they can connect until you run "
         notices.append(Notice("warning", text + "`sudo tidegate site revoke NAME` for each"))
     if (steps := _rotation_steps(layout)) and not steps[-1].retires:
-        text = "the backup is from the middle of a CA rotation, so both CAs are trusted; if you had retired the old "
+        text = "a CA rotation was under way, so both CAs are trusted; if you had retired the old "
         notices.append(Notice("warning", text + "one, run `sudo tidegate pki rotate --retire` again"))
     return notices
 
@@ -173,7 +196,7 @@ def _missing(layout: ServerLayout, moment: str, node: RestoredNode | None) -> li
         if not node.is_replicated:
             unless = f", unless node {_listed(node.waits_for)} still has them" * bool(node.waits_for)
             lines.append(f"the events that the core acknowledged {period}{unless}")
-            lines.append("the changes to streams, readers, rights and consumer offsets in that period")
+            lines.append("the changes to mappings and consumer offsets in that period")
         elif node.only_here:
             since = "" if node.is_empty else f" {period}"
             lines.append(f"the events that only this node stored{since}, in {', '.join(node.only_here)}")

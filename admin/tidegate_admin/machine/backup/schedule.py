@@ -26,6 +26,11 @@ class Schedule:
         return self.root / f"etc/systemd/system/{NAME}.timer"
 
     @property
+    def changes_timer(self) -> Path:
+        """The timer that keeps changes with the last backup."""
+        return self.timer.with_stem(f"{NAME}-changes")
+
+    @property
     def service(self) -> Path:
         """The unit that the timer starts."""
         return self.timer.with_suffix(".service")
@@ -46,21 +51,25 @@ class Schedule:
     def install(self, service_text: str) -> None:
         """Write the units for this installation of Tidegate, and start the timer."""
         program = systemd.unit_program(service_program(self.root))
-        text = re.sub(
-            r"(?m)^ExecStart=.*? server backup ", lambda _: f"ExecStart={program} server backup ", service_text
-        )
+        changes = self.changes_timer.with_suffix(".service")
+        units = {self.service: service_text, changes: (shipped("systemd") / changes.name).read_text(encoding="utf-8")}
         self.timer.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(self.service, text.encode(), mode=0o644)
-        replace_file(self.timer, (shipped("systemd") / self.timer.name).read_bytes(), mode=0o644)
+        for service, text in units.items():
+            own = re.sub(r"(?m)^ExecStart=.*? server backup", lambda _: f"ExecStart={program} server backup", text)
+            replace_file(service, own.encode(), mode=0o644)
+            timer = service.with_suffix(".timer")
+            replace_file(timer, (shipped("systemd") / timer.name).read_bytes(), mode=0o644)
         if systemd.is_booted(self.root):
             systemd.systemctl("daemon-reload")
-            systemd.systemctl("enable", "--now", self.timer.name)
+            systemd.systemctl("enable", "--now", self.changes_timer.name, self.timer.name)
 
     def uninstall(self) -> None:
-        """Stop the timer, and remove the units."""
-        if is_booted := systemd.is_booted(self.root):
-            systemd.systemctl("disable", "--now", self.timer.name)
-        for unit in (self.timer, self.service):
-            unit.unlink(missing_ok=True)
+        """Stop the timers, and remove the units."""
+        is_booted = systemd.is_booted(self.root)
+        for timer in (self.timer, self.changes_timer):
+            if is_booted and timer.exists():
+                systemd.systemctl("disable", "--now", timer.name)
+            for unit in (timer, timer.with_suffix(".service")):
+                unit.unlink(missing_ok=True)
         if is_booted:
             systemd.systemctl("daemon-reload")

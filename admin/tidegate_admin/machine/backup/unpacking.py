@@ -8,10 +8,11 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from typing import Final
 
 from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.ca.lost_joins import doubt_joins
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup, backups_of
-from tidegate_admin.machine.backup.last import LATER_SITE_LIST, LATER_SITES, read_later
 from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_runtime.enrolment.signing import read_pem
@@ -20,15 +21,16 @@ from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import IntegrityError, RefusedError
 from tidegate_wire.uplink.topics import is_edge_id
 
+LATER_NODES: Final = "later-nodes"
+_LATER_SITE_LIST: Final = "later-site-list"
+_LATER_SITES: Final = "later-sites"
+"""Versions up to 0.3.0 added these three files to a backup, where later ones keep all changes."""
 
-def relocated(entry: Entry, old_root: Path, root: Path) -> Entry:
-    """Adapt the paths in a file of settings to another root directory."""
-    if entry.content is None or old_root == root or not entry.name.endswith((".toml", ".properties")):
-        return entry
-    content = entry.content
-    for top in ("etc/tidegate", "var/lib/tidegate"):
-        content = content.replace(bytes(old_root / top), bytes(root / top))
-    return entry._replace(content=content)
+
+def read_amendment(name: str, backup: ServerBackup) -> set[str]:
+    """Return the words in a file that an earlier version has added to this backup, or to a newer one."""
+    files = filter(Path.exists, (path / name for path in backup.with_newer()))
+    return {word for file in files for word in file.read_text(encoding="utf-8", errors="replace").split()}
 
 
 def site_lists_on(layout: ServerLayout) -> list[Path]:
@@ -42,7 +44,7 @@ def later_records(layout: ServerLayout, backup: ServerBackup) -> list[bytes]:
     newer = backup.with_newer()
     # After the restore of an older backup, that one has received the revocations.
     every = [backup.path, *(one.path for one in backups_of(backup.path.parent, backup.manifest.host))]
-    files = [*site_lists_on(layout), *(path / LATER_SITE_LIST for path in every)]
+    files = [*site_lists_on(layout), *(path / _LATER_SITE_LIST for path in every)]
     lines = [line for file in files if file.exists() for line in file.read_bytes().splitlines()]
     for path in newer[1:]:  # an operator may restore an older backup, or the newest may be damaged
         with suppress(IntegrityError):
@@ -81,13 +83,16 @@ def lost_revocations(layout: ServerLayout, lines: Iterable[bytes]) -> set[str]:
     return names
 
 
-def add_sites(layout: ServerLayout, backup: ServerBackup) -> None:
-    """Record the sites that were added after the backup, so that they can be listed and revoked."""
+def add_sites(layout: ServerLayout, backup: ServerBackup, rollback: Rollback) -> None:
+    """Record the sites that were added after the backup, and those that may have joined since."""
     if (ca := CaFolder(layout.pki)).has_ca:
         known = StoredSiteList(ca.site_list)
-        for name in {*read_later(LATER_SITES, backup.with_newer()), *known.joined} - known.removed:
+        for name in {*read_amendment(_LATER_SITES, backup), *known.joined} - known.removed:
             if is_edge_id(name):
+                rollback.protect(ca.join_in_doubt(name).parent)
                 ca.add_site(name)
+        rollback.protect(*map(ca.join_in_doubt, ca.sites_with_tokens()))
+        doubt_joins(ca, known)
 
 
 def set_aside(layout: ServerLayout, entries: Sequence[Entry], rollback: Rollback) -> Path:

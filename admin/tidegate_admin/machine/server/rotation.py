@@ -12,12 +12,13 @@ from typing import Final, Literal, NamedTuple
 from tidegate_admin.ca.authority import read_authority
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.ca.lost_joins import joins_in_doubt
 from tidegate_admin.ca.rotation import FolderRotation, State
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.bridge_client import PAUSES_S
 from tidegate_admin.sites.registry import SiteRegistry
-from tidegate_admin.sites.sync import starts_now_s
+from tidegate_admin.sites.sync import some_names, starts_now_s
 from tidegate_runtime.enrolment.signing import Statement, read_pem, to_der
 from tidegate_runtime.enrolment.site_list import JOINS, SERVERS, SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import REVOKED_TOKEN, token_id
@@ -115,15 +116,23 @@ class Rotation:
         ca = read_certificate(self._folder.ca.certificate)
         if self.state is not State.OVERLAP:
             return Report(self.state, ca)
-        step, followed = len(self._rotation.steps), dict[str, int]()
+        step, followed, unlisted = len(self._rotation.steps), dict[str, int](), list[str]()
         if self._folder.bridge_addresses.exists():
             try:
-                bridge_step, followed = SiteRegistry(self._directory).rotation_progress()
+                bridge_step, followed, unlisted = SiteRegistry(self._directory).rotation_progress()
                 if bridge_step != step:
                     self._warn(f"the bridge does not have the new CA yet; {self._copy_hint}")
             except TidegateError as error:
                 self._warn(f"everybody is listed, and recent joins may be missing, because of this: {error}")
-        return Report(self.state, ca, sorted(self._dependents({name for name in followed if followed[name] == step})))
+        if unlisted:
+            self._warn(
+                f"a restore has lost the join of {some_names(set(unlisted))}, so retiring the old CA would lock them "
+                "out; run `sudo tidegate site add SITE` for each, and join again with that token"
+            )
+        dependents = {*self._dependents({name for name in followed if followed[name] == step})}
+        in_doubt = joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list))
+        dependents |= {Dependent("site", name) for name in (*unlisted, *in_doubt)}
+        return Report(self.state, ca, sorted(dependents))
 
     def _dependents(self, followed: set[str]) -> Iterator[Dependent]:
         folder, listed = self._folder, StoredSiteList(self._folder.site_list)

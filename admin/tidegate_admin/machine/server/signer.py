@@ -23,8 +23,9 @@ from tidegate_admin.ca import authority as pki
 from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.contexts.store import ContextFile
-from tidegate_admin.machine.backup.last import LATER_NODES, add_later
+from tidegate_admin.machine.backup.changes import keep_changes
 from tidegate_admin.machine.server.invitation import is_newest
+from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.token import ServerToken
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_admin.sites.sync import ORDER_S
@@ -80,6 +81,7 @@ class ServerSigner:
         replace_file(CaFolder(self._directory).issued(statement.name).certificate, certificate, mode=0o644)
         with suppress(ConfigError):  # the commands still work through the addresses that they had
             self._remember(Address.parse(application["address"]))
+        keep_changes(ServerLayout(ContextFile.of_machine().path.parents[2]))
         fields = self._common | {"key": fingerprint(key), "certificate": certificate.decode()}
         while not self._deliver(fingerprint(key), self._token.seal("reply", fields)):
             time.sleep(_RETRY_S)
@@ -117,7 +119,6 @@ class ServerSigner:
             known = BridgeAddresses.read(self._directory)
             replace(known, joins=[*known.joins, address]).write(self._directory)
             return
-        add_later(self._directory, LATER_NODES, [str(address)])
         for file in (ContextFile.of_user(), ContextFile.of_machine()):
             for context in file.read().contexts.values():
                 if (

@@ -30,6 +30,7 @@ from tidegate_core.cluster.metadata.image import (
     NodeInfo,
     Replicas,
     Topic,
+    access_changed,
     acl_added,
     acl_removed,
     listeners_registered,
@@ -40,6 +41,7 @@ from tidegate_core.cluster.metadata.image import (
     user_changed,
 )
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
+from tidegate_core.cluster.metadata.restored import access_changes, later_topics
 from tidegate_core.cluster.metadata.topic_settings import check_min_insync_replicas, check_topic_name
 from tidegate_core.errors import NotLeader
 from tidegate_core.log.leaps import first_producer_id
@@ -423,6 +425,32 @@ class Controller:
             await self._write(producer_ids_taken(end))
             self._has_allocated = True
         return range(first, end)
+
+    # --- after a restore
+
+    async def catch_up(self, later: MetadataImage) -> None:
+        """Write what a restored cluster lacks of `later`. Raise KafkaError or PartitionError if a write fails."""
+        async with self._turn():
+            if later.access_changed_ms < (before_ms := self.image.access_changed_ms):
+                return
+            if later.access_changed_ms > before_ms:
+                records = access_changes(self.image, later)
+                for begin in range(0, len(records), RECORDS_AT_ONCE):  # if this is interrupted, `later` stays newer
+                    await self._write(*records[begin : begin + RECORDS_AT_ONCE], access_changed(before_ms))
+                await self._write(access_changed(later.access_changed_ms))
+                _log.info("later_access_restored", records=len(records))
+            for topic, count in later_topics(self.image, later, self.rules.default_settings):
+                factor = min(len((topic.replicas or later.topics[topic.name].replicas)[0]), len(self.nodes))
+                try:
+                    added = count - topic.partition_count
+                    wanted = self._grown(topic, added, factor, None) if added > 0 else topic
+                    check_min_insync_replicas(wanted.settings, factor)
+                except KafkaError as error:
+                    _log.warning("later_topic_not_restored", topic=topic.name, reason=str(error))
+                    continue
+                if wanted != self.image.topics.get(topic.name):
+                    await self._write(wanted.to_record())
+                    _log.info("later_topic_restored", topic=topic.name, partitions=wanted.partition_count)
 
     # --- writing
 

@@ -12,6 +12,7 @@ tool can show the log.
     producer-ids        {"next": 3000}
     acl:["topic","prefixed","plant-","User:boiler","*","read","allow"]
                         {}
+    access-changed      {"ms": …}: when users or ACLs last changed; in snapshots, and after a restore has written them
     deleted-topic:ID    {"name": "t"}; in snapshots only, where the record that deleted the topic is no more
 
 Old single-node clusters wrote topics as {"partitions": 4, "settings": {…}}. Such a topic gets an id derived from its
@@ -47,6 +48,7 @@ _DELETED_TOPIC: Final = "deleted-topic:"
 _PRODUCER_IDS: Final = "producer-ids"
 _ACL: Final = "acl:"
 _USER: Final = "user:"
+_ACCESS_CHANGED: Final = "access-changed"
 _LISTENERS: Final = "listeners:"
 
 MetadataRecord = tuple[bytes, bytes | None]
@@ -208,6 +210,11 @@ def acl_removed(acl: Acl) -> MetadataRecord:
     return _acl_key(acl), None
 
 
+def access_changed(time_ms: int) -> MetadataRecord:
+    """Return the record that sets `MetadataImage.access_changed_ms`."""
+    return _ACCESS_CHANGED.encode(), _encode({"ms": time_ms})
+
+
 def _acl_key(acl: Acl) -> bytes:
     return f"{_ACL}{json.dumps(acl.to_words(), separators=(',', ':'))}".encode()
 
@@ -234,6 +241,8 @@ class MetadataImage:
         self.acls = AclBook()
         self.users: dict[str, dict[Scram, Credential]] = {}
         self.listeners: dict[NodeId, dict[str, Address]] = {}
+        self.access_changed_ms = 0
+        """When the users or ACLs last changed. It rises with each change, even if the clock is set back."""
         self.version = 0
         """Increases with every change, so that derived data can be cached."""
         self._old_node = old_node
@@ -255,7 +264,7 @@ class MetadataImage:
         changes, self._changes = self._changes, Changes()
         return changes
 
-    def apply(self, key: bytes | None, value: bytes | None) -> None:
+    def apply(self, key: bytes | None, value: bytes | None, time_ms: int = 0) -> None:
         """Apply the next record. Unknown keys come from a newer version and are skipped.
 
         Raises PartitionDamaged if the record is malformed.
@@ -263,6 +272,8 @@ class MetadataImage:
         self.version += 1
         try:
             name = (key or b"").decode()
+            if time_ms and name.startswith((_ACL, _USER)):
+                self.access_changed_ms = max(time_ms, self.access_changed_ms + 1)
             if name.startswith(_TOPIC):
                 self._apply_topic(name.removeprefix(_TOPIC), value)
             elif name.startswith(_NODE):
@@ -276,6 +287,8 @@ class MetadataImage:
                 self._apply_user(name.removeprefix(_USER), value)
             elif name.startswith(_LISTENERS):
                 self._apply_listeners(NodeId(int(name.removeprefix(_LISTENERS))), value)
+            elif name == _ACCESS_CHANGED and value is not None:
+                self.access_changed_ms = int(json.loads(value)["ms"])
             elif name == _PRODUCER_IDS and value is not None:
                 self.next_producer_id = ProducerId(int(json.loads(value)["next"]))
         except (ValueError, KeyError, TypeError, AttributeError) as error:
@@ -367,6 +380,7 @@ class MetadataImage:
             *topics,
             *users,
             *map(acl_added, self.acls),
+            *[access_changed(self.access_changed_ms)] * bool(self.access_changed_ms),
             producer_ids_taken(self.next_producer_id),
         ]
 
@@ -385,6 +399,7 @@ class MetadataImage:
         self.nodes, self.next_producer_id = fresh.nodes, fresh.next_producer_id
         self.users, self.listeners = fresh.users, fresh.listeners
         self.acls.begin_anew(fresh.acls)
+        self.access_changed_ms = fresh.access_changed_ms
         self.version += 1
 
 

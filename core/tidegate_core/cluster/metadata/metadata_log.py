@@ -185,7 +185,7 @@ class MetadataLog:
             return
         if not header.is_control:
             for record in read_records(batch):
-                self.image.apply(record.key, record.value)
+                self.image.apply(record.key, record.value, record.timestamp_ms)
         self.applied_offset = Offset(header.last_offset + 1)
 
     def _keep_short(self) -> None:

@@ -15,6 +15,7 @@ from tidegate_core.cluster.replication.transport.fields import KEY, FieldReader,
 from tidegate_core.cluster.replication.transport.messages import (
     FEATURE_LEVEL,
     BeginEpochs,
+    CatchUp,
     Done,
     ElectPreferred,
     EndEpochs,
@@ -528,6 +529,9 @@ _CODECS: Final[list[tuple[type, Callable[[FieldWriter, Any], None], Callable[[Fi
 _KINDS: Final = {kind: number for number, (kind, _, _) in enumerate(_CODECS, 1)} | {
     ReplicaFetch: len(_CODECS) + 1,
     ReplicaFetched: len(_CODECS) + 2,
+    CatchUp: len(_CODECS) + 3,
 }
 _WRITERS: Final = {number: write for number, (_, write, _) in enumerate(_CODECS, 1)}
 _READERS: Final = {number: read for number, (_, _, read) in enumerate(_CODECS, 1)}
+_WRITERS[_KINDS[CatchUp]] = lambda writer, message: writer.data(message.snapshot)
+_READERS[_KINDS[CatchUp]] = lambda reader: CatchUp(reader.data())

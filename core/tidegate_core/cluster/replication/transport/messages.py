@@ -256,6 +256,13 @@ class Moved:
 
 
 @dataclass(frozen=True, slots=True)
+class CatchUp:
+    """A restored node gives the controller a snapshot of the metadata from after the backup."""
+
+    snapshot: bytes | memoryview
+
+
+@dataclass(frozen=True, slots=True)
 class Forward:
     """A client's request frame, without its length, passed on to the controller or to a group's coordinator."""
 
@@ -292,6 +299,7 @@ PeerRequest = (
     | ElectPreferred
     | Register
     | Moved
+    | CatchUp
     | Forward
 )
 PeerResponse = Welcome | VoteAnswers | Done | ReplicaFetched | SnapshotFetched | Forwarded | Refused

@@ -1,0 +1,174 @@
+"""Keeps the server's changes with its last backup, so that a restore undoes none of them.
+
+After each command, and each minute if backups are daily, the server's files are compared with their last copy. If they
+have changed, all of them are written into the last backup, and into the last daily one. They include the core's users,
+ACLs and streams. `later.py` applies them at a restore. See ADR 0056.
+"""
+
+# ruff: noqa: PLC0415 # most commands change nothing, and must not load a component for this
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+import time
+import tomllib
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, Problem
+from tidegate_admin.machine.backup.share import Share, ShareHangsError, run_folder
+from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
+from tidegate_admin.notices import Notice
+from tidegate_wire.errors import IntegrityError, TidegateError, UnreachableError
+
+TIMEOUT_S: Final = 4.0
+"""How long a command waits for the share."""
+_BACKUP_TIMEOUT_S: Final = 15.0
+"""How long a backup or a restore waits for the share's first answer. A disk may have to spin up."""
+
+
+def check_share_answers(layout: ServerLayout, folder: Path) -> None:
+    """Raise `UnreachableError` if the folder of the backups hangs."""
+    try:
+        Share(folder, root=layout.root, timeout_s=_BACKUP_TIMEOUT_S).touch()
+    except ShareHangsError:
+        raise UnreachableError(
+            f"{folder} hangs: it has not answered within {_BACKUP_TIMEOUT_S:g} s",
+            hint="check the file server or the disk, and mount it again",
+        ) from None
+    except OSError:  # a user without root may check a backup
+        return
+
+
+def keep_changes(layout: ServerLayout, *, probe: bool = False, timeout_s: float = TIMEOUT_S) -> list[Notice]:
+    """Write what has changed into the last backups, and warn of those that lack it.
+
+    With `probe`, they are checked even if nothing has changed. Nothing happens for a user who may not change the
+    server, or while another command is changing it, because that one does this when it has finished.
+    """
+    backups = LastBackup.read(layout.etc).paths
+    if not (backups and os.access(layout.etc, os.W_OK) and layout.installed()):
+        return []
+    try:
+        with _locked(layout.pki, timeout_s / 2) as is_at_rest:
+            if not is_at_rest:
+                return []
+        with _locked(run_folder(layout.root), timeout_s) as is_alone:
+            if not is_alone:
+                text = "another command is still waiting for the backup share, so changes are not with the backup yet"
+                return [Notice("warning", f"{text}; see `sudo tidegate status`")]
+            kept = _keep(layout, backups, probe=probe, timeout_s=timeout_s)
+    except OSError as error:
+        return [Notice("warning", f"this server's changes are not with its backup: {error}")]
+    return [Notice("warning", f"{one.text}; {one.hint}") for one in kept.problems.values()]
+
+
+def copy_core_metadata(layout: ServerLayout) -> None:
+    """Update the copy of the core's users, ACLs and streams, if this machine has a node. Raises `OSError`."""
+    if data_dir := _core_data(layout):
+        from tidegate_admin.cluster.later_metadata import save_copy
+
+        save_copy(data_dir, layout.etc)
+
+
+def _keep(layout: ServerLayout, backups: list[str], *, probe: bool, timeout_s: float) -> KeptChanges:
+    kept = KeptChanges.read(layout.etc)
+    metadata = [data_dir / "__cluster_metadata-0"] if (data_dir := _core_data(layout)) else []
+    if (stamp := _stamp(metadata)) != kept.metadata_stamp:
+        copy_core_metadata(layout)
+    kept.metadata_stamp = stamp
+    stamp = _stamp([layout.etc, *(layout.root / "var/lib/tidegate" / name for name in LEARNED_STATE)])
+    if stamp != kept.files_stamp or not kept.orders.keys() >= set(backups):
+        kept.changed(stamp, max(time.time_ns() // 1_000_000, LastBackup.read(layout.etc).time_ms + 1))
+    kept.orders = {path: kept.orders.get(path, 0) for path in backups}
+    known, kept.problems = kept.problems, {}
+    for path in backups:
+        if probe or path in known or kept.orders[path] != kept.order:
+            kept.write(layout.etc)  # the order counts as this server's, even if the command is killed now
+            if problem := _bring_up_to_date(layout, kept, path, timeout_s):
+                kept.problems[path] = problem
+    kept.write(layout.etc)
+    return kept
+
+
+def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeout_s: float) -> Problem | None:
+    share, folder = Share(Path(path), root=layout.root, timeout_s=timeout_s), Path(path).parent
+    lacks = f"a restore from {folder} would undo this server's latest changes, such as a removed device or reader"
+    try:
+        has_ca_key, kept.orders[path], newest = share.look()
+        if kept.is_foreign(newest):
+            return Problem(
+                "rolled back",
+                f"the backup in {folder} has newer accounts than this server, which was probably rolled back",
+                f"run `sudo tidegate server restore {folder} --replace` to get them back",
+            )
+        if kept.orders[path] != kept.order:
+            share.write(kept.order, _packed(layout, kept, Path(path), with_ca_key=has_ca_key))
+            kept.orders[path] = kept.order
+    except ShareHangsError:
+        text = f"the backup share {folder} hangs"
+        text += ", and the latest changes are not with the backup yet" * (kept.orders[path] != kept.order)
+        return Problem("hangs", text, "check the file server; changes are written to it once it answers again")
+    except TidegateError as error:
+        reason = str(error).removeprefix("no backup was made, because ")
+        return Problem("changes", f"{lacks}, because {reason}", "repair that, and then make a new backup")
+    except OSError as error:
+        if kept.orders[path] != kept.order:
+            text = f"{lacks}, because {path} can't be written: {error}"
+            return Problem("changes", text, "mount its disk and run `sudo tidegate status`, or make a new backup now")
+    return None
+
+
+def _packed(layout: ServerLayout, kept: KeptChanges, backup: Path, *, with_ca_key: bool) -> bytes:
+    from tidegate_admin.machine.backup.later import own_files
+
+    has_ca = CaFolder(layout.pki).has_ca
+    if kept.backup_with_ca == str(backup) and not has_ca:
+        raise IntegrityError(f"the CA's folder {layout.pki} is gone")
+    kept.backup_with_ca = str(backup) if has_ca else ""
+    return own_files(layout, kept.order, with_ca_key=with_ca_key).encode()
+
+
+def _core_data(layout: ServerLayout) -> Path | None:
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        return Path(tomllib.loads((layout.etc / "core.toml").read_text(encoding="utf-8-sig"))["data_dir"])
+    return None
+
+
+def _stamp(tops: list[Path]) -> str:
+    """Return a text that changes when a file below these folders does."""
+    digest = hashlib.sha256()
+    for folder, folders, names in (one for top in tops for one in os.walk(top, followlinks=True)):
+        folders.sort()
+        digest.update(os.fsencode(folder))
+        for name in sorted(set(names) - {LastBackup.NAME, KeptChanges.NAME}):
+            with suppress(FileNotFoundError):
+                status = os.lstat(f"{folder}/{name}")
+                digest.update(ascii((name, status.st_ino, status.st_size, status.st_ctime_ns)).encode())
+    return digest.hexdigest()
+
+
+@contextmanager
+def _locked(folder: Path, timeout_s: float) -> Iterator[bool]:
+    """Yield whether the folder could be locked in time. One that does not exist counts as locked."""
+    if not folder.is_dir():
+        yield True
+        return
+    descriptor, deadline_s = os.open(folder, os.O_RDONLY), time.monotonic() + timeout_s
+    try:
+        while not (is_locked := _try_lock(descriptor)) and time.monotonic() < deadline_s:
+            time.sleep(0.05)
+        yield is_locked
+    finally:
+        os.close(descriptor)
+
+
+def _try_lock(descriptor: int) -> bool:
+    with suppress(BlockingIOError):
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return True
+    return False

@@ -1,0 +1,151 @@
+"""Reads and writes the folder of the backups in a process of its own, because a dead network mount blocks for ever.
+
+A thread would not do: a process can't exit while one of its threads is stuck in the kernel. This file is also the
+program of that process, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+import os
+import select
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+LATER_FILES: Final = "later-files."
+"""The start of the name of a backup's later files. Their order follows."""
+_WAITING_MAX: Final = 16
+"""How many processes may be stuck on a share that does not even let them be killed."""
+_WRITE_S_MAX: Final = 300
+
+
+class ShareHangsError(TimeoutError):
+    """The folder has not answered in time."""
+
+
+class Share:
+    """A folder on the backups' disk. Its methods raise `OSError`, and `ShareHangsError` after `timeout_s`."""
+
+    def __init__(self, path: Path, *, root: Path, timeout_s: float) -> None:
+        """`root` is the machine's root directory."""
+        self._path, self._root, self._timeout_s = path, root, timeout_s
+
+    def touch(self) -> None:
+        """Check that the disk answers, whether or not the folder exists."""
+        self._ask("touch", math.ceil(self._timeout_s))
+
+    def look(self) -> tuple[bool, int, int]:
+        """Return whether this backup has the CA's key, and the order of its later files, or 0.
+
+        The third value is the highest such order of this and the server's newer backups.
+        """
+        has_ca_key, own, newest = self._ask("look", math.ceil(self._timeout_s))
+        return has_ca_key, own, newest
+
+    def write(self, order: int, content: bytes) -> None:
+        """Replace this backup's later files. After a timeout, the write goes on for a few minutes."""
+        self._ask(str(order), _WRITE_S_MAX, content)
+
+    def _ask(self, what: str, lifetime_s: int, content: bytes = b"") -> Any:
+        slots = run_folder(self._root)
+        reading, writing = os.pipe()
+        with open(reading, "rb") as answers:  # noqa: PTH123 # a descriptor
+            with open(writing, "wb") as output, tempfile.TemporaryFile(dir=slots) as given:  # noqa: PTH123
+                given.write(content)
+                given.seek(0)
+                command = [sys.executable, "-IS", __file__, what, str(self._path), str(slots), str(lifetime_s)]
+                options: dict[str, Any] = {"stderr": subprocess.DEVNULL, "cwd": "/", "start_new_session": True}
+                subprocess.run(command, stdin=given, stdout=output, check=False, **options)
+            if not select.select([answers], [], [], self._timeout_s)[0] or not (line := answers.readline()):
+                raise ShareHangsError
+        answer = json.loads(line)
+        if "error" in answer:
+            raise OSError(answer["error"])
+        return answer["result"]
+
+
+def run_folder(root: Path) -> Path:
+    """Create and return the private folder for locks and temporary files. Raises `OSError`."""
+    (folder := root / "run/tidegate-backup").mkdir(mode=0o700, parents=True, exist_ok=True)
+    return folder
+
+
+def orders_in(backup: Path) -> list[int]:
+    """Return the orders of a backup's later files, highest first."""
+    endings = (file.name.removeprefix(LATER_FILES) for file in backup.glob(f"{LATER_FILES}*"))
+    return sorted((int(ending) for ending in endings if ending.isdecimal()), reverse=True)
+
+
+def with_siblings(backup: Path) -> list[Path]:
+    """Return the folders of a backup and of its server's other ones, by their names alone."""
+    host = backup.name.rpartition("-")[0]
+    return sorted({backup, *(one for one in backup.parent.iterdir() if one.name.rpartition("-")[0] == host)})
+
+
+def _touch(folder: Path) -> None:
+    """A read may come from a cache, and works on a frozen file system. A change of the time does neither."""
+    with suppress(OSError):
+        os.utime(folder if folder.exists() else folder.parent)
+
+
+def _look(backup: Path) -> tuple[bool, int, int]:
+    manifest = json.loads((backup / "server-backup.json").read_bytes())
+    _touch(backup)
+    orders = [order for one in with_siblings(backup) if one.name >= backup.name for order in orders_in(one)]
+    return manifest["has_ca_key"] is True, max(orders_in(backup), default=0), max(orders, default=0)
+
+
+def _write(backup: Path, order: int) -> None:
+    """Each order has its own name, so a write that was stuck for a long time replaces no newer one."""
+    descriptor, partial = tempfile.mkstemp(prefix=f"{LATER_FILES}{order}.", dir=backup)
+    try:
+        with open(descriptor, "wb") as file:  # noqa: PTH123 # a descriptor
+            file.write(sys.stdin.buffer.read())
+            file.flush()
+            os.fsync(descriptor)
+        Path(partial).replace(backup / f"{LATER_FILES}{order}")
+    finally:
+        Path(partial).unlink(missing_ok=True)
+    os.fsync(os.open(backup, os.O_RDONLY))
+    newest = orders_in(backup)[0]
+    for other in backup.glob(f"{LATER_FILES}*"):
+        if (number := other.name.split(".")[1]).isdecimal() and int(number) < newest:
+            other.unlink(missing_ok=True)
+
+
+def _take_slot(slots: Path) -> bool:
+    for number in range(_WAITING_MAX):
+        with suppress(BlockingIOError):
+            fcntl.flock(os.open(slots / str(number), os.O_RDWR | os.O_CREAT, 0o600), fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return True
+    return False
+
+
+def _main(what: str, path: str, slots: str, lifetime_s: str) -> None:
+    if os.fork() or not _take_slot(Path(slots)):  # the caller waits only for the parent
+        return
+    signal.alarm(int(lifetime_s))
+    answer: dict[str, object] = {"result": None}
+    try:
+        if what == "look":
+            answer["result"] = _look(Path(path))
+        elif what == "touch":
+            _touch(Path(path))
+        else:
+            _write(Path(path), int(what))
+    except OSError as error:
+        answer["error"] = error.strerror
+    except (ValueError, KeyError, TypeError):
+        answer["error"] = "its manifest is damaged"
+    sys.stdout.write(f"{json.dumps(answer)}\n")
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

@@ -1,0 +1,92 @@
+"""Changes after a backup are kept with it, and a restore applies the newest ones. No service runs here."""
+
+import os
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from tests.admin.machine.test_server_backup import alerts, contents, folder, new, server  # noqa: F401 # fixtures
+from tests.support.server import Machine
+from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.machine.backup.changes import keep_changes
+from tidegate_admin.machine.backup.folder import find_backup, write_manifest
+from tidegate_admin.machine.server.layout import ServerLayout
+
+# ruff: noqa: F811 # the fixtures are imported
+pytestmark = pytest.mark.slow
+
+
+def region(machine):
+    return Inventory(machine.etc / "pki").sites()["plant-1"]["region"]
+
+
+def made_yesterday(folder):
+    backup = find_backup(folder)
+    manifest = replace(backup.manifest, time_ms=backup.manifest.time_ms - 86_400_000)
+    write_manifest(path := backup.path.rename(folder / manifest.name), manifest)
+    return path
+
+
+def test_an_older_backup_gets_the_newest_changes_of_its_own_gateway_and_keeps_its_settings(
+    server, folder, new, tmp_path
+):
+    server.must("server", "backup", folder, "--without-ca-key")
+    older = made_yesterday(folder)
+    server.must("server", "backup", folder, "--without-ca-key")
+    server.must("bridge", "install", "--set=site_certificate_days=77")
+    server.must("site", "label", "plant-1", "region=south")
+    secret = (server.etc / "pki/authority.key").read_bytes()
+    assert not any(secret in content for content in contents(folder).values())
+    (find_backup(folder).path / "server-backup.json").write_text("damaged")
+
+    other = Machine(tmp_path / "other", systemd=False)
+    other.must(*other.server_install("--client-properties", server.home / "kafka.properties", core=False))
+    other.token("plant-1", "--label", "region=elsewhere")
+    other.must("server", "backup", tmp_path / "others")
+    (path := find_backup(tmp_path / "others").path).rename(folder / f"{path.name[:-5]}9999Z")
+
+    assert "bridge.toml is as in the backup" in new.must("server", "restore", older).stderr
+    assert region(new) == "south"
+    assert ["= 77" in (new.etc / name).read_text() for name in ("bridge.toml", "bridge.toml.later")] == [False, True]
+    assert (new.etc / "pki/labels.json").stat().st_mode & 0o777 == 0o600
+
+
+def test_a_backup_of_0_3_0_is_restored_with_its_amendments_and_damaged_changes_are_reported(server, folder, new):
+    server.must("server", "backup", folder)
+    backup = find_backup(folder).path
+    (backup / "later-sites").write_text("plant-9\n")
+    next(backup.glob("later-files.*")).write_text("damaged")
+    assert "is damaged, so its changes are lost" in new.must("server", "restore", folder).stderr
+    assert sorted(Inventory(new.etc / "pki").sites()) == ["plant-1", "plant-9"]
+
+
+def test_a_rolled_back_server_does_not_overwrite_the_newer_changes(server, folder, tmp_path, monkeypatch):
+    server.must("server", "backup", folder)
+    snapshot = shutil.copytree(server.etc, tmp_path / "snapshot")
+    server.must("site", "label", "plant-1", "region=south")
+    shutil.rmtree(server.etc)
+    snapshot.rename(server.etc)
+    assert "probably rolled back" in server.must("site", "label", "plant-1", "floor=2").stderr
+    assert alerts(server, monkeypatch) == ["rolled back"]
+    server.must("server", "restore", folder, "--replace")
+    assert (region(server), alerts(server, monkeypatch)) == ("south", [])
+
+
+def test_a_share_that_hangs_is_reported_and_gets_the_changes_once_it_is_back(server, folder, new, monkeypatch):
+    server.must("server", "backup", folder)
+    manifest = find_backup(folder).path / "server-backup.json"
+    content = manifest.read_bytes()
+    manifest.unlink()
+    os.mkfifo(manifest)  # nobody writes to it, so opening it blocks
+    Inventory(server.etc / "pki").change_labels({"plant-1": {"region": "south"}})
+    (notice,) = keep_changes(ServerLayout(server.root), timeout_s=0.5)
+    assert "hangs, and the latest changes are not with the backup yet" in notice.text
+    assert alerts(server, monkeypatch) == ["hangs"]
+
+    manifest.unlink()
+    manifest.write_bytes(content)
+    server.must("context", "list")
+    assert alerts(server, monkeypatch) == []
+    new.must("server", "restore", folder)
+    assert region(new) == "south"
