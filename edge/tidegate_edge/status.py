@@ -150,7 +150,7 @@ class EdgeStatus:
             disk = shutil.disk_usage(self._settings.data_dir)
         except OSError:
             return None, None
-        return disk.free, disk.total
+        return min(disk.total, disk.free + self.log.stats.kept_bytes), disk.total  # kept events give way
 
     def _certificate_ends_ms(self) -> int | None:
         identity = self._settings.tls_identity

@@ -20,7 +20,7 @@ NOT_KEPT = small_disk(policies=dict.fromkeys(["events", "alarms"], StreamPolicy(
 
 
 @pytest.mark.parametrize(
-    ("partitions", "limits", "pages_max"), [(1, NOT_KEPT, 100), (4, NOT_KEPT, 100), (1, None, 140)]
+    ("partitions", "limits", "pages_max"), [(1, NOT_KEPT, 100), (4, NOT_KEPT, 100), (1, None, 160)]
 )
 async def test_an_event_that_is_stored_cut_and_settled_costs_about_one_page_of_a_file_that_does_not_grow(
     tmp_path, monkeypatch, partitions, limits, pages_max

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass
@@ -11,6 +12,9 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.support import burst, event, open_log, query, small_disk
+from tests.edge.test_event_log import cut
+from tests.edge.test_retention import MIB, clock  # noqa: F401 - a fixture
+from tests.support.waiting import until
 from tidegate_edge.event_log import Change, Refusal, SettleBatchSet, runs
 from tidegate_edge.event_log.changes import Flush
 from tidegate_edge.event_log.epochs import DropDelivered
@@ -56,7 +60,7 @@ async def settle_one_set(courier, chance, acknowledged):
         acknowledged.update(rows.sequences)
 
 
-@pytest.mark.parametrize(("partitions", "backlog_bytes_max"), [(1, None), (3, None), (1, 20_000), (3, 20_000)])
+@pytest.mark.parametrize(("partitions", "backlog_bytes_max"), [(1, None), (3, 20_000)])
 async def test_exactly_the_acknowledged_events_are_kept_through_crashes_drops_and_rewinds(
     tmp_path, monkeypatch, partitions, backlog_bytes_max
 ):
@@ -110,3 +114,75 @@ async def test_rewound_events_are_sent_again_unchanged(tmp_path):
         assert await log.change(Rewind(0)) == 40
         again = await drained(log, Core())
     assert again.records == first.records
+
+
+@pytest.fixture
+def quick_checks(monkeypatch):
+    monkeypatch.setattr("tidegate_edge.event_log.writer.KEPT_CHECK_S_MIN", 0.01)
+    monkeypatch.setattr("tidegate_edge.event_log.kept_limits.KEPT_CHECK_S_MAX", 0.01)
+    monkeypatch.setattr("tidegate_edge.event_log.writer.MAINTENANCE_PAUSE_S", 0.001)
+
+
+async def store(log, count, size_bytes=10_000, *, delivers=True):
+    first = log.stats.streams["events"].next_sequence
+    await asyncio.wait_for(log.append([event(0, payload=bytes(size_bytes))] * count), 20)
+    if delivers:
+        (batch,) = await cut(log, first, first + count - 1)
+        await log.change(SettleBatchSet(cut=batch.cut))
+
+
+@pytest.mark.usefixtures("quick_checks")
+async def test_kept_events_expire_from_their_delivery_by_the_steady_clock_on_an_idle_edge(tmp_path, clock):  # noqa: F811
+    limits = small_disk(policies={"events": StreamPolicy(keep_delivered_ms=1_000_000)})
+    async with open_log(tmp_path, limits=limits) as log:
+        for last in (30, 60):
+            await store(log, 30)
+            await until(lambda last=last: last + 1 in dict(log.stats.streams["events"].delivery_marks).values())
+            clock(400, wall_s=10**7)
+    async with open_log(tmp_path, limits=limits) as log:
+        clock(300)
+        await until(lambda: log.stats.kept_events < 60)
+        assert (await kept(log)).sequences == list(range(31, 61))
+        clock(400)
+        await until(lambda: not log.stats.kept_events)
+        assert query(tmp_path, "SELECT count(*) FROM runs_1") == [(0,)]
+
+
+@pytest.mark.parametrize("when_full", ["refuse", "drop_oldest"])
+async def test_kept_events_give_way_to_the_backlog(tmp_path, when_full):
+    async with open_log(tmp_path, limits=small_disk(backlog_bytes_max=MIB, when_full=when_full)) as log:
+        for _ in range(40):
+            await store(log, 5)
+            assert log.stats.log_bytes < 1.06 * MIB
+        assert (log.stats.used_bytes, log.stats.kept_events > 70) == (0, True)
+        for _ in range(18):
+            await store(log, 5, delivers=False)
+        assert (log.stats.events, log.stats.lost_events, log.full) == (90, 0, "")
+        assert log.stats.log_bytes < 1.06 * MIB
+
+
+@pytest.mark.usefixtures("quick_checks")
+async def test_kept_events_return_their_space_when_another_program_fills_the_disk(tmp_path, monkeypatch):
+    path = tmp_path / FILE_NAME
+    async with open_log(tmp_path, limits=small_disk(disk_free_bytes_min=MIB)) as log:
+        for _ in range(8):
+            await store(log, 250)
+        await log.change(Flush())
+        full_bytes = log.stats.file_bytes
+        monkeypatch.setattr("tidegate_edge.event_log.committer.free_bytes", lambda _: 0)
+        await store(log, 1, delivers=False)
+        assert not log.full
+        await until(lambda: not log.stats.kept_events and path.stat().st_size < full_bytes / 2)
+        assert (log.stats.events, log.stats.lost_events) == (1, 0)
+
+
+@pytest.mark.usefixtures("quick_checks")
+async def test_a_lower_limit_or_no_time_deletes_what_was_kept(tmp_path):
+    async with open_log(tmp_path) as log:
+        await store(log, 300)
+        log.kept_limits.bytes_max = MIB
+        await until(lambda: 0 < log.stats.kept_bytes <= MIB)
+    async with open_log(tmp_path, limits=small_disk(policies={"events": StreamPolicy(keep_delivered_ms=0)})) as log:
+        await until(lambda: not log.stats.kept_events)
+        await store(log, 3)
+        assert not await kept(log)

@@ -248,3 +248,8 @@ def test_a_version_on_trial_may_not_write_a_newer_format():
 def test_the_last_release_reads_what_this_version_writes_on_trial():
     """If this fails, sites could not upgrade to this version. formats.py describes the two ways out."""
     formats.check_rollback_is_safe({"event log": 4, "device accounts": 1, "desired configuration": 1})
+
+
+def test_only_releases_up_to_the_last_one_lack_kept_events():
+    versions = ("0.2.0", "0.3.0", "0.3.0.post1+gabc", "0.3.1", "0.10.0")
+    assert list(map(formats.lacks_kept_events, versions)) == [True, True, False, False, False]

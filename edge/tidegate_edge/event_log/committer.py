@@ -213,9 +213,11 @@ class Committer:
             self._trim_kept()
         with self._if_possible():
             if self._wants_vacuum(is_idle=is_idle):
+                is_owed = self.kept_limits.must_vacuum(self.state)
                 self._vacuum(VACUUM_BYTES // self.state.page_bytes)
                 self._has_vacuumed = True
                 self._look_at_wal()
+                self._is_checkpoint_due |= is_owed  # only a checkpoint shortens the file
         with self._if_possible():
             if self._is_checkpoint_due or (is_idle and self._has_vacuumed and not self._wants_vacuum(is_idle=True)):
                 wal_bytes = self._checkpoint()
@@ -315,7 +317,7 @@ class Committer:
 
     def _gives_way(self) -> bool:
         """Whether kept events, or the pages that they have left, still make room on a disk that is short of space."""
-        return self.state.kept_events > 0 or self._wants_vacuum_for_disk()
+        return self.state.kept_events > 0 or self.kept_limits.must_vacuum(self.state)
 
     def _trim_kept(self) -> None:
         """Take one step of `KeptLimits`. On a full disk, the reserve makes room for it."""
@@ -373,7 +375,7 @@ class Committer:
         excess_bytes = self.state.free_bytes - VACUUM_SLACK_BYTES
         if excess_bytes < VACUUM_BYTES:
             return False
-        if self._wants_vacuum_for_disk():
+        if self.kept_limits.must_vacuum(self.state):
             return True
         if excess_bytes < self.state.kept_bytes // _KEPT_SLACK_PART:
             return False
@@ -381,10 +383,6 @@ class Committer:
             self.state.used_bytes if any(stream.unbatched for stream in self.state.streams.values()) else 0
         )
         return (is_idle or self._is_checkpoint_due) and excess_bytes >= 50 * unbatched_bytes
-
-    def _wants_vacuum_for_disk(self) -> bool:
-        """Whether pages that kept events have left must go back to the file system now."""
-        return self.kept_limits.owes_space and self.state.free_bytes >= VACUUM_SLACK_BYTES + VACUUM_BYTES
 
     def _vacuum(self, pages: int) -> None:
         # It gives a row without columns for each page, at which `execute` would stop after the first.

@@ -15,8 +15,8 @@ from tidegate_wire.uplink.event import LOSS_STREAM
 
 _MIB: Final = 1024 * 1024
 
-STEP_BYTES: Final = 4 * _MIB
-"""The bytes of kept events that one step deletes."""
+STEP_BYTES: Final = 2 * _MIB
+"""The bytes of kept events that one step deletes. It matches a vacuum step, which is slow if many pages are free."""
 
 MARKS: Final = 64
 """How often a stream notes its progress within its `keep_delivered_s`. Events stay up to two such intervals longer."""
@@ -25,16 +25,17 @@ KEPT_CHECK_S_MIN: Final = 1.0
 KEPT_CHECK_S_MAX: Final = 10.0
 """How often an idle edge checks the disk's free space and the kept events' age. The check does not touch the disk."""
 
-DISK_PART: Final = 4
-DISK_LEFT_BYTES_MAX: Final = 4 * 1024 * _MIB
-"""Kept events leave this part of the disk free, up to this size, in addition to `disk_free_bytes_min`.
+_DISK_LEFT_BYTES: Final = 4 * 1024 * _MIB
+"""Kept events leave this much free in addition to `disk_free_bytes_min`, but from a tenth to a quarter of the disk.
 
-Of the remaining space they take half, so that a backup of the log fits beside it.
+Alerts begin below a tenth. Of the remaining space they take half, so that a backup of the log fits beside it.
 """
 
 _MARGIN_PART: Final = 16
 _MARGIN_BYTES_MAX: Final = 32 * _MIB
 """Kept events leave this part of `backlog_bytes_max` to the next commit, up to this size."""
+_RETURNED_BYTES: Final = 6 * _MIB
+"""The log keeps fewer bytes of free pages than this for its next events."""
 _SAVE_INTERVAL_MS: Final = 3_600_000
 """How often an idle edge with kept events saves the steady clock. A power cut keeps them up to this much longer."""
 
@@ -51,21 +52,23 @@ class KeptLimits:
         )
         self._disk_share_bytes = limits.backlog_bytes_max
         """How much of the disk the kept events may use."""
+        self.bytes_max: int | None = None
+        """A further limit on the kept events, which the log's owner may set at any time."""
         self._is_time_due = self._is_postponed = False
-        self.owes_space = False
+        self._owes_space = False
         """Whether kept events gave way for the disk's sake, so that their pages must return to the file system."""
         shortest_ms = min(filter(None, (one.keep_delivered_ms for one in limits.policies.values())), default=2**62)
         self.check_interval_s = min(max(shortest_ms / 1000 / MARKS, KEPT_CHECK_S_MIN), KEPT_CHECK_S_MAX)
 
     def note_disk(self, state: LogState, free_bytes: int, disk_bytes: int) -> None:
         """Note the free space and the size of the log's file system."""
-        left_bytes = self._limits.disk_free_bytes_min + min(disk_bytes // DISK_PART, DISK_LEFT_BYTES_MAX)
+        left_bytes = self._limits.disk_free_bytes_min + min(max(disk_bytes // 10, _DISK_LEFT_BYTES), disk_bytes // 4)
         kept_bytes = state.kept_bytes
         self._disk_share_bytes = max(0, (free_bytes + state.free_bytes + kept_bytes - left_bytes) // 2)
         if kept_bytes > self._disk_share_bytes:
-            self.owes_space = True
-        elif kept_bytes + state.free_bytes <= self._disk_share_bytes or state.free_bytes < 2 * STEP_BYTES:
-            self.owes_space = False
+            self._owes_space = True
+        elif kept_bytes + state.free_bytes <= self._disk_share_bytes or state.free_bytes < _RETURNED_BYTES:
+            self._owes_space = False
 
     def note_time(self, state: LogState) -> None:
         """Check whether events have expired, or the progress of delivery or the clock has to be saved."""
@@ -78,6 +81,10 @@ class KeptLimits:
             for one in streams
         )
 
+    def must_vacuum(self, state: LogState) -> bool:
+        """Whether pages that kept events have left must go back to the file system now."""
+        return self._owes_space and state.free_bytes >= _RETURNED_BYTES
+
     def has_work(self, state: LogState) -> bool:
         """Whether `step` has something to do."""
         return not self._is_postponed and (self._is_time_due or self._excess_bytes(state) > 0)
@@ -89,7 +96,8 @@ class KeptLimits:
         if (excess_bytes := self._excess_bytes(state)) > 0:
             # Deleting more than the excess saves a step after every commit.
             extra_bytes = min(state.kept_bytes // MARKS, STEP_BYTES)
-            give_way(transaction, min(excess_bytes + extra_bytes, 4 * STEP_BYTES))
+            step_bytes = STEP_BYTES + min(max(0, state.log_bytes - self._log_bytes_max), _MARGIN_BYTES_MAX)
+            give_way(transaction, min(excess_bytes + extra_bytes, step_bytes))
             return False
         left_bytes = STEP_BYTES
         for name in [name for name, one in state.streams.items() if one.kept_events]:
@@ -114,7 +122,8 @@ class KeptLimits:
     def _excess_bytes(self, state: LogState) -> int:
         if not state.kept_events:
             return 0
-        return max(state.log_bytes - self._log_bytes_max, max(1, state.kept_bytes) - self._disk_share_bytes)
+        bytes_max = self._disk_share_bytes if self.bytes_max is None else min(self.bytes_max, self._disk_share_bytes)
+        return max(state.log_bytes - self._log_bytes_max, max(1, state.kept_bytes) - bytes_max)
 
     def _needs_mark(self, stream: StreamState, now_ms: int) -> bool:
         if not stream.delivery_marks:

@@ -82,6 +82,7 @@ class EventLog:
         self._appending_ms: list[int] = []  # receive times of the groups that are not committed yet
         self.refusing: frozenset[str] = frozenset()
         """The streams that have no room and do not drop. The caller has to hold their events back."""
+        self.kept_limits = committer.kept_limits
         self._room = committer.room
         self._refused: dict[str, Blocked] = {}
         """Those of them that are refused because the whole log or the disk is full."""

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import time
 from contextlib import suppress
 from typing import Final
 
 from tidegate_edge.errors import EventLogClosed, EventLogFailed
-from tidegate_edge.event_log import EventLog
+from tidegate_edge.event_log import EventLog, Rows
+from tidegate_edge.event_log.corrected_times import Times
+from tidegate_edge.event_log.runs import UNLIMITED
 from tidegate_edge.event_log.settings import LogSettings
 from tidegate_runtime.observability.metric import Reading, counter, gauge, histogram
 
@@ -23,7 +26,7 @@ STORED: Final = counter(
 )
 FREED: Final = counter(
     "tidegate_edge_freed_events_total",
-    "Events deleted from the event log because the core acknowledged them, since the log was created.",
+    "Events that left the backlog because the core acknowledged them, since the log was created.",
 )
 LOST: Final = counter(
     "tidegate_edge_lost_events_total",
@@ -38,10 +41,22 @@ COMMIT_EVENTS: Final = histogram("tidegate_edge_commit_events", "Events per comm
 BACKLOG_EVENTS: Final = gauge(
     "tidegate_edge_backlog_events", "Events in the event log that the core has not acknowledged.", "stream"
 )
-BACKLOG_BYTES: Final = gauge("tidegate_edge_backlog_bytes", "Bytes of the event log that are in use.")
+BACKLOG_BYTES: Final = gauge(
+    "tidegate_edge_backlog_bytes",
+    "Bytes of the event log that the backlog uses. It is an estimate while delivered events are kept.",
+)
 BACKLOG_BYTES_MAX: Final = gauge("tidegate_edge_backlog_bytes_max", "The setting backlog_bytes_max.")
 BACKLOG_OLDEST_AGE: Final = gauge(
     "tidegate_edge_backlog_oldest_age_seconds", "How long the oldest event has waited in the log; 0 if it is empty."
+)
+KEPT_EVENTS: Final = gauge(
+    "tidegate_edge_kept_events", "Delivered events that are kept, to be resent if the core loses them.", "stream"
+)
+KEPT_BYTES: Final = gauge("tidegate_edge_kept_bytes", "Bytes of the event log that the kept events use.")
+KEPT_OLDEST_AGE: Final = gauge(
+    "tidegate_edge_kept_oldest_age_seconds",
+    "How long ago the oldest kept event was received; 0 if none is kept.",
+    "stream",
 )
 TAKES_EVENTS: Final = gauge(
     "tidegate_edge_takes_events",
@@ -71,6 +86,9 @@ METRICS: Final = (
     BACKLOG_BYTES,
     BACKLOG_BYTES_MAX,
     BACKLOG_OLDEST_AGE,
+    KEPT_EVENTS,
+    KEPT_BYTES,
+    KEPT_OLDEST_AGE,
     TAKES_EVENTS,
     DISK_FREE,
     DISK_SIZE,
@@ -94,6 +112,7 @@ async def read(log: EventLog | None, settings: LogSettings) -> list[Reading]:
         readings += [DISK_FREE.of(disk.free), DISK_SIZE.of(disk.total)]
     if log is not None:
         readings += _of_log(log, await _oldest_age_s(log))
+        readings.append(KEPT_OLDEST_AGE.by(await _kept_ages_s(log)))
         readings.append(BACKLOG_BYTES_MAX.of(settings.backlog_bytes_max))
     return readings
 
@@ -117,6 +136,21 @@ async def _oldest_age_s(log: EventLog) -> float | None:
     return (age_ms or 0) / 1000
 
 
+async def _kept_ages_s(log: EventLog) -> dict[str, float]:
+    """Return the age of each stream's oldest kept event by the wall clock, as far as it can be determined."""
+
+    def age_s(rows: Rows) -> float:
+        times = Times(rows.bodies[0])
+        return max(0.0, time.time() - (times.clock_ms + times.correction_ms) / 1000)
+
+    ages_s = {}
+    with suppress(TimeoutError, EventLogFailed, EventLogClosed):
+        async with asyncio.timeout(OLDEST_TIMEOUT_S):
+            for name in log.stats.streams:
+                ages_s[name] = await log.read_kept(name, 0, UNLIMITED, age_s, rows_max=1, bytes_max=1) or 0.0
+    return ages_s
+
+
 def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:
     stats, wear = log.stats, log.wear
     streams = stats.streams.values()
@@ -131,6 +165,8 @@ def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:
         BACKLOG_EVENTS.by({stream.name: stream.events for stream in streams}),
         BACKLOG_BYTES.of(stats.used_bytes),
         BACKLOG_OLDEST_AGE.each([] if oldest_age_s is None else [((), oldest_age_s)]),
+        KEPT_EVENTS.by({stream.name: stream.kept_events for stream in streams}),
+        KEPT_BYTES.of(stats.kept_bytes),
         DISK_WRITTEN.of(wear.written_bytes),
         DISK_WRITE_RATE.of(wear.bytes_per_day),
         DISK_WRITE_BUDGET.of(wear.budget_bytes_per_day),

@@ -9,6 +9,7 @@ Or the migration waits while `installer.State.read().may_roll_back`, and `WRITES
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -20,9 +21,23 @@ READS: Final = {
     "event log": SCHEMA_VERSION,
     "device accounts": accounts.FORMAT,
     "desired configuration": desired.FORMAT,
+    "kept events": 1,
 }
 """The newest format of each file that this version reads. The edge can do without its other files."""
 WRITES_ON_TRIAL: Final = dict(READS)
+
+KEPT_BYTES_FOR_OLD_VERSION: Final = 64 * 1024 * 1024
+"""The most kept events that are left to a version that keeps none.
+
+It deletes them all in its first commit, for which devices wait: ten seconds for a gigabyte, and longer on an SD card.
+"""
+_LAST_WITHOUT_KEPT_EVENTS: Final = (0, 3, 0)
+
+
+def lacks_kept_events(version: str) -> bool:
+    """Whether a version is a release that keeps no delivered events. Builds after that release have a suffix."""
+    release = re.fullmatch(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", version)
+    return release is not None and tuple(map(int, release.groups())) <= _LAST_WITHOUT_KEPT_EVENTS
 
 
 def check_rollback_is_safe(previous_reads: Mapping[str, int]) -> None:

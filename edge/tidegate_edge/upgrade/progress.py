@@ -84,7 +84,7 @@ class EdgeHealth:
     room_bytes: int = ROOM_BYTES
     """What may be written to the installer's disk before the edge stops accepting events."""
     is_busy: bool = False
-    """Whether a desired configuration is on trial."""
+    """Whether a desired configuration is on trial, or kept events are being deleted for a downgrade."""
 
     @property
     def serves_devices(self) -> bool:

@@ -21,7 +21,7 @@ from tidegate_edge.configuration.desired import DesiredConfiguration
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.upgrade import installer
-from tidegate_edge.upgrade.formats import READS, check_rollback_is_safe
+from tidegate_edge.upgrade.formats import KEPT_BYTES_FOR_OLD_VERSION, READS, check_rollback_is_safe, lacks_kept_events
 from tidegate_edge.upgrade.installer import Phase, Request, State, known_fields
 from tidegate_edge.upgrade.progress import ROOM_BYTES, EdgeHealth, Progress, Record
 from tidegate_runtime.files import replace_file
@@ -84,6 +84,7 @@ class RemoteUpgrades:
         while True:
             self._wake.clear()
             if self._is_the_service:
+                agent.running.log.kept_limits.bytes_max = self._kept_bytes_max()
                 async with self._lock:
                     await self._step(self._health(agent.running, settings), settings)
             is_working = self._installer.is_open or self._installer.phase == Phase.DOWNLOADING
@@ -127,6 +128,8 @@ class RemoteUpgrades:
         lingers = any(policy.linger_ms(settings.uplink_linger_ms) > _LINGER_MS_MAX for policy in policies)
         has_delivered = _delivered(running) > self._delivered_at_start
         is_unacknowledged = running.log.stats.events and not (lingers or has_delivered)
+        kept_bytes_max = self._kept_bytes_max()
+        keeps_too_much = kept_bytes_max is not None and running.log.stats.kept_bytes > kept_bytes_max
         faults = {
             "it can't use the desired configuration": self._configuration.unusable,
             "it can't read the device accounts": self._accounts.stored.damage,
@@ -138,8 +141,15 @@ class RemoteUpgrades:
             has_devices=bool(running.endpoint.connected),
             has_admitted=running.endpoint.stats.clients_admitted > 0,
             faults=tuple(fault for fault, is_present in faults.items() if is_present),
-            is_busy=self._configuration.on_trial is not None,
+            is_busy=self._configuration.on_trial is not None or (keeps_too_much and not running.log.out_of_space),
         )
+
+    def _kept_bytes_max(self) -> int | None:
+        """Limit the kept events while a rollback or a downgrade may bring a version that keeps none."""
+        record = self._progress.record
+        may_roll_back = self._installer.may_roll_back and "kept events" not in record.formats
+        is_downgrade = record.is_active and lacks_kept_events(record.version)
+        return KEPT_BYTES_FOR_OLD_VERSION if may_roll_back or is_downgrade else None
 
     def _is_set_up(self) -> bool:
         return self._is_the_service and installer.PROGRAM.exists() and installer.SOURCES.exists()

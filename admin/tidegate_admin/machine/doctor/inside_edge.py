@@ -56,5 +56,7 @@ def _running(state: EdgeState) -> Iterator[Finding]:
         yield warning("backlog", lost, "`tidegate tail tidegate.losses` shows the loss records")
     else:
         yield ok("backlog", backlog)
+    kept_events, kept_bytes = (running.total(f"tidegate_edge_kept_{unit}") for unit in ("events", "bytes"))
+    yield ok("kept events", f"{kept_events:,.0f} delivered events can be resent, in {size(round(kept_bytes))}")
     yield ok("devices", f"{running.total('tidegate_edge_connections'):,.0f} connected")
     yield from judge_card(running, budget_gb_day=settings.write_budget_gb_day, card_bytes=settings.card_bytes())
