@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from collections import defaultdict
@@ -173,6 +174,27 @@ async def test_a_rewind_that_a_crash_interrupts_sends_nothing_twice(tmp_path, br
         async with open_log(tmp_path) as log, running(log, settings):
             await repaired(log, bridge, lost=0)
         assert_once_and_in_order(bridge, 90)
+
+
+@pytest.mark.parametrize("when_full", ["refuse", "drop_oldest"])
+async def test_a_resend_beyond_the_backlog_limits_neither_blocks_devices_nor_is_dropped(tmp_path, broker, when_full):
+    policies = {"events": StreamPolicy(backlog_bytes_max=20_000)}
+    limits = LogLimits(backlog_events_max=100, when_full=when_full, policies=policies)
+    async with (
+        open_log(tmp_path, limits=limits) as log,
+        ScriptedBridge(broker, checks_receipts=True) as bridge,
+        running(log, options(broker)),
+    ):
+        await deliver(log, 50, groups=10)
+        bridge.rule = lambda *_: AckError(code="not_leader_or_follower", reason="later", retriable=True)
+        bridge.roll_back(0)
+        await until(lambda: log.stats.streams["events"].repair.waiting, "the resend has begun")
+        for number in range(501, 511):
+            await asyncio.wait_for(log.append([event(number)]), 10)
+        assert not log.refusing
+        bridge.rule = None
+        await repaired(log, bridge, returned=500, lost=0)
+        assert sequences(bridge) == list(range(1, 511))
 
 
 async def test_a_planned_move_resends_nothing(tmp_path, broker):

@@ -239,7 +239,7 @@ class Retention:
 
     def _is_full(self, room: Room) -> bool:
         state, limits = self._transaction.state, self._transaction.limits
-        if limits.backlog_events_max is not None and state.events >= limits.backlog_events_max:
+        if limits.backlog_events_max is not None and state.new_events >= limits.backlog_events_max:
             return True
         # Without events the log is never full, or refused batches could block it for good.
         return self._transaction.used_bytes() >= room.bytes_max and state.events > 0 and not state.kept_events
@@ -255,7 +255,7 @@ class Retention:
             margin = min(max(events // _MARGIN_PART, _MARGIN_EVENTS_SMALL_LOG), _MARGIN_EVENTS_MAX, events // 2)
             margin = max(2, min(margin, 2 + _MARGIN_EVENTS_PER_LOSS * state.streams[LOSS_STREAM].events))
             yield _Limit(
-                events, False, margin, lambda: state.events, lambda: sum(one.unbatched for one in self._unsent())
+                events, False, margin, lambda: state.new_events, lambda: sum(one.unbatched for one in self._unsent())
             )
 
     def _limit_of(self, limit: _Limit, room: Room, stream: str) -> _Limit:
@@ -266,7 +266,7 @@ class Retention:
 
         def own() -> int:
             peers = room.peers(self._transaction.state, stream)
-            return sum(one.size_bytes if limit.is_bytes else one.events for one in peers)
+            return sum(one.size_bytes if limit.is_bytes else one.new_events for one in peers)
 
         return limit._replace(size=limit.size + rank * share, share=share, own=own)
 

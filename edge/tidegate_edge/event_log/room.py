@@ -91,7 +91,7 @@ class Room:
     def refused(self, stats: LogStats) -> dict[str, Blocked]:
         """Return the streams that refuse events because the log is full, each with the cause."""
         limits = self._limits
-        is_at_count = limits.backlog_events_max is not None and stats.events >= limits.backlog_events_max
+        is_at_count = limits.backlog_events_max is not None and stats.new_events >= limits.backlog_events_max
         is_full = is_at_count or self.disk_bytes_max is not None or stats.used_bytes >= limits.backlog_bytes_max
         if self.is_uniform or not is_full:
             return {}
@@ -104,8 +104,8 @@ class Room:
         spare = [(one, bool(self.rank(one.name))) for one in droppable if one.unbatched]
         if limits.backlog_events_max is not None:
             share = self.share_events
-            events = stats.events - sum(max(0, one.unbatched - has_share * share) for one, has_share in spare)
-            has_own = rank and sum(one.events for one in peers) < share
+            events = stats.new_events - sum(max(0, one.unbatched - has_share * share) for one, has_share in spare)
+            has_own = rank and sum(one.new_events for one in peers) < share
             if events >= limits.backlog_events_max + rank * share and not has_own:
                 return "backlog_full"
         share = self.share_bytes

@@ -173,7 +173,15 @@ class StreamState:
     @property
     def size_bytes(self) -> int:
         """What counts against the stream's own `backlog_bytes_max`."""
-        return (self.stored_bytes or 0) + self.backlog_head.size_bytes
+        size_bytes = (self.stored_bytes or 0) + self.backlog_head.size_bytes
+        return size_bytes * self.new_events // self.events if self.repair.noticed_ms and self.events else size_bytes
+
+    @property
+    def new_events(self) -> int:
+        """The backlog without the events that a rewind has added. Those had fitted before, so no limit counts them."""
+        repair = self.repair
+        rewound = repair.rewinding.events if repair.rewinding else 0
+        return max(0, self.events - rewound - (repair.waiting if self.first_kept <= repair.last else 0))
 
     @property
     def backlog_head(self) -> Rows:
@@ -292,6 +300,11 @@ class LogStats:
     def events(self) -> int:
         """Events in the backlog."""
         return sum(stream.events for stream in self.streams.values())
+
+    @property
+    def new_events(self) -> int:
+        """What counts against `backlog_events_max`."""
+        return sum(stream.new_events for stream in self.streams.values())
 
 
 @dataclass(slots=True)

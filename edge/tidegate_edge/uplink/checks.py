@@ -141,6 +141,7 @@ class Checks:
         """Start a resend that an operator has released, once the stream is checked. An interrupted one can't wait."""
         if is_interrupted or self._streams[name].stage in ("passed", "unknown"):
             self._repair(name, Finding(), {})
+            self._streams[name].is_repair_running = is_interrupted
 
     def begin_repair(self, name: str) -> Finding:
         """Return what the repair that the window asks for has to do."""
