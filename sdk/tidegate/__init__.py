@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from tidegate.blocking import BlockingConsumer
+    from tidegate.checkpoint import Rewind
     from tidegate.completeness import CompletenessTracker
     from tidegate.consumer import Consumer
     from tidegate.event import DeviceId, Event, StreamPartition
@@ -29,6 +30,7 @@ __all__ = [
     "Gateway",
     "Login",
     "Outcome",
+    "Rewind",
     "SiteState",
     "SiteStatus",
     "StreamPartition",
@@ -45,6 +47,7 @@ _MODULES = {
     "Gateway": "tidegate.gateway",
     "Login": "tidegate_runtime.kafka_client.login",
     "Outcome": "tidegate_wire.uplink.commands",
+    "Rewind": "tidegate.checkpoint",
     "SiteState": "tidegate.site_state",
     "SiteStatus": "tidegate.site_state",
     "StreamPartition": "tidegate.event",

@@ -92,6 +92,11 @@ class BlockingConsumer:
         return self._consumer.next_offsets
 
     @property
+    def checkpoints(self) -> dict[StreamPartition, str]:
+        """See `Consumer.checkpoints`."""
+        return self._consumer.checkpoints
+
+    @property
     def mappings(self) -> TopicMappings | None:
         """See `Consumer.mappings`."""
         return self._consumer.mappings

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from concurrent.futures import Future
 from typing import Any
 
 from confluent_kafka import KafkaError, KafkaException, TopicCollection
@@ -27,19 +29,20 @@ class ClusterIdentity:
 
     def stream_ids(self) -> dict[str, str]:
         """The topic id of each stream that exists. It is empty on Apache Kafka before 2.8."""
-        admin, streams = self._client(), TopicCollection(list(self._options.streams))
         ids = {}
         with kafka_errors.translated(self._identity):
-            for stream, answer in admin.describe_topics(streams, request_timeout=self._options.timeout_s).items():
+            for stream, request in self.describe(self._options.streams).items():
                 try:
-                    topic_id = answer.result().topic_id
+                    ids[stream] = stream_id_in(request)
                 except KafkaException as error:
                     if error.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
                         raise
-                else:
-                    has_id = topic_id.get_most_significant_bits() or topic_id.get_least_significant_bits()
-                    ids[stream] = str(topic_id) if has_id else ""
         return ids
+
+    def describe(self, streams: Sequence[str]) -> dict[str, Future[Any]]:
+        """Ask for streams without waiting. `stream_id_in` reads each answer."""
+        topics = TopicCollection(list(streams))
+        return self._client().describe_topics(topics, request_timeout=self._options.timeout_s)
 
     def close(self) -> None:
         """Drop the client, which closes its connections."""
@@ -51,3 +54,13 @@ class ClusterIdentity:
             self._admin = AdminClient(settings)
         self._admin.poll(0)  # empties its queue of log lines
         return self._admin
+
+
+def stream_id_in(request: Future[Any]) -> str:
+    """Wait for a stream's description, and return its topic id.
+
+    Raises:
+        KafkaException: the request failed, or there is no such stream.
+    """
+    topic_id = request.result().topic_id
+    return str(topic_id) if topic_id.get_most_significant_bits() or topic_id.get_least_significant_bits() else ""

@@ -14,15 +14,19 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, get_args
 
 from tidegate import kafka_settings, sigterm
 from tidegate.batching import BatchIterator, BatchLimits, BatchMeter
+from tidegate.checkpoint import Checkpoint, Rewind, checkpoints_at
 from tidegate.cluster_identity import ClusterIdentity
-from tidegate.errors import CommitRefusedError, ConfigError, UnreachableError
+from tidegate.delivery_notes import DeliveryNotes
+from tidegate.errors import CommitRefusedError, ConfigError, TidegateError, UnreachableError
 from tidegate.event import Event, StreamPartition, metadata_bytes, require_protobuf
 from tidegate.gap import Gap
+from tidegate.handler_watch import Activity, watch_handler
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
 from tidegate.mapping_follower import MappingFollower, MappingUse
@@ -30,6 +34,7 @@ from tidegate.progress import Progress, lost_partition
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, count_offsets
 
 if TYPE_CHECKING:
     from tidegate.mappings import TopicMappings
@@ -39,6 +44,7 @@ T = TypeVar("T")
 Starts = Mapping[StreamPartition, Position] | None
 AssignHook = Callable[[list[StreamPartition]], Awaitable[Starts] | Starts]
 RevokeHook = Callable[[list[StreamPartition]], object]
+RewindHook = Callable[[list[Rewind]], object]
 
 _log = logging.getLogger("tidegate.consumer")
 
@@ -50,9 +56,6 @@ _POLL_INTERVAL_S: Final = 1.0
 
 _AUTO_COMMIT_INTERVAL_S: Final = 1.0
 """After a crash, about the last second's events are delivered again."""
-
-_MAX_POLL_INTERVAL_MS: Final = 300_000
-"""librdkafka's default: a member that does not poll for this long is removed from its group."""
 
 
 class Consumer:
@@ -69,20 +72,25 @@ class Consumer:
     Without one, the consumer reads all partitions, and stores no offsets. A partition's events arrive in order and
     once each. The exception is events that a member received but did not commit: the next owner gets them again.
 
+    If the core loses events that were read, as in a restore, the consumer goes back to where the old and the new
+    history agree. It skips no event, but it may deliver some again, with the same `id`.
+
     Args:
         streams: The streams' names.
         core: Addresses of the core, `HOST:PORT[,HOST:PORT...]`; it can be any Kafka cluster.
         group: The consumer group, or None to read without one.
         start: Where to begin a partition: `"earliest"`, `"latest"`, a time (an aware datetime), or
-            `{partition: offset}` (partitions that are not named begin at their first event). In a group this applies to
-            streams that the group has never read; the position is then committed at once, so that "latest" skips
-            nothing later. Partitions and streams that appear later begin at their first event.
+            `{partition: checkpoint or offset}` (partitions that are not named begin at their first event). In a group
+            this applies to streams that the group has never read; the position is then committed at once, so that
+            "latest" skips nothing later. Partitions and streams that appear later begin at their first event.
         auto_commit: Commit automatically, about every second and at the end. An event counts as handled once the loop
             asks for the next one.
         until_end: Stop after the events that existed when the consumer started.
         on_assign: Called with newly assigned partitions before any of their events is delivered. It may be async. It
-            may return where each starts, for example at the offsets that you keep in your own database.
+            may return where each starts, for example at the `checkpoints` that you keep in your own database.
         on_revoke: Called with partitions that the group has taken away. It may be async.
+        on_rewind: Called with a list of `Rewind` when the consumer goes back, before any event is delivered again. It
+            may be async.
         skip_unreadable: Skip a record batch that can't be read, log it and count it in `skipped_events`. Tidegate's
             own streams are always read this way.
         sparkplug: Follow the births of Sparkplug B nodes, so that `Event.sparkplug()` resolves aliases.
@@ -103,7 +111,7 @@ class Consumer:
         UnreachableError: (on entry, from `commit` and `lag`) the core did not answer in time.
         UnknownStreamError: (on entry, or when a stream is deleted) the core has no such stream.
         RefusedError: the core does not let this consumer read.
-        IntegrityError: (while iterating) a record batch is damaged, or a stream was truncated.
+        IntegrityError: (while iterating) a record batch is damaged, or a bare offset is beyond a partition's end.
     """
 
     def __init__(
@@ -116,6 +124,7 @@ class Consumer:
         until_end: bool = False,
         on_assign: AssignHook | None = None,
         on_revoke: RevokeHook | None = None,
+        on_rewind: RewindHook | None = None,
         skip_unreadable: bool = False,
         sparkplug: bool = False,
         mappings: MappingUse = "optional",
@@ -157,6 +166,10 @@ class Consumer:
         self._handler_timeout_s = handler_timeout_s
         self._on_assign = on_assign
         self._on_revoke = on_revoke
+        self._on_rewind = on_rewind
+        self._unannounced_rewinds: list[Rewind] = []
+        self._evidence: Mapping[StreamPartition, Checkpoint] = {}
+        self._notes = DeliveryNotes()
         self._identity = ClusterIdentity(self._options)
         self._progress = Progress()
         self._read_up_to: dict[StreamPartition, int] = {}  # `Reading.positions`, which lie after `_batch`
@@ -200,10 +213,8 @@ class Consumer:
         self._polled_s = time.monotonic()
         if self._options.group is not None:
             sigterm.register(self._leave_at_sigterm)
-            arguments = self._reader, self._thread
-            threading.Thread(
-                target=self._watch_handler, args=arguments, name="tidegate-consumer-watch", daemon=True
-            ).start()
+            arguments = self._options, self._reader, self._thread, self._activity, self._handler_timeout_s
+            threading.Thread(target=watch_handler, args=arguments, name="tidegate-consumer-watch", daemon=True).start()
         return self
 
     async def __aexit__(
@@ -238,11 +249,15 @@ class Consumer:
         reader.stop.set()
         self._record(self._handled)
         positions = self._progress.uncommitted() if self._auto_commit else {}
+        handled, notes = self._progress.last_events, self._notes.due(self.next_offsets, self._progress.positions)
 
         def leave() -> None:
             try:
                 if positions:
-                    reader.commit(positions)
+                    reader.commit(positions, handled)
+                if notes:
+                    with suppress(TidegateError):  # at worst, the next start delivers some events again
+                        reader.note_delivered(notes)
             finally:
                 reader.close()
                 if self._follower is not None:
@@ -338,8 +353,11 @@ class Consumer:
             left_s = (first_event_s or began_s) + limits.wait_s - now_s
             is_ready = bool(count or limits.yield_empty) and has_read and (left_s <= 0 or self._finished)
             if is_ready or (count and self._finished) or (is_full and (has_read or now_s <= self._refill_at_s)):
-                self._yielded += count
-                return self._batch[self._yielded - count : self._yielded]
+                if await self._may_deliver():
+                    self._yielded += count
+                    return self._batch[self._yielded - count : self._yielded]
+                meter = BatchMeter(limits)
+                continue
             if self._finished:
                 break
             if is_full:
@@ -363,9 +381,27 @@ class Consumer:
                 break
             else:
                 await self._read(self._options.limits.batch_events_max, _POLL_TIMEOUT_S)
-            if self._yielded < len(self._batch) and not self._stopping:
+            if self._yielded < len(self._batch) and await self._may_deliver() and not self._stopping:
+                self._refill_at_s = self._polled_s + _POLL_INTERVAL_S
                 return
         raise StopAsyncIteration
+
+    async def _may_deliver(self) -> bool:
+        """Note in the group how far a program with its own offsets gets. If that fails, poll, and return False."""
+        if not self._notes:
+            return True
+        self._record(self._yielded)
+        reader, due = self._open_reader(), self._notes.due(self._read_up_to, self._progress.positions)
+        try:
+            stored = await self._call(lambda: reader.note_delivered(due)) if due else {}
+        except (CommitRefusedError, UnreachableError) as error:
+            _log.debug("events are held back until the group has stored its position: %s", error)
+            stored = {}
+            await asyncio.sleep(_POLL_TIMEOUT_S)
+        self._notes.stored(stored)
+        if stored != due:
+            await self._stay_active()
+        return stored == due
 
     async def _stay_active(self) -> None:
         """Poll while events are still buffered, to stay in the group. A poll may add an event, within a limit."""
@@ -395,10 +431,15 @@ class Consumer:
         if self._unannounced_revoked and self._on_revoke is not None:
             await _result(self._on_revoke(list(self._unannounced_revoked)))
         self._unannounced_revoked.clear()
+        if self._unannounced_rewinds and self._on_rewind is not None:
+            await _result(self._on_rewind(list(self._unannounced_rewinds)))
+        self._unannounced_rewinds.clear()
         if held and self._on_assign is not None:
             starts: Starts = await _result(self._on_assign(list(held)))
             for position in (starts or {}).values():
                 kafka_settings.check_position(position)
+            if self._options.group is not None:
+                self._notes.track(partition for partition in held if partition in (starts or {}))
             await self._call(lambda: self._open_reader().begin(held, starts or {}))
 
     def _read_annotated(
@@ -431,19 +472,30 @@ class Consumer:
             revoked = set(reading.revoked)
             waiting = [event for event in waiting if (event.stream, event.partition) not in revoked]
             self._progress.release(revoked)
+            self._notes.release(revoked)
             self._unannounced_revoked += sorted(revoked)
+        for rewind in reading.rewinds:
+            waiting = [
+                one
+                for one in waiting
+                if (one.stream, one.partition) != rewind.partition or one.offset < rewind.to_offset
+            ]
+            self._progress.release([rewind.partition])
+            self._notes.rewind(rewind)
+        self._unannounced_rewinds += reading.rewinds
         if not waiting:
             self._polled_bytes = 0
         self._yielded = self._handled = self._recorded = 0
         self._batch = waiting + reading.events
-        self._read_up_to = reading.positions
+        self._read_up_to, self._evidence = reading.positions, reading.evidence
         self._finished = reading.finished
         self._polled_s = time.monotonic()
-        self._refill_at_s = self._polled_s + _POLL_INTERVAL_S
+        is_due = self._notes or self._unannounced_rewinds  # then no event may bypass `_refill`
+        self._refill_at_s = 0.0 if is_due else self._polled_s + _POLL_INTERVAL_S
         return reading.held
 
     async def seek(self, partition: StreamPartition, position: Position) -> None:
-        """Continue one partition at an offset, or at `"earliest"` or `"latest"`.
+        """Continue one partition at a checkpoint, an offset, `"earliest"` or `"latest"`.
 
         The next commit stores the new position.
 
@@ -472,44 +524,8 @@ class Consumer:
         self._read_up_to[partition] = position if isinstance(position, int) else -1
         await self._call(lambda: reader.seek(partition, position))
 
-    # --- while the application is busy
-
-    def _watch_handler(self, reader: KafkaReader, thread: ThreadPoolExecutor) -> None:
-        """Keep a slow application in its group, and log which event it is working on.
-
-        This runs on a thread, because a handler may block the event loop. It polls only when `max.poll.interval.ms` is
-        about to expire. Until then a rebalance waits for the current event, so that the event is not handled twice.
-        """
-        patience_s = float(self._options.client_options.get("max.poll.interval.ms", _MAX_POLL_INTERVAL_MS)) / 1000
-        named_s = 0.0
-        while not reader.stop.wait(patience_s / 4):
-            now_s = time.monotonic()
-            busy_s = now_s - self._polled_s
-            holds_on = self._handler_timeout_s is None or busy_s < self._handler_timeout_s
-            if min(busy_s, now_s - named_s) >= patience_s and not self._awaited:
-                named_s = now_s
-                outcome = (
-                    "its partitions are not being read"
-                    if holds_on
-                    else "after handler_timeout_s, other members take over its partitions"
-                )
-                _log.warning(
-                    "group %r: no event was asked for in %.0f s, since %s; %s",
-                    self._options.group,
-                    busy_s,
-                    self._in_hand(),
-                    outcome,
-                )
-            if holds_on and busy_s >= patience_s / 4:
-                with suppress(RuntimeError):  # the consumer was just closed
-                    thread.submit(lambda: None if reader.stop.is_set() else reader.stay_in_group()).result()
-
-    def _in_hand(self) -> str:
-        events = self._batch[self._handled : self._yielded]
-        if not events:
-            return "the last wait for one"
-        first, more = events[0], f" and {len(events) - 1} more" if len(events) > 1 else ""
-        return f"{first.stream}[{first.partition}] offset {first.offset} of device {first.device!r}{more}"
+    def _activity(self) -> Activity:
+        return Activity(self._polled_s, self._awaited, self._batch[self._handled : self._yielded])
 
     # --- committing
 
@@ -532,7 +548,8 @@ class Consumer:
         self._record(self._yielded)
         positions = self._progress.uncommitted() if event is None else self._progress.uncommitted_up_to(event)
         if positions:
-            stored = await self._call(lambda: reader.commit(positions))
+            handled = self._progress.last_events if event is None else [event]
+            stored = await self._call(lambda: reader.commit(positions, handled))
             self._progress.commit_done(stored)
             if event is not None and not stored:
                 raise lost_partition(StreamPartition(event.stream, event.partition))
@@ -572,6 +589,16 @@ class Consumer:
         """
         offsets = self._read_up_to | self._first_waiting()
         return {partition: offset for partition, offset in offsets.items() if offset >= 0}
+
+    @property
+    def checkpoints(self) -> dict[StreamPartition, str]:
+        """`next_offsets` as texts that also identify the events before them. Store these to resume later.
+
+        `on_assign`, `start` and `seek` take them. The consumer then notices if the core has other events there.
+        """
+        self._record(self._yielded)
+        found = checkpoints_at(self.next_offsets, self._evidence, self._progress.last_events)
+        return {partition: checkpoint.encode() for partition, checkpoint in found.items()}
 
     def _first_waiting(self) -> dict[StreamPartition, int]:
         offsets = {(event.stream, event.partition): event.offset for event in reversed(self._batch[self._yielded :])}
@@ -627,11 +654,14 @@ class Consumer:
         Raises:
             UnreachableError: the core did not answer in time.
         """
-        ends = await self._call(self._open_reader().ends)
+        reader, lag = self._open_reader(), {}
+        ends = await self._call(reader.ends)
         waiting = self._first_waiting()
-        return {
-            partition: max(end - waiting.get(partition, position), 0) for partition, (position, end) in ends.items()
-        }
+        for partition, (position, end) in ends.items():
+            start = waiting.get(partition, position)
+            jumps = await self._call(partial(reader.jumps.between, partition, start, end)) if end >= JUMPED_MIN else ()
+            lag[partition] = count_offsets(jumps, start, end)
+        return lag
 
 
 async def _result(returned: Any) -> Any:

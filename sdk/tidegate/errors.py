@@ -7,7 +7,7 @@ TidegateError                 from tidegate_wire.errors, as are the four below i
 |   +-- UnknownStreamError    it has no such stream
 |   +-- CommitRefusedError    it rejected this consumer's commit
 +-- IntegrityError            data is lost, duplicated, out of order or damaged
-|   +-- StreamTruncatedError  a stream is shorter than what was already read of it
+|   +-- StreamTruncatedError  a stream ends before the offset that the program gave
 +-- PayloadError              an event's payload does not have the expected format (also a ValueError)
 """
 
@@ -25,7 +25,7 @@ class CommitRefusedError(RefusedError):
 
 
 class StreamTruncatedError(IntegrityError):
-    """A partition ends before the position that this consumer, or its group, has read to."""
+    """A partition ends before a bare offset that the program gave, and nothing shows where to go back to."""
 
 
 class PayloadError(TidegateError, ValueError):

@@ -171,7 +171,7 @@ class Event(_LazyHeaders):
         """
         edge, sequence = self.edge, self.sequence
         if edge and sequence is not None:
-            return f"{edge}/{self.stream}/{sequence}/{self.receive_time_ms or 0}"
+            return event_id(edge, self.stream, sequence, self.receive_time_ms or 0)
         checksum = zlib.crc32(self.payload, zlib.crc32(self.device.encode(errors="backslashreplace")))
         return f"/{self.stream}/{self.partition}/{self.offset}/{self.event_time_ms}/{checksum:08x}"
 
@@ -337,6 +337,11 @@ class Event(_LazyHeaders):
 
 # A property can't be declared under the name of a dataclass's field.
 setattr(Event, "headers", property(Event._get_headers, Event._set_headers))  # noqa: B010
+
+
+def event_id(edge: str, stream: str, sequence: int, receive_time_ms: int) -> str:
+    """Return the `Event.id` of an event that an edge wrote."""
+    return f"{edge}/{stream}/{sequence}/{receive_time_ms}"
 
 
 @cache

@@ -9,16 +9,17 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal
 
+from tidegate.checkpoint import Checkpoint
 from tidegate.errors import ConfigError
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
 
-Start = Literal["earliest", "latest"] | datetime | Mapping[int, int]
-"""Where to start a partition: at its first event, at its end, at a time, or at an offset for each partition."""
+Start = Literal["earliest", "latest"] | datetime | Mapping[int, int | str]
+"""Where to start a partition: at its first event, its end, a time, or an offset or checkpoint for each partition."""
 
-Position = int | Literal["earliest", "latest"]
-"""Where to continue one partition: the offset of the next event to read, or one end of the partition."""
+Position = int | str
+"""Where to continue one partition: the next offset to read, a checkpoint, `"earliest"` or `"latest"`."""
 
 _HEARTBEAT_INTERVAL_MS: Final = 1000
 """A member learns of a rebalance from its next heartbeat. librdkafka's default would delay that by three seconds."""
@@ -203,7 +204,7 @@ def check(options: ReaderOptions, *, auto_commit: bool) -> None:
     elif isinstance(start, Mapping):
         if len(streams) > 1:
             raise ConfigError("start: offsets by partition can be given for only one stream")
-        if any(partition < 0 or offset < 0 for partition, offset in start.items()):
+        if any(partition < 0 or checkpoint_of(position).offset < 0 for partition, position in start.items()):
             raise ConfigError("start: partitions and offsets must be 0 or more")
     elif start not in ("earliest", "latest"):
         raise ConfigError(f"start: {start!r} is not 'earliest', 'latest', a datetime or {{partition: offset}}")
@@ -214,8 +215,20 @@ def check(options: ReaderOptions, *, auto_commit: bool) -> None:
 
 def check_position(position: object) -> None:
     """Raise `ConfigError` unless this is a `Position`."""
-    if position not in ("earliest", "latest") and not (isinstance(position, int) and 0 <= position < 2**63):
+    if isinstance(position, str):
+        if position not in ("earliest", "latest"):
+            Checkpoint.decode(position)
+    elif not (isinstance(position, int) and 0 <= position < 2**63):
         raise ConfigError(f"{position!r} is not a position: give an offset of 0 or more, 'earliest' or 'latest'")
+
+
+def checkpoint_of(position: Position) -> Checkpoint:
+    """Read an offset or a checkpoint's text.
+
+    Raises:
+        ConfigError: the text is not a checkpoint.
+    """
+    return Checkpoint.decode(position) if isinstance(position, str) else Checkpoint(position)
 
 
 def sets_security(client_options: Iterable[str]) -> bool:

@@ -12,6 +12,8 @@ _NO_POSITION: Final = -1
 _TIME_TOLERANCE_MS: Final = 10_000
 """Two estimates of a clock's offset may differ by this much."""
 
+_RESEND_AGE_MS_MAX: Final = 90 * 86_400_000
+
 
 class Arrival(NamedTuple):
     """The data that decides which of two events of one device is newer."""
@@ -29,10 +31,18 @@ class Arrival(NamedTuple):
         return cls(event.edge, event.sequence or 0, time_ms, is_copy(event))
 
     def replaces(self, known: Arrival) -> bool:
-        """Whether this event, which was read later, is the one to keep. A stream's own events come in order."""
+        """Whether this event, which was read later, is the one to keep. A stream is in order, except for resends."""
         if known.is_copy:
             return not known.is_ahead_of(self)
-        return not self.is_copy or self.is_ahead_of(known)
+        return self.is_ahead_of(known) if self.is_copy else not self.is_resent_after(known)
+
+    def is_resent_after(self, known: Arrival) -> bool:
+        """Whether the edge received this event before `known`, and has sent it again because the core had lost it.
+
+        An edge with a new disk also has lower sequences, but its times are later, or long ago if its clock is unset.
+        """
+        is_recent = 0 <= known.time_ms - self.time_ms <= _RESEND_AGE_MS_MAX
+        return self.edge == known.edge and 0 < self.sequence < known.sequence and is_recent
 
     def is_ahead_of(self, other: Arrival) -> bool:
         """Whether this event is newer by both sequence and time.

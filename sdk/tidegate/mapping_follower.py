@@ -11,7 +11,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Final, Literal
 
-from tidegate.errors import RefusedError, StreamTruncatedError, TidegateError, UnknownStreamError, UnreachableError
+from tidegate.errors import RefusedError, TidegateError, UnknownStreamError, UnreachableError
 from tidegate.kafka_reader import KafkaReader
 from tidegate.kafka_settings import ReaderOptions, for_own_stream
 from tidegate_wire.mappings import MAPPINGS_STREAM
@@ -110,8 +110,6 @@ class MappingFollower:
         while not stop.is_set():
             try:
                 self._follow()
-            except StreamTruncatedError:  # it was restored from a backup, or created again
-                continue
             except TidegateError as error:
                 self._fail(error)
             except Exception as error:  # a fault here must not stop a program that reads events
@@ -131,6 +129,11 @@ class MappingFollower:
             reader.open()
             while not reader.stop.is_set():
                 reading = reader.read(self._options.limits.batch_events_max, _POLL_TIMEOUT_S, {})
+                if reading.rewinds:  # the core may have lost some of the mappings
+                    records, is_changed = MappingRecords(), True
+                    for partition in reading.positions:
+                        reader.seek(partition, "earliest")
+                    continue
                 for record in reading.events:
                     records.take(record)
                 is_changed |= bool(reading.events) or reader.skipped_events != records.damaged

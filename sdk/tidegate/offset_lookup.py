@@ -14,7 +14,7 @@ from confluent_kafka import Consumer as KafkaConsumer
 
 from tidegate import kafka_errors, time_search
 from tidegate.event import StreamPartition
-from tidegate.kafka_settings import ConsumerLimits, LibrdkafkaLog, ReaderOptions, configuration
+from tidegate.kafka_settings import ConsumerLimits, LibrdkafkaLog, ReaderOptions, checkpoint_of, configuration
 from tidegate_runtime.kafka_client.login import Login
 
 _ONE_LEADER_S: Final = 2.0
@@ -81,7 +81,7 @@ class OffsetLookup:
         ask = self.watermarks if self._options.group is None else self._ask_once  # a group's reader retries by itself
         requested = [p for p in partitions if p not in starts and p in self.first_partitions]
         if isinstance(start, Mapping):
-            starts |= {p: start[p.partition] for p in requested if p.partition in start}
+            starts |= {p: checkpoint_of(start[p.partition]).offset for p in requested if p.partition in start}
         elif not isinstance(start, datetime):
             starts |= {p: ask(p)[1] for p in requested}
         elif requested:

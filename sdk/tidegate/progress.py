@@ -17,21 +17,26 @@ class Progress:
     """Delivered and committed positions by partition; a position is the offset of the next event."""
 
     def __init__(self) -> None:
-        self._delivered: dict[tuple[str, int], int] = {}
+        self._delivered: dict[tuple[str, int], Event] = {}  # the last one
         self._committed: dict[tuple[str, int], int] = {}
 
     @property
     def positions(self) -> dict[StreamPartition, int]:
         """For each owned partition that delivered something, the offset after the last delivered event."""
-        return {StreamPartition(*partition): position for partition, position in self._delivered.items()}
+        return {StreamPartition(*partition): last.offset + 1 for partition, last in self._delivered.items()}
+
+    @property
+    def last_events(self) -> list[Event]:
+        """The last delivered event of each owned partition."""
+        return list(self._delivered.values())
 
     def deliver(self, events: Sequence[Event]) -> None:
         """Record that the application has received these events."""
         for before, after in pairwise(events):  # comparing costs less than storing every event's position
             if before.partition != after.partition or before.stream != after.stream:
-                self._delivered[before.stream, before.partition] = before.offset + 1
+                self._delivered[before.stream, before.partition] = before
         for last in events[-1:]:
-            self._delivered[last.stream, last.partition] = last.offset + 1
+            self._delivered[last.stream, last.partition] = last
 
     def release(self, partitions: Iterable[StreamPartition]) -> None:
         """Forget partitions that this consumer no longer owns."""
@@ -42,8 +47,8 @@ class Progress:
     def uncommitted(self) -> dict[StreamPartition, int]:
         """The positions to commit so that everything delivered is committed."""
         return {
-            StreamPartition(*partition): position
-            for partition, position in self._delivered.items()
+            partition: position
+            for partition, position in self.positions.items()
             if position > self._committed.get(partition, -1)
         }
 
@@ -58,7 +63,7 @@ class Progress:
         delivered = self._delivered.get(partition)
         if delivered is None:
             raise lost_partition(partition)
-        if event.offset >= delivered:
+        if event.offset > delivered.offset:
             raise ValueError(f"offset {event.offset} of {event.stream}[{event.partition}] was not delivered yet")
         return {partition: event.offset + 1} if event.offset >= self._committed.get(partition, -1) else {}
 

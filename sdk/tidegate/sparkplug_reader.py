@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate.errors import StreamTruncatedError, TidegateError, UnknownStreamError, UnreachableError
+from tidegate.checkpoint import checkpoints_at
+from tidegate.errors import TidegateError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
 from tidegate.kafka_reader import KafkaReader
 from tidegate.kafka_settings import ReaderOptions, for_own_stream
@@ -37,7 +38,7 @@ class SparkplugReader:
         self._stop = stop
         self._archive = BirthArchive()
         self._sessions = Sessions(self._find_births)
-        self._births_offsets: dict[int, int] = {}
+        self._checkpoints: dict[int, str] = {}
         self._refresh_at_s = 0.0
         self._logged_problem = ""
         self._next_offsets: dict[tuple[str, int], int] = {}
@@ -73,8 +74,6 @@ class SparkplugReader:
                 self._read_births()
             except UnknownStreamError:  # no bridge has seen a birth yet
                 return ""
-            except StreamTruncatedError as error:  # the stream was recreated
-                self._archive, self._births_offsets, problem = BirthArchive(), {}, str(error)
             except UnreachableError as error:
                 problem = str(error)
             except TidegateError as error:
@@ -86,19 +85,23 @@ class SparkplugReader:
         return problem
 
     def _read_births(self) -> None:
-        options = replace(self._options, start=dict(self._births_offsets) or "earliest")
+        options = replace(self._options, start=dict(self._checkpoints) or "earliest")
         reader = KafkaReader(options, wait_for_streams=False)
         try:
             reader.open()
             give_up_s = time.monotonic() + options.timeout_s
             while not self._stop.is_set():
                 reading = reader.read(options.limits.batch_events_max, 0.1, {})
+                if any(rewind.to_offset == 0 for rewind in reading.rewinds):  # it may be another gateway's stream now
+                    self._archive = BirthArchive()
                 for event in reading.events:
                     stream = next((value for name, value in event.headers if name == HEADER_STREAM), None) or b""
                     birth = _published(event, stream.decode(errors="replace"))
                     if birth is not None and birth.topic.is_birth:
                         self._archive.add(birth)
-                    self._births_offsets[event.partition] = event.offset + 1
+                read = {partition: offset for partition, offset in reading.positions.items() if offset >= 0}
+                for partition, checkpoint in checkpoints_at(read, reading.evidence, ()).items():
+                    self._checkpoints[partition.partition] = checkpoint.encode()
                 if reading.finished:
                     return
                 if reading.events:

@@ -43,6 +43,10 @@ class StreamDiscovery:
         self._identity = identity
         self._checked_s = 0.0
 
+    def use(self, client: KafkaConsumer) -> None:
+        """Continue with the reader's new client."""
+        self._client = client
+
     def start_check_if_due(self) -> bool:
         """Return whether it is time to call `find_partitions` again. If it is, the next interval starts now."""
         awaiting_s = (

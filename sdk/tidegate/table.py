@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Hashable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
@@ -13,15 +14,19 @@ from typing import Any, Final, Self
 from tidegate.consumer import Consumer
 from tidegate.errors import ConfigError, IntegrityError, RefusedError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
-from tidegate.latest import is_copy, original_of, replaces
+from tidegate.latest import Arrival, is_copy, original_of, replaces
 from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 
 _DEVICE: Final = attrgetter("device")
-_NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end"})
+_NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end", "on_rewind"})
 
 _RETRY_S: Final = 5.0
 
 _log = logging.getLogger("tidegate.table")
+
+
+class _RewoundError(Exception):
+    """The table may hold events that the core has lost."""
 
 
 class Table(Mapping[Any, Event]):
@@ -36,7 +41,8 @@ class Table(Mapping[Any, Event]):
 
     A tombstone removes its key. Of two events with one key in different partitions (a device that was moved to
     another edge) the one that was received later wins. If reading the stream fails, every access raises that error,
-    so that stale values are never returned as current.
+    so that stale values are never returned as current. If the core loses events that the table has read, the table
+    reads the stream again, and then replaces its content.
 
     While an edge drains the backlog of a stream with `latest = true`, the table has the copies of the newest events
     that the edge sends ahead. Their `partition` and `offset` are -1 until the events themselves arrive.
@@ -82,16 +88,25 @@ class Table(Mapping[Any, Event]):
         self._following: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
-        async with self._consumer(until_end=True) as consumer:
-            self._newest = consumer
-            async for event in consumer:
-                self._file(event)  # tombstones too: an older value may still come from another partition
-            start = {partition.partition: offset for partition, offset in consumer.positions.items()}
+        start = await self._load()
         copies_start = await self._read_copies({}, until_end=True)
         self._last = {key: event for key, event in self._last.items() if not event.deleted}
         self._following = asyncio.create_task(self._follow(start, copies_start), name="tidegate-table")
         self._following.add_done_callback(lambda _: self._changed.set())
         return self
+
+    async def _load(self) -> Mapping[int, str]:
+        """Replace the content by that of the stream, and return where to continue."""
+        while True:
+            last: dict[Hashable, Event] = {}
+            with suppress(_RewoundError):
+                async with self._consumer(until_end=True, on_rewind=_start_over) as consumer:
+                    async for event in consumer:
+                        self._file(event, last)  # tombstones too: an older value may still come from another partition
+                    earlier, self._last, self._newest = self._last, last, consumer
+                    for copy in filter(is_copy, earlier.values()):
+                        self._file(copy, last)
+                    return _checkpoints(consumer)
 
     async def __aexit__(self, *_: object) -> None:
         assert self._following is not None
@@ -107,7 +122,7 @@ class Table(Mapping[Any, Event]):
         self._changed.clear()
         self._current()
 
-    async def _follow(self, start: Mapping[int, int], copies_start: Mapping[int, int]) -> None:
+    async def _follow(self, start: Mapping[int, str], copies_start: Mapping[int, str]) -> None:
         tasks = [
             asyncio.create_task(self._follow_events(start)),
             asyncio.create_task(self._follow_copies(copies_start)),
@@ -119,21 +134,26 @@ class Table(Mapping[Any, Event]):
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _follow_events(self, start: Mapping[int, int]) -> None:
-        async with self._consumer(start=start) as consumer:
-            self._newest = consumer
-            async for event in consumer:
-                key = self._file(event)
-                if self._last[key].deleted:
-                    del self._last[key]
-                self._changed.set()
+    async def _follow_events(self, start: Mapping[int, str]) -> None:
+        while True:
+            with suppress(_RewoundError):
+                async with self._consumer(start=start, on_rewind=_start_over) as consumer:
+                    self._newest = consumer
+                    async for event in consumer:
+                        key = self._file(event, self._last)
+                        if self._last[key].deleted:
+                            del self._last[key]
+                        self._changed.set()
+            start = await self._load()
+            self._last = {key: event for key, event in self._last.items() if not event.deleted}
+            self._changed.set()
 
-    async def _follow_copies(self, start: Mapping[int, int]) -> None:
+    async def _follow_copies(self, start: Mapping[int, str]) -> None:
         while self._uses_copies:
             start = await self._read_copies(start, until_end=False)
             await asyncio.sleep(_RETRY_S)
 
-    async def _read_copies(self, start: Mapping[int, int], *, until_end: bool) -> Mapping[int, int]:
+    async def _read_copies(self, start: Mapping[int, str], *, until_end: bool) -> Mapping[int, str]:
         """Read the copies of latest values, and return where to continue.
 
         The table is correct without copies, so an error here does not stop it.
@@ -144,10 +164,10 @@ class Table(Mapping[Any, Event]):
             async with self._copies(start=start or "earliest", until_end=until_end) as consumer:
                 async for record in consumer:
                     if not record.deleted:
-                        self._file(self._mapped(original_of(record)))
+                        self._file(self._mapped(original_of(record)), self._last)
                         if not until_end:
                             self._changed.set()
-                return {partition.partition: offset for partition, offset in consumer.positions.items()}
+                return _checkpoints(consumer)
         except (UnknownStreamError, UnreachableError, IntegrityError) as error:
             _log.info("the latest values can't be read now: %s", error)
         except RefusedError as error:
@@ -155,10 +175,10 @@ class Table(Mapping[Any, Event]):
             self._uses_copies = False
         return {}
 
-    def _file(self, event: Event) -> Hashable:
+    def _file(self, event: Event, last: dict[Hashable, Event]) -> Hashable:
         key = self._key(event)
-        known = self._last.get(key)
-        if known is None and len(self._last) >= self._keys_max:
+        known = last.get(key)
+        if known is None and len(last) >= self._keys_max:
             raise ConfigError(f"{event.stream} has more than {self._keys_max:,} keys", hint="raise keys_max")
         if self._warns_of_merging and known is not None and known.edge and event.edge not in ("", known.edge):
             self._warns_of_merging = False
@@ -171,7 +191,7 @@ class Table(Mapping[Any, Event]):
                 event.edge,
             )
         if known is None or _is_later(event, known):
-            self._last[key] = event
+            last[key] = event
         return key
 
     def _mapped(self, event: Event) -> Event:
@@ -195,10 +215,20 @@ class Table(Mapping[Any, Event]):
         return len(self._current())
 
 
+def _start_over(_rewinds: object) -> None:
+    raise _RewoundError
+
+
+def _checkpoints(consumer: Consumer) -> dict[int, str]:
+    return {partition.partition: checkpoint for partition, checkpoint in consumer.checkpoints.items()}
+
+
 def _is_later(event: Event, known: Event) -> bool:
     if is_copy(event) or is_copy(known):
         return replaces(event, known)
-    return known.partition == event.partition or _received_ms(event) >= _received_ms(known)
+    if known.partition != event.partition:
+        return _received_ms(event) >= _received_ms(known)
+    return (event.sequence or 0) >= (known.sequence or 0) or not Arrival.of(event).is_resent_after(Arrival.of(known))
 
 
 def _received_ms(event: Event) -> int:

@@ -15,11 +15,10 @@ from typing import Final, Literal, TypeVar
 
 import structlog
 
-from tidegate import Consumer, ConsumerLimits, Event, StreamPartition
+from tidegate import Consumer, ConsumerLimits, Event, Rewind, StreamPartition
 from tidegate.errors import (
     CommitRefusedError,
     RefusedError,
-    StreamTruncatedError,
     TidegateError,
     UnknownStreamError,
     UnreachableError,
@@ -33,7 +32,6 @@ from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_sinks import metrics
 from tidegate_sinks.registration import register
-from tidegate_sinks.restores import rewound_offsets
 from tidegate_sinks.selection import StreamSelection
 from tidegate_sinks.settings import SinkSettings
 from tidegate_sinks.status import UNAVAILABLE_S, SinkStatus
@@ -113,7 +111,6 @@ class Runner:
         self._rereads = 0  # since a batch was last written
         self._consumer: Consumer | None = None
         self._sources_checked_s = 0.0
-        self._truncated_sources: dict[str, Source] | None = None
         self._stopping = False
         self._announce: Callable[[], None] | None = None
         self._target_problem: str | None = "the sink is connecting"
@@ -178,12 +175,9 @@ class Runner:
                 await self._consume(consumer := self._new_consumer())
             except (OffsetsRewoundError, _SourceChangedError, _BatchTooShortError, CommitRefusedError) as error:
                 _log.warning("sink_resumes", reason=str(error))
-            except StreamTruncatedError as error:
-                # A recreated stream looks the same at first. It has a new id, so the next consumer reads it.
-                if self._truncated_sources == self.sources:
-                    raise StreamTruncatedError(str(error), hint=self._target.rewind_hint) from error
-                self._truncated_sources = dict(self.sources)
             except (UnreachableError, UnknownStreamError) as error:
+                if isinstance(error, UnknownStreamError) and self._assignments:
+                    self._start = "earliest"  # if the stream comes back, all of its events are new
                 if not self._stopping:
                     _log.warning("sink_waits_for_core", reason=str(error))
                     await asyncio.sleep(1.0)
@@ -231,6 +225,7 @@ class Runner:
             sparkplug=True,
             mappings=self._mapping_use,
             on_assign=self._on_assign,
+            on_rewind=self._on_rewind,
             client_options={
                 "client.id": CLIENT_ID,
                 "session.timeout.ms": settings.session_timeout_ms,
@@ -267,31 +262,30 @@ class Runner:
                 self._earlier_unreadable += consumer.skipped_events
                 self._earlier_expired += consumer.expired_events
 
-    async def _on_assign(self, partitions: list[StreamPartition]) -> Mapping[StreamPartition, StartOffset]:
+    async def _on_assign(self, partitions: list[StreamPartition]) -> Mapping[StreamPartition, str]:
         assert self._consumer is not None, "hooks run while the consumer is iterated"
         await self._check_sources(self._consumer)
         if missing := {partition.stream for partition in partitions} - self.sources.keys():
             raise _SourceChangedError(f"the stream {min(missing)} is not available")
         offsets = await self._patiently(partial(self._target.start_offsets, partitions, self.sources))
-        offsets = {**offsets, **await self._rewind_if_restored(offsets)}
+        starts = {partition: await self._checkpoint(partition, offset) for partition, offset in offsets.items()}
         self._assignments += 1
         _log.info("sink_assigned", partitions=[f"{stream}[{number}]" for stream, number in sorted(partitions)])
-        return offsets
+        return starts
 
-    async def _rewind_if_restored(
-        self, offsets: Mapping[StreamPartition, StartOffset]
-    ) -> Mapping[StreamPartition, StartOffset]:
-        async def has(event: Event) -> bool:
-            return await self._patiently(partial(self._target.has, event, self.sources[event.stream]))
+    async def _checkpoint(self, partition: StreamPartition, offset: StartOffset) -> str:
+        if isinstance(offset, str):
+            return offset
+        source = self.sources[partition.stream]
+        return (await self._patiently(partial(self._target.checkpoint, partition, source, offset))).encode()
 
-        if not (stored := {partition: offset for partition, offset in offsets.items() if isinstance(offset, int)}):
-            return {}
-        core = ",".join(self._settings.core)
-        if rewound := await rewound_offsets(stored, has, core=core, login=self._login, group=self._group):
-            await self._patiently(partial(self._target.rewind, rewound, self.sources))
-            moves = [f"{one.stream}[{one.partition}]: {stored[one]} to {to}" for one, to in sorted(rewound.items())]
-            _log.warning("sink_rewound", reason="the core lacks events that the destination has", offsets=moves)
-        return {partition: offset or "earliest" for partition, offset in rewound.items()}
+    async def _on_rewind(self, rewinds: list[Rewind]) -> None:
+        assert self._consumer is not None, "hooks run while the consumer is iterated"
+        await self._check_sources(self._consumer)  # the offsets of another source stay as they are
+        offsets = {one.partition: one.to_offset for one in rewinds}
+        await self._patiently(partial(self._target.rewind, offsets, self.sources))
+        moves = ["{}[{}]: {} to {}".format(*one.partition, one.from_offset, one.to_offset) for one in rewinds]
+        _log.warning("sink_rewound", reason=rewinds[0].reason, offsets=moves)
 
     async def _check_sources(self, consumer: Consumer) -> None:
         self._sources_checked_s = time.monotonic()
@@ -299,6 +293,7 @@ class Runner:
         for stream, stream_id in (await consumer.stream_ids()).items():
             source = Source(stream, cluster_id, stream_id)
             if self.sources.setdefault(stream, source) != source:
+                self._start = "earliest"  # all of its events are new
                 raise _SourceChangedError(f"the stream {stream} was recreated, or is now on another cluster")
 
     async def _write(self, consumer: Consumer, events: Sequence[Event]) -> None:
@@ -307,7 +302,14 @@ class Runner:
         offsets, gaps = consumer.next_offsets, [*self._later_gaps, *consumer.take_gaps()]
         self._later_gaps = [gap for gap in gaps if gap.last_offset >= offsets.get(gap.partition, math.inf)]
         passed = [gap for gap in gaps if gap.last_offset < offsets.get(gap.partition, 0)]
-        batch = Batch(events=selected, filtered=filtered, gaps=passed, sources=self.sources, next_offsets=offsets)
+        batch = Batch(
+            events=selected,
+            filtered=filtered,
+            gaps=passed,
+            sources=self.sources,
+            next_offsets=offsets,
+            checkpoints=consumer.checkpoints if events else {},
+        )
         if time.monotonic() - self._sources_checked_s > SOURCES_CHECK_INTERVAL_S and not self._stopping:
             with suppress(UnreachableError):
                 await self._check_sources(consumer)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import ipaddress
 import socket
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, Protocol
 
 from tidegate import Event, StreamPartition
+from tidegate.checkpoint import Checkpoint
 from tidegate.errors import UnreachableError
 from tidegate.gap import Gap
 from tidegate.sink_report import SinkNotice
@@ -53,6 +54,8 @@ class Batch:
     """The events that were read with these, and match no topic filter. They are not written, and are not missing."""
     gaps: Sequence[Gap] = ()
     """The offsets before `next_offsets` whose events the consumer could not get."""
+    checkpoints: Mapping[StreamPartition, str] = field(default_factory=dict)
+    """`next_offsets` with their evidence."""
 
 
 @dataclass(slots=True)
@@ -83,10 +86,6 @@ class Target(Protocol):
     def identity(self) -> str:
         """Text that differs between any two destinations. The default consumer group is derived from it."""
 
-    @property
-    def rewind_hint(self) -> str:
-        """What an operator does when a stream is shorter than what this destination has of it."""
-
     async def check(self) -> str:
         """Test the destination without leaving data in it, and describe it in a few words."""
 
@@ -98,8 +97,8 @@ class Target(Protocol):
     ) -> Mapping[StreamPartition, StartOffset]:
         """Where to start newly assigned partitions. A partition that is left out starts at the group's offset."""
 
-    async def has(self, event: Event, source: Source) -> bool:
-        """Whether this is the event that was stored last from its partition, or may be."""
+    async def checkpoint(self, partition: StreamPartition, source: Source, offset: int) -> Checkpoint:
+        """Return an offset from `start_offsets`, with what the destination knows of the events before it."""
 
     async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
         """Lower the stored offsets, because the core has other events there now. All stored events stay."""

@@ -3,10 +3,12 @@
 import pytest
 
 from tests.cli.commands.stream_checks import Operator
+from tests.sdk.snapshots import KafkaSnapshots
 from tests.sdk.streams import Core
 from tests.sinks.rig import DEADLINE_S, copy_to_end
 from tests.sinks.test_mqtt import broker, subscriber
 from tests.sinks.test_parquet import numbered, select
+from tests.sinks.test_restored_core import check_running_sinks
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.postgres import Postgres, query
 from tests.support.processes import wait_until
@@ -27,3 +29,10 @@ def test_each_sink_copies_a_stream_and_continues_where_it_stopped(tmp_path):
         assert select(tmp_path / "archive") == numbered(200)
         wait_until(lambda: len({message.payload for message in messages[:]}) == 200, DEADLINE_S, "all messages arrive")
         assert len(messages) == 200
+
+
+@pytest.mark.long
+def test_running_sinks_follow_a_restored_copy_and_a_recreated_topic(tmp_path):
+    settings = {"group_min_session_timeout_ms": "1000", "auto_create_topics_enable": "false"}
+    with ApacheKafka(tmp_path, offsets_topic_num_partitions="1", **settings) as kafka, Postgres() as postgres:
+        check_running_sinks(KafkaSnapshots(kafka), tmp_path, postgres.dsn())

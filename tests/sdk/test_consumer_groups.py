@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -20,7 +20,6 @@ from tests.support.processes import TidegatePart, wait_until
 from tests.support.waiting import until
 from tidegate import Consumer, ConsumerLimits, Event, kafka_errors
 from tidegate.errors import CommitRefusedError
-from tidegate.event import StreamPartition
 from tidegate.group_offsets import GroupOffsets
 from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
@@ -173,16 +172,16 @@ async def test_start_is_for_partitions_that_the_group_never_committed(core: Core
 async def test_a_core_that_is_gone_just_when_partitions_come_is_waited_for(
     core: Core, stream: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answers = GroupOffsets._committed
+    answers = GroupOffsets._records
     is_gone = [True]
 
-    def no_answer_at_first(offsets: GroupOffsets, partitions: Sequence[StreamPartition]) -> dict[StreamPartition, int]:
+    def no_answer_at_first(offsets: GroupOffsets, *arguments: Any) -> Any:
         if is_gone:
             is_gone.clear()
             raise KafkaException(KafkaError(KafkaError._TIMED_OUT))
-        return answers(offsets, partitions)
+        return answers(offsets, *arguments)
 
-    monkeypatch.setattr(GroupOffsets, "_committed", no_answer_at_first)
+    monkeypatch.setattr(GroupOffsets, "_records", no_answer_at_first)
     async with member(core, stream, start={0: 10}) as consumer:
         assert numbers(await take(consumer, 2)) == [11, 12]
         assert await asyncio.to_thread(_committed, core, stream) == 10
@@ -452,14 +451,14 @@ async def test_a_commit_that_crosses_a_new_member_epoch_is_repeated(core: Core, 
     """The response with the new epoch is on its way, so the coordinator refuses the commit as stale."""
     async with member(core, stream, client_options=NEW_PROTOCOL) as consumer:
         (event,) = await take(consumer, 1)
-        real, errors = GroupOffsets.commit, [KafkaError(KafkaError.STALE_MEMBER_EPOCH)]
+        real, errors = GroupOffsets.commit_positions, [KafkaError(KafkaError.STALE_MEMBER_EPOCH)]
 
-        def stale_at_first(offsets: GroupOffsets, positions: Any) -> None:
+        def stale_at_first(offsets: GroupOffsets, *arguments: Any) -> None:
             if errors:
                 raise KafkaException(errors.pop())
-            real(offsets, positions)
+            real(offsets, *arguments)
 
-        with mock.patch.object(GroupOffsets, "commit", stale_at_first):
+        with mock.patch.object(GroupOffsets, "commit_positions", stale_at_first):
             await consumer.commit(event)
     assert (errors, await asyncio.to_thread(_committed, core, stream)) == ([], 1)
 

@@ -9,11 +9,12 @@ import pytest
 
 from tests.sdk.test_unreadable import batch as record_batch
 from tests.sdk.test_unreadable import forged, stream_of
-from tests.sinks.rig import DEADLINE_S, SOURCES, batch_of, copy_to_end, create_stream, event, tidegate
+from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, copy_to_end, create_stream, event, tidegate
 from tests.sinks.test_postgres import add_trigger, opened, sequences
 from tests.sinks.test_postgres_values import reading
 from tests.support.postgres import query, row_count
 from tidegate import Event, StreamPartition
+from tidegate.checkpoint import Fingerprint
 from tidegate.gap import Gap
 from tidegate_sinks.postgres.marker import TableLostError
 from tidegate_sinks.postgres.repair import accept_loss
@@ -102,8 +103,8 @@ async def test_a_site_gets_no_count_for_events_that_may_be_in_another_partition(
 async def test_a_filtered_last_event_is_not_taken_for_a_sign_of_a_restored_core(dsn):
     async with opened(dsn) as target:
         await target.write(batch := log_of("a1 (a2)"))
-        assert await target.has(batch.filtered[0], SOURCES["events"])
-        assert not await target.has(log_of("a1 a7").events[1], SOURCES["events"])
+        checkpoint = await target.checkpoint(PARTITION, SOURCES["events"], 2)
+    assert checkpoint.fingerprints == (Fingerprint.of(1, batch.filtered[0].id),)
 
 
 async def test_a_batch_that_cannot_be_decoded_is_a_gap_of_its_site(core, dsn):

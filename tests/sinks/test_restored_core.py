@@ -1,31 +1,129 @@
-"""A sink whose destination is ahead of a restored core skips none of the events that reuse its offsets."""
+"""A sink skips none of the events that reuse its offsets in a rolled-back core, and PostgreSQL stores each one once."""
+
+import asyncio
+from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 
-from tests.sinks.rig import copy_to_end, create_stream, running_core
-from tests.sinks.test_parquet import numbered, select
-from tests.sinks.test_postgres import sequences
-from tidegate_admin.cluster.backup import Backup, back_up_node
+from tests.sdk.snapshots import BuiltInSnapshots
+from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, event, sink
+from tests.sinks.test_mqtt import broker, subscriber
+from tests.sinks.test_parquet import select
+from tests.sinks.test_postgres import opened, sequences
+from tests.support.postgres import query
+from tests.support.processes import wait_until
+from tidegate_sinks.parquet.settings import ParquetSettings
+from tidegate_sinks.parquet.target import ParquetTarget
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.target import PostgresTarget
+from tidegate_sinks.runner import Runner
 
-pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
+pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres"), pytest.mark.timeout(400)]
 
 
-@pytest.mark.parametrize("later_events", [pytest.param(1, marks=pytest.mark.long), 5], ids=["shorter", "as long again"])
-def test_sinks_continue_where_the_backup_ends(tmp_path, dsn, later_events):
-    data, folder, nothing = tmp_path / "data", tmp_path / "archive", tmp_path / "no.toml"
+def produce(core, *ranges):
+    for numbers in ranges:
+        core.produce("events", len(numbers), first=numbers[0], partitions=1)
 
-    def copy(core):
-        sinks = {"parquet": ("--to", folder), "postgres": ("--dsn", dsn)}
-        return ["sink_rewound" in copy_to_end(kind, core, "events", *to).stderr for kind, to in sinks.items()]
 
-    with running_core(tmp_path) as core:
-        create_stream(core, "events").produce("events", 3, partitions=1)
-        copy(core)
-        back_up_node(tmp_path / "backup", data, nothing)
-        core.produce("events", 5, first=4, partitions=1)
-        assert copy(core) == [False, False]
-    Backup(tmp_path / "backup").restore_node(1, data, nothing, replace=True)
-    with running_core(tmp_path) as core:
-        core.produce("events", later_events, first=9, partitions=1)
-        assert copy(core) == [True, True]
-    assert select(folder) == numbered(8 + later_events) == [(one,) for one in sequences(dsn)]
+def in_files(folder):
+    return {number for (number,) in select(folder)}
+
+
+def assert_values_once(dsn, count):
+    field = "FROM readings_series AS s JOIN {} AS v ON v.series = s.id WHERE field = 'sequence'"
+    assert query(dsn, "SELECT count(*) " + field.format("readings_values")) == [(count,)]
+    assert query(dsn, "SELECT sum(count) " + field.format("readings_hours")) == [(count,)]
+
+
+@pytest.mark.parametrize("ran_before", [True, pytest.param(False, marks=pytest.mark.long)])
+async def test_stopped_sinks_continue_where_the_snapshot_ends(tmp_path, dsn, ran_before):
+    folder = tmp_path / "archive"
+
+    async def copy():
+        common = {"core": [core.address], "stream": ["events"], "until_end": True}
+        postgres, parquet = PostgresSettings(dsn=dsn, **common), ParquetSettings(to=str(folder), **common)
+        runners = (
+            Runner("postgres", postgres, PostgresTarget(postgres)),
+            Runner("parquet", parquet, ParquetTarget(parquet)),
+        )
+        await asyncio.gather(*(runner.run() for runner in runners))
+
+    with BuiltInSnapshots(tmp_path) as snapshots:
+        produce(core := create_stream(snapshots.core, "events"), range(1, 4))
+        if ran_before:
+            await copy()
+        snapshots.take()
+        produce(core, range(4, 9))
+        await copy()
+        assert len(select(folder)) == 8
+        snapshots.roll_back()
+        # After a first run, only the group can tell, because the last event is at its old offset again.
+        produce(core, range(9, 11), range(6, 9), range(4, 6)) if ran_before else produce(
+            core, range(9, 11), range(4, 9)
+        )
+        await copy()
+    assert sequences(dsn) == sorted(in_files(folder)) == [*range(1, 11)]
+    assert len(select(folder)) == (15 if ran_before else 18)
+    assert_values_once(dsn, 10)
+    assert query(dsn, "SELECT sequence FROM readings_last") == [(10,)]
+    assert query(dsn, "SELECT * FROM readings_gaps") == []
+
+
+def check_running_sinks(snapshots, directory, dsn):
+    """All three sinks keep running through a rollback, and then through the loss of the whole stream."""
+    core, folder = create_stream(snapshots.core, "events"), directory / "archive"
+    with broker(directory) as port, subscriber(port) as messages, ExitStack() as stack:
+        options = {
+            "postgres": ("--dsn", dsn),
+            "parquet": ("--to", folder, "--batch-wait-s", "0.2"),
+            "mqtt": ("--broker", f"mqtt://127.0.0.1:{port}"),
+        }
+        sinks = [
+            stack.enter_context(sink(kind, core, "events", directory, *to, name=kind)) for kind, to in options.items()
+        ]
+
+        def wait_for(count):
+            def have_all():
+                assert all(one.running() for one in sinks), [one.output() for one in sinks]
+                return len({one.payload for one in messages[:]}) == len(in_files(folder)) == count
+
+            wait_until(have_all, DEADLINE_S, f"the files and the broker have {count} events")
+            wait_until(lambda: sequences(dsn) == [*range(1, count + 1)], DEADLINE_S, "the table has them")
+
+        produce(core, range(1, 101))
+        wait_for(100)
+        snapshots.take()
+        produce(core, range(101, 301))
+        wait_for(300)
+        assert not any("sink_rewound" in one.output() for one in sinks)
+        snapshots.roll_back()
+        produce(core, range(301, 401), range(201, 301), range(101, 201))
+        wait_for(400)
+        core.delete("events")
+        wait_until(lambda: "events" not in core.producer().list_topics(timeout=10).topics, DEADLINE_S, "it is deleted")
+        produce(create_stream(core, "events"), range(401, 1001), range(1, 401))
+        wait_for(1000)
+    assert_values_once(dsn, 1000)
+
+
+@pytest.mark.long
+@pytest.mark.peer("mosquitto")
+def test_running_sinks_follow_a_rollback_and_a_recreated_stream(tmp_path, dsn):
+    with BuiltInSnapshots(tmp_path) as snapshots:
+        check_running_sinks(snapshots, tmp_path, dsn)
+
+
+@pytest.mark.parametrize("deleted", [["readings"], ["readings", "readings_values"]])
+async def test_a_resend_after_retention_counts_nothing_twice_and_sets_no_last_value_back(dsn, deleted):
+    old = [event(offset, b"%d" % offset, time_ms=1_700_000_000_000 + offset) for offset in range(4)]
+    live = event(4, b"4", time_ms=1_700_000_000_004)
+    async with opened(dsn) as target:
+        await target.write(batch_of(old))
+        for table in deleted:
+            query(dsn, f"DELETE FROM {table} WHERE event_time < to_timestamp(1700000000.003)")
+        await target.write(batch_of([live, *(replace(one, offset=5 + one.offset) for one in old[:3])]))
+    assert query(dsn, "SELECT payload FROM readings_last") == [(b"4",)]
+    assert query(dsn, "SELECT count, sum FROM readings_hours") == [(5, 10)]
+    assert query(dsn, "SELECT count(*), count(DISTINCT value) FROM readings_values") == [(5, 5)]

@@ -26,6 +26,7 @@ from typing import Final
 import structlog
 
 from tidegate import Event, StreamPartition
+from tidegate.checkpoint import Checkpoint
 from tidegate.errors import RefusedError
 from tidegate.sink_report import SinkNotice
 from tidegate_runtime.address import MqttUrl
@@ -92,7 +93,6 @@ class MqttTarget:
         self.name = str(url)
         self.identity = f"{global_host(url.address.host)}:{url.address.port}/{settings.topic_prefix or ''}"
         self.identity += "".join(f"\0{one}" for one in settings.topic)  # other filters need other offsets
-        self.rewind_hint = "if the core was restored from a backup, reset the group's offsets, or give a new --group"
         self._settings = settings
         self._connection: Connection | None = None
         self._batch: Batch | None = None
@@ -123,12 +123,12 @@ class MqttTarget:
         """Return None, because a broker keeps no offsets."""
         return {}
 
-    async def has(self, event: Event, source: Source) -> bool:  # noqa: ARG002
+    async def checkpoint(self, partition: StreamPartition, source: Source, offset: int) -> Checkpoint:  # noqa: ARG002
         """See `Target`. A broker keeps no offsets, so it is never asked."""
-        return True
+        return Checkpoint(offset)
 
     async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
-        """See `has`."""
+        """Do nothing, because the group has the offsets."""
 
     async def write(self, batch: Batch) -> None:
         """Publish the batch. A repeated call continues where the last one failed."""

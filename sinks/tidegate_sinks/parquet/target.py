@@ -19,7 +19,8 @@ from typing import Final
 import structlog
 
 from tidegate import Event, StreamPartition
-from tidegate.errors import IntegrityError, RefusedError
+from tidegate.checkpoint import Checkpoint, Fingerprint
+from tidegate.errors import ConfigError, IntegrityError, RefusedError
 from tidegate.sink_report import SinkNotice
 from tidegate_sinks.parquet.files import encode_file, row_count
 from tidegate_sinks.parquet.settings import ParquetSettings
@@ -43,7 +44,8 @@ class PartitionFiles:
         self._stream = source.stream
         self._name = f"{digest}-{partition}"
         self._state = f"_tidegate/{source.stream}/{self._name}"
-        self._last_id = ""  # these two come from the progress file
+        self._last_id = ""  # these three come from the progress file
+        self._evidence = Checkpoint(0)
         self._rewinds = 0
 
     def next_offset(self) -> int:
@@ -51,18 +53,19 @@ class PartitionFiles:
         with self._store.lock(f"{self._state}.lock"):
             return self._read_progress()
 
-    def ends_with(self, event: Event) -> bool:
-        """Whether the last file ends with this event. It may, if an earlier version has written that file."""
-        return self.next_offset() != event.offset + 1 or self._last_id in ("", event.id)
+    def checkpoint(self, offset: int) -> Checkpoint:
+        """Return an offset with its evidence. The progress file of a released version has at most the last id."""
+        is_last = self.next_offset() == offset and self._last_id
+        return self._evidence.at(offset, [Fingerprint.of(offset - 1, self._last_id)] if is_last else [])
 
     def rewind(self, offset: int) -> None:
         """Continue at an earlier offset, in files whose names differ from those of all earlier files."""
         with self._store.lock(f"{self._state}.lock"):
-            self._read_progress()
-            self._last_id, self._rewinds = "", self._rewinds + 1
+            offset = min(offset, self._read_progress())
+            self._last_id, self._rewinds, self._evidence = "", self._rewinds + 1, self._evidence.at(offset)
             self._write_progress(next_offset=offset)
 
-    def append(self, events: Sequence[Event], known_offset: int) -> int:
+    def append(self, events: Sequence[Event], known_offset: int, checkpoint: str | None = None) -> int:
         """Write those of the events that no file has yet, and return their number."""
         with self._store.lock(f"{self._state}.lock"):
             offset = self._read_progress()
@@ -76,6 +79,7 @@ class PartitionFiles:
                 rewound = f".r{self._rewinds}" if self._rewinds else ""
                 path = f"{folder}/{self._name}-{first:012}-{last:012}{rewound}.parquet"
                 content = encode_file(events, self._values)
+                self._evidence = self._evidence if checkpoint is None else Checkpoint.decode(checkpoint)
                 self._write_progress(
                     next_offset=offset, pending_file=path, pending_next_offset=last + 1, pending_last_id=events[-1].id
                 )
@@ -100,12 +104,14 @@ class PartitionFiles:
         try:
             progress = json.loads(content)
             self._last_id, self._rewinds = str(progress.get("last_id", "")), int(progress.get("rewinds", 0))
+            # A released version drops the evidence when it rewinds, because it writes only the fields that it knows.
+            self._evidence = Checkpoint.decode(progress.get("evidence", "0;;"))
             if "pending_file" in progress and self._was_written(progress["pending_file"]):
                 self._last_id = str(progress.get("pending_last_id", ""))
                 self._write_progress(next_offset=int(progress["pending_next_offset"]))
                 return int(progress["pending_next_offset"])
             return int(progress["next_offset"])
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
+        except (ValueError, KeyError, TypeError, AttributeError, ConfigError) as error:
             raise IntegrityError(
                 f"the progress file {self._state}.json in {self._store.name} is damaged",
                 hint=f'write {{"next_offset": N}} into it, where N is 1 more than the last number in the name of the '
@@ -123,7 +129,7 @@ class PartitionFiles:
         return False
 
     def _write_progress(self, **progress: int | str) -> None:
-        progress |= {"last_id": self._last_id, "rewinds": self._rewinds}
+        progress |= {"last_id": self._last_id, "rewinds": self._rewinds, "evidence": self._evidence.encode()}
         self._store.write(f"{self._state}.json", json.dumps(progress).encode(), scratch=f"{self._state}.partial")
 
 
@@ -137,10 +143,6 @@ class ParquetTarget:
         self._offsets: dict[StreamPartition, int] = {}  # the next offsets, as last seen
         self.name = self._store.name
         self.identity = self._store.identity
-        self.rewind_hint = (
-            "if the core was restored from a backup, give --to a new place; the column id identifies the events that "
-            "are then in both places"
-        )
 
     def _files(self, source: Source, partition: int) -> PartitionFiles:
         return PartitionFiles(self._store, source, partition, self._values)
@@ -186,12 +188,12 @@ class ParquetTarget:
             self._offsets[partition] = await asyncio.to_thread(files.next_offset)
         return {partition: self._offsets[partition] or "earliest" for partition in partitions}
 
-    async def has(self, event: Event, source: Source) -> bool:
+    async def checkpoint(self, partition: StreamPartition, source: Source, offset: int) -> Checkpoint:
         """See `Target`."""
-        return await asyncio.to_thread(self._files(source, event.partition).ends_with, event)
+        return await asyncio.to_thread(self._files(source, partition.partition).checkpoint, offset)
 
     async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
-        """See `Target`. The events between there and the end of the core's backup are then in two files."""
+        """See `Target`. The events that are read again are then in two files."""
         for (stream, partition), offset in offsets.items():
             await asyncio.to_thread(self._files(sources[stream], partition).rewind, offset)
         self._offsets |= offsets
@@ -205,7 +207,7 @@ class ParquetTarget:
             known_offset = self._offsets.get(partition, 0)
             if events[-1].offset >= known_offset:  # otherwise an earlier attempt at this batch wrote the file
                 files = self._files(batch.sources[partition.stream], partition.partition)
-                written = await asyncio.to_thread(files.append, events, known_offset)
+                written = await asyncio.to_thread(files.append, events, known_offset, batch.checkpoints.get(partition))
                 self._offsets[partition] = events[-1].offset + 1
                 self.counts.written += written
                 self.counts.duplicates += len(events) - written

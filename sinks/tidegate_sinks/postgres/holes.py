@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Final
 
 from tidegate import Event, StreamPartition
-from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.database import Connection
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.target import Batch, Source
 from tidegate_sinks.values import SEQUENCE_MAX, storable_time_ms
@@ -55,22 +55,12 @@ _NOTE: Final = """
         excluded.last_offset, excluded.sequence, excluded.receive_time
     ) WHERE excluded.last_offset > old.last_offset
 """
-_WAS_SEEN: Final = """
-    SELECT 1 FROM {seen} WHERE (edge, source, last_offset, sequence, receive_time)
-        = ($1::text, $2::text, $3::bigint, $4::bigint, to_timestamp($5::bigint / 1000.0))
-"""
 FORGET_SEEN: Final = "DELETE FROM {seen} WHERE source = $1::text AND last_offset >= $2::bigint"
 
 
 def source_key(source: Source, partition: int) -> str:
     """Identifies a partition among those of all clusters."""
     return "/".join((*source, str(partition)))
-
-
-async def was_seen_last(connection: Connection, schema: Schema, event: Event, source: Source) -> bool:
-    """Whether this is the last event of its edge that the sink read, even if it was filtered, set aside or deleted."""
-    position, key = _position(event), source_key(source, event.partition)
-    return bool(position and await fetch(connection, schema.statement(_WAS_SEEN), event.edge, key, *position))
 
 
 async def note_sequences(

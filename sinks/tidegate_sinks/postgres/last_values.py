@@ -76,9 +76,16 @@ def _newest(groups: Iterable[list[Event]]) -> Iterable[Event]:
 def _newest_of(events: Sequence[Event]) -> Event:
     newest = events[0]
     for event in events:
-        if event.event_time_ms >= newest.event_time_ms or not _is_late(event, newest):
+        if event.event_time_ms > newest.event_time_ms or not (_is_late(event, newest) or _is_resent(event, newest)):
             newest = event
     return newest
+
+
+def _is_resent(event: Event, stored: Event) -> bool:
+    """Whether the event is older by sequence and by receive time, so that `UPDATE_LAST` would refuse it too."""
+    if event.stream != stored.stream or (event.sequence or 0) >= (stored.sequence or 0):
+        return False
+    return (event.receive_time_ms or 0) <= (stored.receive_time_ms or 0)
 
 
 def _is_late(event: Event, stored: Event) -> bool:

@@ -22,6 +22,7 @@ import structlog
 from psycopg import errors
 
 from tidegate import Event, StreamPartition
+from tidegate.checkpoint import Checkpoint
 from tidegate.errors import RefusedError
 from tidegate.mappings import TopicMappings
 from tidegate.sink_report import SinkNotice
@@ -39,9 +40,9 @@ from tidegate_sinks.postgres.database import (
 )
 from tidegate_sinks.postgres.event_writer import EventWriter
 from tidegate_sinks.postgres.gaps import gaps_before_start, store_gaps
-from tidegate_sinks.postgres.holes import FORGET_SEEN, source_key, was_seen_last
 from tidegate_sinks.postgres.lease import COUNT_FOR_RELOAD
 from tidegate_sinks.postgres.marker import Marker, TableLostError
+from tidegate_sinks.postgres.offsets import advance_offsets, read_checkpoint, rewind_offset
 from tidegate_sinks.postgres.problems import current_notices
 from tidegate_sinks.postgres.refusals import Refusals
 from tidegate_sinks.postgres.repair import READ_OFFSETS
@@ -64,18 +65,6 @@ from tidegate_sinks.target import (
 IDLE_CHECK_INTERVAL_S: Final = 5.0
 """While no event comes, the sink checks this often that the database still has what it wrote."""
 
-_ADVANCE_OFFSETS: Final = """
-    INSERT INTO {offsets} AS old (stream, cluster_id, stream_id, partition, next_offset)
-    SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::integer[], $5::bigint[]) ORDER BY 1, 4
-    ON CONFLICT (stream, cluster_id, stream_id, partition)
-    DO UPDATE SET next_offset = greatest(old.next_offset, excluded.next_offset)
-    RETURNING stream, partition, next_offset
-"""
-_REWIND: Final = """
-    UPDATE {offsets} SET next_offset = $5::bigint
-    WHERE (stream, cluster_id, stream_id, partition) = ($1::text, $2::text, $3::text, $4::integer)
-"""
-_FIND_ROW: Final = "SELECT 1 FROM {given_rows} JOIN {events} USING (event_time, id)"
 _INSERT_REJECTED: Final = """
     INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
 """
@@ -125,14 +114,6 @@ class PostgresTarget:
     def _address(self) -> tuple[str, str, str]:
         parameter = self._database.parameter
         return parameter("host") or parameter("hostaddr"), parameter("port"), parameter("dbname") or parameter("user")
-
-    @property
-    def rewind_hint(self) -> str:
-        """See `Target`."""
-        return (
-            "if the core was restored from a backup, run `tidegate sink postgres reload` with the sink's options; it "
-            "reads the streams from the start and adds the events that the table lacks"
-        )
 
     async def check(self) -> str:
         """Prepare everything in a transaction that is rolled back."""
@@ -188,7 +169,7 @@ class PostgresTarget:
                 await connection.execute(statement(RESTART_SCAN))
         await self._writer.check_rights(connection)
         await connection.execute(statement(_INSERT_REJECTED), [*no_rows, ""])
-        await self._advance_offsets(connection, {}, {})
+        await advance_offsets(connection, self._schema, {}, {})
         return created
 
     async def start_offsets(
@@ -198,28 +179,23 @@ class PostgresTarget:
         async with self._database.connection() as connection:
             await self._prepare_once(connection)
             async with transaction(connection):
-                stored = await self._advance_offsets(connection, sources, dict.fromkeys(partitions, 0))
+                stored = await advance_offsets(connection, self._schema, sources, dict.fromkeys(partitions, 0))
                 await self._writer.expect_replay(connection)
         self._offsets |= stored
         self.partitions.update(partitions)
         return {partition: offset or "earliest" for partition, offset in stored.items()}
 
-    async def has(self, event: Event, source: Source) -> bool:
-        """Whether the sink has read the event. A wrong "no" only makes it read again what the table then skips."""
-        row = as_arrays(RowEncoder(with_json=False).encode([event]))
+    async def checkpoint(self, partition: StreamPartition, source: Source, offset: int) -> Checkpoint:
+        """See `Target`."""
         async with self._database.connection() as connection, transaction(connection):
-            if self._writer.has_values and await was_seen_last(connection, self._schema, event, source):
-                return True
-            return await (await connection.execute(self._schema.statement(_FIND_ROW), row)).fetchone() is not None
+            return await read_checkpoint(connection, self._schema, source, partition.partition, offset)
 
     async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
         """See `Target`."""
         async with self._database.connection() as connection, transaction(connection):
-            for (stream, partition), offset in offsets.items():
-                await connection.execute(self._schema.statement(_REWIND), [*sources[stream], partition, offset])
-                if self._writer.has_values:
-                    key = source_key(sources[stream], partition)
-                    await connection.execute(self._schema.statement(FORGET_SEEN), [key, offset])
+            for (stream, partition), offset in sorted(offsets.items()):
+                await rewind_offset(connection, self._schema, sources[stream], partition, offset)
+            await self._writer.expect_replay(connection)
         self._offsets |= offsets
 
     async def write(self, batch: Batch) -> None:
@@ -362,7 +338,9 @@ class PostgresTarget:
     ) -> None:
         """Run one transaction, and count its events after it has committed."""
         async with transaction(connection):
-            before = await self._advance_offsets(connection, batch.sources, dict.fromkeys(batch.next_offsets, 0))
+            before = await advance_offsets(
+                connection, self._schema, batch.sources, dict.fromkeys(batch.next_offsets, 0)
+            )
             self._check_offsets(before)
             offsets: Mapping[tuple[str, int], int] = dict((self._offsets | before).items())
             events = [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
@@ -375,7 +353,7 @@ class PostgresTarget:
             else:
                 parameters = [*as_arrays(RowEncoder(with_json=with_json).encode(events)), rejection]
                 inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
-            stored = await self._advance_offsets(connection, batch.sources, batch.next_offsets)
+            stored = await advance_offsets(connection, self._schema, batch.sources, batch.next_offsets)
             written, rejected = (inserted, 0) if rejection is None else (0, inserted)
             if events and self._schema.version > 2:
                 numbers = [written, len(events) - inserted, rejected]
@@ -385,15 +363,6 @@ class PostgresTarget:
         self.counts.written += written
         self.counts.rejected += rejected
         self.counts.duplicates += len(batch.events) - inserted
-
-    async def _advance_offsets(
-        self, connection: Connection, sources: Mapping[str, Source], offsets: Mapping[StreamPartition, int]
-    ) -> dict[StreamPartition, int]:
-        """Lock the stored offsets, raise them to at least `offsets`, and return them."""
-        rows = [(*sources[stream], partition, offset) for (stream, partition), offset in offsets.items()]
-        columns = [[row[index] for row in rows] for index in range(5)]
-        cursor = await connection.execute(self._schema.statement(_ADVANCE_OFFSETS), columns)
-        return {StreamPartition(stream, partition): offset for stream, partition, offset in await cursor.fetchall()}
 
     # --- for an operator's commands
 

@@ -1,0 +1,51 @@
+"""Decides what to note in the group before a program that keeps its own offsets gets more events. It does no I/O.
+
+`CommitRecord.delivered` explains how the note reveals a rollback, even to a program that stores bare offsets.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Mapping
+
+from tidegate.checkpoint import Rewind
+from tidegate.event import StreamPartition
+
+
+class DeliveryNotes:
+    """Tracks the partitions whose start came from `on_assign`."""
+
+    def __init__(self) -> None:
+        self._noted: dict[StreamPartition, int] = {}
+        self._rewound: dict[StreamPartition, int] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._noted)
+
+    def track(self, partitions: Iterable[StreamPartition]) -> None:
+        """Begin with partitions for which the program has given the start."""
+        self._noted |= dict.fromkeys(partitions, -1)
+
+    def release(self, partitions: Iterable[StreamPartition]) -> None:
+        """Forget partitions that this consumer no longer owns."""
+        for partition in partitions:
+            self._noted.pop(partition, None)
+            self._rewound.pop(partition, None)
+
+    def rewind(self, rewind: Rewind) -> None:
+        """Keep the note low until the program has handled an event, and so has replaced the offset that was ahead."""
+        if rewind.partition in self._noted:
+            self._noted[rewind.partition], self._rewound[rewind.partition] = -1, rewind.to_offset
+
+    def due(
+        self, positions: Mapping[StreamPartition, int], handled: Container[StreamPartition]
+    ) -> dict[StreamPartition, int]:
+        """Return the notes to store before the program may learn of `positions`."""
+        self._rewound = {partition: offset for partition, offset in self._rewound.items() if partition not in handled}
+        wanted = {partition: self._rewound.get(partition, offset) for partition, offset in positions.items()}
+        return {
+            partition: offset for partition, offset in wanted.items() if offset > self._noted.get(partition, offset)
+        }
+
+    def stored(self, notes: Mapping[StreamPartition, int]) -> None:
+        """Record that the core has these notes."""
+        self._noted |= {partition: offset for partition, offset in notes.items() if partition in self._noted}

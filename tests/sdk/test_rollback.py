@@ -1,0 +1,177 @@
+"""No reader skips an event when a rolled-back cluster gives old offsets to new events."""
+
+import asyncio
+from contextlib import AsyncExitStack, suppress
+
+import pytest
+from confluent_kafka import Consumer as KafkaConsumer
+from confluent_kafka import TopicPartition
+
+from tests.sdk.snapshots import BuiltInSnapshots, KafkaSnapshots
+from tests.sdk.streams import numbers
+from tests.sinks.rig import DEADLINE_S, create_stream
+from tests.support.apache_kafka import ApacheKafka
+from tidegate import Consumer, Table
+from tidegate.errors import CommitRefusedError
+from tidegate_admin.cluster.backup import Backup, back_up_node
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+QUICK = {"session.timeout.ms": 6000, "reconnect.backoff.max.ms": 200}
+
+
+@pytest.fixture(params=["built-in", pytest.param("kafka", marks=[pytest.mark.peer("java"), pytest.mark.long])])
+def cluster(request, tmp_path):
+    if request.param == "kafka":
+        with ApacheKafka(tmp_path, group_initial_rebalance_delay_ms="0", offsets_topic_num_partitions="1") as kafka:
+            yield KafkaSnapshots(kafka)
+    else:
+        with BuiltInSnapshots(tmp_path) as snapshots:
+            yield snapshots
+
+
+class Program:
+    """Reads a stream. With `stores`, it keeps that property of the consumer as the manual's recipe does."""
+
+    def __init__(self, core, stream="events", *, stores=None, **options):
+        self.numbers, self.rewinds, self.stored = [], [], {}
+        self._stream, self._stores = stream, stores
+        self._options = {"core": core.address, "client_options": QUICK, "on_rewind": self.rewinds.extend} | options
+        if stores:
+            self._options["on_assign"] = lambda new: {one: self.stored.get(one, "earliest") for one in new}
+
+    async def run(self, *, until_end=True):
+        async with Consumer(self._stream, until_end=until_end, **self._options) as consumer:
+            async for events in consumer.batches():
+                self.numbers += numbers(events)
+                self.stored |= getattr(consumer, self._stores) if self._stores else {}
+
+
+def produce(core, first, last, stream="events"):
+    core.produce(stream, last - first + 1, first=first, partitions=1)
+
+
+async def until(condition):
+    async with asyncio.timeout(DEADLINE_S):
+        while not condition():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+def committed(core, group):
+    client = KafkaConsumer({"bootstrap.servers": core.address, "group.id": group})
+    try:
+        return client.committed([TopicPartition("events", 0)], DEADLINE_S)[0].offset
+    finally:
+        client.close()
+
+
+async def test_stopped_programs_go_back_to_where_the_histories_agree(cluster):
+    core = create_stream(cluster.core, "events")
+    recipe = Program(core, stores="checkpoints", group="recipe")
+    released = Program(core, stores="next_offsets", group="released")
+    alone = Program(core, stores="checkpoints")
+    newer = Program(core, stores="checkpoints", group="first-ran-after-the-snapshot")
+    plain = Program(core, group="plain", auto_commit=True)
+    programs = [recipe, released, alone, plain, newer]
+
+    produce(core, 1, 100)
+    await asyncio.gather(*(one.run() for one in programs[:-1]))
+    cluster.take()
+    produce(core, 101, 300)
+    await asyncio.gather(*(one.run() for one in programs))
+    assert [(one.numbers, one.rewinds) for one in programs] == [([*range(1, 301)], [])] * 5
+
+    cluster.roll_back()
+    produce(core, 1001, 1100)  # another site is quicker than the resend, which puts 201 to 300 at their old offsets
+    produce(core, 201, 300)
+    produce(core, 101, 200)
+    await asyncio.gather(*(one.run() for one in programs))
+    again = [*range(1001, 1101), *range(201, 301), *range(101, 201)]
+    assert [one.numbers[300:] for one in (recipe, released, plain)] == [again] * 3
+    assert [(one.from_offset, one.to_offset) for one in recipe.rewinds + released.rewinds] == [(300, 100)] * 2
+    for one in (alone, newer):
+        assert one.numbers[-300:] == again
+        assert len(one.rewinds) == 1
+
+    counts = [len(one.numbers) for one in programs]
+    await asyncio.gather(*(one.run() for one in programs))
+    assert [len(one.numbers) for one in programs] == counts
+
+
+async def test_running_readers_notice_a_rollback_but_not_a_restart(cluster):
+    core = create_stream(cluster.core, "events")
+    programs = [
+        Program(core),
+        Program(core, group="plain", auto_commit=True),
+        Program(core, stores="next_offsets", group="released"),
+    ]
+    produce(core, 1, 100)
+    async with AsyncExitStack() as stack:
+        tasks = await stack.enter_async_context(asyncio.TaskGroup())
+        for one in programs:
+            stack.callback(tasks.create_task(one.run(until_end=False)).cancel)
+        table = await stack.enter_async_context(Table("events", core=core.address, key=lambda event: event.sequence))
+        slow = await stack.enter_async_context(
+            Consumer("events", core=core.address, group="slow", client_options=QUICK)
+        )
+        assert numbers([await anext(slow) for _ in range(100)])[-1] == 100
+        await slow.commit()
+        await until(lambda: all(len(one.numbers) == 100 for one in programs))
+        await asyncio.to_thread(cluster.take)
+        produce(core, 101, 300)
+        while (await anext(slow)).sequence < 300:
+            pass
+        await until(lambda: all(300 in one.numbers for one in programs) and 300 in table)
+        assert not any(one.rewinds for one in programs)
+
+        # This blocks the event loop, so no reader gets to see the partition while it is shorter than its position.
+        cluster.roll_back()
+        produce(core, 1001, 1400)
+
+        with suppress(CommitRefusedError):
+            await slow.commit()
+        assert committed(core, "slow") == 100
+        assert (await anext(slow)).sequence == 1001
+        new = set(range(1001, 1401))
+        await until(lambda: all(new <= set(one.numbers) for one in programs) and 1400 in table)
+        assert all(one.rewinds for one in programs)
+        assert set(table) == {*range(1, 101), *new}
+
+
+async def test_after_a_restore_programs_are_told_and_get_nothing_twice(tmp_path):
+    with BuiltInSnapshots(tmp_path) as cluster:
+        core, nothing = create_stream(cluster.core, "events"), tmp_path / "no.toml"
+        programs = [Program(core, stores="checkpoints"), Program(core, stores="next_offsets", group="released")]
+        produce(core, 1, 100)
+        back_up_node(tmp_path / "backup", cluster.data, nothing)
+        produce(core, 101, 300)
+        await asyncio.gather(*(one.run() for one in programs))
+        cluster.stop()
+        Backup(tmp_path / "backup").restore_node(1, cluster.data, nothing, replace=True)
+        cluster.start()
+        await programs[0].run()  # its position is beyond the end, but inside the jump
+        produce(core, 301, 700)
+        async with Consumer("events", core=core.address, start={0: 90}) as consumer:
+            assert list((await consumer.lag()).values()) == [410]
+        await asyncio.gather(*(one.run() for one in programs))
+    for one in programs:
+        assert one.numbers == [*range(1, 701)]
+        assert {(rewind.from_offset, rewind.to_offset) for rewind in one.rewinds} == {(300, 100)}
+
+
+async def test_a_checkpoint_survives_retention_and_reveals_a_recreated_stream(core):
+    program = Program(core, stream := core.new_stream(1), stores="checkpoints")
+    produce(core, 1, 50, stream)
+    await program.run()
+    produce(core, 51, 60, stream)
+    core.delete_before(stream, 0, 50)
+    await program.run()
+    assert (program.numbers, program.rewinds) == ([*range(1, 61)], [])
+
+    core.delete(stream)
+    create_stream(core, stream)
+    produce(core, 1001, 1050, stream)
+    produce(core, 51, 60, stream)
+    await program.run()
+    assert program.numbers[60:] == [*range(1001, 1051), *range(51, 61)]
+    assert "created again" in program.rewinds[0].reason

@@ -1,0 +1,117 @@
+"""What counts as a rollback, and where a consumer continues. No cluster is needed."""
+
+import random
+
+import pytest
+
+from tests.sinks.rig import PARTITION
+from tidegate import Rewind
+from tidegate.checkpoint import FINGERPRINTS_MAX, Checkpoint, Fingerprint
+from tidegate.commit_record import CommitRecord
+from tidegate.delivery_notes import DeliveryNotes
+from tidegate.errors import ConfigError
+from tidegate.jump_lookup import used_ranges
+from tidegate.latest import Arrival
+from tidegate.rollback_rule import Claim, find_divergence
+from tidegate.sink_report import METADATA_LENGTH_MAX, SinkReport
+from tidegate_wire.kafka.offset_jumps import OffsetJump
+
+OLD = [f"old-{offset}" for offset in range(300)]
+
+
+def read_one_by_one(ids):
+    checkpoint = Checkpoint(0, "topic")
+    for offset, event_id in enumerate(ids):
+        checkpoint = checkpoint.at(offset + 1, [Fingerprint.of(offset, event_id, 1)])
+    return checkpoint
+
+
+READ = read_one_by_one(OLD)
+
+
+def agreed(log, claim=Claim(READ, "on_assign"), *, epoch=1, **known):  # noqa: B008
+    """`log` has the ids that the core has now, and None for a record that compaction has removed."""
+    found = dict.fromkeys(range(400), "lost")
+    found |= {offset: Fingerprint.of(offset, one, epoch) if one else "passed" for offset, one in enumerate(log)}
+    divergence = find_divergence(claim, found, **known)
+    return divergence and divergence.agreed
+
+
+def test_growth_compaction_and_an_older_commit_are_no_rollback():
+    assert agreed([*OLD, "new"], stream_id="topic") is None
+    assert agreed([one if random.Random(one).random() < 0.3 else None for one in OLD]) is None
+    assert agreed(OLD, record=CommitRecord(100)) is None
+    assert agreed(OLD, record=CommitRecord(100, delivered=300)) is None
+
+
+@pytest.mark.parametrize("kept", range(0, 300, 7))
+def test_no_new_event_is_skipped_even_if_a_resend_fills_the_last_offsets_again(kept):
+    resent_from = (kept + 300 + 1) // 2 + 1
+    log = [*OLD[:kept], *["new"] * (resent_from - kept), *OLD[resent_from:]]
+    assert agreed(log) <= kept
+    assert agreed(OLD[:kept]) <= kept
+
+
+def test_another_leader_epoch_or_topic_id_reveals_the_same_events_in_another_history():
+    assert agreed(OLD, epoch=2) == agreed(OLD, stream_id="other") == 0
+
+
+def test_the_group_shows_exactly_where_the_histories_agree():
+    log = [*OLD[:100], "new", *OLD[101:]]
+    assert agreed(log, record=CommitRecord(90, delivered=100)) == 100
+    assert agreed(log, Claim(READ, "reading", CommitRecord(300)), record=CommitRecord(90)) == 90
+
+
+def test_a_commit_that_arrived_after_the_rollback_is_not_trusted():
+    stale = CommitRecord.decode(300, CommitRecord(300, READ.fingerprints, 300).encode(None))
+    log = [*OLD[:100], *["new"] * 250]
+    assert agreed(log, record=stale) <= 100
+    assert agreed(log, Claim(Checkpoint(300), "on_assign", is_plain=True), record=stale) <= 100
+
+
+@pytest.mark.parametrize("claim", [Claim(READ, "start"), Claim(Checkpoint(300), "on_assign", is_plain=True)])
+def test_only_the_jump_of_a_restore_proves_that_all_before_it_is_intact(claim):
+    assert agreed(OLD[:120], claim, jumps=[OffsetJump(120, 10**15, 2, backup_ms=1)]) == 120
+    assert agreed([*OLD[:100], *["new"] * 20], claim, jumps=[OffsetJump(120, 10**15, 2)]) <= 100
+
+
+def test_skipped_offsets_are_no_gap():
+    assert list(used_ranges([OffsetJump(10, 50, 1), OffsetJump(60, 90, 2)], 5, 90)) == [range(5, 10), range(50, 60)]
+
+
+def test_a_checkpoint_is_a_short_text():
+    checkpoint = read_one_by_one(map(str, range(5000)))
+    assert Checkpoint.decode(checkpoint.encode()) == checkpoint
+    assert len(checkpoint.fingerprints) <= FINGERPRINTS_MAX
+
+
+@pytest.mark.parametrize("text", ["", "soon", "-1;;", "5;;1:x:", "5;;1", f"{2**63};;"])
+def test_a_damaged_checkpoint_is_refused(text):
+    with pytest.raises(ConfigError, match="is not a position"):
+        Checkpoint.decode(text)
+
+
+def test_the_evidence_leaves_annotations_readable_and_is_ignored_after_a_reset():
+    record, report = CommitRecord(300, READ.fingerprints, 300), SinkReport(sink="mqtt", time_ms=5)
+    metadata = record.encode(report.encode())
+    assert SinkReport.decode(metadata) == report
+    assert CommitRecord.decode(300, metadata + "\0").delivered == 300
+    assert CommitRecord.decode(7, metadata) == CommitRecord(7)
+    assert record.encode("mine") == "mine"
+    assert len(record.encode(SinkReport(sink="s", time_ms=5, problem="x" * 4040).encode())) < METADATA_LENGTH_MAX
+
+
+def test_after_a_rewind_the_note_stays_low_until_the_program_has_replaced_its_offset():
+    notes = DeliveryNotes()
+    notes.track([PARTITION])
+    notes.rewind(Rewind(PARTITION, 300, 100, ""))
+    notes.stored(due := notes.due({PARTITION: 400}, handled=()))
+    assert due == {PARTITION: 100}
+    assert notes.due({PARTITION: 400}, handled=()) == {}
+    assert notes.due({PARTITION: 400}, handled=[PARTITION]) == {PARTITION: 400}
+
+
+def test_a_resent_event_does_not_replace_a_newer_one_but_that_of_a_new_disk_does():
+    known = Arrival("north", 500, 90_000, is_copy=False)
+    assert not Arrival("north", 100, 40_000, is_copy=False).replaces(known)
+    assert Arrival("north", 1, 95_000, is_copy=False).replaces(known)
