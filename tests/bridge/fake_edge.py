@@ -16,6 +16,7 @@ from tests.bridge.batches import SENT_MS
 from tests.support.waiting import until
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.uplink.messages import Ack, Batch, Hello, Welcome
+from tidegate_wire.uplink.receipts import is_check_request
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.topics import UplinkKind, client_id, parse_topic, topic
 
@@ -37,6 +38,8 @@ class FakeEdge:
         self.port = port
         self.welcomes: list[Welcome] = []
         self.acks: list[Ack] = []
+        self.check_requests = 0
+        self.calls = 0
         self.connected = False
         self.subscribed = False
         self._hellos = 0
@@ -74,11 +77,13 @@ class FakeEdge:
         self.client.on_connect = self.client.on_disconnect = None
         self.client.on_subscribe = self.client.on_message = None
 
-    async def say_hello(self, *streams: str, wants_producer_id: bool = True, timeout_s: float = TIMEOUT_S) -> Welcome:
+    async def say_hello(
+        self, *streams: str, wants_producer_id: bool = True, timeout_s: float = TIMEOUT_S, **fields: Any
+    ) -> Welcome:
         """Say hello and wait for the welcome of this very hello."""
         self._hellos += 1
         session = f"session-{self._hellos}"
-        hello = Hello(edge=self.edge, session=session, streams=streams, wants_producer_id=wants_producer_id)
+        hello = Hello(edge=self.edge, session=session, streams=streams, wants_producer_id=wants_producer_id, **fields)
         self.publish(UplinkKind.HELLO, hello.encode())
         await until(lambda: any(w.session == session for w in self.welcomes), "the welcome", timeout_s)
         return next(welcome for welcome in self.welcomes if welcome.session == session)
@@ -130,7 +135,11 @@ class FakeEdge:
     def _on_message(self, _client: Client, _data: Any, message: MQTTMessage) -> None:
         parsed = parse_topic(message.topic)
         assert parsed is not None
-        if parsed[1] is UplinkKind.WELCOME:
+        if parsed[1] is UplinkKind.WELCOME and is_check_request(message.payload):
+            self.check_requests += 1
+        elif parsed[1] is UplinkKind.WELCOME and b'"session"' not in message.payload:
+            self.calls += 1
+        elif parsed[1] is UplinkKind.WELCOME:
             self.welcomes.append(Welcome.decode(bytes(message.payload)))
         else:
             self.acks.append(Ack.decode(bytes(message.payload)))

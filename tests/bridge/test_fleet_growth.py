@@ -9,6 +9,7 @@ import pytest
 from tests.bridge.conftest import stop
 from tests.support.waiting import until
 from tidegate.kafka_admin import KafkaAdmin, streams
+from tidegate_bridge.kafka.batch_lookup import BatchLookup
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.sites.enrolment import LATE_MAX
@@ -91,7 +92,7 @@ def test_late_writes_of_earlier_ids_do_not_finish_the_newest():
 async def test_all_bridges_forget_retired_ids_and_keep_that_of_an_offline_edge(stage, monkeypatch):
     monkeypatch.setattr(producers, "LOOK_S", 0.01)
     client = KafkaClient([await stage.core()], request_timeout_ms=5_000, chance=Random(1).random)
-    issuer, running, later = (producers.Producers(client) for _ in range(3))
+    issuer, running, later = (producers.Producers(client, BatchLookup(client)) for _ in range(3))
 
     async def start(edge):
         producer_id, _ = await issuer.give_out(edge, {"events": Reach(EPOCHS, 0, {})})
@@ -104,8 +105,8 @@ async def test_all_bridges_forget_retired_ids_and_keep_that_of_an_offline_edge(s
 
     try:
         offline, *ids = [await start(edge) for edge in ["offline", *["restarting"] * 12]]
-        await running.read_to_end()
-        task = asyncio.create_task(issuer.run(lambda _: False))
+        await asyncio.gather(issuer.read_to_end(), running.read_to_end())
+        task = asyncio.create_task(issuer.run(lambda _: False, lambda: asyncio.sleep(0)))
         await until(lambda: issuer.owner(ids[0]) is None, "the oldest id is retired")
         await stop(task)
         await issuer.flush()
@@ -125,8 +126,8 @@ async def test_the_ids_of_one_edge_are_bounded_even_if_it_stores_nothing(stage, 
     monkeypatch.setattr(producers, "LOOK_S", 0.01)
     monkeypatch.setattr(producers, "RECORDS_OF_EDGE_MAX", 3)
     client = KafkaClient([await stage.core()], request_timeout_ms=5_000, chance=Random(1).random)
-    issuer, later = producers.Producers(client), producers.Producers(client)
-    task = asyncio.create_task(issuer.run(lambda _: False))
+    issuer, later = producers.Producers(client, BatchLookup(client)), producers.Producers(client, BatchLookup(client))
+    task = asyncio.create_task(issuer.run(lambda _: False, lambda: asyncio.sleep(0)))
     try:
         ids = [(await issuer.give_out("crashing"))[0] for _ in range(10)]
         await until(lambda: issuer.owner(ids[-4]) is None, "the old ids are retired")

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.bridge.conftest import Stage
+from tidegate_bridge.kafka.batch_lookup import BatchLookup
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.uplink.producers import Producers, ProducerTable
 from tidegate_wire.identifiers import LeaderEpoch, Offset
@@ -92,7 +93,7 @@ def test_hostile_bytes_only_ever_raise_a_batch_error(records: bytes) -> None:
 async def test_thousands_of_producer_ids_are_read_to_the_end_by_a_bridge_that_starts_later(stage: Stage) -> None:
     core = await stage.core()
     client = KafkaClient([core], request_timeout_ms=5_000, chance=Random(1).random)
-    writer, reader = Producers(client), Producers(client)
+    writer, reader = Producers(client, BatchLookup(client)), Producers(client, BatchLookup(client))
     try:
         given_out = [(await writer.give_out(f"edge-{number % 7}"))[0] for number in range(30)]
         bulk = 20_000

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from enum import StrEnum
 from typing import Final, Self
 
-from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
+from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, strings, to_json
 
 MOVES_STREAM: Final = "tidegate.moves"
 MOVES_SETTINGS: Final = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
@@ -41,6 +41,14 @@ class MoveRecord:
     new_address: str
     restored_ms: int = 0
     """When a cluster that held the commands was last restored from a backup, so that older outcomes may be missing."""
+    earlier_clusters: tuple[str, ...] = ()
+    """The clusters that the gateway had left before `old_cluster`."""
+
+    @property
+    def former_clusters(self) -> tuple[str, ...]:
+        """The clusters that the gateway has left as planned. Edges do not resend what those have acknowledged."""
+        left = (self.old_cluster,) if self.step is Step.FINISHED else ()
+        return tuple(dict.fromkeys((*self.earlier_clusters, *left)))
 
     def closes(self, cluster: str) -> bool:
         """Whether bridges must stay off the cluster with this id, if this is its last record."""
@@ -71,5 +79,6 @@ class MoveRecord:
                     },
                     step=Step(get(fields, "step", str)),
                     restored_ms=get(fields, "restored_ms", int, 0),
+                    earlier_clusters=tuple(strings(get(fields, "earlier_clusters", list, []), "earlier_clusters")),
                 )
         return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
@@ -41,7 +42,7 @@ class Found(NamedTuple):
     """False if part of the range was skipped, or was already deleted."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False)
 class _Scan:
     """The last batches of each producer id and epoch between two offsets."""
 
@@ -50,70 +51,105 @@ class _Scan:
     used_s: float = field(default_factory=time.monotonic)
     producers: dict[tuple[int, int], tuple[StoredBatch, ...]] = field(default_factory=dict)
 
+    def join(self, later: _Scan) -> None:
+        """Add a scan that begins inside this one, or at its end."""
+        for producer, batches in later.producers.items():
+            both = sorted({*self.producers.get(producer, ()), *batches}, key=lambda batch: batch.offset)
+            self.producers[producer] = tuple(both[-PARTITION_BATCHES_MAX:])
+        self.end = max(self.end, later.end)
+
 
 class BatchSearch:
     """Reads partitions on behalf of all producers."""
 
     def __init__(self, client: KafkaClient) -> None:
         self._client = client
-        self._scans: dict[tuple[str, int], _Scan] = {}
+        self._scans: dict[tuple[str, int], list[_Scan]] = {}
+        """The ranges of each partition that were read, in order. They neither overlap nor touch."""
         self._locks: defaultdict[tuple[str, int], asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def find(self, stream: str, partition: int, producer: tuple[int, int], floor: int) -> Found:
-        """Return the last batches of a producer id and epoch between the offset `floor` and the partition's end.
+    def forget(self) -> None:
+        """Drop what was read, because the cluster may have been rolled back."""
+        self._scans = {}
+
+    async def find(
+        self,
+        stream: str,
+        partition: int,
+        producer: tuple[int, int],
+        floor: int,
+        *,
+        ceiling: int | None = None,
+        on_read: Callable[[int], None] = lambda _size_bytes: None,
+    ) -> Found:
+        """Return the last batches of a producer id and epoch from the offset `floor` to `ceiling` or the end.
+
+        The result can include batches outside that range.
 
         Raises:
             CoreUnreachable: the partition's leader does not answer.
             CoreRefused: the bridge may not read the stream.
         """
-        stream_partition = stream, partition
-        async with self._locks[stream_partition]:
-            end = await self._client.end_offset(*stream_partition)
+        key = stream, partition
+        async with self._locks[key]:
+            end: int = await self._client.end_offset(*key)
             if floor == end:
                 return Found((), is_complete=True)
-            self._forget_unused()
-            scan, head = self._scans.pop(stream_partition, None), None
-            if floor > end or (scan is not None and scan.end > end):  # the partition was truncated
-                floor, scan = 0, None
-            if scan is None or floor < scan.start:
-                first = max(floor, await self._client.earliest_offset(*stream_partition))
-                if scan is None or first < scan.start:
-                    head = _Scan(first, first)
-                    await self._read(stream_partition, head, end)
-                    if (tail := end - (head.end - first)) <= head.end:
-                        scan, head = head, None
-                    elif scan is None:
-                        scan = _Scan(tail, tail)
-            await self._read(stream_partition, scan, end)
-            if scan.end >= end:
-                scan.used_s, self._scans[stream_partition] = time.monotonic(), scan
-        earlier = () if head is None else head.producers.get(producer, ())
-        return Found(earlier + scan.producers.get(producer, ()), is_complete=scan.start <= floor and scan.end >= end)
+            self._forget_unused(key)
+            scans = self._scans.setdefault(key, [])
+            if floor > end or (scans and scans[-1].end > end):  # the partition was truncated
+                floor, scans[:] = 0, []
+            end = end if ceiling is None else min(end, ceiling)
+            first = floor
+            if not any(scan.start <= floor <= scan.end for scan in scans):
+                first = max(floor, await self._client.earliest_offset(*key))
+            head = await self._cover(key, scans, first, end, on_read)
+            if head.end < end:
+                await self._cover(key, scans, max(head.end, end - (head.end - first)), end, on_read)
+        read = [scan for scan in scans if scan.end >= first and scan.start <= end]
+        for scan in read:
+            scan.used_s = time.monotonic()
+        batches = tuple(batch for scan in read for batch in scan.producers.get(producer, ()))
+        return Found(batches, is_complete=any(scan.start <= floor and scan.end >= end for scan in read))
 
-    def _forget_unused(self) -> None:
-        is_full = sum(len(scan.producers) for scan in self._scans.values()) > SCANNED_PRODUCERS_MAX
+    def _forget_unused(self, searched: tuple[str, int]) -> None:
+        is_full = sum(1 + len(one.producers) for scans in self._scans.values() for one in scans) > SCANNED_PRODUCERS_MAX
         since_s = time.monotonic() - SCAN_KEPT_S
-        self._scans = {
-            stream_partition: scan
-            for stream_partition, scan in self._scans.items()
-            if scan.used_s > since_s and not is_full
-        }
+        for key, scans in self._scans.items():
+            if key == searched or not self._locks[key].locked():
+                scans[:] = [scan for scan in scans if scan.used_s > since_s and not is_full]
 
-    async def _read(self, stream_partition: tuple[str, int], scan: _Scan, end: int) -> None:
-        """Extend a scan to `end`, or as far as the limit allows."""
+    async def _cover(
+        self, key: tuple[str, int], scans: list[_Scan], first: int, end: int, on_read: Callable[[int], None]
+    ) -> _Scan:
+        """Read what is missing from `first` to `end`, as far as the limit allows. Return the scan that has `first`."""
+        scan = next((one for one in scans if one.start <= first <= one.end), None)
+        if scan is None:
+            scans.append(scan := _Scan(first, first))
+            scans.sort(key=lambda one: one.start)
         read_bytes = 0
         while scan.end < end and read_bytes < READ_BYTES_MAX:
-            fetched, asked = await self._client.fetch(*stream_partition, Offset(scan.end)), scan.end
-            if fetched.error_code is not ErrorCode.none:
-                raise CoreUnreachable(
-                    f"partition {stream_partition[1]} of {stream_partition[0]} was truncated during a search"
-                )
-            read_bytes += len(fetched.records)
-            with suppress(BatchError):  # a response may end in the middle of a batch
-                for header in map(BatchHeader.parse, iter_batches(fetched.records)):
-                    producer = header.producer_id, header.producer_epoch
-                    batch = StoredBatch(header.base_sequence, header.record_count, header.base_offset)
-                    scan.producers[producer] = (*scan.producers.get(producer, ()), batch)[-PARTITION_BATCHES_MAX:]
-                    scan.end = max(scan.end, header.last_offset + 1)
+            asked, scan.used_s = scan.end, time.monotonic()
+            size_bytes = await self._read(key, scan)
+            on_read(size_bytes)
+            read_bytes += size_bytes
+            for later in [one for one in scans if scan.start < one.start <= scan.end]:
+                scans.remove(later)
+                scan.join(later)
             if scan.end == asked:
-                return
+                break
+        return scan
+
+    async def _read(self, key: tuple[str, int], scan: _Scan) -> int:
+        """Extend a scan by one Fetch, and return its size."""
+        fetched = await self._client.fetch(*key, Offset(scan.end))
+        if fetched.error_code is not ErrorCode.none:
+            self._scans.pop(key, None)
+            raise CoreUnreachable(f"partition {key[1]} of {key[0]} was truncated during a search")
+        with suppress(BatchError):  # a response may end in the middle of a batch
+            for header in map(BatchHeader.parse, iter_batches(fetched.records)):
+                producer = header.producer_id, header.producer_epoch
+                batch = StoredBatch(header.base_sequence, header.record_count, header.base_offset)
+                scan.producers[producer] = (*scan.producers.get(producer, ()), batch)[-PARTITION_BATCHES_MAX:]
+                scan.end = max(scan.end, header.last_offset + 1)
+        return len(fetched.records)

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Self, TypeVar
@@ -36,6 +37,7 @@ from tidegate_runtime.kafka_client.topic_settings import StreamOptions
 from tidegate_runtime.tasks import spawn
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset, ProducerEpoch, ProducerId
+from tidegate_wire.kafka.batch_lookup import BRIDGE_CLIENT_ID
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 
 THROTTLE_TOLD_INTERVAL_S: Final = 600.0
@@ -50,6 +52,7 @@ class ProducerConnection(KafkaConnection):
         super().__init__(address, options)
         self.partitions: set[tuple[str, int]] = set()
         """The partitions written to since the connection was last idle."""
+        self.on_closed: Callable[[], None] = lambda: None
         self._throttle_told_at = -math.inf
 
     @classmethod
@@ -77,6 +80,12 @@ class ProducerConnection(KafkaConnection):
         self.partitions.add((topic, partition))
         return super().produce(topic, partition, batch, timeout_ms, acks)
 
+    def close(self, error: CoreUnreachable | None = None) -> None:
+        """Close the socket, and call `on_closed`."""
+        if not self.closed:
+            self.on_closed()
+        super().close(error)
+
     def throttled(self, throttle_ms: int) -> None:
         """Note the pause, and log it now and then."""
         super().throttled(throttle_ms)
@@ -89,7 +98,6 @@ class ProducerConnection(KafkaConnection):
             )
 
 
-CLIENT_ID: Final = "tidegate-bridge"
 CONNECT_TIMEOUT_MS: Final = 5_000
 """TCP retries a lost SYN after 1 and 3 seconds; a node that took neither is not there."""
 FETCH_BYTES_MAX: Final = 1024 * 1024
@@ -104,6 +112,9 @@ Apache Kafka handles one request of a connection at a time, including its sync a
 would carry only some hundred batches a second. The built-in core handles them together, and needs only one.
 """
 
+LOOKUP_CHANNEL: Final = BATCH_CHANNELS + 1
+"""The connection for `batch_lookup`, whose requests can wait for followers or read large batches."""
+
 PRODUCER_IDS_AT_ONCE: Final = 200
 """Each starting edge needs a request of its own for a producer id.
 
@@ -117,6 +128,12 @@ _RESTORED: Final = "tidegate.restored.ms"
 """A node setting that only the built-in core has."""
 
 R = TypeVar("R")
+
+Tenure = tuple[Address, int, int]
+"""A partition's leader, and how often the connections to that node and the partition's leadership have changed.
+
+While it stays the same, the partition has not been rolled back.
+"""
 
 
 class KafkaClient(ClusterClient[ProducerConnection]):
@@ -142,7 +159,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         )
         self._diagnosed: set[Address] = set()
         self._options = ClientOptions(
-            client_id=CLIENT_ID,
+            client_id=BRIDGE_CLIENT_ID,
             login=login,
             connect_timeout_ms=CONNECT_TIMEOUT_MS,
             request_timeout_ms=request_timeout_ms,
@@ -154,6 +171,13 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         """Awaited when this client has created topics."""
         self.inherited_restored_ms = 0
         """When a cluster from which the gateway has moved here was restored from a backup."""
+        self.former_clusters: tuple[str, ...] | None = ()
+        """The clusters from which the gateway has moved here, or None if ACLs hide that."""
+        self.changes = 0
+        """It rises whenever a `tenure` changes."""
+        self._connection_changes: Counter[Address] = Counter()
+        self._leader_changes: Counter[tuple[str, int]] = Counter()
+        self._leader_epochs: dict[tuple[str, int], tuple[int | None, int]] = {}
         self._request_timeout_ms = request_timeout_ms
         self._failures: dict[Address, tuple[str, int]] = {}
         """For each node that can't be connected to, the last reason and the number of failures in a row."""
@@ -183,6 +207,38 @@ class KafkaClient(ClusterClient[ProducerConnection]):
     def nodes(self) -> list[Address]:
         """Return the addresses of the nodes in the newest metadata."""
         return list(self.addresses.values())
+
+    def tenure(self, topic: str, partition: int) -> Tenure | None:
+        """Return the partition's current tenure, or None if its leader is not known."""
+        address = self.leader_address(topic, partition)
+        if address is None:
+            return None
+        return address, self._connection_changes[address], self._leader_changes[topic, partition]
+
+    def forget_leader(self, topic: str, partition: int) -> None:
+        """Forget a leader, and end its tenure."""
+        if self.leader_address(topic, partition) is not None:
+            self._leader_changed((topic, partition))
+        super().forget_leader(topic, partition)
+
+    async def describe(self, topics: Iterable[str] | None, *, at: Address | None = None) -> ClusterInfo:
+        """Ask for metadata, and end the tenures whose leader or leader epoch has changed."""
+        cluster = await super().describe(topics, at=at)
+        for name, topic in cluster.topics.items():
+            for one in topic.partitions:
+                key, leadership = (name, one.partition), (one.leader, one.leader_epoch)
+                if self._leader_epochs.setdefault(key, leadership) != leadership:
+                    self._leader_epochs[key] = leadership
+                    self._leader_changed(key)
+        return cluster
+
+    def _leader_changed(self, key: tuple[str, int]) -> None:
+        self._leader_changes[key] += 1
+        self.changes += 1
+
+    def _connection_changed(self, address: Address) -> None:
+        self._connection_changes[address] += 1
+        self.changes += 1
 
     def batch_channel(self, producer_id: int, partition: int) -> int:
         """Return the channel for a producer's batches to a partition. They all use the same one, to stay in order."""
@@ -266,6 +322,14 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         await self._look_at_limits({name: topics[name].replicas for name in found if isinstance(found[name], int)})
         return found | not_made
 
+    async def describe_ids(self, topics: Iterable[str]) -> ClusterInfo:
+        """Describe at least these topics, with their ids. Concurrent calls share a request.
+
+        Raises:
+            CoreUnreachable: no node answered.
+        """
+        return await self._topic_ids.ask(topics)
+
     async def topic_ids(self, topics: Iterable[str]) -> dict[str, str]:
         """Return the topic ids in hexadecimal, for the topics for which the core reports one.
 
@@ -273,7 +337,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
             CoreUnreachable: no node answered.
         """
         names = list(topics)
-        found = (await self._topic_ids.ask(names)).topics
+        found = (await self.describe_ids(names)).topics
         return {name: found[name].topic_id for name in names if name in found and found[name].topic_id}
 
     async def restored_ms(self, connection: ProducerConnection) -> int:
@@ -460,6 +524,8 @@ class KafkaClient(ClusterClient[ProducerConnection]):
                 event = "core_login_refused" if isinstance(error, LoginRefused) else "core_unreachable"
                 _log.warning(event, address=str(address), reason=str(error), hint=error.hint)
             raise
+        connection.on_closed = partial(self._connection_changed, address)
+        self._connection_changed(address)
         is_built_in = topic_settings.is_built_in_core(connection.conversation.versions)
         self._batch_channels = 1 if is_built_in else BATCH_CHANNELS
         _, count = self._failures.pop(address, ("", 0))

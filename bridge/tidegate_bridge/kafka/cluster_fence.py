@@ -85,6 +85,8 @@ class ClusterFence:
             if self._closed_by is not None:
                 return
             cluster_id = await self._read_moves()
+            former = tuple(cluster for move in self._moves or () for cluster in move.former_clusters)
+            self._client.former_clusters = None if self._moves is None else former
             if self._moves:
                 last = self._moves[-1]
                 self._client.inherited_restored_ms = last.restored_ms
@@ -120,7 +122,10 @@ class ClusterFence:
     def _problem(self, found: RememberedCluster) -> str:
         known, moves = self._known, self._moves or ()
         if known.cluster_id not in ("", found.cluster_id):
-            if any(known.cluster_id in (one.gateway, one.old_cluster, one.new_cluster) for one in moves):
+            if any(
+                known.cluster_id in (one.gateway, one.old_cluster, one.new_cluster, *one.earlier_clusters)
+                for one in moves
+            ):
                 return ""
             return (
                 f"the bridge's cluster was wiped or replaced: the bridge belongs to cluster {known.cluster_id}, but "

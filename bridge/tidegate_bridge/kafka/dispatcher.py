@@ -23,6 +23,7 @@ from tidegate_bridge.kafka.send_queue import (
 )
 from tidegate_bridge.status.batch_traces import BatchTraces
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_bridge.uplink.rollback_fence import MUST_CHECK, RollbackFence
 from tidegate_runtime.kafka_client.produce import ProduceResult
 from tidegate_runtime.observability.metric import Histogram
 from tidegate_runtime.tasks import spawn
@@ -61,6 +62,7 @@ class Dispatcher:
         client: KafkaClient,
         traces: BatchTraces,
         duplicates: Duplicates,
+        fence: RollbackFence,
         *,
         produce_timeout_ms: int,
         retry_ms: int,
@@ -70,6 +72,7 @@ class Dispatcher:
         """The time from each request to its response or failure."""
         self._client = client
         self._duplicates = duplicates
+        self._fence = fence
         self._traces = traces
         self._produce_timeout_ms = produce_timeout_ms
         self._retry_ms = retry_ms
@@ -109,15 +112,25 @@ class Dispatcher:
         producer_id, _, stream, partition = way.key
         channel = self._client.batch_channel(producer_id, partition)
         while (entry := way.lane.peek(now_ms := self._now_ms())) is not None:
+            if self._fence.refuses(entry.batch):
+                way.lane.take(now_ms)
+                self._loop.call_soon(self._refuse, way, entry)
+                continue
             connection = self._client.ready_leader(stream, partition, channel)
             finding = way.checked[1] if way.checked is not None and way.checked[0] is entry else None
-            if connection is None or (finding is None and self._duplicates.needs_check(entry.batch)):
+            is_verified = self._fence.is_verified(stream, partition)
+            if connection is None or not is_verified or (finding is None and self._duplicates.needs_check(entry.batch)):
                 way.search = spawn(self._prepare(way, entry))
                 return
             way.checked = None
             way.lane.take(now_ms)
             self._send(way, entry, connection, finding or _NO_FINDING)
         self._rest(way)
+
+    def _refuse(self, way: _QueueState, entry: QueuedBatch) -> None:
+        if not self._closed:
+            way.lane.settle(entry, Answer(verdict=Verdict.REFUSED, error=MUST_CHECK), self._now_ms())
+            self._pump(way)
 
     def _send(self, way: _QueueState, entry: QueuedBatch, connection: ProducerConnection, finding: Finding) -> None:
         _, _, stream, partition = way.key
@@ -157,8 +170,9 @@ class Dispatcher:
         producer_id, _, stream, partition = way.key
         try:
             await self._client.leader(stream, partition, self._client.batch_channel(producer_id, partition))
+            await self._fence.verify(stream, partition)
             is_checked = way.checked is not None and way.checked[0] is entry
-            if not is_checked and self._duplicates.needs_check(entry.batch):
+            if not is_checked and not self._fence.refuses(entry.batch) and self._duplicates.needs_check(entry.batch):
                 way.checked = entry, await self._duplicates.check(entry.batch)
         except (TidegateError, MessageError) as error:
             code = error.code.name if isinstance(error, CoreRefused) else ErrorCode.network_exception.name
@@ -187,6 +201,7 @@ class Dispatcher:
             refusal = AckError(code=ErrorCode.network_exception.name, reason=str(error), retriable=True)
             answer = Answer(verdict=Verdict.RETRY, error=refusal)
         if answer.offset is not None:
+            self._fence.stored(entry.batch, answer.offset)
             self._duplicates.note_stored(entry.batch, answer.offset, may_be_duplicate=entry.may_be_duplicate)
         way.lane.settle(entry, answer, self._now_ms())
         self._pump(way)

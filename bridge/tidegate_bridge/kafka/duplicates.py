@@ -72,13 +72,18 @@ class _Last(NamedTuple):
 class Duplicates:
     """Stands in for the producer state that a cluster has dropped."""
 
-    def __init__(self, client: KafkaClient, producers: Producers) -> None:
+    def __init__(self, client: KafkaClient, producers: Producers, search: BatchSearch) -> None:
         self._client = client
         self._producers = producers
-        self._search = BatchSearch(client)
+        self._search = search
         self._stored: OrderedDict[Key, _Last] = OrderedDict()
         self._refused_s: dict[str, float] = {}
         """When the bridge last found that it may not read a stream."""
+
+    def forget(self) -> None:
+        """Drop what the bridge remembers of stored batches, because the cluster may have lost them."""
+        self._stored.clear()
+        self._search.forget()
 
     def note_stored(self, batch: CheckedBatch, offset: int, *, may_be_duplicate: bool) -> None:
         """The cluster has stored a batch."""

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import structlog
 
 from tidegate_bridge.errors import Backoff, Chance, CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
-from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.client import KafkaClient, Tenure
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
@@ -56,7 +56,20 @@ class CompactedWriter:
         self._stream = stream
         self._chance = chance
         self._unwritten: dict[str, bytes | None] = {}
+        self._taken: dict[str, bytes | None] = {}
+        """The values that `flush` is writing."""
         self._changed = asyncio.Event()
+        self.before_flush: Callable[[], Awaitable[None]] | None = None
+        """Awaited before queued values are written. It may `amend` or `discard` them."""
+
+    def amend(self, change: Callable[[str, bytes], bytes]) -> None:
+        """Replace each value that is not written yet with `change(key, value)`."""
+        for values in (self._unwritten, self._taken):
+            values.update({key: change(key, value) for key, value in values.items() if value is not None})
+
+    def discard(self) -> None:
+        """Drop the values that are not written yet."""
+        self._unwritten, self._taken = {}, {}
 
     def put(self, key: str, value: bytes | None) -> bool:
         """Take a key's newest value, or None to delete the key. Return False if too many wait to be written."""
@@ -88,14 +101,18 @@ class CompactedWriter:
         Raises:
             TidegateError: the core did not take it.
         """
+        if self.before_flush is not None and self._unwritten:
+            await self.before_flush()
         self._changed.clear()
-        taken, self._unwritten = self._unwritten, {}
+        self._taken, self._unwritten = self._unwritten, {}
         try:
-            await self.write(taken)
+            await self.write(self._taken)
         except (TidegateError, asyncio.CancelledError):
-            self._unwritten = taken | self._unwritten  # a newer value of the same key wins
+            self._unwritten = self._taken | self._unwritten  # a newer value of the same key wins
             self._changed.set()
             raise
+        finally:
+            self._taken = {}
 
     async def write(self, values: Mapping[str, bytes | None]) -> None:
         """Write these values now, without queueing or retrying.
@@ -149,14 +166,28 @@ class SkipLog:
 
 
 class StreamReader:
-    """Reads a stream from its beginning, and creates it where it is missing. It skips and logs unreadable batches."""
+    """Reads a stream from its beginning, and creates it where it is missing. It skips and logs unreadable batches.
 
-    def __init__(self, client: KafkaClient, stream: str, spec: TopicSpec) -> None:
+    After a new connection or leader, it checks that the last record read is still there. If not, the stream may have
+    been rolled back, so it calls `on_restart` and reads the stream from its beginning again.
+    """
+
+    def __init__(
+        self, client: KafkaClient, stream: str, spec: TopicSpec, on_restart: Callable[[], None] = lambda: None
+    ) -> None:
         self._client = client
         self._stream = stream
         self._spec = spec
         self.skips = SkipLog(stream)
+        self._on_restart = on_restart
         self._positions: dict[int, Offset] = {}
+        self._last: dict[int, tuple[Record, Tenure | None]] = {}
+        """The last record that was read from each partition, and the tenure in which it was last seen."""
+        self._must_restart = False
+
+    def restart(self) -> None:
+        """Make the next `read_on` start from the beginning."""
+        self._must_restart = True
 
     async def partitions(self) -> int:
         """Return the stream's number of partitions.
@@ -178,9 +209,14 @@ class StreamReader:
         Raises:
             CoreUnreachable, CoreRefused: the core does not give them.
         """
-        for partition in range(await self.partitions()):
+        partitions = await self.partitions()
+        if self._must_restart or not all([await self._is_intact(one) for one in range(partitions)]):
+            self._positions, self._last, self._must_restart = {}, {}, False
+            self._on_restart()
+        for partition in range(partitions):
             offset = self._positions.get(partition, Offset(0))
             while True:
+                tenure = self._client.tenure(self._stream, partition)
                 fetched = await self._client.fetch(self._stream, partition, offset)
                 if fetched.error_code is ErrorCode.offset_out_of_range:
                     self._positions[partition] = offset = await self._client.earliest_offset(self._stream, partition)
@@ -190,6 +226,25 @@ class StreamReader:
                     break
                 self.skips.batches(read.skipped)
                 self._positions[partition] = offset = read.next_offset
+                if read.records:
+                    self._last[partition] = read.records[-1], tenure
                 yield read.records
                 if offset >= fetched.high_watermark:
                     break
+
+    async def _is_intact(self, partition: int) -> bool:
+        """Whether the last record that was read is still there, or has expired."""
+        if partition not in self._last:
+            return True
+        await self._client.leader(self._stream, partition)
+        (last, seen_in), tenure = self._last[partition], self._client.tenure(self._stream, partition)
+        if tenure is not None and tenure == seen_in:
+            return True
+        fetched = await self._client.fetch(self._stream, partition, Offset(last.offset))
+        if fetched.error_code is ErrorCode.offset_out_of_range:
+            is_intact = last.offset < await self._client.earliest_offset(self._stream, partition)
+        else:
+            is_intact = last in read_fetched_records(fetched.records, Offset(last.offset)).records[:1]
+        if is_intact:
+            self._last[partition] = last, tenure
+        return is_intact

@@ -22,6 +22,7 @@ from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_bridge.status.edge_roster import EDGES_MAX, UNNAMED_WATCHED_MAX, EdgeRoster
+from tidegate_bridge.status.unchecked_reports import without_claims
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.bridge_report import HAD_ACCOUNTS, BridgeProcess
@@ -151,7 +152,13 @@ class EdgeReports:
     def _take_retained(self) -> None:
         retained, self._retained = self._retained, {}
         for edge_report, payload in retained.values():
-            self._take(edge_report, payload, is_retained=True)
+            if not edge_report.has_receipts:
+                self._take(edge_report, payload, is_retained=True)
+            elif self.roster.is_news(edge_report, is_retained=True):  # perhaps the core has lost it, and events with it
+                unchecked = without_claims(payload)
+                self._take(StatusReport.decode(unchecked, with_devices=False), unchecked, is_retained=True)
+                if edge_report.online:
+                    self._call(edge_report.edge, Call(watched_for_ms=0))
 
     def _note(self, edge_report: StatusReport, time_s: float) -> None:
         self._check_will(edge_report)

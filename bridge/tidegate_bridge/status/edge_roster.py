@@ -134,6 +134,10 @@ class EdgeRoster:
         """Return the state of an edge that has reported to this bridge."""
         return self._edges.get(edge)
 
+    def with_receipts(self) -> list[str]:
+        """Return the edges that have reported that they check receipts."""
+        return [name for name, state in self._edges.items() if state.figures.has_receipts]
+
     def has_reported(self, edge: str) -> bool:
         """Return whether the edge has reported to any bridge."""
         return edge in self._written or edge in self._edges

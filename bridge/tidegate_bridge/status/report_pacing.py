@@ -46,6 +46,13 @@ class ReportPacing:
         self._waiting_bytes += len(report.payload)
         self._handle_allowed()
 
+    def amend(self, change: Callable[[str, bytes], bytes]) -> None:
+        """Replace the payload of each waiting report with `change(edge, payload)`."""
+        for report in list(self._waiting.values()):
+            payload = change(report.edge, report.payload)
+            self._waiting[report.edge] = report._replace(payload=payload)
+            self._waiting_bytes += len(payload) - len(report.payload)
+
     def passed(self, seconds: float) -> None:
         """Handle the reports that this much time allows."""
         self._allowed = min(REPORTS_BURST, self._allowed + seconds * REPORTS_PER_S)

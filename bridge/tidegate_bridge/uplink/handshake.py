@@ -1,4 +1,4 @@
-"""Answers an edge's handshake: finds or creates its streams, and issues a producer id if it needs one.
+"""Answers an edge's handshake: finds or creates its streams, checks its receipts, and issues a producer id.
 
 The edge sends a `Hello`, and the bridge answers with a `Welcome`. Edges take turns in the order of their arrival. An
 edge that waits repeats its `Hello` with a new token, and accepts only an answer to the newest. So the bridge keeps only
@@ -15,11 +15,13 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from tidegate_bridge.errors import Backoff, Chance
+from tidegate_bridge.errors import Backoff, Chance, CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.allowance import Allowance
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_bridge.uplink.receipt_checks import ReceiptChecks
+from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_runtime.tasks import spawn_for_client
 from tidegate_wire.errors import TidegateError
@@ -74,12 +76,16 @@ class Handshakes:
         streams: StreamFinder,
         answer: Answer,
         *,
+        checks: ReceiptChecks,
+        fence: RollbackFence,
         settings: BridgeSettings,
         chance: Chance,
     ) -> None:
         self._client = client
         self._producers = producers
         self._streams = streams
+        self._checks = checks
+        self._fence = fence
         self._answer = answer
         self._settings = settings
         self._bridge = settings.name
@@ -118,7 +124,9 @@ class Handshakes:
         try:
             while edge in self._waiting:
                 if wait_s := self._share_wait_s(edge):
-                    reason = f"the edge has used up its share of producer ids, and gets the next one in {wait_s:.1f} s"
+                    reason = (
+                        f"the edge has used up its share of producer ids or of checks, and must wait {wait_s:.1f} s"
+                    )
                     _log.warning("hello_delayed", edge=edge, reason=reason)
                     await asyncio.sleep(wait_s)
                 try:
@@ -131,8 +139,9 @@ class Handshakes:
             del self._tasks[edge]
 
     def _share_wait_s(self, edge: str) -> float:
-        wants_producer_id = self._waiting[edge].hello.wants_producer_id
-        return self._producer_ids.wait_s(edge, time.monotonic()) if wants_producer_id else 0.0
+        hello = self._waiting[edge].hello
+        for_id_s = self._producer_ids.wait_s(edge, time.monotonic()) if hello.wants_producer_id else 0.0
+        return max(for_id_s, self._checks.wait_s(edge) if hello.receipts else 0.0)
 
     async def _wait_or_give_up(self, edge: str, failures: int, reason: str) -> None:
         if time.monotonic() - self._waiting[edge].received_s >= ANSWER_MS / 1000:
@@ -157,6 +166,7 @@ class Handshakes:
             self._forget(edge)
             hello = newest
         self._answer(hello, welcome)
+        self._fence.greeted(hello)
         _log.info(
             "edge_welcomed",
             edge=edge,
@@ -176,15 +186,23 @@ class Handshakes:
         producer_id, producer_epoch = None, -1
         partitions = {info.name: info.partitions for info in streams}
         logs = {name: log for name, log in hello.logs.items() if name in partitions}
-        topic_ids = await self._client.topic_ids(logs) if logs else {}
-        behind = await self._producers.behind(hello.edge, logs, topic_ids)
+        has_receipts = Feature.RECEIPTS in hello.features
+        topic_ids = await self._topic_ids(list(partitions if has_receipts else logs))
+        await self._fence.settle()
+        losses = self._fence.losses
+        behind, inherited = await self._producers.behind(hello.edge, logs, topic_ids)
+        verdicts = await self._checks.check(hello, partitions, topic_ids) if has_receipts else {}
         if hello.wants_producer_id and not behind:
             reaches = {
                 name: Reach(log.epochs, partitions[name] if log.by_device else 0, {}, topic_ids.get(name, ""))
                 for name, log in logs.items()
             }
-            producer_id, producer_epoch = await self._producers.give_out(hello.edge, reaches)
+            used = {receipt.producer_id for stream in hello.receipts.values() for receipt in stream.receipts}
+            producer_id, producer_epoch = await self._producers.give_out(hello.edge, reaches, used)
             self._producer_ids.take(hello.edge, time.monotonic())
+        if self._fence.losses != losses:
+            raise CoreUnreachable("the core has lost events during the handshake")
+        known_ids = {name: stream.topic_id for name, stream in hello.receipts.items()}
         batch_bytes_max = self._settings.batch_bytes_max
         if Feature.PROBE not in hello.features:  # others learn a topic's limit by themselves, and for its stream alone
             batch_bytes_max = min(batch_bytes_max, self._client.limits.batch_bytes_max)
@@ -200,7 +218,19 @@ class Handshakes:
             bridge=self._bridge,
             cluster=self._client.cluster_id,
             behind=behind,
+            topic_ids={name: one for name, one in topic_ids.items() if has_receipts and one != known_ids.get(name, "")},
+            verdicts=verdicts,
+            inherited=inherited if has_receipts else {},
         )
+
+    async def _topic_ids(self, streams: list[str]) -> dict[str, str]:
+        """Return the ids of streams that exist. They are empty if the cluster has none."""
+        topics = (await self._client.describe_ids(streams)).topics if streams else {}
+        if missing := [name for name in streams if name not in topics]:
+            raise CoreUnreachable(f"a node does not know the stream {missing[0]} yet")
+        topic_ids = {name: topics[name].topic_id for name in streams}
+        self._fence.note_topic_ids(topic_ids)
+        return topic_ids
 
     async def _partition_batches_max(self) -> int:
         """Return how many batches of a partition may be in flight.

@@ -144,6 +144,14 @@ class Progress:
         if (value := self._records.get(edge, {}).pop(producer_id, None)) is not None:
             self._count_bytes(edge, -len(value))
 
+    def forget_records(self) -> None:
+        """Drop all records, because the topic is read again."""
+        self._records, self._edge_bytes, self._records_bytes = {}, {}, 0
+
+    def forget_unwritten(self) -> None:
+        """Drop the progress that is in no record yet, because the core may have lost its batches."""
+        self._writing, self._unwritten = {}, {}
+
     def finished(self, edge: str, cluster: str) -> list[int]:
         """Return the producer ids that are beyond the edge's share, and that it will not use again.
 
@@ -200,11 +208,11 @@ class Progress:
                 found.setdefault(stream, {})[producer_id] = reach
         return found
 
-    def reach(self, batch: CheckedBatch, cluster: str) -> Reach | None:
-        """How far a batch's producer has got in the batch's stream, if that is known."""
-        self._apply_marks(batch.edge)
-        record = self._record(batch.edge, batch.header.producer_id)
-        return record.streams.get(batch.stream) if record and record.cluster == cluster else None
+    def reach(self, edge: str, producer_id: int, stream: str, cluster: str) -> Reach | None:
+        """How far a producer has got in a stream, if that is known."""
+        self._apply_marks(edge)
+        record = self._record(edge, producer_id)
+        return record.streams.get(stream) if record and record.cluster == cluster else None
 
     def _write_down(self, edge: str) -> None:
         writing = self._writing.get(edge)
@@ -212,7 +220,7 @@ class Progress:
             self._apply_marks(edge)
             self._unwritten.pop(edge, None)
             writing.due_s, writing.write_after_s = None, min(WRITE_AFTER_S_MAX, 2 * writing.write_after_s)
-            if (value := self._records[edge].get(writing.producer_id)) is not None:
+            if (value := self._records.get(edge, {}).get(writing.producer_id)) is not None:
                 self._write(str(writing.producer_id), value)
 
     def _apply_marks(self, edge: str) -> None:

@@ -13,7 +13,7 @@ import random
 import sys
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -22,6 +22,7 @@ import structlog
 
 from tidegate_bridge.errors import CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_bridge.kafka.batch_lookup import BatchLookup
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import PROMPT_COMPACTION, CompactedWriter, StreamReader
 from tidegate_bridge.kafka.limits import change_topic_setting, read_topic_settings
@@ -30,11 +31,12 @@ from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.producer_progress import RECORDS_OF_EDGE_MAX, ProducerRecord, Progress
 from tidegate_runtime.kafka_client.topic_settings import RETENTION, SITE_OFFLINE_MS_MAX
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.identifiers import Offset, ProducerId
+from tidegate_wire.identifiers import ProducerId
+from tidegate_wire.kafka.batch_lookup import Location, Place, Probe
 from tidegate_wire.kafka.messages import MessageError
-from tidegate_wire.records import BatchError, BatchHeader
 from tidegate_wire.uplink.event import PRODUCERS_STREAM
 from tidegate_wire.uplink.json_fields import from_json, get
+from tidegate_wire.uplink.receipts import SAMPLES_MAX, Receipt, Sample, StreamReceipts
 from tidegate_wire.uplink.resumption import Behind, Mark, Reach, StreamLog, compare
 
 PRODUCERS_MAX: Final = 1_000_000
@@ -63,6 +65,9 @@ RECORDS_WRITTEN_AT_ONCE: Final = 25
 
 EDGES_CHECKED_AT_ONCE: Final = 20
 """How many edges' old ids are checked in that time. After a whole fleet has restarted, the work is spread out."""
+
+_HAD: Final = (Place.PRESENT, Place.DELETED)
+"""An edge drops the events that it is told are delivered, so a batch that the bridge may not read does not count."""
 
 _log = structlog.get_logger()
 
@@ -129,14 +134,19 @@ class ProducerTable:
 class Producers:
     """Keeps the producer table in sync with `tidegate.producers`."""
 
-    def __init__(self, client: KafkaClient, end_offsets: Callable[[str], tuple[int, ...]] = lambda _id: ()) -> None:
+    def __init__(
+        self, client: KafkaClient, lookup: BatchLookup, end_offsets: Callable[[str], tuple[int, ...]] = lambda _id: ()
+    ) -> None:
         """`end_offsets(topic_id)` returns offsets that a topic's partitions have reached, or nothing."""
         self._client = client
+        self._lookup = lookup
         self._end_offsets = end_offsets
         self._restarted: dict[str, None] = {}
         """The edges that got a new id, and whose old ids have not been checked since."""
         self._table = ProducerTable(forgotten=self._forgotten)
-        self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC)
+        self._next_table: ProducerTable | None = None
+        """While the topic is read again, the table that will replace `_table`."""
+        self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC, self._start_again)
         self._writer = CompactedWriter(client, PRODUCERS_STREAM, chance=random.random, spec=TOPIC)
         self.progress = Progress(self._writer.put)
         self._reads: SharedRequest[None, None] = SharedRequest(lambda _: self._read())
@@ -146,15 +156,37 @@ class Producers:
         """The edge that an id belongs to, as far as the topic was read."""
         return self._table.owner(producer_id)
 
-    async def run(self, is_away: Callable[[str], bool]) -> None:
-        """Write the producers' progress and retire old ids periodically, until cancelled."""
+    def forget_history(self, *, is_rolled_back: bool) -> None:
+        """Read the topic again before the next decision, because the cluster may have lost records of it."""
+        self._reader.restart()
+        self._writer.discard()
+        if is_rolled_back:
+            self.progress.forget_unwritten()
+
+    def _start_again(self) -> None:
+        self._next_table = ProducerTable(forgotten=self._forgotten)
+        self._writer.discard()
+        self.progress.forget_records()
+
+    async def run(self, is_away: Callable[[str], bool], settle: Callable[[], Awaitable[None]]) -> None:
+        """Write the producers' progress and retire old ids periodically, until cancelled.
+
+        `settle` returns when a rollback of the cluster would have been noticed.
+        """
+
+        async def before_flush() -> None:
+            await settle()
+            await self.read_if_allowed()
+
+        self._writer.before_flush = before_flush
         async with asyncio.TaskGroup() as group:
             group.create_task(self._writer.run())
             group.create_task(self._raise_retention())
             while True:
                 await asyncio.sleep(LOOK_S)
-                self.progress.write_due(time.monotonic(), is_away, RECORDS_WRITTEN_AT_ONCE)
-                self._retire_finished()
+                if self._next_table is None:
+                    self.progress.write_due(time.monotonic(), is_away, RECORDS_WRITTEN_AT_ONCE)
+                    self._retire_finished()
 
     async def _raise_retention(self) -> None:
         call = self._client.call_any
@@ -199,89 +231,113 @@ class Producers:
         self.progress.write_due(time.monotonic(), is_away=lambda _: True)
         await self._writer.flush()
 
-    async def behind(self, edge: str, logs: Mapping[str, StreamLog], topic_ids: Mapping[str, str]) -> dict[str, Behind]:
+    async def behind(
+        self, edge: str, logs: Mapping[str, StreamLog], topic_ids: Mapping[str, str]
+    ) -> tuple[dict[str, Behind], dict[str, StreamReceipts]]:
         """Find the streams in which the edge has delivered more than its log knows of, through any bridge.
+
+        Also return receipts for those deliveries.
 
         Raises:
             CoreUnreachable: the core does not answer.
         """
         if not any(log.first_unsent for log in logs.values()):
-            return {}
-        with suppress(CoreRefused):  # a bridge that may not read has said so at its start
-            await self.read_to_end()
-        found = {}
+            return {}, {}
+        await self.read_if_allowed()
+        found, inherited = {}, {}
         for stream, reaches in self.progress.reaches(edge, self._client.cluster_id).items():
             if stream not in logs or compare(log := logs[stream], reaches.values()) is None:
                 continue
-            names = {epoch.name for epoch in log.epochs}
-            checked = [
-                await self._checked(stream, topic_ids.get(stream, ""), producer_id, reach)
-                if names & {one.name for one in reach.epochs}
-                else reach
-                for producer_id, reach in reaches.items()
-            ]
+            names, topic_id = {epoch.name for epoch in log.epochs}, topic_ids.get(stream, "")
+            checked, receipts = [], []
+            for producer_id, reach in reaches.items():
+                is_related = bool(names & {one.name for one in reach.epochs})
+                located = await self._locate(edge, stream, topic_id, producer_id, reach) if is_related else {}
+                marks = {
+                    partition: mark
+                    if partition in located and located[partition].place in _HAD
+                    else Mark(mark.sequence, None)
+                    for partition, mark in reach.marks.items()
+                }
+                checked.append(reach._replace(marks=marks))
+                receipts += _receipts_for(producer_id, marks, located)
             if (behind := compare(log, checked)) is not None:
                 found[stream] = behind
-        return found
+                receipts.sort(key=lambda receipt: receipt.samples[0].offset)
+                inherited[stream] = receipts
+        share = SAMPLES_MAX // 2 // max(1, len(inherited))
+        return found, {
+            name: StreamReceipts(topic_ids.get(name, ""), tuple(some[-share:]))
+            for name, some in inherited.items()
+            if some
+        }
 
     def is_last_recorded(self, batch: CheckedBatch) -> bool:
         """Whether the progress that this bridge knows of ends with this batch. `position` verifies it."""
-        reach = self.progress.reach(batch, self._client.cluster_id)
+        reach = self.progress.reach(batch.edge, batch.header.producer_id, batch.stream, self._client.cluster_id)
         return reach is not None and reach.marks.get(batch.partition, Mark(-1, None)).sequence == batch.last_sequence
 
     async def position(self, batch: CheckedBatch) -> tuple[Mark | None, int]:
-        """Return the verified progress of a batch's producer in its partition, and an offset before its first batch.
+        """Return the progress of a batch's producer in its partition, and an offset before its first batch.
+
+        The mark has no offset if the core is known to have lost that batch.
 
         Raises:
             CoreUnreachable, CoreRefused: the core does not answer.
         """
         await self.read_to_end()
-        if (reach := self.progress.reach(batch, self._client.cluster_id)) is None:
+        edge, producer_id, stream, partition = batch.edge, batch.header.producer_id, batch.stream, batch.partition
+        if (reach := self.progress.reach(edge, producer_id, stream, self._client.cluster_id)) is None:
             return None, 0
-        stream, partition = batch.stream, batch.partition
         topic_id = (await self._client.topic_ids([stream])).get(stream, "")
-        own = reach._replace(marks={index: mark for index, mark in reach.marks.items() if index == partition})
-        mark = (await self._checked(stream, topic_id, batch.header.producer_id, own)).marks.get(partition)
-        return mark, reach.floors[partition] if reach.topic_id == topic_id and partition < len(reach.floors) else 0
+        if (mark := reach.marks.get(partition)) is not None:
+            located = await self._locate(edge, stream, topic_id, producer_id, reach._replace(marks={partition: mark}))
+            if partition not in located or located[partition].place is Place.LOST:
+                mark = Mark(mark.sequence, None)
+        return mark, self.floor(edge, producer_id, stream, partition, topic_id)
 
-    async def _checked(self, stream: str, topic_id: str, producer_id: int, reach: Reach) -> Reach:
-        """Verify a producer's progress.
+    def floor(self, edge: str, producer_id: int, stream: str, partition: int, topic_id: str) -> int:
+        """Return an offset before a producer's first batch in a partition."""
+        reach = self.progress.reach(edge, producer_id, stream, self._client.cluster_id)
+        is_known = reach is not None and reach.topic_id == topic_id and partition < len(reach.floors)
+        return reach.floors[partition] if reach is not None and is_known else 0
 
-        If the stream was restored or recreated, only the edge may still have the events.
-        """
-        marks, is_new = dict(reach.marks), reach.topic_id not in ("", topic_id)
-        for partition, (sequence, offset) in reach.marks.items():
-            if is_new or offset is None or not await self._has_batch(stream, partition, Offset(offset), producer_id):
-                marks[partition] = Mark(sequence, None)
-        return reach._replace(marks=marks)
-
-    async def _has_batch(self, stream: str, partition: int, offset: Offset, producer_id: int) -> bool:
-        """Return whether the core has the batch, or had it before retention or compaction.
-
-        Without the right to read, only check that the log reaches that offset.
-        """
-        if partition >= (self._client.partition_count(stream) or 0):
-            return False
-        if offset >= await self._client.end_offset(stream, partition):
-            return False
-        with suppress(CoreRefused, BatchError):
-            header = BatchHeader.parse((await self._client.fetch(stream, partition, offset)).records)
-            return header.base_offset > offset or header.producer_id == producer_id
-        return True
+    async def _locate(
+        self, edge: str, stream: str, topic_id: str, producer_id: int, reach: Reach
+    ) -> dict[int, Location]:
+        """Look up the batches that a producer's progress names, unless their stream or partition was replaced."""
+        count = (self._client.partition_count(stream) or 0) if reach.topic_id in ("", topic_id) else 0
+        probes = [
+            Probe(stream, edge, partition, producer_id, offset)
+            for partition, (_, offset) in reach.marks.items()
+            if offset is not None and partition < count
+        ]
+        located = {}
+        for probe, location in zip(probes, await self._lookup.find_all(probes), strict=True):
+            if isinstance(location, TidegateError):
+                raise location
+            located[probe.partition] = location
+        return located
 
     async def close(self) -> None:
         """Stop reading and writing."""
         await self._reads.close()
         await self._issues.close()
 
-    async def give_out(self, edge: str, streams: dict[str, Reach] | None = None) -> tuple[ProducerId, int]:
+    async def give_out(
+        self, edge: str, streams: dict[str, Reach] | None = None, used: Container[int] = ()
+    ) -> tuple[ProducerId, int]:
         """Issue a new producer id and its epoch. It is recorded as the edge's before this returns.
+
+        A cluster that was rolled back may issue an id again. Those in `used` are skipped.
 
         Raises:
             CoreUnreachable: the core does not answer; the id, if there was one, is used by nobody.
             CoreRefused: the core refuses.
         """
         producer_id, producer_epoch = await self._client.init_producer_id()
+        while producer_id in used:
+            producer_id, producer_epoch = await self._client.init_producer_id()
         streams = {name: one._replace(floors=self._end_offsets(one.topic_id)) for name, one in (streams or {}).items()}
         value = ProducerRecord(edge, time.time_ns() // 1_000_000, self._client.cluster_id, streams).encode()
         await self._issues.ask([(str(producer_id), value)])
@@ -299,11 +355,28 @@ class Producers:
         """
         await self._reads.ask()
 
+    async def read_if_allowed(self) -> None:
+        """Call `read_to_end`. A bridge that may not read has logged that at its start, and goes on without."""
+        with suppress(CoreRefused):
+            await self.read_to_end()
+
     async def _read(self) -> None:
         async for records in self._reader.read_on():
+            table = self._table if self._next_table is None else self._next_table
             for record in records:
-                if not self._table.learn_record(record.key, record.value):
+                if not table.learn_record(record.key, record.value):
                     reason = "the key is not a producer id, or the value names no edge"
                     self._reader.skips.record(record, reason, "producer_record_unreadable")
                 with suppress(ValueError):
                     self.progress.learn(int(record.key or b""), record.value or b"")
+        if self._next_table is not None:
+            self._table, self._next_table = self._next_table, None
+
+
+def _receipts_for(producer_id: int, marks: Mapping[int, Mark], located: Mapping[int, Location]) -> list[Receipt]:
+    """Return a receipt for each of a producer's last batches that is still in its partition."""
+    return [
+        Receipt(partition, producer_id, one.base_sequence + one.record_count, (Sample(one.base_sequence, offset),))
+        for partition, one in located.items()
+        if one.place is Place.PRESENT and (offset := marks[partition].offset) is not None
+    ]

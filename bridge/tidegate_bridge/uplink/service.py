@@ -25,6 +25,8 @@ import structlog
 
 from tidegate_bridge.commands.downlink import REQUEST_TIMEOUT_MS, Downlink
 from tidegate_bridge.errors import Chance, CoreUnreachable
+from tidegate_bridge.kafka.batch_lookup import BatchLookup
+from tidegate_bridge.kafka.batch_search import BatchSearch
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.dispatcher import Dispatcher
 from tidegate_bridge.kafka.duplicates import Duplicates
@@ -37,6 +39,7 @@ from tidegate_bridge.status.bridge_directory import BridgeDirectory
 from tidegate_bridge.status.edge_reports import EdgeReports, read_edges_report
 from tidegate_bridge.status.refusals import Refusals
 from tidegate_bridge.status.report_pacing import Report, ReportPacing
+from tidegate_bridge.status.unchecked_reports import without_claims
 from tidegate_bridge.uplink.authorization import Admission
 from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
 from tidegate_bridge.uplink.births import Births
@@ -44,9 +47,12 @@ from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.in_flight_window import InFlightWindow
 from tidegate_bridge.uplink.latest_values import LatestValues
 from tidegate_bridge.uplink.producers import Producers
+from tidegate_bridge.uplink.receipt_checks import ReceiptChecks
 from tidegate_bridge.uplink.record_pattern import record_pattern
+from tidegate_bridge.uplink.rollback_fence import MUST_CHECK, Host, RollbackFence
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_bridge.uplink.verifier import Verifier
+from tidegate_runtime.kafka_client.rights import principal
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_runtime.tasks import closing_timeout, spawn
 from tidegate_runtime.tls.identity import certificate_expiries
@@ -59,9 +65,10 @@ from tidegate_wire.uplink.bridge_report import (
     BridgeReport,
     Refusal,
 )
-from tidegate_wire.uplink.event import BRIDGES_STREAM
+from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
+from tidegate_wire.uplink.receipts import CHECK_REQUEST
 from tidegate_wire.uplink.status_report import STATUS_REPORT_BYTES_MAX, Call
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
@@ -93,6 +100,15 @@ Done = Callable[[], None]
 
 def _nothing() -> None:
     """For transports that need not know when a message was dealt with."""
+
+
+def _features(settings: BridgeSettings) -> set[Feature]:
+    features = set(Feature) - {Feature.ROLL_CALL, Feature.BRIDGES}
+    if settings.broker is not None:
+        features.add(Feature.ROLL_CALL)
+    if settings.listen and (settings.advertise or settings.site_authority):  # other bridges need no right to read
+        features.add(Feature.BRIDGES)
+    return features
 
 
 class BridgeStopping(TidegateError):  # noqa: N818  # says what happens
@@ -144,8 +160,7 @@ class UplinkService:
         """
         self.stats = UplinkStats()
         self._publish = publish
-        self._batch_bytes_max = settings.batch_bytes_max
-        self._records_bytes_max = settings.records_bytes_max
+        self._batch_bytes_max, self._records_bytes_max = settings.batch_bytes_max, settings.records_bytes_max
         self._verifier = Verifier()
         record_pattern()  # compiled now, so that it does not delay the first batch
         self._window = InFlightWindow(
@@ -165,14 +180,14 @@ class UplinkService:
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
         streams = self._streams = StreamFinder(self.client, policy, edge_streams_max=settings.edge_streams_max)
         self._retention = Retention(self.client, partial(connect, request_timeout_ms=settings.request_timeout_ms))
-        self._producers = Producers(self.client, lambda topic_id: self._retention.end_offsets.get(topic_id, ()))
-        self._duplicates = Duplicates(self.client, self._producers)
-        is_behind_broker = settings.broker is not None
-        self._features = {Feature.PROBE, Feature.WATCH, Feature.COMMANDS, Feature.PARTITION_WINDOW, Feature.LATEST} | (
-            {Feature.ROLL_CALL} if is_behind_broker else set()
+        self._lookup, search = BatchLookup(self.client), BatchSearch(self.client)
+        self._producers = Producers(
+            self.client, self._lookup, lambda topic_id: self._retention.end_offsets.get(topic_id, ())
         )
-        if settings.listen and (settings.advertise or settings.site_authority):  # other bridges need no right to read
-            self._features.add(Feature.BRIDGES)
+        self._duplicates = Duplicates(self.client, self._producers, search)
+        is_behind_broker = settings.broker is not None
+        self._features = _features(settings)
+        self._fence = self._make_fence(is_behind_broker=is_behind_broker)
         self._advertised = settings.advertise or "", settings.advertised_join, settings.advertised_shared
         self.directory = BridgeDirectory(
             self.client, lambda edge, payload: publish(topic(edge, UplinkKind.WELCOME), payload)
@@ -180,6 +195,7 @@ class UplinkService:
         self._started_ms = time.time_ns() // 1_000_000
         self._process = None if is_behind_broker else BridgeProcess(settings.name, self._started_ms)
         self._edge_reports = EdgeReports(self.client, self._send_call, process=self._process, chance=chance)
+        self._edge_reports.writer.before_flush = partial(self._fence.settle_for, EDGES_STREAM)
         self._report_pacing = ReportPacing(self._read_report)
         self.roster = self._edge_reports.roster
         self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
@@ -189,6 +205,7 @@ class UplinkService:
             self.client,
             self._traces,
             self._duplicates,
+            self._fence,
             produce_timeout_ms=settings.request_timeout_ms,
             retry_ms=settings.retry_ms,
             chance=chance,
@@ -209,6 +226,16 @@ class UplinkService:
             self._producers,
             streams,
             self._send_welcome,
+            checks=ReceiptChecks(
+                self.client,
+                self._lookup,
+                search,
+                producers=self._producers,
+                streams=self._streams,
+                fence=self._fence,
+                user=principal(settings.login()),
+            ),
+            fence=self._fence,
             settings=settings,
             chance=chance,
         )
@@ -216,6 +243,15 @@ class UplinkService:
         self._draining = False
         self._tasks: list[asyncio.Task[None]] = []
         self._logged_refusals: set[tuple[str, str]] = set()
+
+    def _make_fence(self, *, is_behind_broker: bool) -> RollbackFence:
+        host = Host(
+            others_edges=lambda: self.roster.with_receipts() if is_behind_broker else (),
+            on_loss=lambda is_rolled_back: self._forget_history(is_rolled_back=is_rolled_back),
+            ask_for_check=lambda edge: self._publish(topic(edge, UplinkKind.WELCOME), CHECK_REQUEST),
+            ask_for_report=lambda edge: self._send_call(edge, Call(watched_for_ms=0)),
+        )
+        return RollbackFence(self.client, self._lookup, host, is_behind_broker=is_behind_broker)
 
     async def __aenter__(self) -> Self:
         self._tasks = [
@@ -231,7 +267,8 @@ class UplinkService:
             spawn(self.downlink.run()),
             spawn(self._nodes.follow(self.client.nodes)),
             spawn(self._read_producers()),
-            spawn(self._producers.run(self.roster.is_away)),
+            spawn(self._producers.run(self.roster.is_away, partial(self._fence.settle_for, PRODUCERS_STREAM))),
+            spawn(self._fence.run()),
         ]
         if Feature.BRIDGES in self._features:
             self._tasks.append(spawn(self.directory.run()))
@@ -255,6 +292,7 @@ class UplinkService:
         await self._latest.close()
         await self._producers.close()
         await self._dispatcher.close()
+        await self._lookup.close()
         await self.client.close()
 
     @property
@@ -366,7 +404,16 @@ class UplinkService:
     def _receive_status_report(self, edge: str, payload: bytes, *, is_retained: bool) -> None:
         if len(payload) > STATUS_REPORT_BYTES_MAX:
             raise UplinkMessageError(f"presence: {len(payload)} bytes; the limit is {STATUS_REPORT_BYTES_MAX}")
-        self._report_pacing.put(Report(edge, payload, is_retained))
+        self._report_pacing.put(Report(edge, self._checked_claims(edge, payload), is_retained))
+
+    def _checked_claims(self, edge: str, report: bytes) -> bytes:
+        return without_claims(report) if self._fence.edges.is_held(edge) else report
+
+    def _forget_history(self, *, is_rolled_back: bool) -> None:
+        self._producers.forget_history(is_rolled_back=is_rolled_back)
+        self._duplicates.forget()
+        self._report_pacing.amend(self._checked_claims)
+        self._edge_reports.writer.amend(self._checked_claims)
 
     def _read_report(self, report: Report) -> None:
         if report.edge in self.shut_out:  # it was removed while the report waited
@@ -393,7 +440,7 @@ class UplinkService:
             self._send_ack(edge, ack)
             done()
             return
-        size_bytes = len(payload)
+        size_bytes, checked.generation = len(payload), self._fence.edges.generation
         if not self._window.take(edge, size_bytes):
             error = AckError(
                 code=WINDOW_EXCEEDED,
@@ -409,6 +456,8 @@ class UplinkService:
                 self._settle(checked, size_bytes, done, None, result)
             elif result.stream.startswith(LATEST_PREFIX):
                 self._latest.write(result, partial(self._settle, result, size_bytes, done))
+            elif self._fence.refuses(result):
+                self._settle(result, size_bytes, done, None, MUST_CHECK)
             else:
                 self._admission.admit(result, partial(self._settle, result, size_bytes, done))
 
@@ -423,6 +472,9 @@ class UplinkService:
             self.stats.stored += 1
             self.stats.stored_events += batch.header.record_count
             self.stats.stored_bytes += size_bytes
+        elif error is not None and not batch.stream.startswith(LATEST_PREFIX) and self._fence.refuses(batch):
+            error = MUST_CHECK  # any other error may be a consequence of the loss
+            self._fence.edges.told(batch.edge, time.monotonic())
         ack = batch.ack(offset=offset, error=error)
         if error is None and self._duplicates.may_be_duplicate(batch):
             ack = replace(ack, may_be_duplicate=True)

@@ -25,12 +25,14 @@ from tidegate_core.front.handlers import (
     topics,
     users,
 )
+from tidegate_core.front.handlers.batch_lookup import look_up
 from tidegate_core.front.handlers.fetch import fetch
 from tidegate_core.front.node import Client, Node
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import Fields, lift, lower
 from tidegate_core.protocol.versions import Api, is_served
+from tidegate_wire.kafka.batch_lookup import decode_probes, encode_locations
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, RequestHeader, decode_request, encode_response
 
 Handler = Callable[[Node, Any, Client], Awaitable[Fields]]
@@ -137,6 +139,8 @@ class Dispatcher:
         forwarded request if this node is not the controller, and NodeIsolated if the client must try another node.
         """
         api_key, version = header.api_key, header.api_version
+        if (api_key, version) == (Api.LOOK_UP_BATCHES, 0) and not self._is_forwarded:
+            return [await self._look_up(header, frame, host, rights)]
         if not is_served(api_key, version):
             if api_key == Api.API_VERSIONS:
                 fields = cluster.api_versions_fields(ErrorCode.unsupported_version)
@@ -161,6 +165,12 @@ class Dispatcher:
         if handler is None:
             raise MessageError(f"API {api_key} is not for clients")
         return [await self._respond(handler, header, request, client)]
+
+    async def _look_up(self, header: RequestHeader, frame: memoryview, host: str, rights: Rights | None) -> bytes:
+        self._check_reach(header.api_key)
+        client = Client(header.client_id or "", host, header.api_version, NEEDS[header.api_key], rights)
+        locations = await look_up(self._node, decode_probes(frame[header.body_offset :]), client)
+        return encode_locations(locations, header.correlation_id)
 
     async def _create_topics_v1(
         self, header: RequestHeader, frame: memoryview, host: str, rights: Rights | None

@@ -5,6 +5,8 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from tidegate_wire.kafka.batch_lookup import LOOKUP_API
+
 
 class Api(IntEnum):
     """The API keys that are served."""
@@ -56,6 +58,7 @@ class Api(IntEnum):
     DESCRIBE_TOPIC_PARTITIONS = 75
     ADD_RAFT_VOTER = 80
     REMOVE_RAFT_VOTER = 81
+    LOOK_UP_BATCHES = LOOKUP_API
 
 
 class VersionRange(NamedTuple):
@@ -120,6 +123,9 @@ VERSIONS: Final[dict[int, VersionRange]] = {
     Api.ALTER_USER_SCRAM_CREDENTIALS: VersionRange(0, 0),
 }
 """The versions that are advertised to clients."""
+
+FOR_BRIDGES: Final[dict[int, VersionRange]] = {Api.LOOK_UP_BATCHES: VersionRange(0, 0)}
+"""Tidegate's own requests, which are advertised only to bridges."""
 
 _BETWEEN_NODES: Final[dict[int, VersionRange]] = {
     Api.ALLOCATE_PRODUCER_IDS: VersionRange(0, 0),

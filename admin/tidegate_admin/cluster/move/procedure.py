@@ -112,6 +112,7 @@ class Move:
             new_cluster=new.id,
             new_address=new.address,
             restored_ms=max(await old.call(_restored_ms), self._old_last.restored_ms if self._old_last else 0),
+            earlier_clusters=self._old_last.former_clusters if self._old_last else (),
         )
         for cluster in (new, old):
             await streams.create_if_missing(cluster, MOVES_STREAM, 1, MOVES_SETTINGS)

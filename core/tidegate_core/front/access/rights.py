@@ -40,6 +40,7 @@ NEEDS: Final[dict[int, Needs]] = {
     # Records.
     Api.PRODUCE: Needs(topic=WRITE),
     Api.INIT_PRODUCER_ID: Needs(topic=WRITE, cluster=Operation.IDEMPOTENT_WRITE),  # either is enough, on any topic
+    Api.LOOK_UP_BATCHES: Needs(topic=WRITE),  # it reveals no record, and can make a partition jump
     Api.FETCH: Needs(topic=READ),
     Api.LIST_OFFSETS: Needs(topic=DESCRIBE),
     Api.OFFSET_FOR_LEADER_EPOCH: Needs(topic=DESCRIBE),

@@ -9,9 +9,10 @@ from tidegate_core.front.handlers.metadata import client_addresses, cluster_oper
 from tidegate_core.front.node import Client, Node
 from tidegate_core.protocol.error_codes import KafkaError, refusal_of
 from tidegate_core.protocol.translate import Fields
-from tidegate_core.protocol.versions import VERSIONS
+from tidegate_core.protocol.versions import FOR_BRIDGES, VERSIONS
 from tidegate_runtime.address import Address
 from tidegate_wire.identifiers import NodeId
+from tidegate_wire.kafka.batch_lookup import BRIDGE_CLIENT_ID
 from tidegate_wire.kafka.messages import ErrorCode
 
 if TYPE_CHECKING:
@@ -29,18 +30,18 @@ _NO_PRODUCER: Final = -1
 _NOT_TOLD: Final = -(2**31)
 
 
-async def api_versions(_node: Node, _request: ApiVersionsRequest, _client: Client) -> Fields:
+async def api_versions(_node: Node, _request: ApiVersionsRequest, client: Client) -> Fields:
     """List the supported APIs and versions."""
-    return api_versions_fields(ErrorCode.none)
+    return api_versions_fields(ErrorCode.none, is_bridge=client.client_id == BRIDGE_CLIENT_ID)
 
 
-def api_versions_fields(error: ErrorCode) -> Fields:
+def api_versions_fields(error: ErrorCode, *, is_bridge: bool = False) -> Fields:
     """The ApiVersions response; UNSUPPORTED_VERSION goes with the same list, in version 0 (KIP-511)."""
     return {
         "error_code": error,
         "api_keys": [
             {"api_key": int(api_key), "min_version": versions.lowest, "max_version": versions.highest}
-            for api_key, versions in VERSIONS.items()
+            for api_key, versions in (VERSIONS | FOR_BRIDGES if is_bridge else VERSIONS).items()
         ],
     }
 

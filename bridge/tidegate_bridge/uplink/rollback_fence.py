@@ -1,0 +1,287 @@
+"""Notices that the cluster was rolled back, or a stream was deleted, while edges stayed connected (ADR 0054).
+
+The bridge remembers the newest acknowledged batch of each partition. After a new connection, leader or leader epoch,
+it produces nothing to that partition until it has found that batch again. If the batch is lost, every edge must repeat
+its handshake first, so that what it resends is not overtaken. After an ordinary failover, edges notice nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+import structlog
+
+from tidegate_bridge.errors import CoreUnreachable
+from tidegate_bridge.kafka.batch_lookup import BatchLookup
+from tidegate_bridge.kafka.client import KafkaClient, Tenure
+from tidegate_bridge.kafka.shared_request import SharedRequest
+from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_bridge.uplink.held_edges import HeldEdges
+from tidegate_wire.errors import TidegateError
+from tidegate_wire.kafka.batch_lookup import Location, Place, Probe
+from tidegate_wire.kafka.messages import ErrorCode, MessageError
+from tidegate_wire.uplink.messages import AckError, Feature, Hello
+from tidegate_wire.uplink.receipts import CHECK_AGAIN
+
+MUST_CHECK: Final = AckError(
+    code=CHECK_AGAIN, reason="the core may have lost events, so the edge must check its receipts again", retriable=True
+)
+
+TICK_S: Final = 0.25
+
+POLL_S: Final = 10.0
+"""How often the topic ids and leader epochs are compared, so that a change is noticed for idle edges too."""
+
+PATIENCE_S: Final = 5.0
+"""How long handshakes and status reports wait for a partition that can't be verified. Its own batches always wait."""
+
+STREAMS_KEPT_MAX: Final = 16
+NAME_CHARS_MAX: Final = 64
+"""An edge with more streams, or with longer names, is held whichever stream is deleted."""
+
+_Key = tuple[str, int]
+
+_log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Host:
+    """What the fence needs from the rest of the bridge."""
+
+    others_edges: Callable[[], Iterable[str]]
+    """Returns the edges with receipts that can reach this bridge after a handshake with another one."""
+    on_loss: Callable[[bool], None]
+    """Called when the edges are held: with True after a rollback, and with False if a stream is gone."""
+    ask_for_check: Callable[[str], None]
+    ask_for_report: Callable[[str], None]
+
+
+@dataclass(slots=True)
+class _Postponed:
+    """The edges whose receipts for a partition could not be checked."""
+
+    probe: Probe
+    is_urgent: bool
+    """Whether the partition was unavailable. Otherwise the bridge lacked a permission."""
+    edges: set[str] = field(default_factory=set)
+
+
+class RollbackFence:
+    """Verifies partitions, and holds edges. `run` does so for idle partitions too."""
+
+    def __init__(self, client: KafkaClient, lookup: BatchLookup, host: Host, *, is_behind_broker: bool) -> None:
+        self.edges = HeldEdges(is_behind_broker=is_behind_broker)
+        self.losses = 0
+        """How often a loss was noticed. A handshake that spans one is repeated."""
+        self._client = client
+        self._lookup = lookup
+        self._host = host
+        self._topic_ids: dict[str, str] = {}
+        self._newest: dict[_Key, Probe] = {}
+        self._verified: dict[_Key, Tenure] = {}
+        self._postponed: dict[_Key, _Postponed] = {}
+        self._settled_at = -1
+        """The client's `changes` when all partitions were last verified."""
+        self._unsettled_s: float | None = None
+        self._all: SharedRequest[None, None] = SharedRequest(lambda _: self._verify_all())
+
+    # --- what the bridge learns
+
+    def stored(self, batch: CheckedBatch, offset: int) -> None:
+        """Note a batch that the cluster has acknowledged."""
+        header = batch.header
+        self._note(Probe(batch.stream, batch.edge, batch.partition, header.producer_id, offset, header.base_sequence))
+
+    async def found(self, probe: Probe) -> None:
+        """Note a receipt's batch. The cluster must have confirmed it, because an invented one would hold all edges.
+
+        Raises:
+            TidegateError: the batch that it replaces can't be verified.
+        """
+        await self.verify(probe.stream, probe.partition)
+        self._note(probe._replace(is_owner=False))  # a rolled-back cluster may issue the producer id again
+
+    def _note(self, probe: Probe) -> None:
+        key = probe.stream, probe.partition
+        if key not in self._newest or self._newest[key].offset < probe.offset:
+            self._newest[key] = probe
+
+    def greeted(self, hello: Hello) -> None:
+        """Release an edge that has got its `Welcome`. The core may lack its last status report."""
+        was_held = self.edges.is_held(hello.edge)
+        is_few = len(hello.streams) <= STREAMS_KEPT_MAX and all(len(name) <= NAME_CHARS_MAX for name in hello.streams)
+        self.edges.greeted(
+            hello.edge, hello.streams if is_few else None, has_receipts=Feature.RECEIPTS in hello.features
+        )
+        if was_held:
+            self._host.ask_for_report(hello.edge)
+
+    def check_later(self, edge: str, probe: Probe, *, is_urgent: bool) -> None:
+        """Ask an edge for another handshake when this probe gets an answer. If that is urgent, its batches wait."""
+        key = probe.stream, probe.partition
+        postponed = self._postponed.setdefault(key, _Postponed(probe, is_urgent))
+        postponed.edges.add(edge)
+        postponed.is_urgent |= is_urgent
+
+    def note_topic_ids(self, topic_ids: Mapping[str, str | None]) -> None:
+        """Compare the streams' topic ids with the known ones. None means that the stream does not exist."""
+        for stream, topic_id in topic_ids.items():
+            known = self._topic_ids.pop(stream, None)
+            if topic_id is not None:
+                self._topic_ids[stream] = topic_id
+            if known not in (None, topic_id):
+                for table in (self._newest, self._verified, self._postponed):
+                    for key in [key for key in table if key[0] == stream]:
+                        del table[key]
+                self._hold(
+                    stream, "the stream was deleted, or the cluster was restored without it", is_rolled_back=False
+                )
+
+    # --- what waits for it
+
+    def refuses(self, batch: CheckedBatch) -> bool:
+        """Whether a batch must be answered with `MUST_CHECK`, and not be produced."""
+        return self.edges.refuses(batch.edge, batch.generation)
+
+    def is_verified(self, stream: str, partition: int) -> bool:
+        """Whether batches may be produced to the partition."""
+        key = stream, partition
+        if self._postponed and key in self._postponed and self._postponed[key].is_urgent:
+            return False
+        return key not in self._newest or self._verified.get(key, ()) == self._client.tenure(stream, partition)
+
+    async def verify(self, stream: str, partition: int) -> None:
+        """Verify a partition, and hold the edges if it has lost a batch.
+
+        Raises:
+            TidegateError: its leader does not answer.
+        """
+        if not self.is_verified(stream, partition):
+            await self._verify([(stream, partition)])
+
+    async def settle(self) -> None:
+        """Wait until all partitions are verified, or for `PATIENCE_S` since the first of them could not be.
+
+        Raises:
+            CoreUnreachable: no node answers.
+        """
+        while self._newest and self._settled_at != self._client.changes:
+            if self._unsettled_s is None:
+                self._unsettled_s = time.monotonic()
+            if (left_s := self._unsettled_s + PATIENCE_S - time.monotonic()) <= 0:
+                return
+            try:
+                async with asyncio.timeout(left_s):
+                    await self._all.ask()
+            except (TidegateError, MessageError, TimeoutError):
+                if not self._client.connections:  # the wait starts when the cluster is back
+                    self._unsettled_s = None
+                    raise CoreUnreachable("the core does not answer") from None
+                await asyncio.sleep(TICK_S / 5)
+
+    async def settle_for(self, stream: str) -> None:
+        """Connect to the leader of an internal stream and `settle`, so that the next write can't miss a rollback."""
+        await (self._client.leader(stream, 0) if self._client.partition_count(stream) else self._client.refresh(()))
+        await self.settle()
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._repeat(self._poll, POLL_S))
+                group.create_task(self._repeat(self._verify_if_changed, TICK_S))
+                while True:
+                    await asyncio.sleep(TICK_S)
+                    for edge in self.edges.release_due(time.monotonic()):
+                        self._host.ask_for_report(edge)
+                    for edge in self.edges.to_ask(time.monotonic(), TICK_S):
+                        self._host.ask_for_check(edge)
+        finally:
+            await self._all.close()
+
+    @staticmethod
+    async def _repeat(step: Callable[[], Awaitable[None]], pause_s: float) -> None:
+        while True:
+            await asyncio.sleep(pause_s)
+            with suppress(TidegateError, MessageError):  # the client logs an outage
+                await step()
+
+    async def _verify_if_changed(self) -> None:
+        if not self._client.connections:
+            self._unsettled_s = None
+        elif self._settled_at != self._client.changes or any(one.is_urgent for one in self._postponed.values()):
+            await self._all.ask()
+
+    async def _poll(self) -> None:
+        if streams := self._topic_ids.keys() | {stream for stream, _ in self._newest}:
+            await self._compare_topic_ids(streams)
+            await self._client.refresh(streams)
+        if keys := [key for key, one in self._postponed.items() if not one.is_urgent]:
+            await self._verify(keys)
+
+    # --- verifying
+
+    async def _verify_all(self) -> None:
+        changes = self._client.changes
+        if keys := [key for key in {*self._newest, *self._postponed} if not self.is_verified(*key)]:
+            await self._verify(keys)
+        self._settled_at, self._unsettled_s = changes, None
+
+    async def _compare_topic_ids(self, streams: Iterable[str]) -> None:
+        names = list(streams)
+        cluster = await self._client.describe_ids(names)
+        gone = [name for name in names if cluster.error_of(name) is ErrorCode.unknown_topic_or_partition]
+        found = {name: cluster.topics[name].topic_id for name in names if name in cluster.topics}
+        for stream in {stream for stream, _ in self._newest}.intersection(gone):
+            self._topic_ids.setdefault(stream, "")  # it was deleted before the bridge learned its id
+        self.note_topic_ids({**found, **dict.fromkeys(gone)})
+        for stream, partition in list(self._newest):
+            if stream in found and partition >= len(cluster.topics[stream].partitions):
+                self._rolled_back(stream, f"partition {partition} no longer exists")
+                return
+
+    async def _verify(self, keys: list[_Key]) -> None:
+        await self._compare_topic_ids({stream for stream, _ in keys})
+        tenures = {key: self._client.tenure(*key) for key in keys}
+        newest = {key: self._newest[key] for key in keys if key in self._newest}
+        postponed = {key: self._postponed[key] for key in keys if key in self._postponed}
+        probes = [*newest.values(), *(one.probe for one in postponed.values())]
+        losses = self.losses
+        found = dict(zip(probes, await self._lookup.find_all(probes), strict=True))
+        for key, probe in newest.items():
+            location, tenure = found[probe], tenures[key]
+            if isinstance(location, CoreUnreachable) or self.losses != losses:
+                continue
+            if isinstance(location, Location) and location.place is Place.LOST:
+                self._rolled_back(key[0], f"partition {key[1]} has lost the batch at offset {probe.offset}")
+            elif tenure is not None:
+                self._verified[key] = tenure
+        for key, one in postponed.items():
+            location = found[one.probe]
+            is_answered = isinstance(location, Location) and (one.is_urgent or location.place is not Place.UNSEEN)
+            if is_answered and self._postponed.get(key) is one:
+                self.edges.hold(self._postponed.pop(key).edges)
+            elif not isinstance(location, CoreUnreachable):
+                one.is_urgent = False
+        for location in found.values():
+            if isinstance(location, CoreUnreachable):
+                raise location
+
+    def _rolled_back(self, stream: str, reason: str) -> None:
+        """The handshakes that follow check the other partitions, and prove new batches."""
+        self._newest.clear()
+        self._verified.clear()
+        self._hold(stream, reason, is_rolled_back=True)
+
+    def _hold(self, stream: str, reason: str, *, is_rolled_back: bool) -> None:
+        self.losses += 1
+        self.edges.meet(self._host.others_edges())
+        edges = self.edges.writers_of(None if is_rolled_back else stream)
+        self.edges.hold(edges)
+        _log.warning("core_lost_events", stream=stream, reason=reason, edges_to_check=len(edges))
+        self._host.on_loss(is_rolled_back)
