@@ -30,6 +30,7 @@ from tidegate_wire.uplink.event import (
     LOSS_STREAM,
     PRODUCERS_STREAM,
 )
+from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.status_report import WATCHES_STREAM, DeviceStatus, StatusReport, StreamStatus, Watch
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
@@ -45,6 +46,7 @@ KINDS: dict[Any, str] = {
     bool | None: "true or false or null",
     int | None: "number or null",
     float | None: "number or null",
+    dict[str, str]: "object",
     UpgradeReport | None: "object or null",
 }
 
@@ -71,7 +73,7 @@ def of_json(value: Mapping[str, Any]) -> dict[str, str]:
 @pytest.mark.parametrize(
     ("stream", "kinds"),
     [
-        (EDGES_STREAM, [StatusReport, StreamStatus, DeviceStatus]),
+        (EDGES_STREAM, [StatusReport, StreamStatus, Resend, DeviceStatus]),
         (BRIDGES_STREAM, [BridgeReport]),
         (WATCHES_STREAM, [Watch]),
         (BATCHES_STREAM, [BatchTrace]),

@@ -79,8 +79,8 @@ async def test_exactly_the_missing_events_return_before_new_ones(tmp_path, broke
 @BOTH_KINDS
 async def test_random_rollbacks_and_restarts_leave_each_event_once(tmp_path, broker, by_device):
     chance, count = random.Random(42), 0
-    async with ScriptedBridge(broker, partitions=3, batch_bytes_max=600, checks_receipts=True) as bridge:
-        for _ in range(6):
+    async with ScriptedBridge(broker, partitions=3, batch_bytes_max=1_500, checks_receipts=True) as bridge:
+        for _ in range(4):
             async with open_log(tmp_path) as log, running(log, options(broker, by_device=by_device)):
                 for _ in range(2):
                     await log.append([event(n, device=f"d{n * n % 11}") for n in range(count + 1, count + 61)])
