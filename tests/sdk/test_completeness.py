@@ -11,6 +11,8 @@ import pytest
 from tests.sdk.streams import Core
 from tidegate import CompletenessTracker, Consumer, StreamPartition
 from tidegate.complete_times import COMMIT_MARGIN_MS, CompleteTimes
+from tidegate.lost_periods import Doubt, LostPeriod, UnknownPeriod
+from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.status_report import StatusReport, StreamStatus, Watch
 
 NEVER = 2**62
@@ -81,6 +83,83 @@ def test_no_event_arrives_before_a_time_that_was_called_complete(seed: int, *, i
     backlogs, now_ms = {"a": [], "b": []}, now_ms + 60_000
     send_report()
     assert times.at({p: len(log) for p, log in logs.items()}) == {"north": now_ms - is_old * COMMIT_MARGIN_MS}
+
+
+A = StreamPartition("a", 0)
+RESTORE = LostPeriod(150, 500)
+
+
+def note(times, time_ms, events=5, **fields):
+    times.note(report(time_ms, ("a", events, events, None), **{"has_receipts": True} | fields), time_ms)
+
+
+def resend(**counts):
+    return (Resend(stream="a", cause="rolled_back", noticed_ms=600, **counts),)
+
+
+@pytest.mark.parametrize(
+    "reveal",
+    [
+        lambda times: times.lose(RESTORE),
+        lambda times: note(times, 600, resends=resend(waiting=3)),
+        lambda times: (times.forget_reports(), note(times, 100)),
+    ],
+)
+def test_a_reader_keeps_what_it_had_reached_before_a_loss_and_passes_no_earlier_checkpoint(reveal) -> None:
+    times = CompleteTimes(["a"])
+    for time_ms in (100, 200):
+        note(times, time_ms)
+        times.checkpoint({A: time_ms})
+    assert times.at({A: 150}) == {"north": 100}
+    reveal(times)
+    times.checkpoint({A: 10**15})
+    assert times.at({A: 10**15}) == {"north": 100}
+    note(times, 700, resends=resend(returned=3))
+    times.checkpoint({A: 10**15 + 3})
+    assert [times.at({A: 10**15 + n}) for n in (2, 3)] == [{"north": 100}, {"north": 700}]
+
+
+@pytest.mark.parametrize("streams", [["a"], None])
+@pytest.mark.parametrize("checks", [{"a": "pending"}, {"a": "unknown"}, {"tidegate.losses": "unknown"}])
+def test_an_open_check_proves_nothing_new(streams, checks) -> None:
+    times = CompleteTimes(streams)
+    note(times, 100)
+    note(times, 200, checks=checks)
+    assert times.in_core() == {"north": 100}
+
+
+@pytest.mark.parametrize("passes_unknown", [False, True])
+@pytest.mark.parametrize(
+    ("before", "after", "doubt"),
+    [
+        ({}, {}, None),
+        ({}, None, Doubt.NOT_HEARD),
+        ({}, {"clock_offset_ms": 300}, Doubt.NOT_HEARD),  # a retained report from before the restore
+        ({"has_receipts": False}, {"has_receipts": False}, Doubt.NO_RECEIPTS),
+        ({"has_receipts": False}, {}, Doubt.NO_RECEIPTS),
+        ({}, {"events": 0}, Doubt.REPLACED),
+    ],
+)
+def test_only_an_edge_with_receipts_accounts_for_a_restore(before, after, doubt, *, passes_unknown) -> None:
+    times = CompleteTimes(["a"], passes_unknown=passes_unknown)
+    times.lose(RESTORE)
+    note(times, 100, **before)
+    note(times, 160, **before)  # the backup has this report, and perhaps not its events
+    if after is not None:
+        note(times, 600, **after)
+    assert times.unknown_periods() == [UnknownPeriod("north", 100, RESTORE, doubt)] * bool(doubt)
+    moves_on = doubt is None or (passes_unknown and doubt is not Doubt.NOT_HEARD)
+    assert times.in_core() == {"north": 600 if moves_on else 100}
+
+
+def test_a_report_proves_nothing_about_a_deleted_stream_until_the_edge_can_have_noticed() -> None:
+    times = CompleteTimes(["a"])
+    times.lose(LostPeriod(0, 500, "a", 300))
+    note(times, 400)
+    note(times, 550)
+    assert times.in_core() == {"north": None}
+    note(times, 700, resends=resend(withheld=5))
+    assert times.in_core() == {"north": 700}
 
 
 async def test_the_tracker_waits_for_the_reader_and_asks_an_idle_edge_for_a_report(core: Core) -> None:

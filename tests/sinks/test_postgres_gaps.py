@@ -3,6 +3,7 @@
 import json
 import time
 from dataclasses import replace
+from functools import cache
 from itertools import product
 
 import pytest
@@ -31,6 +32,11 @@ def command(name, core, stream, dsn, *options):
     return tidegate("sink", "postgres", name, "--core", core.address, "--stream", stream, "--dsn", dsn, *options)
 
 
+@cache
+def edges_producer(core):
+    return create_stream(create_stream(core, "tidegate.losses"), "tidegate.edges").producer()
+
+
 def test_expired_and_dropped_events_are_gaps_once_and_an_edge_has_one_complete_time(core, dsn):
     now_ms, stream, other = round(time.time() * 1000), core.new_stream(1), core.new_stream(1)
     core.produce(stream, 10, partitions=1)
@@ -38,7 +44,7 @@ def test_expired_and_dropped_events_are_gaps_once_and_an_edge_has_one_complete_t
     copy_to_end("postgres", core, stream, "--dsn", dsn)
     core.produce(stream, 10, first=14, partitions=1)
     core.delete_before(stream, 0, 15)
-    producer = create_stream(create_stream(core, "tidegate.losses"), "tidegate.edges").producer()
+    producer = edges_producer(core)
     loss = {"edge": "plant-7", "first_sequence": 11, "last_sequence": 13, "reason": "expired: \0", "time_ms": now_ms}
     for payload in ("not a record", json.dumps(loss | {"stream": stream}), json.dumps(loss | {"stream": "elsewhere"})):
         producer.produce("tidegate.losses", payload)
@@ -54,6 +60,29 @@ def test_expired_and_dropped_events_are_gaps_once_and_an_edge_has_one_complete_t
     assert done.stdout == "Events added: 0. Already stored: 5. Set aside: 0.\n", done.stderr
     assert query(dsn, GAPS) == gaps
     assert query(dsn, "SELECT edge, cardinality(streams), has_gaps FROM readings_complete") == [("plant-7", 2, True)]
+
+
+def test_a_loss_in_the_core_is_a_gap_only_as_far_as_the_table_lacks_its_events(core, dsn):
+    stream, now_ms = core.new_stream(1), round(time.time() * 1000)
+    producer = edges_producer(core)
+
+    def copy_with(*records):
+        for first, last, fields in records:
+            loss = {"edge": "plant-7", "stream": stream, "first_sequence": first, "last_sequence": last}
+            producer.produce("tidegate.losses", json.dumps(loss | {"reason": "", "time_ms": now_ms} | fields))
+        report = StatusReport(edge="plant-7", online=True, time_ms=now_ms, complete_ms=now_ms, has_receipts=True)
+        producer.produce("tidegate.edges", report.encode(), "plant-7")
+        assert producer.flush(DEADLINE_S) == 0
+        copy_to_end("postgres", core, stream, "--dsn", dsn)
+
+    period = {"cause": "deleted", "from_ms": 1_700_000_001_000, "to_ms": 1_700_000_002_000}
+    core.produce(stream, 10, partitions=1)
+    copy_with((1, 4, period), (8, 20, period | {"kept": 13}))
+    columns = "cause, count, extract(epoch FROM from_time), extract(epoch FROM to_time)"
+    assert query(dsn, f"SELECT {columns} FROM readings_gaps") == [("lost", 10, 1_700_000_001, 1_700_000_002)]
+    core.produce(stream, 10, first=11, partitions=1)
+    copy_with((8, 20, {"count": 0, "recovered": 13}))
+    assert (query(dsn, GAPS), query(dsn, "SELECT has_gaps FROM readings_complete")) == ([], [(False,)])
 
 
 def log_of(text, partition=0):

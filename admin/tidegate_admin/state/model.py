@@ -14,11 +14,13 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from tidegate.damage import Damage
+from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.sink_report import SinkReport
 from tidegate.site_state import SiteState
 from tidegate_wire.uplink.bridge_report import Refusal
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.commands import Status
+from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
 
@@ -183,6 +185,12 @@ class EdgeView:
     devices: Iterable[DeviceView] = ()
     """The devices that the edge reports, which are the most recently seen ones."""
     streams: tuple[EdgeStreamView, ...] = ()
+    resends: tuple[Resend, ...] = ()
+    """The streams in which the core has lost its events lately."""
+    checks: Mapping[str, str] = field(default_factory=dict)
+    """The streams of which it does not know whether the core still has its events, each with its `Check`."""
+    check_trouble: str = ""
+    checking_since_ms: int = 0
     accounts_digest: str = ""
     note: str = ""
     """Information that needs no attention: the stream settings for rare events that have not matched yet."""
@@ -207,6 +215,8 @@ class EdgeView:
         """The state, or the upgrade step or the worst problem of an edge that is online."""
         if self.upgrade and self.upgrade.is_running and self.state == "online" and self.health is not Health.DOWN:
             return self.upgrade.state
+        if self.state == "online" and not self.troubles and any(one.waiting for one in self.resends):
+            return "resending"
         return self.troubles[0].kind if self.troubles and self.state == "online" else self.state
 
     def has_trouble(self, *kinds: str) -> bool:
@@ -463,7 +473,7 @@ class IntegrityRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LossView:
-    """Describes a loss record: a range of events that an edge dropped."""
+    """Describes a loss record: a range of events that an edge dropped, or that the core lost."""
 
     edge: str
     stream: str
@@ -472,6 +482,65 @@ class LossView:
     count: int
     reason: str
     at_ms: int
+    cause: str = ""
+    """The `Shortfall`, if the core lost the events. The range may then be wider than `count`."""
+    from_ms: int | None = None
+    to_ms: int | None = None
+    """The period in which the edge received them, as far as it is known."""
+    kept: int = 0
+    """How many of them the edge still has, and withholds."""
+    recovered: int = 0
+    """If this is not 0, the record reports no loss. That many events of the same range have been resent."""
+
+    @property
+    def key(self) -> tuple[str, str, int, int]:
+        """What a record with `recovered` has in common with the loss."""
+        return self.edge, self.stream, self.first_sequence, self.last_sequence
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RepairView:
+    """Describes a loss in the core, and how far the sites have repaired it."""
+
+    restore: LostPeriod | None
+    """The times of the backup and of its restore. It is None if only the sites have noticed the loss."""
+    sites: int
+    checked: int
+    """How many sites have compared their receipts with the core."""
+    unheard: tuple[str, ...] = ()
+    """The sites that have not reported since the restore."""
+    unchecked: tuple[UnknownPeriod, ...] = ()
+    """The sites that can't tell what the restore has lost."""
+    resends: tuple[tuple[str, Resend], ...] = ()
+    """Each with its site."""
+    missing: tuple[LossView, ...] = ()
+    """The loss records of the events that are lost or withheld."""
+
+    @property
+    def returned(self) -> int:
+        """The events that the core has again."""
+        return sum(one.returned for _, one in self.resends)
+
+    @property
+    def waiting(self) -> int:
+        """The events that the sites will resend by themselves."""
+        return sum(one.waiting for _, one in self.resends)
+
+    @property
+    def withheld(self) -> int:
+        """The events that the sites resend at the operator's command."""
+        return sum(one.withheld for _, one in self.resends)
+
+    @property
+    def lost(self) -> int:
+        """The events that no site has any more."""
+        recorded = sum(max(0, one.count - one.kept) for one in self.missing)
+        return max(recorded, sum(one.lost for _, one in self.resends))
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether the core is known to have every event again."""
+        return self.checked == self.sites and not (self.missing or self.waiting or self.withheld or self.lost)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -541,6 +610,8 @@ class Snapshot:
     elections: tuple[Election, ...] = ()
     integrity: tuple[IntegrityRow, ...] = ()
     losses: tuple[LossView, ...] = ()
+    """The loss records, less the events that were resent later."""
+    repair: RepairView | None = None
     commands: tuple[CommandView, ...] = ()
     commands_on_their_way: int = 0
     skipped_records: Mapping[str, int] = field(default_factory=dict)

@@ -45,6 +45,7 @@ def decode_edge(payload: bytes, written_ms: int, headers: Sequence[Header] = ())
         return None
     numbers = [status.time_ms, status.backlog_events, status.backlog_bytes, status.lost_events]
     numbers += [number for stream in status.streams for number in (stream.stored, stream.freed)]
+    numbers += [n for one in status.resends for n in (one.returned, one.waiting, one.withheld, one.lost)]
     numbers += [abs(value) for name in StatusReport.__slots__ if isinstance(value := getattr(status, name), int)]
     if not is_edge_id(status.edge) or min(numbers) < 0 or max(numbers) >= _NUMBER_MAX:
         return None
@@ -76,6 +77,11 @@ def decode_loss(payload: bytes, written_ms: int) -> LossView | None:
         count=number_in(fields, "count", last - first + 1),
         reason=text_in(fields, "reason"),
         at_ms=number_in(fields, "time_ms", written_ms),
+        cause=text_in(fields, "cause"),
+        from_ms=number_in(fields, "from_ms"),
+        to_ms=number_in(fields, "to_ms"),
+        kept=number_in(fields, "kept", 0),
+        recovered=number_in(fields, "recovered", 0),
     )
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
+from time import time_ns
 from typing import Final
 
 import structlog
@@ -21,6 +22,7 @@ import structlog
 from tidegate import CompletenessTracker, StreamPartition
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate_sinks.postgres.core_losses import recreated_streams, store_unknown_periods
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.gaps import LossCopier
 from tidegate_sinks.postgres.marker import Marker
@@ -31,6 +33,8 @@ from tidegate_sinks.target import Source, TargetUnavailableError
 
 INTERVAL_S: Final = 2.0
 REFUSED_INTERVAL_S: Final = 60.0
+_RUNNER_NOTICES_MS: Final = 60_000
+"""The runner notices a recreated stream well within this time, and then the tracker is replaced."""
 
 _READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
 _STORE_TIMES: Final = """
@@ -64,7 +68,7 @@ _COMBINE: Final = """
     superseded AS (DELETE FROM {complete} WHERE streams <> (SELECT streams FROM copied))
     INSERT INTO {complete} AS old (edge, streams, complete_up_to, has_gaps)
     SELECT edge, streams, min(complete_up_to),
-        (SELECT true FROM {losses} WHERE edge = p.edge LIMIT 1) IS NOT NULL
+        (SELECT true FROM {losses} WHERE edge = p.edge AND source IS DISTINCT FROM 'settled' LIMIT 1) IS NOT NULL
         OR EXISTS (SELECT FROM {losses} WHERE edge IS NULL) OR edge IN (SELECT DISTINCT edge FROM {rejected})
     FROM {progress} AS p JOIN copied ON stream = ANY(streams) GROUP BY 1, 2 HAVING count(*) = cardinality(streams)
     ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to, has_gaps = excluded.has_gaps
@@ -93,6 +97,7 @@ class CompleteTable:
         self._schema = Schema(settings.table)
         self._tracker: CompletenessTracker | None = None
         self._losses: LossCopier
+        self._restarts = 0
         self._tracked: dict[str, Source] = {}
         self._stack = AsyncExitStack()
         self._logged_reason = ""
@@ -117,8 +122,9 @@ class CompleteTable:
         self._streams, self._tracked = streams, self._tracked | sources
         try:
             if self._tracker is None:
-                tracker = CompletenessTracker(*streams, core=",".join(settings.core), login=settings.login())
-                admin = KafkaAdmin(",".join(settings.core), login=settings.login())
+                core, login = ",".join(settings.core), settings.login()
+                tracker = CompletenessTracker(*streams, core=core, login=login, passes_unknown=True)
+                admin = KafkaAdmin(core, login=login)
                 self._losses = LossCopier(settings, self._schema, admin, self._selection)
                 await self._stack.enter_async_context(admin)
                 self._tracker = await self._stack.enter_async_context(tracker)
@@ -146,17 +152,29 @@ class CompleteTable:
                 offsets = await self._read_offsets(connection, sources)
                 is_current = await self._schema.is_current(connection)
                 copied = {row[0] for row in await fetch(connection, statement(_READ_OFFSETS))}
+                recreated = await recreated_streams(connection, self._schema, sources) if is_current else []
+            for lost in recreated:
+                tracker.note_loss(lost)
             times, deleted = await tracker.complete_up_to(offsets), set[str]()
+            if noticed := [lost.to_ms for lost in tracker.lost_periods() if lost.stream and lost not in recreated]:
+                if time_ns() // 1_000_000 - max(noticed) > _RUNNER_NOTICES_MS:
+                    await self.aclose()
+                return  # the offsets belong to a deleted stream
+            if self._restarts != tracker.restarts:
+                self._restarts = tracker.restarts
+                self._losses.rewind()
             if self._selection.is_all:
                 in_core = tracker.all_streams_in_core()
-                times = {edge: min(time, limit) for edge, time in times.items() if time and (limit := in_core[edge])}
+                times = {edge: time and (limit := in_core[edge]) and min(time, limit) for edge, time in times.items()}
                 deleted = await self._selection.deleted(copied.difference(sources))
                 if await self._selection.find() != self._streams:
                     return
-            known = {edge: time for edge, time in times.items() if time is not None and "\0" not in edge}
+            # Tables without gaps can't record an unknown period.
+            held = set() if is_current else {one.edge for one in tracker.unknown_periods()}
+            known = {edge: time for edge, time in times.items() if time and "\0" not in edge and edge not in held}
             parameters = [list(known), list(known.values()), sorted({*self._streams, *deleted})]
             if is_current:
-                await self._losses.copy(connection)
+                await self._losses.copy(connection, offsets)
             async with transaction(connection):  # through a pooler, this may be another server since a failover
                 await connection.execute(statement(_LOCK))
                 current = await self._read_offsets(connection, sources)
@@ -167,6 +185,7 @@ class CompleteTable:
                 elif not await Marker(self._schema).is_lost(connection):
                     if deleted:
                         await connection.execute(statement(_STORE_DELETED), [sorted(deleted)])
+                    await store_unknown_periods(connection, self._schema, tracker, times.keys(), self._streams)
                     await connection.execute(statement(_STORE_PROGRESS), parameters)
                     await connection.execute(statement(_COMBINE))
         self._logged_reason = ""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from dataclasses import replace
 from typing import Final
 
 import structlog
@@ -13,9 +14,12 @@ from tidegate import Consumer, Event, StreamPartition
 from tidegate.errors import RefusedError, UnreachableError
 from tidegate.gap import Gap
 from tidegate.kafka_admin import LATEST, KafkaAdmin
+from tidegate.kafka_admin.jumps import Jumps, read_jumps
 from tidegate.kafka_admin.user_streams import OWN_PREFIXES
+from tidegate_admin.state.model import LossView
 from tidegate_admin.state.reports import decode_loss
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
+from tidegate_sinks.postgres.core_losses import CoreLosses
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.holes import note_sequences, source_key
 from tidegate_sinks.postgres.rows import storable_text
@@ -24,6 +28,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.selection import StreamSelection
 from tidegate_sinks.target import Batch
 from tidegate_sinks.values import SEQUENCE_MAX, storable_time_ms
+from tidegate_wire.kafka.offset_jumps import JUMPED_MIN
 from tidegate_wire.uplink.event import LOSS_STREAM
 
 _TEXT_CHARS_MAX: Final = 500
@@ -61,19 +66,39 @@ _STORE_UNKNOWN: Final = f"""
     FROM unnest($1::text[]) AS stream ON CONFLICT DO NOTHING
 """
 _DELETE_UNKNOWN: Final = "DELETE FROM {losses} WHERE id IN (SELECT 'unknown/' || unnest($1::text[]))"
+_FIND_IDS: Final = "SELECT 1 FROM {losses} WHERE id = ANY($1::text[])"
 
 _log = structlog.get_logger()
 
 
-def gaps_before_start(batch: Batch, stored: Mapping[StreamPartition, int]) -> Iterator[Gap]:
-    """Yield what had expired in each partition that the batch reads from its start. The consumer does not report it."""
+async def gaps_before_start(
+    batch: Batch, stored: Mapping[StreamPartition, int], settings: PostgresSettings
+) -> list[Gap]:
+    """Return what had expired in each partition that the batch reads from its start. The consumer does not report it.
+
+    Raises:
+        UnreachableError: the core does not tell which offsets a restore has skipped.
+    """
     firsts: dict[tuple[str, int], int] = {key: end for key, end in batch.next_offsets.items() if not stored.get(key)}
     if firsts:
         seen = [((event.stream, event.partition), event.offset) for event in (*batch.events, *batch.filtered)]
         for key, offset in (*seen, *((gap.partition, gap.first_offset) for gap in batch.gaps)):
             if offset < firsts.get(key, 0):
                 firsts[key] = offset
-    return (Gap(StreamPartition(*key), 0, first - 1, "expired") for key, first in firsts.items() if first)
+    jumps: Jumps = {}
+    if jumped := [StreamPartition(*key) for key, first in firsts.items() if first >= JUMPED_MIN]:
+        async with KafkaAdmin(",".join(settings.core), login=settings.login()) as admin:
+            jumps = await read_jumps(admin, jumped)
+        if len(jumps) < len(jumped):
+            raise UnreachableError("{}[{}] has no leader".format(*min(set(jumped) - jumps.keys())))
+    gaps = []
+    for key, first in firsts.items():
+        partition = StreamPartition(*key)
+        skipped = jumps.get(partition, ())
+        starts, ends = [0, *(one.to_offset for one in skipped)], [*(one.from_offset for one in skipped), first]
+        ranges = ((start, min(end, first)) for start, end in zip(starts, ends, strict=True))
+        gaps += [Gap(partition, start, end - 1, "expired") for start, end in ranges if start < end]
+    return gaps
 
 
 async def store_gaps(
@@ -100,25 +125,38 @@ class LossCopier:
         self._statement = schema.statement
         self._admin = admin
         self._ends: dict[int, int] | None = None
-        self._last_id: str | None = None
+        self._last_ids: dict[bool, str] = {}  # of a loss at an edge, and of one in the core
+        self._core_losses = CoreLosses(schema, admin)
         self._retry_s = math.inf  # when to try again, after the core has refused
 
-    async def copy(self, connection: Connection) -> None:
-        """Store every record that the core has now.
+    def rewind(self) -> None:
+        """Read all records again, because the core or the database may have been rolled back."""
+        self._ends, self._last_ids = None, {}
+        self._core_losses.forget()
+
+    async def copy(self, connection: Connection, offsets: Mapping[StreamPartition, int]) -> None:
+        """Store every record that the core has now. `offsets` are those of the stored events.
 
         Raises:
             UnreachableError: the core does not answer.
         """
-        if self._last_id is not None:  # a restored database may lack it
+        if ids := set(self._last_ids.values()):  # a restored database may lack them
             async with transaction(connection):
-                if not await fetch(connection, self._statement("SELECT 1 FROM {losses} WHERE id = $1"), self._last_id):
-                    self._ends = self._last_id = None
+                found = await fetch(connection, self._statement(_FIND_IDS), list(ids))
+            if len(found) < len(ids):
+                self.rewind()
+        await self._copy_new(connection)
+        await self._core_losses.settle(connection, offsets)
+
+    async def _copy_new(self, connection: Connection) -> None:
         ends, earlier = await self._end_offsets(), self._ends or {}
         if ends == self._ends and time.monotonic() < self._retry_s:
             return
         is_longer = all(ends.get(partition, 0) >= end for partition, end in earlier.items())
+        if not is_longer or self._retry_s != math.inf:
+            self.rewind()
         try:
-            await self._read(connection, earlier if is_longer and self._retry_s == math.inf else {})
+            await self._read(connection, self._ends or {})
             statement, self._retry_s = _DELETE_UNKNOWN, math.inf
         except RefusedError as error:
             core, right = ",".join(self._settings.core), Right("read", (LOSS_STREAM,))
@@ -146,21 +184,31 @@ class LossCopier:
         )
         async with consumer:
             async for events in consumer.batches(200):
-                if rows := [row for row in map(self._row, events) if row is not None]:
+                losses = dict(filter(None, map(self._decode, events)))
+                dropped = {key: one for key, one in losses.items() if not (one.cause or one.recovered)}
+                if rows := [_row(key, one) for key, one in dropped.items()]:
                     async with transaction(connection):
                         await connection.execute(self._statement(_STORE_LOSSES), [*map(list, zip(*rows, strict=True))])
-                    self._last_id = str(rows[-1][0])
+                    self._last_ids[False] = next(reversed(dropped))
+                if of_core := {key: one for key, one in losses.items() if key not in dropped}:
+                    await self._core_losses.store(connection, of_core)
+                    self._last_ids[True] = next(reversed(of_core))
 
     def _is_copied(self, stream: str) -> bool:
         """An edge can drop events of a stream that the core does not have yet."""
         return stream in self._streams or (self._is_all and not stream.startswith(OWN_PREFIXES))
 
-    def _row(self, event: Event) -> tuple[str | int | None, ...] | None:
+    def _decode(self, event: Event) -> tuple[str, LossView] | None:
+        """Return the id and the content of a loss record, with texts that PostgreSQL can store."""
         loss = decode_loss(event.payload, event.event_time_ms)
         if loss is None or not self._is_copied(loss.stream):
             return None
-        texts = (storable_text(text)[:_TEXT_CHARS_MAX] for text in (event.id, loss.edge, loss.stream, loss.reason))
-        numbers = (
-            min(max(number, 0), SEQUENCE_MAX) for number in (loss.count, loss.first_sequence, loss.last_sequence)
+        key, edge, stream, reason = (
+            storable_text(text)[:_TEXT_CHARS_MAX] for text in (event.id, loss.edge, loss.stream, loss.reason)
         )
-        return (*texts, *numbers, storable_time_ms(loss.at_ms))
+        return key, replace(loss, edge=edge, stream=stream, reason=reason)
+
+
+def _row(key: str, loss: LossView) -> tuple[str | int | None, ...]:
+    numbers = (min(number, SEQUENCE_MAX) for number in (loss.count, loss.first_sequence, loss.last_sequence))
+    return (key, loss.edge, loss.stream, loss.reason, *numbers, storable_time_ms(loss.at_ms))

@@ -19,7 +19,7 @@ _RECORD_DELETION: Final = """
     FROM {offsets} WHERE next_offset > 0
 """
 _FORGET_GAPS: Final = """
-    DELETE FROM {losses} WHERE cause IN ('expired', 'unreadable', 'deleted');
+    DELETE FROM {losses} WHERE cause IN ('expired', 'unreadable', 'deleted', 'lost');
     DELETE FROM {seen};
     UPDATE {state} SET offsets_before_reload = '{{}}'
 """

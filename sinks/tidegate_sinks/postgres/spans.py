@@ -20,7 +20,7 @@ _NO_JIT: Final = "SET LOCAL jit = off"
 
 READ_ACTIVITY: Final = """
     SELECT (SELECT coalesce(sum(next_offset), 0) FROM {offsets}),
-        concat_ws(' ', count(*), max(to_time), (SELECT count(*) FROM {rejected})) FROM {losses}
+        concat_ws(' ', count(*), count(source), max(to_time), (SELECT count(*) FROM {rejected})) FROM {losses}
 """
 """A number that grows with each event, and a text that changes with nearly every change of the gaps."""
 

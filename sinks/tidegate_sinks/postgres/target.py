@@ -209,7 +209,7 @@ class PostgresTarget:
         if not moved:
             self.counts.duplicates += len(batch.events)
             return
-        gaps = [*batch.gaps, *gaps_before_start(batch, self._offsets)]
+        gaps = [*batch.gaps, *await gaps_before_start(batch, self._offsets, self._settings)]
         unwritten = self._unwritten[1] if self._unwritten and self._unwritten[0] is batch else batch.events
         rest = replace(batch, events=unwritten, next_offsets=moved, gaps=gaps)
         while True:
