@@ -9,18 +9,20 @@ from typing import Any, Final
 from tidegate.site_state import SiteState
 from tidegate_admin.cluster.stream_changes import is_internal
 from tidegate_admin.machine.backup.report import BackupReport
-from tidegate_admin.state.model import EdgeView, Health, Snapshot, Source, StreamView, worst_edges
+from tidegate_admin.state.model import EdgeView, Health, RepairView, Snapshot, Source, StreamView, worst_edges
+from tidegate_admin.state.resends import missing_text, progress_text
 from tidegate_admin.state.upgrades import upgrade_progress
 from tidegate_admin.units import age, number_of, size, span
 from tidegate_cli.commands.terminal import number, printable, table
 
 ROWS_MAX: Final = 3
 ALERTS_MAX: Final = 4
-"""With these limits, the text has at most 24 lines, and one more each for the backup, an upgrade and two notes."""
+"""With these limits, the text has at most 24 lines, plus the backup, an upgrade, a resend and two notes."""
 
-_NEVER_REPORTED: Final = {"state": SiteState.UNKNOWN, "note": ""} | dict.fromkeys(
+_NEVER_REPORTED: Final = {"state": SiteState.UNKNOWN, "note": "", "checks": {}, "resends": []} | dict.fromkeys(
     ("backlog_events", "estimated_backlog_events", "lost_events", "devices_connected", "reported_ms", "upgrade")
 )
+_MISSING_FIELDS: Final = ("stream", "count", "kept", "first_sequence", "last_sequence", "from_ms", "to_ms", "cause")
 
 
 def to_text(
@@ -50,6 +52,9 @@ def to_text(
             for one in groups
         ]
         parts.append(table(("group", "members", "lag", "behind by"), lags, right={"members", "lag", "behind by"}))
+    if everything and snapshot.repair is not None and snapshot.repair.missing:
+        missing = (f"- {printable(missing_text(loss))}" for loss in snapshot.repair.missing)
+        parts.append("\n".join(["Missing from the core:", *missing]))
     alerts = snapshot.alerts
     shown = alerts if everything or len(alerts) <= ALERTS_MAX + 1 else alerts[:ALERTS_MAX]
     lines = [f"- {printable(alert.line)}" for alert in shown]
@@ -77,6 +82,7 @@ def _summary(snapshot: Snapshot, cluster: str) -> list[tuple[str, str]]:
         known(Source.BRIDGES, f"{_share([bridge.health is not Health.DOWN for bridge in snapshot.bridges])} up"),
         known(Source.EDGES, f"{_share(are_online)} online{waiting}, backlog {about}{backlog}"),
         *[("upgrade", printable(progress)) for progress in [upgrade_progress(edges)] if progress],
+        *[("resend", progress_text(repair, snapshot.now_ms)) for repair in [snapshot.repair] if repair],
         known(Source.STREAMS, f"{len(streams):,}, with {number_of(sum(s.events for s in streams), 'events')}{stored}"),
         known(Source.GROUPS, f"{len(groups):,}, lag {lag}"),
     ]
@@ -124,6 +130,8 @@ def to_fields(snapshot: Snapshot, backup: BackupReport | None = None) -> dict[st
                 "reported_ms": one.reported_at_ms,
                 "upgrade": asdict(one.upgrade) if one.upgrade and one.upgrade.version else None,
                 "note": one.note,
+                "checks": dict(one.checks),
+                "resends": [asdict(resend) for resend in one.resends],
             }
             for one in snapshot.edges
         ],
@@ -142,8 +150,25 @@ def to_fields(snapshot: Snapshot, backup: BackupReport | None = None) -> dict[st
         ],
         "backup": backup
         and {"time_ms": backup.last.time_ms or None, "path": backup.last.path, "daily": backup.is_daily},
+        "resend": snapshot.repair and _repair_fields(snapshot.repair),
         "attention": [
             {"severity": one.health.value, "subject": one.subject, "kind": one.kind, "text": one.text, "hint": one.hint}
             for one in snapshot.alerts
+        ],
+    }
+
+
+def _repair_fields(repair: RepairView) -> dict[str, Any]:
+    return {
+        "backup_ms": repair.restore and repair.restore.from_ms,
+        "restored_ms": repair.restore and repair.restore.to_ms,
+        "sites": repair.sites,
+        "sites_checked": repair.checked,
+        "sites_not_heard": list(repair.unheard),
+        "sites_unknown": [one.edge for one in repair.unchecked],
+        **{name: getattr(repair, name) for name in ("returned", "waiting", "withheld", "lost")},
+        "nothing_missing": repair.is_whole,
+        "missing": [
+            {"site": one.edge, **{name: getattr(one, name) for name in _MISSING_FIELDS}} for one in repair.missing
         ],
     }

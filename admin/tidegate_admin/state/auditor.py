@@ -24,6 +24,7 @@ from tidegate_admin.state.feed import TailFrom
 from tidegate_admin.state.integrity import AuditResult, Integrity
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE
+from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
 
 # What the audit reads, and from where: it follows the streams as they come and go.
@@ -121,12 +122,13 @@ class Auditor:
         """The stream was deleted."""
         self._commands.put(lambda audit: audit.forget(stream))
 
-    def lost(self, edge: str, stream: str, first: int, last: int) -> None:
+    def lost(self, edge: str, stream: str, first: int, last: int, recovered: int = 0) -> None:
         """Pass a loss record to the audit."""
-        self._commands.put(lambda audit: audit.integrity.lost(edge, stream, first, last))
+        self._commands.put(lambda audit: audit.integrity.lost(edge, stream, first, last, recovered))
 
-    def reported(self, edge: str, stream: str, stored: int, backlog: int) -> None:
-        """Pass on an edge's last sequence number in a stream, and how many events it still holds."""
+    def reported(self, edge: str, stream: str, stored: int, backlog: int, resend: Resend | None = None) -> None:
+        """Pass on an edge's last sequence number in a stream, how many events it still holds, and what it resends."""
+        self._commands.put(lambda audit: audit.integrity.resends(edge, stream, resend))
         self._commands.put(lambda audit: audit.integrity.reported(edge, stream, stored, backlog))
 
     async def run(self) -> None:

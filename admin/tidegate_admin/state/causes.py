@@ -16,8 +16,9 @@ from tidegate import sink_report
 from tidegate_admin.ca.revocations import REVOCATION_MS
 from tidegate_admin.state.cluster import DISK_NEARLY_FULL
 from tidegate_admin.state.edges import CERTIFICATE_URGENT_MS, CERTIFICATE_WARNING_MS
-from tidegate_admin.state.finding import Finding, some
+from tidegate_admin.state.finding import RECENT_MS, Finding, some
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
+from tidegate_admin.state.resend_causes import core_losses, open_checks
 from tidegate_admin.state.sink_causes import left_out_streams, sink_notices
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
@@ -27,8 +28,6 @@ from tidegate_wire.uplink.upgrade import UpgradeState
 
 CA_WARNING_MS: Final = 365 * 86_400_000
 """Time enough for seasonal sites, readers and devices to follow a rotation."""
-RECENT_MS: Final = 3_600_000
-"""For how long a loss, or an event that a sink has set aside, stays an alert."""
 SINK_SILENT_MS: Final = 4 * sink_report.INTERVAL_MS
 DOUBTFUL_LAG_S: Final = 3_600
 """From this lag on, it needs attention that a group's retention or a sink's progress is not known."""
@@ -156,7 +155,7 @@ def losses(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the events that edges have dropped lately."""
     recent: dict[tuple[str, str], tuple[int, LossView]] = {}
     for loss in snapshot.losses:
-        if snapshot.now_ms - loss.at_ms < RECENT_MS:
+        if not loss.cause and snapshot.now_ms - loss.at_ms < RECENT_MS:
             known, _ = recent.get((loss.edge, loss.stream), (0, loss))
             recent[loss.edge, loss.stream] = (known + loss.count, loss)
     for (edge, stream), (lost, newest) in recent.items():
@@ -379,6 +378,8 @@ CAUSES: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     waiting_machines,
     unsynced_accounts,
     losses,
+    core_losses,
+    open_checks,
     gone_bridges,
     refusing_bridges,
     bridge_warnings,

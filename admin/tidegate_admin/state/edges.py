@@ -10,12 +10,13 @@ that does not answer its request for reports.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Final
 
 from tidegate.complete_times import CompleteTimes
+from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.site_state import SILENT_AFTER_MS, BridgeRecord, SiteRecord, SiteRule, SiteState, Verdict
 from tidegate_admin.card_wear import describe_life, wear_remedy
 from tidegate_admin.state.devices import ReportedDevices
@@ -30,6 +31,7 @@ from tidegate_admin.state.model import (
 from tidegate_admin.state.rates import CounterRate
 from tidegate_admin.state.reports import EdgeReport
 from tidegate_admin.units import clock, count, number_of, size, span, when
+from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.upgrade import UpgradeState
 
@@ -84,6 +86,7 @@ class _Edge:
     is_unanswered: bool = False
     had_accounts: bool = False
     heard_ms: int = 0
+    checking_since_ms: int = 0
     own: EdgeReport | None = None
     """The newest report that the edge itself wrote, as opposed to a last will."""
     offline_since_ms: int | None = None
@@ -153,6 +156,22 @@ class EdgeTracker:
         self._changed = True
         self._streams = self._complete_ms = None
 
+    def restored(self, restores: Iterable[LostPeriod]) -> None:
+        """Take note of the restores of the core."""
+        for restore in restores:
+            if restore not in self.restores:
+                self._complete.lose(restore)
+                self._changed, self._complete_ms = True, None
+
+    @property
+    def restores(self) -> list[LostPeriod]:
+        """The restores of the core, oldest first."""
+        return self._complete.lost_periods
+
+    def unknown_periods(self) -> list[UnknownPeriod]:
+        """Return the restores for which an edge can't tell what is missing, or has not told yet."""
+        return self._complete.unknown_periods()
+
     def knows(self, name: str) -> bool:
         """Return whether the edge has reported."""
         return name in self._edges
@@ -190,6 +209,10 @@ class EdgeTracker:
         asked_ms = self.asked_since_ms.get(status.edge) if status.watched is False else None
         return asked_ms is not None and now_ms - max(asked_ms, edge.heard_ms) > ANSWER_MS_MAX
 
+    def reported_resends(self, name: str) -> tuple[Resend, ...]:
+        """The repairs in an edge's last full report."""
+        return edge.view.resends if (edge := self._edges.get(name)) else ()
+
     def reported_streams(self, name: str) -> tuple[EdgeStreamView, ...]:
         """The streams in an edge's newest report, if it wrote that itself."""
         edge = self._edges.get(name)
@@ -207,6 +230,7 @@ class EdgeTracker:
 def _take(edge: _Edge, report: EdgeReport) -> None:
     status = report.status
     edge.own = report
+    edge.checking_since_ms = (edge.checking_since_ms or edge.heard_ms) if status.checks and status.online else 0
     now_s = status.time_ms / 1000
     edge.rate_in.read(sum(stream.stored for stream in status.streams), now_s)
     edge.rate_out.read(sum(stream.freed for stream in status.streams), now_s)
@@ -273,6 +297,10 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         log_bytes=own.backlog_bytes,
         devices_connected=own.devices_connected if online else 0,
         devices_known=own.devices_known,
+        resends=own.resends,
+        checks=own.checks,
+        check_trouble=own.check_trouble,
+        checking_since_ms=edge.checking_since_ms,
         accounts_digest=own.accounts_digest,
         note=own.policy_note,
         devices=ReportedDevices(newest.edge, online, edge.payloads, _RATE_WINDOW_S),
@@ -418,7 +446,8 @@ def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[Edge
     oldest_ms = own.oldest_event_time_ms
     lingers = own.linger_ms and oldest_ms is not None and own.time_ms - oldest_ms <= own.linger_ms + _USUAL_INTERVAL_MS
     drains = _drain_s(own.backlog_events, edge.rate_in.per_s, edge.rate_out.per_s) is not None
-    if own.backlog_events >= BACKLOG_EVENTS_MIN and not drains and not lingers:
+    resent_events = sum(one.waiting for one in own.resends)  # they have an alert of their own
+    if own.backlog_events - resent_events >= BACKLOG_EVENTS_MIN and not drains and not lingers:
         oldest = "" if oldest_ms is None else f" The oldest is from {clock(oldest_ms, now_ms)} UTC."
         yield EdgeProblem("backlog", f"its backlog of {count(own.backlog_events)} events is not draining.{oldest}")
     if own.disk_total_bytes and own.disk_free_bytes is not None:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from tidegate_admin.state.model import Health
 from tidegate_admin.units import count
+
+RECENT_MS: Final = 3_600_000
+"""For how long a loss, or an event that a sink has set aside, stays an alert."""
 
 
 class Finding(NamedTuple):

@@ -14,15 +14,19 @@ read.
 
 An edge that was restored from a backup may reuse numbers. That shows as an old number on an event with a newer receive
 time than all before it. The check of that edge then starts again.
+
+After a loss in the core, an edge resends events that the audit may have read before, or has passed over. As many
+duplicates and late events as the edge reports to resend are not counted, nor as many gaps as it has still to fill.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from tidegate_admin.state.sequences import SequenceSet
+from tidegate_wire.uplink.receipts import Resend
 
 GAP_SETTLES_S: Final = 15.0
 """How long a gap may stay open.
@@ -125,11 +129,31 @@ class _Pair:
     resent: int = 0
 
 
+@dataclass(slots=True)
+class _Resent:
+    """How many events one edge has resent in one stream, or is going to."""
+
+    earlier: int = 0
+    """The events of repairs that the edge no longer reports."""
+    current: Resend | None = None
+    recovered: dict[tuple[int, int], int] = field(default_factory=dict)
+    """By their range, the withheld events that loss records report as resent."""
+
+    @property
+    def events(self) -> int:
+        return max(self.earlier + _resendable(self.current), sum(self.recovered.values()))
+
+
+def _resendable(resend: Resend | None) -> int:
+    return resend.missing - resend.lost if resend else 0
+
+
 class Integrity:
     """Records the sequence numbers that were read, and finds gaps, duplicates and events out of order."""
 
     def __init__(self) -> None:
         self._pairs: dict[tuple[str, str], _Pair] = {}
+        self._resent: dict[tuple[str, str], _Resent] = {}
         self._live: set[str] = set()
         self._ranges = 0
 
@@ -262,8 +286,10 @@ class Integrity:
         self._ranges -= sum(len(pair.seen.firsts) for key, pair in self._pairs.items() if key[1] == stream)
         self._pairs = {key: pair for key, pair in self._pairs.items() if key[1] != stream}
 
-    def lost(self, edge: str, stream: str, first: int, last: int) -> None:
-        """Record a loss record, which says that the edge dropped these numbers."""
+    def lost(self, edge: str, stream: str, first: int, last: int, recovered: int = 0) -> None:
+        """Record a loss record, which says that these numbers are missing, or that some of them were `recovered`."""
+        if recovered and (resent := self._resent_of(edge, stream)) and len(resent.recovered) < LOSSES_MAX:
+            resent.recovered[first, last] = recovered
         pair = self._pairs.get((edge, stream)) or self._new_pair(edge, stream)
         if pair is not None:
             pair.losses.add_range(first, last)
@@ -276,6 +302,18 @@ class Integrity:
         if pair is not None:
             pair.stored, pair.freed = stored, stored - backlog
             pair.claim_backlog = backlog if pair.claim_backlog is None else min(pair.claim_backlog, backlog)
+
+    def resends(self, edge: str, stream: str, resend: Resend | None) -> None:
+        """Record what the edge's latest report has about a repair of this stream."""
+        if resent := self._resent_of(edge, stream) if resend else self._resent.get((edge, stream)):
+            before = resent.current
+            if before and (resend is None or resend.missing < before.missing or resend.returned < before.returned):
+                resent.earlier += before.returned + before.waiting
+            resent.current = resend
+
+    def _resent_of(self, edge: str, stream: str) -> _Resent | None:
+        is_full = len(self._resent) >= PAIRS_MAX
+        return self._resent.get((edge, stream)) if is_full else self._resent.setdefault((edge, stream), _Resent())
 
     def settle(self, now_s: float) -> None:
         """Advance the time. Call this at least every few seconds."""
@@ -291,10 +329,24 @@ class Integrity:
     def findings(self) -> tuple[AuditResult, ...]:
         """Return the results so far by edge and stream, for the pairs of which something was read."""
         return tuple(
-            _finding(edge, stream, pair, live=stream in self._live)
+            _without(self._resent.get((edge, stream)), _finding(edge, stream, pair, live=stream in self._live))
             for (edge, stream), pair in sorted(self._pairs.items())
             if pair.seen.lasts
         )
+
+
+def _without(resent: _Resent | None, found: AuditResult) -> AuditResult:
+    """Leave out what a resend explains."""
+    if resent is None:
+        return found
+    waiting = resent.current.waiting if resent.current else 0
+    return replace(
+        found,
+        gaps=max(0, found.gaps - waiting),
+        doubles=max(0, found.doubles - resent.events),
+        out_of_order=max(0, found.out_of_order - max(0, resent.events - found.doubles)),
+        compared=found.compared and not waiting,
+    )
 
 
 def _follow_reports(pair: _Pair, now_s: float) -> None:

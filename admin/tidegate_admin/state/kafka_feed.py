@@ -198,10 +198,13 @@ class KafkaFeed:
             headers=event.headers,
         )
         if loss is not None:
-            self._auditor.lost(loss.edge, loss.stream, loss.first_sequence, loss.last_sequence)
+            self._auditor.lost(loss.edge, loss.stream, loss.first_sequence, loss.last_sequence, loss.recovered)
         elif stream == EDGES_STREAM:
+            resends = {one.stream: one for one in state.edges.reported_resends(event.device)}
             for view in state.edges.reported_streams(event.device):
-                self._auditor.reported(event.device, view.stream, view.stored, view.backlog_events)
+                self._auditor.reported(
+                    event.device, view.stream, view.stored, view.backlog_events, resends.get(view.stream)
+                )
         state.fresh(_SOURCES[stream], wall_ms())
         self._changed.set()
 

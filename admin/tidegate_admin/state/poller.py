@@ -12,9 +12,11 @@ from typing import Final
 from tidegate.damage import read_damage
 from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
-from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, DiskUsage, KafkaAdmin
+from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, ClusterInfo, DiskUsage, KafkaAdmin, PartitionInfo
+from tidegate.kafka_admin.jumps import read_jumps
 from tidegate.kafka_admin.requests import METADATA_TOPIC, committed_request, read_committed
 from tidegate.kafka_admin.user_streams import UserStreams
+from tidegate.partition_ends import RESTORES_PARTITION, restores_in
 from tidegate.watches import write_watch
 from tidegate_admin.state.model import LinkState, Source
 from tidegate_admin.state.retention import expiring_offsets
@@ -55,6 +57,7 @@ class Poller:
         self._changed = changed
         self._rounds = 0
         self._has_quorum = True
+        self._restores_read_at: tuple[PartitionInfo, ...] = ()
         self._retention_streams: set[str] = set()
         self._retention_due_s = 0.0
         self._on_screen = on_screen
@@ -105,7 +108,16 @@ class Poller:
         state.streams.describe(cluster, now_ms)
         state.nodes.describe(cluster)
         state.fresh(Source.CLUSTER, now_ms)
-        await asyncio.gather(self._offsets(), self._quorum())
+        await asyncio.gather(self._offsets(), self._quorum(), self._restores(cluster))
+
+    async def _restores(self, cluster: ClusterInfo) -> None:
+        """Ask whether the core was restored. A restore changes the leader epoch."""
+        topic = cluster.topics.get(RESTORES_PARTITION.stream)
+        if topic is not None and topic.partitions != self._restores_read_at:
+            jumps = await read_jumps(self._admin, [RESTORES_PARTITION])
+            if RESTORES_PARTITION in jumps:
+                self._restores_read_at = topic.partitions
+                self._state.edges.restored(restores_in(jumps[RESTORES_PARTITION]))
 
     async def _missing_streams(self, unseen: tuple[str, ...]) -> tuple[str, ...]:
         """Return which of the gateway's unlisted streams really do not exist. ACLs may hide some."""

@@ -26,10 +26,12 @@ from tidegate_admin.state.model import (
     Link,
     LinkState,
     LossView,
+    RepairView,
     Snapshot,
     Source,
 )
 from tidegate_admin.state.reports import BridgeTracker, decode_edge, decode_loss
+from tidegate_admin.state.resends import net_losses, repair_of
 from tidegate_wire.uplink.bridge_report import BridgeReport
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
@@ -67,7 +69,9 @@ class FeedState:
         self._rows: tuple[IntegrityRow, ...] = ()
         self._rows_by_key: dict[tuple[str, str], tuple[object, IntegrityRow]] = {}
         self._rows_of: tuple[object, object] | None = None
-        self._losses_view: tuple[LossView, ...] = ()
+        self._losses_view: tuple[LossView, ...] | None = None
+        self._repair_view: RepairView | None = None
+        self._repair_of: tuple[object, object, object] = (None, None, None)
 
     # --- what was read
 
@@ -121,7 +125,7 @@ class FeedState:
             loss = decode_loss(payload, written_ms)
             if loss is not None:
                 self.losses.append(loss)
-                self._losses_view = ()
+                self._losses_view = None
             return loss
         if not payload:
             (self.edges if stream == EDGES_STREAM else self.bridges).remove(key)
@@ -135,7 +139,7 @@ class FeedState:
     def forget_losses(self) -> None:
         """Forget the loss records, because they are read again from the beginning."""
         self.losses.clear()
-        self._losses_view = ()
+        self._losses_view = None
 
     # --- the snapshot
 
@@ -148,14 +152,14 @@ class FeedState:
         """Everything at this moment; `now_s` is monotonic."""
         bridges = self.bridge_records()
         edges, streams = self.edges.views(now_ms, bridges), self.streams.views()
-        unreported = (name for name in unreported_sites(bridges or {}, now_ms) if not self.edges.knows(name))
+        unreported = sorted(name for name in unreported_sites(bridges or {}, now_ms) if not self.edges.knows(name))
         running = [one.report for one in (bridges or {}).values() if one.is_running(now_ms)]
         snapshot = Snapshot(
             now_ms=now_ms,
             link=self.link,
             freshness=dict(self._freshness),
             edges=edges,
-            unreported_sites=tuple(sorted(unreported)),
+            unreported_sites=tuple(unreported),
             waiting_sites=tuple(sorted({name for one in running for name in one.waiting_sites})),
             contested_names=tuple(sorted({name for one in running for name in one.contested_names})),
             ca_folder=self.ca_folder,
@@ -169,6 +173,7 @@ class FeedState:
             elections=self.streams.elections.elections,
             integrity=self._integrity(edges),
             losses=self._losses(),
+            repair=self._repair(edges, unreported, now_ms),
             commands=self.commands.views(),
             skipped_records=dict(self.skipped_records),
             commands_on_their_way=self.commands.on_their_way,
@@ -176,9 +181,22 @@ class FeedState:
         return replace(snapshot, hops=self._hops.hops(snapshot, now_s), alerts=self._alerts.look(snapshot))
 
     def _losses(self) -> tuple[LossView, ...]:
-        if not self._losses_view:
-            self._losses_view = tuple(self.losses)
+        if self._losses_view is None:
+            self._losses_view = net_losses(self.losses)
         return self._losses_view
+
+    def _repair(self, edges: Sequence[EdgeView], unreported: Sequence[str], now_ms: int) -> RepairView | None:
+        """Sum up a loss in the core, but only if something has changed, or a minute has passed."""
+        losses, others, known = (
+            self._losses(),
+            (unreported, len(self.edges.restores), now_ms // 60_000),
+            self._repair_of,
+        )
+        if known[0] is not edges or known[1] is not losses or known[2] != others:
+            unknown = self.edges.unknown_periods()
+            self._repair_view = repair_of(edges, unreported, self.edges.restores, unknown, losses, now_ms=now_ms)
+            self._repair_of = edges, losses, others
+        return self._repair_view
 
     def _integrity(self, views: Sequence[EdgeView]) -> tuple[IntegrityRow, ...]:
         """Combine what edges report about their streams with what was read back."""

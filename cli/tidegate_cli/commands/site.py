@@ -15,7 +15,7 @@ import typer
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.extras import extra_required
 from tidegate_admin.sites.labels import format_labels, parse_labels
-from tidegate_cli.commands import site_diagnostics, site_labels, site_tokens, site_upgrade
+from tidegate_cli.commands import resends, site_diagnostics, site_labels, site_tokens, site_upgrade
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
@@ -151,6 +151,7 @@ def make_app() -> typer.Typer:
     app.command("restart", help=site_upgrade.RESTART_HELP, short_help="Restart the edges of sites.")(
         site_upgrade.restart
     )
+    app.command("resend", help=resends.RESEND_HELP, short_help="Resend events that sites withhold.")(resends.resend)
     app.command("revoke", help=REVOKE_HELP, short_help="Revoke a site, a device or a client.")(_revoke)
     app.command("remove", help=REMOVE_HELP, short_help="Remove a site permanently.")(_remove)
     app.command("sync", help=SYNC_HELP, short_help="Restore a cluster's joins and revocations.")(_sync)

@@ -181,6 +181,13 @@ class EdgeDetailScreen(DetailScreen):
 
 def _upkeep(edge: EdgeView, now_ms: int) -> Iterator[tuple[str, str, Tone]]:
     """Facts that older edges do not report."""
+    if edge.checks:
+        yield "check of core", safe_text(", ".join(sorted(set(edge.checks.values()))), 30), Tone.WARNING
+    if edge.resends:
+        names = ("returned", "waiting", "withheld", "lost")
+        counts = {name: sum(getattr(one, name) for one in edge.resends) for name in names}
+        text = ", ".join(f"{units.count(number)} {name}" for name, number in counts.items() if number)
+        yield "lost by core", text or "not counted", Tone.WARNING if any(map(counts.get, names[1:])) else Tone.PLAIN
     written, budget = edge.disk_written_bytes_day, edge.disk_write_budget_bytes_day
     if written is not None and edge.reported_at_ms - (edge.started_at_ms or 0) < WEAR_KNOWN_AFTER_MS:
         yield "SD card writes", "shown after 1 h of uptime", Tone.MUTED

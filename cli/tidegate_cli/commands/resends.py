@@ -1,0 +1,153 @@
+"""Implements `tidegate site resend`, and prints what the sites resend after `tidegate server restore`."""
+
+# ruff: noqa: PLC0415 # `tidegate --help` must not load a Kafka client
+from __future__ import annotations
+
+import json
+import time
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from tidegate_admin.contexts.login import LoginOptions
+from tidegate_admin.rollout.outcomes import Status
+from tidegate_admin.units import number_of
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.rollouts import Channel, Wait, cluster_of, finished, sum_up
+from tidegate_cli.commands.selection import AllSites, LabelsDir, SelectLabels, Sites, selection_of
+from tidegate_cli.commands.terminal import printable
+from tidegate_cli.commands.tls_options import Core, with_login
+from tidegate_runtime.signals import run_until_stopped
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from tidegate_admin.sites.resend import SiteResend
+    from tidegate_admin.state.model import RepairView
+
+RESEND_HELP = """\b
+Examples:
+  tidegate site resend plant-7
+  tidegate site resend --all --stream events
+
+Have sites resend the events that the core has lost and that they withhold, and print how many each will send. A site
+withholds them after `tidegate stream delete`, and beyond a limit on a metered link. Otherwise it resends by itself.
+
+The events keep their ids, and arrive after newer ones. A site that is offline gets the request when it reconnects.
+`tidegate status` shows the progress.
+"""
+
+RESTORE_WAIT_S: Final = 90.0
+"""By default, an edge tries to reconnect at least every 30 s."""
+RestoreWait = Annotated[
+    float,
+    typer.Option(
+        min=0, max=86_400, metavar="SECONDS", help="How long to wait for the sites to resend; 0 does not wait."
+    ),
+]
+
+_LINES_MAX: Final = 20
+_PROGRESS_INTERVAL_S: Final = 5.0
+_GOES_ON: Final = "the sites resend by themselves, and `sudo tidegate status` shows what came back"
+
+
+@with_login
+def resend(
+    sites: Sites = None,
+    *,
+    streams: Annotated[
+        list[str] | None, typer.Option("--stream", metavar="NAME", help="Only this stream. You can repeat it.")
+    ] = None,
+    labels: SelectLabels = None,
+    everyone: AllSites = False,
+    directory: LabelsDir = None,
+    wait: Wait = 30,
+    as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object per site.")] = False,
+    channel: Channel = "",
+    core: Core,
+    login: LoginOptions,
+) -> None:
+    """Have sites resend the events that they withhold."""
+    from tidegate_admin.rollout.engine import Pace
+    from tidegate_admin.sites.resend import resend_withheld
+
+    if not all(streams or ()):
+        raise ConfigError("--stream: the name is empty", hint="leave the option out to resend all streams")
+    cluster, selection = cluster_of(core, login, channel), selection_of(sites, labels, directory, everyone=everyone)
+    job = resend_withheld(cluster, selection, streams or (), Pace(wait), partial(_show_site, as_json=as_json))
+    outcomes = finished(job, if_interrupted="the sites that have the request carry it out")
+    if len(outcomes) > 1:
+        sum_up(one.status for one in outcomes)
+    if events := sum(sum(one.events.values()) for one in outcomes):
+        say(f"{number_of(events, 'events')} will be resent; `tidegate status` shows the progress")
+    statuses = {one.status for one in outcomes}
+    if statuses & {Status.REFUSED, Status.FAILED}:
+        raise RefusedError("not every site resends", hint="`tidegate site logs SITE` shows a site's log")
+    if wait and Status.NO_ANSWER in statuses:
+        raise UnreachableError("not every site has answered", hint="the request stays valid; see `tidegate status`")
+
+
+def _show_site(one: SiteResend, *, as_json: bool) -> None:
+    if as_json:
+        typer.echo(json.dumps({"site": one.site, "status": one.status, "reason": one.reason, "events": one.events}))
+    elif one.status is not Status.ANSWERED:
+        typer.echo(printable(f"{one.site}: {one.status}: {one.reason}"))
+    else:
+        streams = ", ".join(f"{number_of(events, 'events')} of stream {name}" for name, events in one.events.items())
+        typer.echo(printable(f"{one.site}: resends {streams}" if streams else f"{one.site}: withholds nothing"))
+
+
+def follow_resends(root: Path, wait_s: float) -> None:
+    """Wait for the sites of a restored server, and print what came back. Whatever happens, the restore stands."""
+    from tidegate_admin.contexts.store import ContextFile
+    from tidegate_admin.state.resend_wait import wait_for_resends
+    from tidegate_admin.state.resends import progress_text
+
+    shown, shown_s = "", 0.0
+
+    def show_progress(repair: RepairView) -> None:
+        nonlocal shown, shown_s
+        text = progress_text(repair, _now_ms())
+        if text != shown and not repair.is_whole and time.monotonic() - shown_s >= _PROGRESS_INTERVAL_S:
+            shown, shown_s = text, time.monotonic()
+            say(text)
+
+    async def wait() -> list[RepairView | None]:
+        saved = ContextFile.of_machine(root).read()
+        if (context := saved.contexts.get(saved.current or "")) is None:
+            raise ConfigError("this machine has no context for the gateway")
+        say(f"waiting up to {wait_s:g} s for the sites to resend what the backup lacks; Ctrl-C only ends the waiting")
+        return [await wait_for_resends(context.core, LoginOptions(context.login).resolve(), wait_s, show_progress)]
+
+    try:
+        ended = run_until_stopped(wait()) if wait_s else None
+    except TidegateError as error:
+        say(f"warning: {error}")
+        ended = None
+    except KeyboardInterrupt:
+        ended = None
+    if ended and ended[0] is not None:
+        _show_result(ended[0])
+    else:
+        say(f"it is not known yet which events are missing; {_GOES_ON}")
+
+
+def _show_result(repair: RepairView) -> None:
+    from tidegate_admin.state.resend_causes import unknown_sites, withheld_events
+    from tidegate_admin.state.resends import missing_text, progress_text
+
+    say(progress_text(repair, _now_ms()))
+    for loss in repair.missing[:_LINES_MAX]:
+        say(printable(f"missing: {missing_text(loss)}"))
+    if more := repair.missing[_LINES_MAX:]:
+        say(f"missing: {number_of(len(more), 'more ranges')}, which `sudo tidegate status --all` lists")
+    for finding in (*withheld_events(repair), *unknown_sites(repair, _now_ms())):
+        say(printable(f"{finding.text} {finding.hint}"))
+    if repair.waiting or repair.checked + len(repair.unchecked) < repair.sites:
+        say(f"this is not final; {_GOES_ON}")
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

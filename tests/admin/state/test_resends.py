@@ -1,0 +1,132 @@
+"""Tests what `status`, the monitor and `server restore` report about a loss in the core and its repair."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.admin.state.states import NOW_MS, NOW_S, STREAM, report, status_report
+from tidegate.lost_periods import LostPeriod
+from tidegate_admin.state.integrity import GAP_SETTLES_S, Integrity
+from tidegate_admin.state.resend_wait import has_ended
+from tidegate_admin.state.tracker import FeedState
+from tidegate_cli.status_report import to_fields, to_text
+from tidegate_wire.uplink.event import LOSS_STREAM
+from tidegate_wire.uplink.receipts import Resend
+
+HOUR_MS = 3_600_000
+RESTORE = LostPeriod(NOW_MS - 5 * HOUR_MS, NOW_MS - 60_000)
+BEFORE_MS = NOW_MS - 6 * HOUR_MS
+
+
+@pytest.fixture
+def world() -> FeedState:
+    world = FeedState("core:9092", NOW_MS)
+    world.connected("c", (), NOW_MS)
+    return world
+
+
+def says(world, name="mill", time_ms=NOW_MS, counts=None, **fields):
+    resends = [{"stream": STREAM, "cause": "rolled_back", "noticed_ms": NOW_MS, **counts}] if counts else []
+    fields = {"has_receipts": True, "stored": 200, "freed": 200, "interval_ms": 99 * HOUR_MS} | fields
+    report(world, status_report(name, time_ms=time_ms, resends=resends, **fields), time_ms)
+
+
+def loses(world, **fields):
+    loss = {"edge": "mill", "stream": STREAM, "first_sequence": 101, "last_sequence": 200, "cause": "deleted"}
+    loss |= {"from_ms": NOW_MS - 2 * HOUR_MS, "to_ms": NOW_MS - HOUR_MS}
+    world.take_report(LOSS_STREAM, "", json.dumps(loss | fields).encode(), NOW_MS)
+
+
+def look(world, later_ms=0):
+    snapshot = world.snapshot(NOW_MS + later_ms, NOW_S)
+    return snapshot, {alert.kind: alert.line for alert in snapshot.alerts}
+
+
+def test_a_restore_needs_attention_until_every_site_has_resent_and_is_then_a_note(world) -> None:
+    says(world, time_ms=BEFORE_MS)
+    world.edges.restored([RESTORE])
+    snapshot, alerts = look(world)
+    assert "have not reconnected since: mill" in alerts["not checked"]
+    assert (snapshot.complete_up_to_ms["mill"] or 0) <= BEFORE_MS
+    says(world, checks={STREAM: "pending"})
+    assert not has_ended(look(world)[0])
+    says(world, counts={"returned": 30, "waiting": 70})
+    snapshot, alerts = look(world)
+    assert (list(alerts), snapshot.edges[0].status_word, has_ended(snapshot)) == (["resending"], "resending", False)
+    says(world, counts={"returned": 100})
+    snapshot, alerts = look(world)
+    assert (alerts, has_ended(snapshot)) == ({}, True)
+    assert "100 events came back, none is missing" in to_text(snapshot, "", everything=False)
+    assert look(world, 25 * HOUR_MS)[0].repair is None
+
+
+def test_withheld_events_name_the_command_and_only_what_no_site_has_stays_a_loss(world) -> None:
+    says(world, counts={"withheld": 60, "lost": 40, "withheld_reason": "the stream was deleted"})
+    assert not has_ended(look(world)[0]), "the loss record has not arrived"
+    loses(world, kept=60)
+    assert "`tidegate site resend mill`" in look(world)[1]["withheld"]
+    loses(world, count=0, recovered=60, cause="")
+    says(world, counts={"returned": 60, "lost": 40})
+    snapshot, alerts = look(world)
+    assert list(alerts) == ["lost in the core"]
+    assert (
+        "40 events of site mill in stream events, among sequences 101 to 200, received between 2026-05-04 07:18"
+        in (alerts["lost in the core"])
+    )
+    fields = json.loads(json.dumps(to_fields(snapshot)))["resend"]
+    assert (fields["returned"], fields["lost"], fields["missing"][0]["count"]) == (60, 40, 40)
+    assert look(world, 2 * HOUR_MS)[1] == {}
+
+
+def test_a_loss_that_was_resent_whole_leaves_no_loss_record(world) -> None:
+    loses(world, kept=100)
+    loses(world, count=0, recovered=100)
+    snapshot, alerts = look(world)
+    assert (snapshot.losses, alerts) == ((), {})
+
+
+def test_what_an_older_edge_has_lost_is_unknown(world) -> None:
+    says(world, has_receipts=False)
+    world.edges.restored([RESTORE])
+    snapshot, alerts = look(world)
+    assert ["It is not known which events of mill" in line for line in alerts.values()] == [True]
+    assert (snapshot.complete_up_to_ms, snapshot.repair.is_whole, has_ended(snapshot)) == ({"mill": None}, False, True)
+
+
+def test_an_unknown_check_gives_its_reason_and_a_pending_one_only_counts_if_it_lasts(world) -> None:
+    says(world, "mill", checks={STREAM: "unknown"}, check_trouble="the bridge may not read; run `grant`")
+    says(world, "pump", checks={STREAM: "pending"})
+    assert [line.endswith("run `grant`.") for line in look(world)[1].values()] == [True]
+    assert "pump" in look(world, 61_000)[1]["check pending"]
+
+
+def test_a_large_fleet_gets_a_summary(world) -> None:
+    world.edges.restored([RESTORE])
+    for index in range(1000):
+        says(world, f"site-{index}", NOW_MS if index % 2 else BEFORE_MS, {"waiting": 5000}, stored=5000, freed=0)
+    lines = [alert.line for alert in look(world)[0].alerts]
+    assert (len(lines), all("and 497 more" in line for line in lines)) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("sequences", "counts", "wrong"),
+    [
+        ([1, 2, 3, 4, 3, 4, 5], {"returned": 2}, (0, 0, 0)),
+        ([1, 2, 3, 4, 3, 4, 4], {"returned": 2}, (0, 1, 0)),
+        ([1, 2, 5, 3, 4], {"returned": 2}, (0, 0, 0)),
+        ([1, 2, 6, 3], {"returned": 1, "waiting": 2}, (0, 0, 0)),
+        ([1, 2, 6, 3], {"returned": 1, "waiting": 1}, (1, 0, 0)),
+    ],
+)
+def test_the_audit_excuses_only_what_a_resend_explains(sequences, counts, wrong) -> None:
+    integrity = Integrity()
+    for sequence in sequences:
+        integrity.read(STREAM, 0, "mill", sequence)
+    integrity.resends("mill", STREAM, Resend(stream=STREAM, cause="rolled_back", noticed_ms=1, **counts))
+    if "waiting" not in counts:
+        integrity.resends("mill", STREAM, None)  # a day later
+    for step in range(1, 5):
+        integrity.settle(step * 2 * GAP_SETTLES_S)
+    assert [(one.gaps, one.doubles, one.out_of_order) for one in integrity.findings()] == [wrong]
