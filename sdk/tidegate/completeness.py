@@ -212,7 +212,8 @@ class CompletenessTracker:
             async for event in history:
                 self._note(event)
             start = {partition.partition: offset for partition, offset in history.positions.items()}
-        self._reports = await self._reports_stack.enter_async_context(self._new_consumer(start=start))
+        consumer = self._new_consumer(start=start, on_rewind=_give_up)
+        self._reports = await self._reports_stack.enter_async_context(consumer)
 
     def _warn_of_stopped_times(self) -> None:
         periods = () if self._passes_unknown else self.unknown_periods()
@@ -242,6 +243,10 @@ class CompletenessTracker:
                 if problem and problem != self._logged_problem:
                     _log.warning("idle edges can't be asked for reports, so their times lag by hours: %s", problem)
                 self._logged_problem = problem
+
+
+def _give_up(_rewinds: object) -> None:
+    raise StreamTruncatedError(f"the core has lost records of {EDGES_STREAM}")
 
 
 def _as_datetimes(times: Times) -> dict[str, datetime | None]:

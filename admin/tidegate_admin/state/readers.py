@@ -107,7 +107,8 @@ class InternalStreamReader:
             await asyncio.sleep(RETRY_S)
 
     async def _read(self) -> None:
-        async with Consumer(self.stream, core=self._state.link.core, limits=LIMITS, login=self._login) as consumer:
+        core = self._state.link.core
+        async with Consumer(self.stream, core=core, limits=LIMITS, login=self._login, on_rewind=self._end) as consumer:
             self._consumer = consumer
             ends = self._state.streams.beginnings(self.stream, latest=True)
             catch_ups = {partition: CatchUp(end) for partition, end in ends.items()}
@@ -122,6 +123,10 @@ class InternalStreamReader:
                     taken += 1
                     if taken % TAKEN_AT_ONCE_MAX == 0:
                         await asyncio.sleep(0)
+
+    def _end(self, _rewinds: object) -> None:
+        """End this reading, so that the next one starts at the beginning and counts no record twice."""
+        raise TidegateError(f"the core has lost records of {self.stream}, so the stream is read again")
 
     def note_skipped(self) -> None:
         """Record how many unreadable records the consumer has skipped, for an alert."""

@@ -13,6 +13,7 @@ import structlog
 from tidegate import Consumer, Event, StreamPartition
 from tidegate.errors import RefusedError, UnreachableError
 from tidegate.gap import Gap
+from tidegate.jump_lookup import used_ranges
 from tidegate.kafka_admin import LATEST, KafkaAdmin
 from tidegate.kafka_admin.jumps import Jumps, read_jumps
 from tidegate.kafka_admin.user_streams import OWN_PREFIXES
@@ -94,10 +95,8 @@ async def gaps_before_start(
     gaps = []
     for key, first in firsts.items():
         partition = StreamPartition(*key)
-        skipped = jumps.get(partition, ())
-        starts, ends = [0, *(one.to_offset for one in skipped)], [*(one.from_offset for one in skipped), first]
-        ranges = ((start, min(end, first)) for start, end in zip(starts, ends, strict=True))
-        gaps += [Gap(partition, start, end - 1, "expired") for start, end in ranges if start < end]
+        ranges = used_ranges(jumps.get(partition, ()), 0, first)
+        gaps += [Gap(partition, one.start, one.stop - 1, "expired") for one in ranges]
     return gaps
 
 
