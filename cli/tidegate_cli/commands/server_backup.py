@@ -12,6 +12,7 @@ import typer
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.machine import SYSTEM, Root, prepare_root
 from tidegate_cli.commands.notices import show_notices
+from tidegate_cli.commands.resends import RESTORE_WAIT_S, RestoreWait, follow_resends
 from tidegate_cli.commands.server_growth import show_progress
 from tidegate_wire.errors import ConfigError, UnreachableError
 
@@ -48,7 +49,10 @@ Examples:
 
 Make this machine the server that was backed up, from the newest backup in FOLDER or from the one that you name. The
 machine needs the old server's DNS name or IP address, and the old server must stay off. The command starts the
-services, and prints which events are missing. Sites, readers and sinks reconnect by themselves.
+services. Sites, readers and sinks reconnect by themselves.
+
+The sites resend the events that the backup lacks. The command waits for that, and prints how many events came back and
+which are missing. The exit code only tells whether the server works. `tidegate status --check` also covers the events.
 """
 
 
@@ -114,6 +118,7 @@ def restore(
     without_later_nodes: Annotated[
         bool, typer.Option("--without-later-nodes", help="The nodes that joined after the backup are lost too.")
     ] = False,
+    wait: RestoreWait = RESTORE_WAIT_S,
     root: Root = SYSTEM,
 ) -> None:
     """Restore a server."""
@@ -151,7 +156,15 @@ def restore(
     if layout.pki.is_dir():
         moment = utc(restored.changes_ms, "%Y-%m-%d %H:%M:%S UTC")
         say(f"sites, devices, readers and streams are as they were at {moment}, the last change that is known")
+    is_running = restored.services[0].has_systemd and not restored.failures
+    if restored.awaits_resends and not is_running:
+        say(
+            f"the backup lacks the events since {manifest.moment}; the sites resend those that they still have when "
+            "the services work, and `sudo tidegate status` shows what came back"
+        )
     _conclude(manifest.host, restored)
+    if restored.awaits_resends and is_running:
+        follow_resends(layout.root, wait)
 
 
 def _conclude(host: str, restored: Restored) -> None:

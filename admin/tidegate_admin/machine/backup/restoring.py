@@ -45,6 +45,8 @@ class Restored:
     """The accounts, readers and sites are as they were at this time."""
     missing: list[str] = field(default_factory=list)
     """What the gateway had and no longer has. If it is empty, no event is missing."""
+    awaits_resends: bool = False
+    """Whether the core lacks the events since the backup, which the sites then resend."""
     notices: list[Notice] = field(default_factory=list)
     failures: list[TidegateError] = field(default_factory=list)
     """Why restored services don't work."""
@@ -109,6 +111,7 @@ def restore_server(
     is_daily = schedule.writes_to(unit, backup.path.parent)
     LastBackup().followed_by(backup.path, manifest.time_ms, ca_digest(layout.etc), is_daily=is_daily).write(layout.etc)
     restored.missing = _missing(layout, manifest.moment, node)
+    restored.awaits_resends = node is not None and _is_gateways_cluster(layout) and not node.is_replicated
     if systemd.is_booted(layout.root):
         _start(layout, manifest.host, node, restored, on_progress)
     if daily is not None:
@@ -195,8 +198,9 @@ def _missing(layout: ServerLayout, moment: str, node: RestoredNode | None) -> li
     if node is not None and _is_gateways_cluster(layout):
         if not node.is_replicated:
             unless = f", unless node {_listed(node.waits_for)} still has them" * bool(node.waits_for)
-            lines.append(f"the events that the core acknowledged {period}{unless}")
-            lines.append("the changes to mappings and consumer offsets in that period")
+            lines.append(
+                f"the changes to mappings and consumer offsets, and other producers' records, {period}{unless}"
+            )
         elif node.only_here:
             since = "" if node.is_empty else f" {period}"
             lines.append(f"the events that only this node stored{since}, in {', '.join(node.only_here)}")
