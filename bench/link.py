@@ -91,7 +91,13 @@ def _lone_and_idle(who: str, port: int, relay: Relay, keepalive_s: int) -> list[
 
 def _usual(gateway: BenchGateway) -> list[Measurement]:
     with _edge(gateway, "usual") as (port, relay):
-        return _lone_and_idle("Tidegate", port, relay, 45)
+        rows = _lone_and_idle("Tidegate", port, relay, 45)
+        before = _carried(relay)
+        relay.cut()
+        relay.mend()
+        time.sleep(SETTLE_S)
+        subject, note = "Tidegate: a reconnect", "without TLS; the handshake with its receipts, and the status reports"
+        return [*rows, Measurement(subject=subject, value=_carried(relay) - before, unit="B", note=note)]
 
 
 def _mosquitto(gateway: BenchGateway) -> list[Measurement]:

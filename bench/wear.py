@@ -5,8 +5,10 @@ bridge's CPU time for each batch.
 from __future__ import annotations
 
 import re
+import sqlite3
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -28,6 +30,8 @@ EDGES = {
     "default settings": (),
     "disk_write_budget_gb_day = 0": ("--disk-write-budget-gb-day", "0"),
 }
+KEEP_DELIVERED_S = (3, 0)
+"""Further edges. With 3, kept events expire every second instead of about hourly, so that row is an upper bound."""
 
 LIMIT = """An event that is committed alone pays for a whole commit, batch and acknowledgement. The edge wakes up four
 times for it, with cold CPU caches, and no function stands out. Events that share a commit share nearly all of that.
@@ -42,7 +46,7 @@ def run(directory: Path) -> list[Measurement]:
         arguments = topology.bridge(gateway.bridge, gateway.core, "--metrics-listen", "127.0.0.1:0")
         bridge = gateway.stack.enter_context(TidegatePart(arguments, directory, name="bridge"))
         metrics = bridge.wait_ready()["metrics"]
-        for number, (how, options) in enumerate(EDGES.items()):
+        for number, (how, options) in enumerate(_edges(directory).items()):
             name = f"edge-{number}"
             arguments = topology.edge(name, "127.0.0.1:0", gateway.bridge, directory / name, *options)
             with TidegatePart(arguments, directory, name=name) as edge:
@@ -52,7 +56,27 @@ def run(directory: Path) -> list[Measurement]:
                 rows += [*ours, *ratios(ours, mosquitto, "mosquitto")]
                 batch_ms = 1000 * (cpu_seconds(bridge.pid) - cpu_s) / (_batches(metrics) - batches)
                 rows.append(Measurement(subject=f"its bridge, {how}: CPU", value=batch_ms, unit="ms/batch"))
+                subject, note = f"its event log, {how}: in use", "it grows if delivered events are kept"
+                rows.append(Measurement(subject=subject, value=_log_kb(directory / name), unit="kB", note=note))
     return rows
+
+
+def _edges(directory: Path) -> dict[str, tuple[str, ...]]:
+    """The options of each edge. Another commit's edge may not know `keep_delivered_s`."""
+    edges = dict(EDGES)
+    for seconds in () if TidegatePart.source else KEEP_DELIVERED_S:
+        config = directory / f"keep-{seconds}.toml"
+        config.write_text(f'streams = [{{ name = "events", topics = ["#"], keep_delivered_s = {seconds} }}]')
+        edges[f"keep_delivered_s = {seconds}"] = ("--config", str(config))
+    return edges
+
+
+def _log_kb(data_dir: Path) -> float:
+    with closing(sqlite3.connect(f"file:{data_dir}/event-log.db?mode=ro", uri=True)) as log:
+        pages, free, size_bytes = (
+            log.execute(f"PRAGMA {name}").fetchone()[0] for name in ("page_count", "freelist_count", "page_size")
+        )
+    return (pages - free) * size_bytes / 1000
 
 
 def _batches(metrics: str) -> float:

@@ -1,7 +1,8 @@
 """Measures one bridge and one node with 1,000 and 10,000 edges, each of which sends a batch every 10 s.
 
 Each run starts all edges within five seconds, measures a steady period, kills the bridge with SIGKILL, and measures
-another period with a monitor open. At the end it checks that every acknowledged event is in the stream once, in order.
+another period with a monitor open. After the kill, each edge's handshake carries a receipt, which the new bridge checks
+in the core. At the end, the run checks that every acknowledged event is in the stream once, in order.
 `python -m bench.fleet --edges 1000 --on tls` runs one variant.
 """
 
@@ -107,6 +108,7 @@ class _Fleet:
         began_s, cpu_s = time.monotonic(), self._cpu_seconds() | {"bridge": 0.0}
         self._gateway.bridge.kill()
         self._tally.served.clear()
+        self._tally.checked.clear()
         with ThreadPoolExecutor(1) as pool:
             ready = pool.submit(self._gateway.start_bridge().wait_ready, START_S_MAX)
             self._loop.run_until(ready.done, START_S_MAX)
@@ -161,7 +163,8 @@ class _Fleet:
         if not self._loop.run_until(lambda: len(served) == size, SERVED_S_MAX):
             note = f"NOT REACHED: only {len(served):,} were served"
         taken = ", ".join(f"{name} {spent - before_s[name]:.1f} s" for name, spent in self._cpu_seconds().items())
-        note = "; ".join([note, f"CPU: {taken}", *self._setbacks()])
+        checked = f"{len(self._tally.checked):,} receipts confirmed"
+        note = "; ".join([note, checked, f"CPU: {taken}", *self._setbacks()])
         return self._row(f"all served {when}", time.monotonic() - began_s, "s", note)
 
     def _setbacks(self) -> list[str]:

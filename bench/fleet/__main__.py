@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import compileall
 import tempfile
 from pathlib import Path
 
+from tests.support import commits
+
 from bench.fleet import SECONDS, measure
 from bench.fleet.gateway import VARIANTS
-from bench.report import Skipped, number_text
+from bench.report import Measurement, Skipped, number_text, side_by_side
 
 
 def main() -> None:
@@ -18,17 +21,35 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=SECONDS, help="the length of each measured period")
     parser.add_argument("--no-monitor", action="store_true", help="leave out the period with a monitor open")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="a new folder in which logs and data are kept")
+    parser.add_argument("--beside", metavar="COMMIT", help="also measure that commit's bridge and node, and compare")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="tidegate-bench-fleet-") as temporary:
         directory = (arguments.keep or Path(temporary, "run")).absolute()
-        rows = measure(
-            directory, arguments.on, arguments.edges, arguments.seconds, with_monitor=not arguments.no_monitor
-        )
         try:
-            for row in rows:
-                print(f"{row.subject:<84} {number_text(row.value):>8} {row.unit}   {row.note}".rstrip(), flush=True)
+            source = arguments.beside and commits.unpack(arguments.beside, Path(temporary))
+        except LookupError as error:
+            parser.error(str(error))
+        for package in (*commits.packages(commits.CHECKOUT), *commits.packages(Path(temporary))):
+            compileall.compile_dir(package, quiet=2)  # as an installation has it
+        try:
+            ours = _measure(directory, arguments)
+            if source:
+                print(f"\n{arguments.beside}:", flush=True)
+                with commits.parts_of(source):
+                    theirs = _measure(directory / "beside", arguments)
+                print(f"\n{side_by_side(ours, theirs, arguments.beside)}")
         except Skipped as reason:
             parser.exit(1, f"skipped: {reason}\n")
+
+
+def _measure(directory: Path, arguments: argparse.Namespace) -> list[Measurement]:
+    rows = []
+    for row in measure(
+        directory, arguments.on, arguments.edges, arguments.seconds, with_monitor=not arguments.no_monitor
+    ):
+        print(f"{row.subject:<84} {number_text(row.value):>8} {row.unit}   {row.note}".rstrip(), flush=True)
+        rows.append(row)
+    return rows
 
 
 main()

@@ -1,7 +1,7 @@
 """Simulates the uplink of one edge, without its disk and its devices.
 
 The handshake, the retransmission timeout and all other timeouts are the real edge's own code and constants. The
-subscriptions, the last will, the reconnect backoff and the status reports follow `tidegate_edge.uplink`.
+subscriptions, the last will, the reconnect backoff, the receipts and the status reports follow `tidegate_edge.uplink`.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from tidegate_wire.uplink.event import (
     partition_for,
 )
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, Welcome
+from tidegate_wire.uplink.receipts import CHECK_AGAIN, Receipt, Sample, StreamReceipts, is_check_request
 from tidegate_wire.uplink.resumption import OPEN_END, Epoch, StreamLog
 from tidegate_wire.uplink.status_report import Call, DeviceStatus, StatusReport
 from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
@@ -75,6 +76,8 @@ class Tally:
     served: set[str] = field(default_factory=set)
     """The edges whose handshake was answered, and whose waiting batches were acknowledged after that."""
     watched: set[str] = field(default_factory=set)
+    checked: set[str] = field(default_factory=set)
+    """The edges whose receipt a bridge has confirmed."""
     latencies_s: list[float] = field(default_factory=list)
     """For each batch, the time from when it was due until its acknowledgement."""
     setbacks: Counter[str] = field(default_factory=Counter)
@@ -105,6 +108,10 @@ class Edge:
         self._failures = self._unsteady = self._connects = 0
         self._producer: tuple[ProducerId, ProducerEpoch] | None = None
         self._partition = 0
+        self._has_receipts = False
+        """Whether the bridge checks receipts. With an older one, this edge behaves like an edge of that version."""
+        self._cluster = self._topic_id = ""
+        self._samples: tuple[Sample, ...] = ()
         self._record_batch = b""
         self._batches_in_flight = 0
         self._timeout = RetransmissionTimeout()
@@ -180,11 +187,27 @@ class Edge:
                 instance=self._instance,
                 address=self._source,
                 logs=dict.fromkeys(_STREAMS, log) if output.wants_producer_id else {},
+                cluster=self._cluster,
+                receipts=self._receipts(),
             )
             connection.publish(self._topics[UplinkKind.HELLO], hello.encode())
             self._tally.setbacks["handshake repeated"] += is_repeated
         assert self._handshake.deadline_ms is not None
         self._loop.at(self._handshake.deadline_ms / 1000, partial(self._send_hello, connection))
+
+    def _receipts(self) -> dict[str, StreamReceipts]:
+        if not (self._has_receipts and self._producer and (self.acknowledged_events or self._record_batch)):
+            return {}
+        receipt = Receipt(self._partition, self._producer[0], self.acknowledged_events, self._samples)
+        return {STREAM: StreamReceipts(self._topic_id, (receipt,))}
+
+    def _check_again(self) -> None:
+        self._tally.setbacks["receipts checked again"] += 1
+        self._tally.served.discard(self.name)
+        self._is_welcomed = False
+        self._transmissions += 1
+        self._handshake.again_by(0.0)
+        self._send_hello(self._connection)
 
     def received(self, topic: str, payload: bytes) -> None:
         if topic == self._topics[UplinkKind.ACK]:
@@ -192,6 +215,9 @@ class Edge:
         elif topic == self._topics[UplinkKind.WELCOME]:
             if b'"producer_epoch"' in payload:
                 self._welcomed(Welcome.decode(payload))
+            elif is_check_request(payload):
+                if self._is_welcomed:
+                    self._check_again()
             elif (call := Call.decode(payload)) is not None:
                 self._called(call)
 
@@ -204,6 +230,13 @@ class Edge:
             self._producer = ProducerId(welcome.producer_id), ProducerEpoch(welcome.producer_epoch)
             partitions = next(stream.partitions for stream in welcome.streams if stream.name == STREAM)
             self._partition = partition_for(self.name, partitions)
+        if self._receipts():
+            verdict = welcome.verdicts.get(STREAM)
+            assert verdict is None or verdict.held[0] >= self.acknowledged_events, f"{self.name}: {verdict}"
+            self._tally.checked.add(self.name)
+        self._has_receipts = Feature.RECEIPTS in welcome.features
+        if self._has_receipts:
+            self._cluster, self._topic_id = welcome.cluster, welcome.topic_ids.get(STREAM, self._topic_id)
         self._handshake.welcomed()
         self._is_welcomed = True
         self._report()
@@ -267,6 +300,9 @@ class Edge:
         self._transmissions += 1
         if ack.error is not None:
             assert ack.error.retriable, ack
+            if ack.error.code == CHECK_AGAIN:
+                self._check_again()
+                return
             self._tally.setbacks[ack.error.code] += 1
             self._confirmed_s = 0.0  # The bridge is not silent.
             self._resend_after(min(RETRY_MAX_MS, RETRY_MS * 2 ** min(self._retries, 16)))
@@ -274,6 +310,8 @@ class Edge:
         now_s = time.monotonic()
         if self._tries == 1:
             self._timeout.measured(1000 * (now_s - max(self._confirmed_s, self.due_s[0])))
+        if ack.offset is not None:
+            self._samples = (Sample(self.acknowledged_events, ack.offset),)
         for _ in range(self._batches_in_flight):
             self._tally.latencies_s.append(now_s - self.due_s.popleft())
             self.acknowledged_events += BATCH_EVENTS
@@ -311,6 +349,7 @@ class Edge:
             "watched": is_watched,
             "connects": self._connects,
             "address": self._source,
+            "has_receipts": self._has_receipts,
             "backlog_events": waiting,
             "received_events": self.acknowledged_events + waiting,
             "streams": [
