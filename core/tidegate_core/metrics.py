@@ -22,6 +22,7 @@ from tidegate_core.protocol.versions import Api
 from tidegate_core.raft.messages import Role
 from tidegate_runtime.observability.metric import Metric, Readiness, Reading, Sample, counter, gauge, histogram
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.offset_jumps import OffsetJump
 
 GROUP_OFFSETS_MAX: Final = 2_000
 """The most committed offsets to export, one time series each.
@@ -59,6 +60,16 @@ PARTITION_IS_LEADER: Final = gauge(
 )
 PARTITION_LEADER_EPOCH: Final = gauge(
     "tidegate_core_partition_leader_epoch", "Leader epoch, which increases with each election.", *_PARTITION
+)
+PARTITION_JUMP_FROM: Final = gauge(
+    "tidegate_core_partition_jump_from_offset",
+    "First offset that the partition's newest restore skipped. Absent until a record follows the jump.",
+    *_PARTITION,
+)
+PARTITION_JUMP_TO: Final = gauge(
+    "tidegate_core_partition_jump_to_offset",
+    "First offset after that jump. Leave the offsets between the two out of a lag or a count.",
+    *_PARTITION,
 )
 PARTITION_REPLICAS_BEHIND: Final = gauge(
     "tidegate_core_partition_replicas_behind",
@@ -154,6 +165,8 @@ METRICS: Final = (
     PARTITION_SIZE,
     PARTITION_IS_LEADER,
     PARTITION_LEADER_EPOCH,
+    PARTITION_JUMP_FROM,
+    PARTITION_JUMP_TO,
     PARTITION_REPLICAS_BEHIND,
     PARTITION_LOST_RECORDS,
     LEADERLESS_PARTITIONS,
@@ -320,6 +333,7 @@ async def _of_partitions(node: Node) -> list[Reading]:
     }
     columns, now_ms = list(values.values()), time.time_ns() // 1_000_000
     behind: list[Sample] = []
+    jumps: dict[tuple[str, str], OffsetJump] = {}
     roles = dict.fromkeys((role.name.lower() for role in Role), 0)
     failed = 0
     for number, hosted in enumerate(list(replicas.hosted_replicas)):
@@ -340,12 +354,16 @@ async def _of_partitions(node: Node) -> list[Reading]:
         )
         for column, value in zip(columns, row, strict=True):
             column.append((labels, float(value)))
+        if passed := [jump for jump in partition.client_offsets.jumps if jump.to_offset < end]:
+            jumps[labels] = passed[-1]
         if replica.is_leader:
             behind.append((labels, _replicas_behind(node, hosted)))
         roles[replica.role.name.lower()] += 1
         failed += partition.failure is not None
     return [
         *(metric.each(samples) for metric, samples in values.items()),
+        PARTITION_JUMP_FROM.each((labels, jump.from_offset) for labels, jump in jumps.items()),
+        PARTITION_JUMP_TO.each((labels, jump.to_offset) for labels, jump in jumps.items()),
         PARTITION_REPLICAS_BEHIND.each(behind),
         REPLICAS.by(roles),
         FAILED_PARTITIONS.of(failed),

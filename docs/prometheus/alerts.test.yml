@@ -418,6 +418,32 @@ tests:
         eval_time: 40m
         exp_samples: [{ labels: '{}', value: 1 }]
 
+  - name: the offsets that a restore has skipped count neither as lag nor as expiring
+    interval: 1m
+    input_series:
+      - series: 'tidegate_core_partition_jump_from_offset{topic="events", partition="0"}'
+        values: 100x5
+      - series: 'tidegate_core_partition_jump_to_offset{topic="events", partition="0"}'
+        values: 1800000000000000x5
+      - series: 'tidegate_core_partition_expiring_offset{topic="events", partition="0"}'
+        values: 95x2 1800000000000020x2
+      - series: 'tidegate_core_group_committed_offset{group="before", topic="events", partition="0"}'
+        values: 90x5
+      - series: 'tidegate_core_group_committed_offset{group="inside", topic="events", partition="0"}'
+        values: 300x5
+      - series: 'tidegate_core_group_committed_offset{group="after", topic="events", partition="0"}'
+        values: 1800000000000007x5
+    promql_expr_test:
+      - expr: sum by (group) (tidegate:expiring_records)
+        eval_time: 2m
+        exp_samples: [{ labels: '{group="before"}', value: 5 }]
+      - expr: sum by (group) (tidegate:expiring_records)
+        eval_time: 5m
+        exp_samples:
+          - { labels: '{group="before"}', value: 30 }
+          - { labels: '{group="inside"}', value: 20 }
+          - { labels: '{group="after"}', value: 13 }
+
   - name: a group that has read everything may stand still
     interval: 1m
     input_series:

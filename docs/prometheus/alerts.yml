@@ -28,13 +28,29 @@ groups:
           or max(tidegate_bridge_core_connections) == 0 or max(tidegate_bridge_transport_up) == 0
           or max(tidegate_bridge_admits_edges) == 0
 
+      - record: tidegate:group_offset
+        # A group's committed offset. One before a restore's jump is moved up by the jump, so that differences count records.
+        expr: >-
+          max by (topic, partition) (tidegate_core_partition_jump_to_offset)
+          - on (topic, partition) group_right clamp_min(
+            max by (topic, partition) (tidegate_core_partition_jump_from_offset)
+            - on (topic, partition) group_right
+            max by (group, topic, partition) (tidegate_core_group_committed_offset), 0
+          )
+          > max by (group, topic, partition) (tidegate_core_group_committed_offset)
+          or max by (group, topic, partition) (tidegate_core_group_committed_offset)
+
       - record: tidegate:expiring_records
         # The records that a group has not read, and that retention has deleted or soon will.
         expr: >-
           sum by (group, topic) (
-            max by (topic, partition) (tidegate_core_partition_expiring_offset)
-            - on (topic, partition) group_right
-            max by (group, topic, partition) (tidegate_core_group_committed_offset)
+            max by (topic, partition) (
+              tidegate_core_partition_expiring_offset
+              + tidegate_core_partition_jump_to_offset - tidegate_core_partition_jump_from_offset
+              <= tidegate_core_partition_jump_to_offset
+              or tidegate_core_partition_expiring_offset
+            )
+            - on (topic, partition) group_right tidegate:group_offset
             > 0
           )
 
@@ -329,8 +345,7 @@ groups:
         expr: >-
           sum by (group, topic) (
             max by (topic, partition) (tidegate_core_partition_high_watermark)
-            - on (topic, partition) group_right
-            max by (group, topic, partition) (tidegate_core_group_committed_offset)
+            - on (topic, partition) group_right tidegate:group_offset
           ) > 0
           unless
           sum by (group, topic) (changes(tidegate_core_group_committed_offset[15m])) > 0

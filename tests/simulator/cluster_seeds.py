@@ -241,6 +241,8 @@ class _Run:
         await self._check_histories()
         if self.cluster.said["committed_records_diverged"]:
             raise Violation(ACKNOWLEDGED_STAYS, "a node says that its leader lacks committed records")
+        if self.cluster.said["offsets_jumped"]:
+            raise Violation(CONVERGES, "offsets jump although a majority of the disks kept everything")
         if self.cluster.said["disk_from_the_past"] and not self.plan.damages_disks and not self.plan.fails_disks:
             raise Violation(CONVERGES, "a node doubts a disk that kept everything")
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.simulator import mutants
 from tests.simulator.campaign import replay_command
+from tests.simulator.cluster_restores import run_restores_seed
 from tests.simulator.cluster_seeds import Plan, run_cluster_seed, run_voters_seed
 from tests.simulator.invariants import Violation
 
@@ -97,6 +98,13 @@ def test_without_the_seal_a_disk_from_the_past_is_noticed_by_a_leader_or_costs_r
             if is_noticed and is_lost:
                 return
     pytest.fail(f"noticed: {is_noticed}, records lost: {is_lost}")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 40), marks=pytest.mark.long)], ids=["few", "many"])
+def test_no_restore_uses_an_offset_an_epoch_or_a_producer_id_again(seeds: range) -> None:
+    for seed in seeds:
+        run_restores_seed(seed)
 
 
 def test_the_same_seed_does_the_same_again() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -11,6 +12,7 @@ from tidegate_admin.cluster.later_metadata import hand_over, newest_image
 from tidegate_admin.contexts.store import ContextFile
 from tidegate_admin.settings.loading import read_toml
 from tidegate_core.cluster import backup
+from tidegate_core.log.leaps import is_plausible
 from tidegate_wire.errors import ConfigError, IntegrityError
 
 _BUILT_IN_ONLY: Final = "backup and restore are for the built-in core only"
@@ -36,6 +38,26 @@ class Backup:
         if not self._is_complete:
             hint = "put the copies of all nodes into that folder"
             raise IntegrityError(f"{self._folder} lacks whole partitions", hint=hint)
+
+    def outlook(self) -> list[str]:
+        """Return what happens when the restored nodes start."""
+        lines = [
+            "the sites then send the missing events again, as far as they still have them",
+            "`tidegate status` shows the progress, and which events stay missing",
+            "records from other producers are not recovered; offsets jump ahead, so that none is used twice",
+        ]
+        return [*lines, *filter(None, [self.clock_warning()])]
+
+    def clock_warning(self) -> str:
+        """Return a warning if this machine's clock is before the backup, or else an empty string."""
+        newest = max(self._copies, key=lambda copy: copy.time_ms)
+        if is_plausible(time.time_ns() // 1_000_000, newest.time_ms):
+            return ""
+        return (
+            f"warning: this machine's clock does not fit the backup's time, {newest.moment}; set the clock before "
+            "the core starts, because new offsets are derived from it, and could be lower than those of an earlier "
+            "restore"
+        )
 
     def restore_node(
         self,

@@ -12,10 +12,11 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, groups
 from tidegate.kafka_admin.groups import GroupReport
-from tidegate.kafka_admin.streams import find_stream, read_bounds
+from tidegate.kafka_admin.streams import find_stream, read_spans
 from tidegate_admin.units import parse_time
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, UnreachableError
+from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 
 Target: TypeAlias = Literal["start", "end"] | int | datetime
 
@@ -33,21 +34,22 @@ class Move(NamedTuple):
     new_offset: int
     stored: range
     """The offsets that the partition holds."""
+    jumps: tuple[OffsetJump, ...] = ()
 
     @property
     def lag(self) -> int:
         """How many events the group has to read afterwards."""
-        return max(0, self.stored.stop - self.new_offset)
+        return count_offsets(self.jumps, self.new_offset, self.stored.stop)
 
     @property
     def read_again(self) -> int:
         """How many events the group has read, and will read again."""
-        return max(0, min(self.old_offset or 0, self.stored.stop) - self.new_offset)
+        return count_offsets(self.jumps, self.new_offset, min(self.old_offset or 0, self.stored.stop))
 
     @property
     def skipped(self) -> int:
         """How many stored events the group will never read."""
-        return max(0, self.new_offset - max(self.old_offset or 0, self.stored.start))
+        return count_offsets(self.jumps, max(self.old_offset or 0, self.stored.start), self.new_offset)
 
 
 def check_names(*names: str) -> None:
@@ -140,7 +142,7 @@ async def plan(
         ConfigError: the target is an offset that a partition does not hold.
     """
     at_time = await _offsets_since(partitions, target, core, login) if isinstance(target, datetime) else {}
-    starts, ends = await read_bounds(admin, partitions)
+    starts, ends, jumps = await read_spans(admin, partitions)
     old = {StreamPartition(one.stream, one.partition): one.committed_offset for one in group.positions}
     moves = []
     for partition in partitions:
@@ -159,7 +161,7 @@ async def plan(
                 f"--to: {name} has the offsets {start} to {end}, and not {target}, so nothing was changed",
                 hint="each partition has its own offsets; choose one with --partition",
             )
-        moves.append(Move(*partition, old.get(partition), offset, range(start, end)))
+        moves.append(Move(*partition, old.get(partition), offset, range(start, end), jumps[partition]))
     return moves
 
 

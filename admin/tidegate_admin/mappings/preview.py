@@ -6,19 +6,20 @@ import heapq
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidegate.consumer import Consumer
 from tidegate.event import Event, StreamPartition, has_protobuf
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.stream_safety import gateway_streams
-from tidegate.kafka_admin.streams import find_stream, read_bounds
+from tidegate.kafka_admin.streams import find_stream, read_spans
 from tidegate.latest import Arrival
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sources import SourceTracker
 from tidegate.values import Problem, Value, read_values
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
 from tidegate_wire.uplink.event import HEADER_TOPIC
@@ -98,7 +99,7 @@ async def latest_events(
         for stream, partitions in ranges.items():
             start = _starts(partitions, searched)
             found += await _search(stream, start, topic_filter.split("/"), count, core=core, login=login)
-        if len(found) >= count or all(sum(map(len, one.values())) <= searched for one in ranges.values()):
+        if len(found) >= count or all(sum(span.events for span in one.values()) <= searched for one in ranges.values()):
             break
     if not found:
         where = f"the last {SEARCHED_EVENTS[-1]:,} events of {', '.join(ranges)}" if ranges else "any stream"
@@ -109,7 +110,13 @@ async def latest_events(
     return sorted(found, key=_arrival)[-count:]
 
 
-async def _offset_ranges(admin: KafkaAdmin, streams: Sequence[str]) -> dict[str, dict[int, range]]:
+class _Span(NamedTuple):
+    events: int
+    end_offset: int
+    jumps: tuple[OffsetJump, ...]
+
+
+async def _offset_ranges(admin: KafkaAdmin, streams: Sequence[str]) -> dict[str, dict[int, _Span]]:
     """Return the offsets in each partition of those streams that have events."""
     if streams:
         topics = [await find_stream(admin, stream) for stream in streams]
@@ -118,21 +125,22 @@ async def _offset_ranges(admin: KafkaAdmin, streams: Sequence[str]) -> dict[str,
         own = everything if await admin.is_built_in_core() else await gateway_streams(admin)
         topics = [topic for topic in own if not topic.name.startswith(("tidegate.", "__"))]
     partitions = [StreamPartition(topic.name, part.partition) for topic in topics for part in topic.partitions]
-    starts, ends = await read_bounds(admin, partitions)
-    ranges: dict[str, dict[int, range]] = {}
+    starts, ends, jumps = await read_spans(admin, partitions)
+    ranges: dict[str, dict[int, _Span]] = {}
     for one in sorted(partitions):
         if one not in starts or one not in ends:
             raise UnreachableError(f"{one.stream}[{one.partition}] has no leader", hint="run `tidegate cluster health`")
-        ranges.setdefault(one.stream, {})[one.partition] = range(starts[one], ends[one])
-    return {stream: offsets for stream, offsets in ranges.items() if any(offsets.values())}
+        events = count_offsets(jumps[one], starts[one], ends[one])
+        ranges.setdefault(one.stream, {})[one.partition] = _Span(events, ends[one], jumps[one])
+    return {stream: spans for stream, spans in ranges.items() if any(span.events for span in spans.values())}
 
 
-def _starts(partitions: Mapping[int, range], searched: int) -> dict[int, int]:
+def _starts(partitions: Mapping[int, _Span], searched: int) -> dict[int, int]:
     """Share `searched` events among the partitions. One that has less than its share leaves the rest to the others."""
     starts = {}
-    for done, (partition, offsets) in enumerate(sorted(partitions.items(), key=lambda item: len(item[1]))):
-        taken = min(len(offsets), searched // (len(partitions) - done))
-        starts[partition], searched = offsets.stop - taken, searched - taken
+    for done, (partition, span) in enumerate(sorted(partitions.items(), key=lambda item: item[1].events)):
+        taken = min(span.events, searched // (len(partitions) - done))
+        starts[partition], searched = offset_before(span.jumps, span.end_offset, taken), searched - taken
     return starts
 
 

@@ -66,7 +66,11 @@ class AuditScope:
             known.add(partition.partition)
             start, end = bounds
             is_new = self._at_first is not None and partition.stream not in self._at_first
-            begins = start if is_new or self._start is TailFrom.EARLIEST else max(start, end - AUDIT_BACK)
+            begins = (
+                start
+                if is_new or self._start is TailFrom.EARLIEST
+                else self._streams.last_events(partition, AUDIT_BACK)
+            )
             found[partition] = begins, end
         return found
 

@@ -11,6 +11,7 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin import ClusterInfo, DiskUsage, PartitionInfo, TopicInfo
 from tidegate_admin.state.model import Election, Health, NodeView, PartitionView, StreamView
 from tidegate_admin.state.rates import CounterRate, RateHistory, WatermarkHistory
+from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
 # An election shows from outside as a leader epoch that has grown between two polls.
@@ -72,6 +73,7 @@ class _Partition:
     info: PartitionInfo
     start: int = 0
     end: int = 0
+    jumps: tuple[OffsetJump, ...] = ()
     is_read: bool = False
     rate: CounterRate = field(default_factory=CounterRate)
     watermarks: WatermarkHistory = field(default_factory=WatermarkHistory)
@@ -136,6 +138,16 @@ class StreamTracker:
     def _count(self, name: str) -> int:
         return len(self._streams[name].partitions)
 
+    def moved(self, ends: Mapping[StreamPartition, int]) -> dict[StreamPartition, int]:
+        """Return those of these high watermarks that are new, so that their partitions may have jumped."""
+        return {one: end for one, end in ends.items() if (known := self.bounds(one)) is None or known[1] != end}
+
+    def jumped(self, jumps: Mapping[StreamPartition, tuple[OffsetJump, ...]]) -> None:
+        """Record the offsets that partitions have skipped. Call it before `read` records an end after them."""
+        for stream_partition, known in jumps.items():
+            if (partition := self._find(stream_partition)) is not None:
+                partition.jumps = known
+
     def read(
         self,
         ends: Mapping[StreamPartition, int],
@@ -152,8 +164,9 @@ class StreamTracker:
             if not partition.is_read or end != partition.end or start != partition.start or partition.rate.per_s:
                 partition.view = self._streams[stream_partition.stream].view = None
             partition.is_read, partition.start, partition.end = True, start, end
-            partition.rate.read(end, now_s)
-            partition.watermarks.add(end, now_ms)
+            written = count_offsets(partition.jumps, 0, end)
+            partition.rate.read(written, now_s)
+            partition.watermarks.add(written, now_ms)
         for stream in self._streams.values():
             before = stream.history.values
             stream.history.add(sum(part.rate.per_s for part in stream.partitions), now_s)
@@ -194,7 +207,24 @@ class StreamTracker:
     def written_ms(self, stream_partition: StreamPartition, offset: int) -> int | None:
         """Estimate when the event at `offset` was written, if the monitor was running then."""
         partition = self._find(stream_partition)
-        return None if partition is None else partition.watermarks.written_ms(offset)
+        if partition is None:
+            return None
+        return partition.watermarks.written_ms(count_offsets(partition.jumps, 0, offset) if partition.jumps else offset)
+
+    def span(self, stream_partition: StreamPartition) -> tuple[int, int, tuple[OffsetJump, ...]] | None:
+        """As `bounds`, with the offsets that a restore has skipped."""
+        partition = self._find(stream_partition)
+        return None if partition is None or not partition.is_read else (partition.start, partition.end, partition.jumps)
+
+    def events_between(self, stream_partition: StreamPartition, start: int, end: int) -> int:
+        """Count the offsets from `start` up to `end` that were not skipped."""
+        partition = self._find(stream_partition)
+        return count_offsets(() if partition is None else partition.jumps, start, end)
+
+    def last_events(self, stream_partition: StreamPartition, count: int) -> int:
+        """Return the offset of the first of a partition's last `count` events, or its start if it has fewer."""
+        start, end, jumps = self.span(stream_partition) or (0, 0, ())
+        return max(start, offset_before(jumps, end, count))
 
     def beginnings(self, stream: str, *, latest: bool) -> dict[int, int]:
         """For each partition of a stream where it ends, or begins, as far as that is known."""
@@ -239,7 +269,7 @@ def _stream_view(name: str, stream: _Stream) -> StreamView:
         name=name,
         partitions=views,
         internal=stream.internal,
-        events=sum(max(0, view.high_watermark - view.log_start) for view in views),
+        events=sum(count_offsets(one.jumps, one.start, one.end) for one in stream.partitions),
         size_bytes=sum(sizes) if sizes else None,
         rate_per_s=sum(view.rate_per_s for view in views),
         history=stream.history.values,

@@ -13,6 +13,7 @@ from tidegate.sink_report import INTERVAL_MS, SinkReport
 from tidegate_admin.state.cluster import StreamTracker
 from tidegate_admin.state.model import GroupPartitionView, GroupView, Health, MemberView
 from tidegate_admin.state.rates import CounterRate, RateHistory
+from tidegate_wire.kafka.offset_jumps import count_offsets
 
 GROUPS_MAX: Final = 1_000
 """The most groups that are tracked, in the order of their names. Each one's offsets are fetched every two seconds."""
@@ -95,7 +96,8 @@ class GroupTracker:
             before = group.committed
             if before:
                 group.handled += sum(
-                    max(0, offset - before.get(partition, offset)) for partition, offset in committed.items()
+                    self._streams.events_between(partition, before.get(partition, offset), offset)
+                    for partition, offset in committed.items()
                 )
             group.committed = committed
             group.rate.read(group.handled, now_s)
@@ -163,7 +165,7 @@ class GroupTracker:
             if bounds is None:
                 continue
             start, end = bounds
-            lag = end - committed
+            lag = self._streams.events_between(partition, committed, end)
             if lag > 0 and (worst is None or lag > worst[0]):
                 worst = lag, partition, max(start, committed)
         return worst
@@ -171,7 +173,7 @@ class GroupTracker:
     def _lag(self, group: _Group) -> int | None:
         """Return the group's lag, or None if it has committed nothing or its partitions' ends are unknown."""
         known = [
-            max(0, bounds[1] - committed)
+            self._streams.events_between(partition, committed, bounds[1])
             for partition, committed in group.committed.items()
             if (bounds := self._streams.bounds(partition)) is not None
         ]
@@ -206,9 +208,15 @@ class GroupTracker:
         return self._views
 
     def _view(self, name: str, group: _Group, now_ms: int) -> GroupView:
-        info, lag = group.info, self._lag(group)
+        info = group.info
         members = () if info is None else info.members
         partitions = self._partition_views(group, members)
+        lags = [
+            count_offsets(one.jumps, one.committed, one.high_watermark)
+            for one in partitions
+            if one.committed is not None
+        ]
+        lag = sum(lags) if lags else None
         return GroupView(
             name=name,
             state=_state(group),
@@ -235,18 +243,19 @@ class GroupTracker:
         owners = {partition: member.name for member in members for partition in member.partitions}
         views: list[GroupPartitionView] = []
         for partition in sorted(owners.keys() | group.committed.keys()):
-            bounds = self._streams.bounds(partition)
-            if bounds is None:
+            span = self._streams.span(partition)
+            if span is None:
                 continue
             views.append(
                 GroupPartitionView(
                     stream=partition.stream,
                     partition=partition.partition,
                     committed=group.committed.get(partition),
-                    high_watermark=bounds[1],
-                    log_start=bounds[0],
+                    high_watermark=span[1],
+                    log_start=span[0],
                     expiring_below=self._expiring_below.get(partition),
                     member=owners.get(partition, ""),
+                    jumps=span[2],
                 )
             )
         return tuple(views)

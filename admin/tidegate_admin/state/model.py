@@ -17,6 +17,7 @@ from tidegate.damage import Damage
 from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.sink_report import SinkReport
 from tidegate.site_state import SiteState
+from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.uplink.bridge_report import Refusal
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.commands import Status
@@ -319,21 +320,26 @@ class GroupPartitionView:
     log_start: int = 0
     expiring_below: int | None = None
     """The offset below which retention will soon delete events. It is only looked up where a group lags."""
+    jumps: tuple[OffsetJump, ...] = ()
 
     @property
     def expired_events(self) -> int:
         """Events that retention has deleted before the group read them."""
-        return 0 if self.committed is None else max(0, self.log_start - self.committed)
+        if self.committed is None or self.committed >= self.log_start:
+            return 0
+        return count_offsets(self.jumps, self.committed, self.log_start)
 
     @property
     def expiring_events(self) -> int:
         """Unread events that retention will soon delete."""
-        return 0 if self.committed is None else max(0, (self.expiring_below or 0) - max(self.committed, self.log_start))
+        if self.committed is None or not self.expiring_below:
+            return 0
+        return count_offsets(self.jumps, max(self.committed, self.log_start), self.expiring_below)
 
     @property
     def lag_events(self) -> int | None:
         """Events between the committed offset and the end."""
-        return None if self.committed is None else max(0, self.high_watermark - self.committed)
+        return None if self.committed is None else count_offsets(self.jumps, self.committed, self.high_watermark)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,6 +10,7 @@ from typing import Final
 
 from tidegate import Consumer, Event
 from tidegate.errors import TidegateError, UnreachableError
+from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.state.ca_folder import CaFolderReader
 from tidegate_admin.state.edges import ESTIMATES_AT_ONCE
@@ -71,9 +72,8 @@ async def _read_reports(stream: str, state: FeedState, login: Login | None) -> N
 async def _newest(stream: str, state: FeedState, login: Login | None) -> list[Event]:
     """Return the last loss records, or the last few status reports of each key, in the order of their offsets."""
     is_losses = stream == LOSS_STREAM
-    starts, ends = (state.streams.beginnings(stream, latest=latest) for latest in (False, True))
-    if is_losses:
-        starts = {partition: max(starts[partition], end - LOSSES_MAX) for partition, end in ends.items()}
+    known = state.streams.beginnings(stream, latest=False)
+    starts = {index: state.streams.last_events(StreamPartition(stream, index), LOSSES_MAX) for index in known}
     kept: dict[str, deque[Event]] = {}
     consumer = Consumer(
         stream, core=state.link.core, start=starts if is_losses else "earliest", until_end=True, login=login

@@ -13,7 +13,7 @@ from tidegate.damage import read_damage
 from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, ClusterInfo, DiskUsage, KafkaAdmin, PartitionInfo
-from tidegate.kafka_admin.jumps import read_jumps
+from tidegate.kafka_admin.jumps import read_jumps, read_jumps_below
 from tidegate.kafka_admin.requests import METADATA_TOPIC, committed_request, read_committed
 from tidegate.kafka_admin.user_streams import UserStreams
 from tidegate.partition_ends import RESTORES_PARTITION, restores_in
@@ -141,6 +141,12 @@ class Poller:
         except TidegateError as error:
             state.failed(Source.STREAMS, str(error))
             return
+        moved = state.streams.moved(ends)
+        jumps = await read_jumps_below(self._admin, moved)
+        state.streams.jumped(jumps)
+        ends = {
+            one: end for one, end in ends.items() if one in jumps or one not in moved
+        }  # the others can't be counted
         state.streams.read(ends, starts, time.monotonic(), wall_ms())
         state.fresh(Source.STREAMS, wall_ms())
 

@@ -217,7 +217,11 @@ async def recent(
                 yield events
                 positions.update({event.partition: event.offset + 1 for event in events})
                 ends = streams.beginnings(stream, latest=True)
-                if sum(end - positions.get(partition, end) for partition, end in ends.items()) > 2 * RECENT_EVENTS:
+                unread = (
+                    streams.events_between(StreamPartition(stream, part), positions.get(part, end), end)
+                    for part, end in ends.items()
+                )
+                if sum(unread) > 2 * RECENT_EVENTS:
                     break
 
 
@@ -227,10 +231,15 @@ def recent_offsets(stream: str, streams: StreamTracker, positions: Mapping[int, 
     A partition that holds less than its share leaves the rest to the others.
     """
     starts, ends = streams.beginnings(stream, latest=False), streams.beginnings(stream, latest=True)
-    unread = {part: max(0, end - max(starts[part], positions.get(part, 0))) for part, end in ends.items()}
+    unread = {
+        part: streams.events_between(StreamPartition(stream, part), max(starts[part], positions.get(part, 0)), end)
+        for part, end in ends.items()
+    }
     offsets, left = {}, RECENT_EVENTS
     for done, partition in enumerate(sorted(unread, key=unread.__getitem__)):
         taken = min(unread[partition], left // (len(unread) - done))
-        offsets[partition] = max(ends[partition] - taken, positions.get(partition, 0))
+        offsets[partition] = max(
+            streams.last_events(StreamPartition(stream, partition), taken), positions.get(partition, 0)
+        )
         left -= taken
     return offsets

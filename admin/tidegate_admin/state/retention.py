@@ -9,6 +9,7 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import describe_streams
 from tidegate_runtime.kafka_client.topic_settings import RETENTION_NEARLY_USED
+from tidegate_wire.kafka.offset_jumps import offset_before
 
 _NO_LIMIT: Final = "-1"
 
@@ -45,6 +46,7 @@ async def expiring_offsets(admin: KafkaAdmin, streams: Collection[str], now_ms: 
                     continue
                 offset = end if found.offset < 0 else found.offset
             if size_bytes >= 0 and part.size_bytes:
-                offset = max(offset, end - int((end - start) * RETENTION_NEARLY_USED * size_bytes / part.size_bytes))
+                safe = int((part.events or 0) * RETENTION_NEARLY_USED * size_bytes / part.size_bytes)
+                offset = max(offset, offset_before(part.jumps, end, safe))
             expiring[partition] = offset
     return expiring

@@ -19,6 +19,7 @@ from tidegate_admin.state.feed import Trace, TraceStep
 from tidegate_admin.state.model import GroupView
 from tidegate_admin.units import count
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_wire.kafka.offset_jumps import count_offsets
 from tidegate_wire.uplink.event import BATCHES_STREAM
 
 SEARCH_TIMEOUT_S: Final = 5.0
@@ -176,7 +177,8 @@ def _in_a_group(event: Event, group: GroupView) -> list[TraceStep]:
         elif passed:
             detail = f"committed up to offset {count(partition.committed)}"
         else:
-            detail = f"{count(event.offset + 1 - partition.committed)} events to go until this one is committed"
+            ahead = count_offsets(partition.jumps, partition.committed, event.offset + 1)
+            detail = f"{count(ahead)} events to go until this one is committed"
         return [
             TraceStep(hop=f"group {group.name}", what="handled", at_ms=None, clock="core", done=passed, detail=detail)
         ]

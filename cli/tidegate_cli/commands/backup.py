@@ -71,3 +71,5 @@ def restore(
     else:
         restored, directory = found.restore_node(node_id, data_dir, config, replace=replace)
         typer.echo(f"{directory}: node {restored} is restored; start all nodes, then the bridges")
+        for line in found.outlook():
+            typer.echo(line)

@@ -202,7 +202,10 @@ def _details(group: GroupReport) -> dict[str, Any]:
         "coordinator": group.coordinator,
         "protocol": group.protocol,
         "members": [{"name": one.name, "client_id": one.client_id, "host": one.host} for one in group.members],
-        "partitions": [dataclasses.asdict(one) | {"lag": one.lag} for one in group.positions],
+        "partitions": [
+            dataclasses.asdict(one) | {"jumps": [jump._asdict() for jump in one.jumps], "lag": one.lag}
+            for one in group.positions
+        ],
     }
 
 

@@ -374,7 +374,9 @@ def _summary(report: StreamReport) -> dict[str, Any]:
 
 def _details(report: StreamReport) -> dict[str, Any]:
     return _summary(report) | {
-        "partitions": [*map(dataclasses.asdict, report.partitions)],
+        "partitions": [
+            dataclasses.asdict(one) | {"jumps": [jump._asdict() for jump in one.jumps]} for one in report.partitions
+        ],
         "settings": _values(report),
         "problems": [{"setting": one.setting, "problem": one.text} for one in report.problems],
     }

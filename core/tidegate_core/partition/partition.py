@@ -46,7 +46,10 @@ from tidegate_wire.kafka.offset_jumps import offset_after
 from tidegate_wire.records import BatchHeader, stamp, stamp_log_append_time
 
 JUMP_INTERVAL_MS: Final = 600_000
-"""The least time between two jumps that receipts cause, because a stolen edge can claim a loss at will."""
+"""The least time after a jump that a receipt caused, because a stolen edge can claim a loss at will.
+
+Each further one makes it four times as long, until the node restarts, as it does after a rollback.
+"""
 
 _logger = structlog.get_logger()
 
@@ -57,8 +60,9 @@ class Partition:
     __slots__ = (
         "_committed_waits",
         "_high_watermark",
-        "_jumped_ms",
+        "_jump_interval_ms",
         "_lost_to",
+        "_may_jump_ms",
         "_read_waits",
         "_running_ms",
         "_storage",
@@ -109,7 +113,7 @@ class Partition:
         self.set_aside: list[SetAside] = []
         """Repaired damage whose `.damaged` files still exist."""
         self._lost_to = 0
-        self._jumped_ms: int | None = None
+        self._may_jump_ms, self._jump_interval_ms = 0, JUMP_INTERVAL_MS
         self.note_set_aside()
         self.news = storage.news
         self._storage = storage
@@ -292,17 +296,17 @@ class Partition:
         """Make client offsets jump, because an edge has a receipt for the client `offset` and the record is gone.
 
         Returns whether it jumped, once that is committed. It does nothing if a jump has already passed that offset, or
-        if a receipt caused one within `JUMP_INTERVAL_MS`. Raises the errors of `append_control` and `committed`.
+        if a receipt has caused one recently. Raises the errors of `append_control` and `committed`.
         """
         if not self.is_leader or self.is_draining or not self.is_epoch_begun:
             raise self._not_leader()
         jumps, running_ms = self.client_offsets.jumps, self._running_ms()
-        is_recent = self._jumped_ms is not None and running_ms - self._jumped_ms < JUMP_INTERVAL_MS
-        if is_recent or (jumps and offset < jumps[-1].to_offset):
+        if running_ms < self._may_jump_ms or (jumps and offset < jumps[-1].to_offset):
             return False
         record = leader_change(self._storage.node_id, self.voters)
         end = self.append_control(record, now_ms, loss=Loss(now_ms), claimed=offset)
-        self._jumped_ms = running_ms
+        self._may_jump_ms = running_ms + self._jump_interval_ms
+        self._jump_interval_ms *= 4
         await self.committed(end)
         return True
 

@@ -10,8 +10,10 @@ from typing import Final
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import LATEST, KafkaAdmin, PartitionInfo, TopicInfo
+from tidegate.kafka_admin.jumps import read_jumps_below
 from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_wire.errors import TidegateError
+from tidegate_wire.kafka.offset_jumps import count_offsets
 
 REQUEST_TIMEOUT_S: Final = 2.0
 PATIENT_TIMEOUT_S: Final = 5.0
@@ -40,9 +42,10 @@ class CoreView:
         partitions = [StreamPartition(stream, part.partition) for part in await self.partitions(stream)]
         with suppress(TidegateError):
             found = await self._admin.list_offsets(partitions, LATEST) if partitions else {}
-            ends = [one.offset for one in found.values() if not one.error_code]
-            if len(ends) == len(partitions):
-                return sum(ends)
+            ends = {partition: one.offset for partition, one in found.items() if not one.error_code}
+            jumps = await read_jumps_below(self._admin, ends)
+            if len(jumps) == len(partitions):
+                return sum(count_offsets(jumps[partition], 0, end) for partition, end in ends.items())
         return 0
 
     async def aclose(self) -> None:

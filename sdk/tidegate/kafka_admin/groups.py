@@ -18,10 +18,11 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.requests import check, commit_request, read_commit
-from tidegate.kafka_admin.streams import read_bounds, total
+from tidegate.kafka_admin.streams import read_spans, total
 from tidegate.kafka_admin.values import GroupInfo, MemberInfo
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 
 UNKNOWN: Final = "Unknown"
 """The state of a group whose coordinator did not describe it."""
@@ -47,18 +48,21 @@ class Position:
     start_offset: int | None
     end_offset: int | None
     member: str | None
+    jumps: tuple[OffsetJump, ...] = ()
 
     @property
     def lag(self) -> int | None:
         """How many of the partition's events the group has yet to read."""
         if self.committed_offset is None or self.start_offset is None or self.end_offset is None:
             return None
-        return max(0, self.end_offset - max(self.committed_offset, self.start_offset))
+        return count_offsets(self.jumps, max(self.committed_offset, self.start_offset), self.end_offset)
 
     @property
     def expired(self) -> int:
         """How many events were deleted before the group read them."""
-        return 0 if self.committed_offset is None else max(0, (self.start_offset or 0) - self.committed_offset)
+        if self.committed_offset is None:
+            return 0
+        return count_offsets(self.jumps, self.committed_offset, self.start_offset or 0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,7 +125,7 @@ async def _describe(admin: KafkaAdmin, coordinators: Mapping[str, int]) -> list[
     infos, committed = await asyncio.gather(admin.describe_groups(coordinators), admin.committed_offsets(coordinators))
     owners = {name: _owners(infos.get(name)) for name in coordinators}
     partitions = {name: sorted({*owners[name], *committed.get(name, ())}) for name in coordinators}
-    starts, ends = await read_bounds(admin, list({partition for some in partitions.values() for partition in some}))
+    starts, ends, jumps = await read_spans(admin, list({one for some in partitions.values() for one in some}))
     return [
         GroupReport(
             name=name,
@@ -137,6 +141,7 @@ async def _describe(admin: KafkaAdmin, coordinators: Mapping[str, int]) -> list[
                     start_offset=starts.get(partition),
                     end_offset=ends.get(partition),
                     member=owners[name].get(partition),
+                    jumps=jumps.get(partition, ()),
                 )
                 for partition in partitions[name]
             ),

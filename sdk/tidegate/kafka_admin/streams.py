@@ -25,6 +25,7 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin import retention
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.jumps import Jumps, read_jumps_below
 from tidegate.kafka_admin.requests import check
 from tidegate.kafka_admin.values import EARLIEST, LATEST, TopicInfo
 from tidegate.stream_hint import streams_hint
@@ -40,6 +41,7 @@ from tidegate_runtime.kafka_client.stream_creation import (
 from tidegate_runtime.kafka_client.topic_settings import ANY_EVENT_TIME, FOREVER, RETENTION, Problem, StreamOptions
 from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode, milliseconds
+from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.kafka.retention_records import RETENTION_STREAM, RETENTION_STREAM_SETTINGS
 
 VISIBLE_S: Final = 10.0
@@ -70,6 +72,15 @@ class PartitionReport:
     end_offset: int | None
     size_bytes: int | None
     """The size of its largest replica."""
+    jumps: tuple[OffsetJump, ...] = ()
+    """The offsets before the end that a restore has skipped."""
+
+    @property
+    def events(self) -> int | None:
+        """The number of offsets in use."""
+        if self.start_offset is None or self.end_offset is None:
+            return None
+        return count_offsets(self.jumps, self.start_offset, self.end_offset)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,10 +102,7 @@ class StreamReport:
     @property
     def events(self) -> int | None:
         """The number of offsets in use. After compaction or erasure, the stream holds fewer events."""
-        return total(
-            None if part.start_offset is None or part.end_offset is None else part.end_offset - part.start_offset
-            for part in self.partitions
-        )
+        return total(part.events for part in self.partitions)
 
     @property
     def size_bytes(self) -> int | None:
@@ -125,8 +133,8 @@ async def find_stream(admin: KafkaAdmin, name: str) -> TopicInfo:
 async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> list[StreamReport]:
     """Fetch the offsets, sizes and settings of streams."""
     partitions = [StreamPartition(topic.name, part.partition) for topic in topics for part in topic.partitions]
-    (starts, ends), sizes, settings, is_built_in = await asyncio.gather(
-        read_bounds(admin, partitions),
+    (starts, ends, jumps), sizes, settings, is_built_in = await asyncio.gather(
+        read_spans(admin, partitions),
         _sizes(admin),
         _settings(admin, [topic.name for topic in topics]),
         admin.is_built_in_core(),
@@ -146,6 +154,7 @@ async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> li
                     start_offset=starts.get(StreamPartition(topic.name, part.partition)),
                     end_offset=ends.get(StreamPartition(topic.name, part.partition)),
                     size_bytes=sizes.get(StreamPartition(topic.name, part.partition)),
+                    jumps=jumps.get(StreamPartition(topic.name, part.partition), ()),
                 )
                 for part in topic.partitions
             ),
@@ -237,6 +246,15 @@ async def read_bounds(
         return {}
 
     return await asyncio.gather(read(EARLIEST), read(LATEST))
+
+
+async def read_spans(
+    admin: KafkaAdmin, partitions: Sequence[StreamPartition]
+) -> tuple[dict[StreamPartition, int], dict[StreamPartition, int], Jumps]:
+    """As `read_bounds`, with the jumps that counting between offsets needs. Without them, a partition is left out."""
+    starts, ends = await read_bounds(admin, partitions)
+    jumps = await read_jumps_below(admin, ends)
+    return {one: starts[one] for one in jumps if one in starts}, {one: ends[one] for one in jumps}, jumps
 
 
 async def _sizes(admin: KafkaAdmin) -> dict[StreamPartition, int]:

@@ -11,6 +11,7 @@ from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.values import TopicInfo
 from tidegate_wire.identifiers import Offset
+from tidegate_wire.kafka.offset_jumps import offset_before
 from tidegate_wire.records import read_fetched_records
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError
@@ -65,11 +66,12 @@ class UserStreams:
             RequestRefused: this client may not read them.
         """
         partitions = [StreamPartition(reports.name, one.partition) for one in reports.partitions]
-        starts, ends = await streams.read_bounds(self._admin, partitions)
+        starts, ends, jumps = await streams.read_spans(self._admin, partitions)
         for partition in partitions:
             if partition not in starts or partition not in ends:
                 raise CoreUnreachable(f"{reports.name} has no leader")
-            first, known = max(starts[partition], ends[partition] - REPORTS_READ_MAX), self._next_offsets.get(partition)
+            first = max(starts[partition], offset_before(jumps[partition], ends[partition], REPORTS_READ_MAX))
+            known = self._next_offsets.get(partition)
             offset = Offset(known if known is not None and first <= known <= ends[partition] else first)
             newest: dict[bytes | None, bytes] = {}
             while offset < ends[partition]:

@@ -44,7 +44,7 @@ def columns_for(width: int) -> tuple[Column, ...]:
     ]
     if width >= 130:
         columns.append(Column("Partition", 9, TextRole.MUTED, lambda event: str(event.partition), right=True))
-        columns.append(Column("Offset", 10, TextRole.MUTED, lambda event: str(event.offset), right=True))
+        columns.append(Column("Offset", 10, TextRole.MUTED, lambda event: str(event.offset), right=True, keep_end=True))
     return tuple(columns)
 
 

@@ -42,8 +42,8 @@ _MEMBERS: Final = (
 _PARTITIONS: Final = (
     Column(name="stream", title="Stream", width=16, grows=1),
     Column(name="partition", title="Partition", width=9, right=True),
-    Column(name="committed", title="Committed", width=12, right=True, descending=True),
-    Column(name="high_watermark", title="End", width=12, right=True, descending=True),
+    Column(name="committed", title="Committed", width=12, right=True, descending=True, keep_end=True),
+    Column(name="high_watermark", title="End", width=12, right=True, descending=True, keep_end=True),
     Column(name="lag_events", title="Lag", width=10, right=True, descending=True),
     Column(name="member", title="Member", width=20, grows=1, rank=1),
 )

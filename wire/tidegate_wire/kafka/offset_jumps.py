@@ -36,8 +36,10 @@ def is_in_jump(jumps: Iterable[OffsetJump], offset: int) -> bool:
 
 def count_offsets(jumps: Iterable[OffsetJump], start: int, end: int) -> int:
     """Return how many offsets from `start` up to `end` were not skipped. It is 0 if `end` is before `start`."""
-    skipped = sum(max(0, min(end, jump.to_offset) - max(start, jump.from_offset)) for jump in jumps)
-    return max(0, end - start - skipped)
+    count = end - start
+    for jump in jumps:
+        count -= max(0, min(end, jump.to_offset) - max(start, jump.from_offset))
+    return max(0, count)
 
 
 def offset_before(jumps: Sequence[OffsetJump], end: int, count: int) -> int:

@@ -14,6 +14,7 @@ from tidegate_admin.readers.rights import readers_in
 from tidegate_admin.sites.sync import some_names
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.acls import Acl, AclFilter
+from tidegate_wire.kafka.offset_jumps import count_offsets
 
 
 async def groups_of(cluster: Cluster, streams: Container[str]) -> list[GroupReport]:
@@ -27,7 +28,9 @@ def unread_notes(groups: Sequence[GroupReport]) -> Iterator[str]:
     for group in groups:
         # A partition that is assigned and has no committed offset is unread from its start.
         lags = {
-            (one.stream, one.partition): (one.end_offset or 0) - (one.start_offset or 0) if one.lag is None else one.lag
+            (one.stream, one.partition): count_offsets(one.jumps, one.start_offset or 0, one.end_offset or 0)
+            if one.lag is None
+            else one.lag
             for one in group.positions
         }
         if unread := sum(lags.values()):

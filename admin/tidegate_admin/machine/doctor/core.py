@@ -16,8 +16,7 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
 from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable
-from tidegate.kafka_admin.streams import read_defaults
-from tidegate.kafka_admin.values import EARLIEST, LATEST
+from tidegate.kafka_admin.streams import read_defaults, read_spans
 from tidegate.sink_report import CLIENT_ID
 from tidegate_admin.cluster.stream_fix import expiration_remedy
 from tidegate_admin.machine.doctor.findings import (
@@ -37,6 +36,7 @@ from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_
 from tidegate_runtime.kafka_client.topic_settings import PRODUCER_EXPIRATION, expiration_problem, number
 from tidegate_wire.errors import IntegrityError, TidegateError
 from tidegate_wire.kafka.acls import AclFilter
+from tidegate_wire.kafka.offset_jumps import count_offsets
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.status_report import WATCHES_STREAM
 
@@ -145,17 +145,15 @@ async def _loss_reading(admin: KafkaAdmin, cluster: ClusterInfo) -> LossReading 
     try:
         coordinators = {group.name: group.coordinator for group in await admin.list_groups()}
         groups, committed = await admin.describe_groups(coordinators), await admin.committed_offsets(coordinators)
-        starts, ends = await admin.list_offsets(partitions, EARLIEST), await admin.list_offsets(partitions, LATEST)
+        starts, ends, jumps = await read_spans(admin, list(partitions))
     except TidegateError:
         return None
     readers = {name for name, offsets in committed.items() if partitions & offsets.keys()}
     readers |= {name for name, group in groups.items() for one in group.members if partitions & set(one.partitions)}
     unread = 0
     for stream_partition in starts.keys() & ends.keys():
-        read_to = max(
-            [starts[stream_partition].offset, *(offsets.get(stream_partition, 0) for offsets in committed.values())]
-        )
-        unread += max(0, ends[stream_partition].offset - read_to)
+        read_to = max([starts[stream_partition], *(offsets.get(stream_partition, 0) for offsets in committed.values())])
+        unread += count_offsets(jumps[stream_partition], read_to, ends[stream_partition])
     sinks = sorted(name for name, group in groups.items() if group.members and f"{CLIENT_ID}-postgres-" in name)
     return LossReading(groups=tuple(sorted(readers)), unread=unread, sinks=tuple(sinks))
 
