@@ -144,7 +144,7 @@ async def consequences_of_deletion(admin: KafkaAdmin, reports: Sequence[StreamRe
         how = f"with {number_of(len(one.partitions), 'partitions')} and retention {retention}, as now"
         if problem := await record_stream(admin, one.name, is_chosen=False):
             how = f"perhaps with other settings, because its own can't be recorded: {problem}"
-        if writers := sorted(site for site, names in (sites or {}).items() if names and one.name in names):
+        if writers := {site for site, names in (sites or {}).items() if names and one.name in names}:
             lines.append(f"These sites still write to {one.name}: {some_names(writers)}. It will come back, {how}.")
         else:
             is_known = sites is not None and None not in sites.values()

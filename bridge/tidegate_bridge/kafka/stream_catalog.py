@@ -160,7 +160,7 @@ class StreamCatalog:
 
     async def _look_at(self, topics: Mapping[str, TopicInfo], *, is_built_in: bool) -> dict[str, StreamRecord]:
         """Describe the streams. One that is deleted or replaced meanwhile is left out."""
-        names, settings = list(topics), {}
+        names, settings = list(topics), dict[str, dict[str, str]]()
         for start in range(0, len(names), TOPICS_ASKED_MAX):
             settings |= await self._settings(names[start : start + TOPICS_ASKED_MAX])
         if not is_built_in:

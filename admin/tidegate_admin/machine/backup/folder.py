@@ -246,4 +246,4 @@ def find_backup(path: Path, cluster_id: str = "") -> ServerBackup:
 
 def _with_size(backup: ServerBackup) -> str:
     copy = backup.node_copy()
-    return f"{backup.path} (cluster {backup.cluster_id}, {size(copy and copy.size_bytes)})"
+    return f"{backup.path} (cluster {backup.cluster_id}, {size(copy.size_bytes if copy else None)})"

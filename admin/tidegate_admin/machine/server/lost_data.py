@@ -61,8 +61,8 @@ def bridge_cluster_files(layout: ServerLayout) -> list[Path]:
     files = set(layout.root.glob(f"var/lib/tidegate/bridge*/*{CLUSTER_FILE_NAME}"))
     with suppress(TidegateError):
         if (layout.etc / "bridge.toml").exists():
-            files.add(dict(layout.installation("bridge").settings())["cluster_file"])
-    return sorted(file for file in files if file and file.exists())
+            files |= {dict(layout.installation("bridge").settings())["cluster_file"]} - {None}
+    return sorted(filter(Path.exists, files))
 
 
 def forget_cluster(layout: ServerLayout, component: str, settings: BaseModel, rollback: Rollback) -> None:
