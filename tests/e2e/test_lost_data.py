@@ -9,6 +9,7 @@ from tests.support.server import Machine
 
 pytestmark = pytest.mark.slow
 
+SERVICES = ["tidegate-bridge", "tidegate-core"]
 GONE = "the core's data is gone"
 
 
@@ -59,16 +60,15 @@ def test_every_command_names_the_loss_and_a_new_cluster_never_prunes_the_old_one
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("lost", ["", "__cluster_metadata-0"])
+@pytest.mark.parametrize("lost", ["core", "core/__cluster_metadata-0", ""])
 def test_a_restore_over_lost_data_keeps_the_newer_settings(server, tmp_path, lost):
     old = cluster_of(server)
     server.must("server", "backup", tmp_path / "backups")
     server.kill()
-    (server.etc / "notes.txt").write_text("written after the backup")
-    shutil.rmtree(data_of(server) / lost)
+    (config := server.etc / "core.toml").write_text(changed := config.read_text() + "groups_max = 77\n")
+    shutil.rmtree(data_of(server).parent / lost)
     server.must("server", "restore", tmp_path / "backups")
-    assert (cluster_of(server), (server.etc / "notes.txt").exists()) == (old, True)
-    assert not list(server.etc.parent.glob("tidegate.replaced.*"))
+    assert (cluster_of(server), config.read_text(), server.services()) == (old, changed, SERVICES)
 
 
 @pytest.mark.long

@@ -31,6 +31,7 @@ _ETC: Final = "etc/tidegate"
 _CA, _CA_KEY = f"{_ETC}/pki/authority.crt", f"{_ETC}/pki/authority.key"
 _REPLACED_WHOLE: Final = (f"{_ETC}/pki/", *(f"var/lib/tidegate/{name}/" for name in LEARNED_STATE))
 """A file that was deleted from these folders stays deleted."""
+_SETTINGS: Final = (".toml", "/server.json", ".conf")
 _OF_THE_DATA: Final = ("var/lib/tidegate/core-tls/voters.json", f"{_ETC}/contexts.toml")
 """They list the nodes, and so belong to the backup's data."""
 
@@ -132,8 +133,11 @@ class Combined:
     notices: list[Notice] = field(default_factory=list)
 
 
-def combine(layout: ServerLayout, backup: ServerBackup) -> Combined:
-    """Return the files to restore, with the paths of this machine. Raises `TidegateError` or `OSError`."""
+def combine(layout: ServerLayout, backup: ServerBackup, *, keeps_settings: bool = False) -> Combined:
+    """Return the files to restore, with the paths of this machine. Raises `TidegateError` or `OSError`.
+
+    With `keeps_settings`, the files of settings that the machine has are left out.
+    """
     notices: list[Notice] = []
     old = Files.of(backup).below(layout.root)
     sources = dict(_sources(backup))
@@ -150,8 +154,10 @@ def combine(layout: ServerLayout, backup: ServerBackup) -> Combined:
             break
     if (own := _own_if_newer(layout, new, is_backup=not isinstance(sources.get(new.order), Path))) is not None:
         new = own
-    entries = _overlaid(old, new, notices)
     new_nodes = new.node_addresses() - old.node_addresses()
+    if keeps_settings:
+        old, new = (_without_settings_of(layout, files) for files in (old, new))
+    entries = _overlaid(old, new, notices)
     order = max([old.order, *sources])
     return Combined(entries=entries, time_ms=new.time_ms, order=order, new_nodes=new_nodes, notices=notices)
 
@@ -174,10 +180,17 @@ def _own_if_newer(layout: ServerLayout, newest: Files, *, is_backup: bool) -> Fi
     return None
 
 
+def _without_settings_of(layout: ServerLayout, files: Files) -> Files:
+    def is_kept(name: str) -> bool:
+        return name.endswith(_SETTINGS) and not name.startswith(_REPLACED_WHOLE) and (layout.root / name).exists()
+
+    return replace(files, entries=[one for one in files.entries if not is_kept(one.name)])
+
+
 def _overlaid(old: Files, new: Files, notices: list[Notice]) -> list[Entry]:
     entries = {one.name: one for one in old.entries if not one.name.startswith(_REPLACED_WHOLE)}
     for one in new.entries:
-        is_setting = one.name.endswith((".toml", "/server.json", ".conf")) and one.name in entries
+        is_setting = one.name.endswith(_SETTINGS) and one.name in entries
         if not (is_setting or one.name in _OF_THE_DATA):
             entries[one.name] = one
         elif one.name not in _OF_THE_DATA and one.content != entries[one.name].content:

@@ -23,6 +23,7 @@ from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.certificates import renew_expired
 from tidegate_admin.machine.server.install import admit_sites
 from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.server.lost_data import lacks_only_data
 from tidegate_admin.machine.server.progress import OnProgress, ServiceStarted
 from tidegate_admin.machine.server.settings import public_address
 from tidegate_admin.notices import Notice
@@ -63,12 +64,16 @@ def restore_server(
 ) -> Restored:
     """Restore a server, and start its services if systemd is running.
 
-    With `replace`, the machine's settings and data are set aside. `ca_key` is linked into the CA's folder.
+    With `replace`, the machine's settings and data are set aside. A server that has lost only its data needs no
+    `replace`, and keeps its settings. `ca_key` is linked into the CA's folder.
 
     Raises:
         TidegateError, OSError: nothing was restored.
     """
     manifest = backup.manifest
+    keeps_settings = not replace and lacks_only_data(layout, backup)
+    replace = replace or keeps_settings
+    names = layout.installed() if keeps_settings and layout.has_service("core") else manifest.services
     is_used = any((layout.etc / f"{name}.toml").exists() for name in ("core", "bridge")) or layout.pki.exists()
     if is_used and not replace:
         raise RefusedError(
@@ -76,14 +81,14 @@ def restore_server(
             hint="--replace stops the services, and sets their settings and data aside",
         )
     backup.check()
-    combined = combine(layout, backup)
+    combined = combine(layout, backup, keeps_settings=keeps_settings)
     own_key = CaFolder(layout.pki).ca.key
     entries = [one for one in combined.entries if not (ca_key and one.link and layout.root / one.name == own_key)]
     _check_ca(layout, entries)
     schedule = Schedule(layout.root)
     daily = next((one for one in entries if layout.root / one.name == schedule.service), None)
     restored = Restored(
-        services=[layout.installation(name) for name in manifest.services],
+        services=[layout.installation(name) for name in names],
         changes_ms=combined.time_ms,
         notices=combined.notices,
     )
@@ -92,7 +97,7 @@ def restore_server(
         if replace:
             for name in reversed(layout.installed()):
                 rollback.stop(layout.installation(name))
-                if name not in manifest.services:
+                if name not in names:
                     text = f"tidegate-{name} is stopped, because the backup does not have it; run "
                     text += f"`sudo tidegate {name.replace('-', ' ')} install`, or `uninstall`"
                     restored.notices.append(Notice("warning", text))

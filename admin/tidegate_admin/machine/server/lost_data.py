@@ -16,6 +16,7 @@ from tidegate_wire.errors import IntegrityError, TidegateError
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+    from tidegate_admin.machine.backup.folder import ServerBackup
     from tidegate_admin.machine.rollback import Rollback
     from tidegate_admin.state.model import Alert
     from tidegate_core.cluster.known_cluster import KnownCluster
@@ -45,14 +46,16 @@ def remembered_cluster_id(layout: ServerLayout) -> str:
     return ""
 
 
-def lacks_only_data(layout: ServerLayout, cluster_id: str) -> bool:
-    """Whether the server's node belongs to this cluster, and has its settings and certificate but not its data."""
+def lacks_only_data(layout: ServerLayout, backup: ServerBackup) -> bool:
+    """Whether the server's node has its settings but not its data, and belongs to the backup's gateway."""
     with suppress(TidegateError, OSError):
         if (node := layout.installation("core")).config.exists():
-            settings = node.settings()
-            known, certificate = known_cluster(layout, settings), dict(settings)["tls_certificate"]
-            is_intact = known.cluster_id == cluster_id and (certificate is None or certificate.exists())
-            return is_intact and known.foreign_data() is None and known.lost_data() is not None
+            known = known_cluster(layout, node.settings())
+            if not backup.cluster_id or known.foreign_data() or not known.lost_data():
+                return False
+            if known.cluster_id:
+                return known.cluster_id == backup.cluster_id
+            return layout.authorities.read_bytes() in (entry.content for entry in backup.entries())
     return False
 
 

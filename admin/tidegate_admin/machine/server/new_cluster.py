@@ -37,10 +37,11 @@ def give_up_cluster(
                 f"{data_dir} still holds a part of the old cluster's data; {UNCHANGED}",
                 hint="move that folder's content away, and run this command again",
             )
-        if known.foreign_data() or known.lost_data():  # the last backup is none of the new cluster
+        if known.foreign_data() or known.lost_data() or (only_if_lost and bridge_refusal(layout)):
+            # The last backup is of the old cluster.
             rollback.protect(LastBackup.file(layout.etc))
             LastBackup.file(layout.etc).unlink(missing_ok=True)
-        elif only_if_lost and known.cluster_id and not bridge_refusal(layout):
+        elif only_if_lost and known.cluster_id:
             raise RefusedError(
                 f"--new-cluster is for a server that has lost its data, but {data_dir} has it; {UNCHANGED}",
                 hint="leave out --new-cluster",
