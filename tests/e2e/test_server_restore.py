@@ -54,6 +54,8 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         server.follow(manual("operate/backup", "Back up every night"))
 
         server.must("site", "revoke", "stolen")
+        server.must("reader", "remove", "dashboards")
+        server.must("reader", "add", "auditor", "--stream", "events")
         late.must(*late.edge_join(server.token("late")))
         send(plant, "lost 1", "lost 2")
         wait_for_rows("before", "lost 1", "lost 2")
@@ -68,10 +70,9 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         send(late, "late")
         wait_for_rows("before", "lost 1", "lost 2", *waiting, "late")
         assert json.loads(server.must("site", "list", "--json").stdout)["stolen"] == "revoked"
-        read = server.must(
-            "tail", "events", "--client-properties=dashboards.properties", "--from=earliest", "--count=9"
-        )
+        read = server.must("tail", "events", "--client-properties=auditor.properties", "--from=earliest", "--count=9")
         assert ["before" in read.stdout, "lost" in read.stdout, "forged" in read.stdout] == [True, False, False]
+        assert "dashboards" not in server.must("reader", "list").stdout
         server.must("server", "uninstall")
         assert server.services() == []
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from dataclasses import replace
 from random import Random
 
 import pytest
@@ -213,7 +214,9 @@ async def test_only_the_first_password_replaces_the_agent_and_accounts_outlive_t
                 report = await send(accounts={"pump": accounts["pump"]})
             assert report.notes == ("the site now requires a login, and these clients had none: stranger",)
             assert "password_hash" in await send(accounts={"fan": Account(password_hash="plain")})
-            assert await send(accounts={"fan": accounts["fan"]}) == AccountReport(digest=digest_of(accounts), count=2)
+            report = await send(accounts={"fan": accounts["fan"]})
+            assert (report.digest, report.count, report.changed_ms > 0) == (digest_of(accounts), 2, True)
+            assert await send(export_from="g") == replace(report, exported={"pump": accounts["pump"]})
             assert source.starts == 2
         async with commanded_edge(monkeypatch, source, tmp_path):
             assert (await send()).digest == digest_of(accounts)

@@ -125,6 +125,11 @@ class AccountEditor:
         for device in accounts:
             self._set(device, None)
 
+    def sites_with_changed_accounts(self) -> list[str]:
+        """Return the sites that would be sent an account which the folder has already."""
+        changes = self._changes.accounts.items()
+        return [site for site, some in changes if any(one and name in self._saved(site) for name, one in some.items())]
+
     def save(self) -> Changes:
         """Store the changes in the folder. If an edge would refuse one of them, nothing is stored."""
         desired = {}

@@ -5,11 +5,13 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
+from tidegate_admin.accounts.history import AccountHistory
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.sites.labels import LABELS_MAX, Labels
 from tidegate_runtime.files import read_text, replace_file
@@ -91,8 +93,22 @@ class Inventory:
 
     def save_accounts(self, site: str, accounts: Mapping[str, Account]) -> None:
         """Replace a site's accounts."""
+        history = self.history(site).followed_by(self.accounts(site), accounts, time.time_ns() // 1_000_000)
+        self._write_accounts(site, accounts, history)
+
+    def history(self, site: str) -> AccountHistory:
+        """Return what is remembered of a site's earlier accounts."""
+        with _reading(self._accounts / f"{site}.json", "history", is_optional=True) as fields:
+            return AccountHistory.from_fields(fields, self.accounts(site))
+
+    def confirm_accounts(self, site: str, digest: str) -> None:
+        """Record that a site has answered with this digest, if it is that of the saved accounts."""
+        if (history := self.history(site)).digest == digest and history != history.confirmed():
+            self._write_accounts(site, self.accounts(site), history.confirmed())
+
+    def _write_accounts(self, site: str, accounts: Mapping[str, Account], history: AccountHistory) -> None:
         self._accounts.mkdir(mode=0o700, exist_ok=True)
-        _write(self._accounts / f"{site}.json", "accounts", accounts_to_fields(accounts))
+        _write(self._accounts / f"{site}.json", "accounts", accounts_to_fields(accounts), history=history.to_fields())
 
     def configurations(self) -> dict[str, list[Document]]:
         """Return each site's last applied configuration, followed by a newer one whose outcome is not known."""
@@ -122,17 +138,17 @@ class Inventory:
 
 
 @contextmanager
-def _reading(path: Path, key: str) -> Iterator[dict[str, Any]]:
+def _reading(path: Path, key: str, *, is_optional: bool = False) -> Iterator[dict[str, Any]]:
     """Yield one table of a file, or an empty table without the file. A mistake that the block finds names the file."""
     try:
         whole = from_json(read_text(path).encode(), "it is damaged") if path.exists() else {"format": FORMAT, key: {}}
         if get(whole, "format", int) != FORMAT:
             raise ConfigError(f"{path} was written by a later version of Tidegate", hint="upgrade this machine")
-        yield get(whole, key, dict)
+        yield get(whole, key, dict, {}) if is_optional else get(whole, key, dict)
     except UplinkMessageError as error:
         raise ConfigError(f"{path} can't be used: {error}", hint="correct it, or restore it from a backup") from error
 
 
-def _write(path: Path, key: str, table: Mapping[str, Any]) -> None:
-    text = json.dumps({"format": FORMAT, key: table}, indent=1, sort_keys=True, ensure_ascii=False)
+def _write(path: Path, key: str, table: Mapping[str, Any], **further: object) -> None:
+    text = json.dumps({"format": FORMAT, key: table, **further}, indent=1, sort_keys=True, ensure_ascii=False)
     replace_file(path, f"{text}\n".encode(), mode=0o600)

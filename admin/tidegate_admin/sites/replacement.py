@@ -8,10 +8,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from tidegate_admin.accounts.history import NO_ACCOUNTS
 from tidegate_admin.accounts.rollout import AccountRollout
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.configuration.rollout import send_again
 from tidegate_admin.contexts.lookup import check_same_gateway
+from tidegate_admin.notices import Notice
 from tidegate_admin.rollout.engine import Cluster
 from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S
@@ -39,7 +41,11 @@ async def replace_site(
         token = await asyncio.to_thread(registry.open_replacement, site, hosts=hosts, hours=hours)
         await asyncio.sleep(FOLLOW_INTERVAL_S + 2 * REVIEW_INTERVAL_S)  # or an old edge that still runs would get them
         if site in inventory.sites_with_accounts():
-            await AccountRollout(cluster, directory, 0).sync([site], (), only_compare=False)
+            history, report = inventory.history(site), fleet.site(site).report
+            if report and report.accounts_digest not in ("", NO_ACCOUNTS, history.digest, *history.earlier):
+                text = "the old edge had other device accounts than this server, and they may have been newer; "
+                registry.notices.append(Notice("warning", f"{text}check `tidegate device list {site}`"))
+            await AccountRollout(cluster, directory, 0).sync([site], (), only_compare=False, overwrite=True)
             accounts = len(inventory.accounts(site))
         version = await send_again(fleet, inventory, site)
     return Replacement(token, bool(registry.site_list.remembered.valid_tokens(time.time())), accounts, version)

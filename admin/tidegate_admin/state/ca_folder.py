@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tidegate_admin.accounts.history import AccountHistory
 from tidegate_admin.ca.check import is_retiring
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.ca.revocations import revoked_ms
 from tidegate_admin.state.model import CaFolderView
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.uplink.device_accounts import digest_of
 
 
 class CaFolderReader:
@@ -18,7 +18,7 @@ class CaFolderReader:
 
     def __init__(self, directory: Path) -> None:
         self._folder = CaFolder(directory)
-        self._digests: dict[str, tuple[object, str]] = {}
+        self._histories: dict[str, tuple[object, AccountHistory]] = {}
         self._revoked: tuple[object, dict[str, int]] = (None, {})
 
     def read(self) -> CaFolderView:
@@ -33,22 +33,21 @@ class CaFolderReader:
                 retiring = is_retiring(self._folder.path)
         except (ConfigError, OSError) as error:
             errors.append(str(error))
-        digests = {site: digest for site, (_, digest) in self._digests.items()}
         return CaFolderView(
-            account_digests=digests,
+            accounts={site: history for site, (_, history) in self._histories.items()},
             revoked_ms=self._revoked[1],
             is_retiring=retiring,
             error=errors[0] if errors else "",
         )
 
     def _read_accounts(self, errors: list[str]) -> None:
-        inventory, before = Inventory(self._folder.path), self._digests
-        self._digests = {}
+        inventory, before = Inventory(self._folder.path), self._histories
+        self._histories = {}
         for site in inventory.sites_with_accounts():
             version = _version(self._folder.accounts / f"{site}.json")
             try:
                 is_same = site in before and before[site][0] == version
-                self._digests[site] = before[site] if is_same else (version, digest_of(inventory.accounts(site)))
+                self._histories[site] = before[site] if is_same else (version, inventory.history(site))
             except ConfigError as error:  # one damaged file must not hide the other sites
                 errors.append(str(error))
 

@@ -13,6 +13,7 @@ from shlex import quote
 from typing import Final
 
 from tidegate import sink_report
+from tidegate_admin.accounts.history import NO_ACCOUNTS
 from tidegate_admin.ca.revocations import REVOCATION_MS
 from tidegate_admin.state.cluster import DISK_NEARLY_FULL
 from tidegate_admin.state.edges import CERTIFICATE_URGENT_MS, CERTIFICATE_WARNING_MS
@@ -22,7 +23,6 @@ from tidegate_admin.state.resend_causes import core_losses, open_checks
 from tidegate_admin.state.sink_causes import left_out_streams, sink_notices
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
-from tidegate_wire.uplink.device_accounts import digest_of
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.upgrade import UpgradeState
 
@@ -42,7 +42,6 @@ NEEDED: Final = {
 """The sources without which nobody can say that all is well, each with the stream that it is read from."""
 
 _YEAR_MS: Final = 365 * 86_400_000
-_NO_ACCOUNTS: Final = digest_of({})
 _GRANT: Final = "`tidegate acl add NAME --role monitor` grants the rights."
 _RESTARTS_THE_EDGE: Final = (UpgradeState.INSTALLING, UpgradeState.ON_TRIAL, UpgradeState.ROLLING_BACK)
 _AT_SITE: Final = "At the site, run `sudo tidegate doctor edge`."
@@ -132,23 +131,26 @@ def unsynced_accounts(snapshot: Snapshot) -> Iterator[Finding]:
     if folder.error:
         text = f"The sites can't be compared with the CA's folder: {folder.error}."
         yield Finding(Health.WARNING, "status:ca", "unreadable", text, "Correct the file, or restore it from a backup.")
-    differing = [
-        edge
-        for edge in snapshot.edges
-        if edge.accounts_digest not in ("", folder.account_digests.get(edge.name, edge.accounts_digest))
-        and edge.online
-        and not (edge.silent or edge.has_trouble("no accounts"))
-    ]
-    without = [edge.name for edge in differing if edge.accounts_digest == _NO_ACCOUNTS]
-    others = [edge.name for edge in differing if edge.accounts_digest != _NO_ACCOUNTS]
-    for names, health, kind, text in (
-        (without, Health.DOWN, "no accounts", "These sites should have device accounts, and have none"),
-        (others, Health.WARNING, "accounts differ", "The device accounts of these sites differ from the CA's folder"),
-    ):
-        if names:
-            site = names[0] if len(names) == 1 else ""
-            hint = f"Run `tidegate device sync{site and f' {site}'}`."
-            yield Finding(health, f"edge:{site}", kind, f"{text}: {some(names)}.", hint)
+    differing: dict[tuple[Health, str, str, str], list[str]] = {}
+    for edge in snapshot.edges:
+        history, digest = folder.accounts.get(edge.name), edge.accounts_digest
+        is_current = edge.online and not (edge.silent or edge.has_trouble("no accounts"))
+        if history is None or digest in ("", history.digest) or not is_current:
+            continue
+        text, advice = "The device accounts of these sites differ from the CA's folder", "Run `tidegate device sync{}`."
+        health, kind = Health.WARNING, "accounts differ"
+        if digest == NO_ACCOUNTS and not edge.has_accounts:
+            health, kind, text = Health.DOWN, "no accounts", "These sites should have device accounts, and have none"
+        elif digest not in history.earlier:
+            kind, text = "accounts newer", "These sites may have newer device accounts than this server"
+            advice = "If the server was restored or rolled back, keep them with `tidegate device adopt{}`."
+        elif not history.is_older(digest):
+            kind, advice = "accounts in doubt", "`tidegate device sync --check{}` shows which side is newer."
+        differing.setdefault((health, kind, text, advice), []).append(edge.name)
+    for (health, kind, text, advice), names in differing.items():
+        site = names[0] if len(names) == 1 else ""
+        hint = advice.format(f" {site}" if site else " SITE" * (kind == "accounts newer"))
+        yield Finding(health, f"edge:{site}", kind, f"{text}: {some(names)}.", hint)
 
 
 def losses(snapshot: Snapshot) -> Iterator[Finding]:

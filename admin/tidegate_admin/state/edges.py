@@ -301,6 +301,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         checks=own.checks,
         check_trouble=own.check_trouble,
         checking_since_ms=edge.checking_since_ms,
+        has_accounts=own.accounts == "present",
         accounts_digest=own.accounts_digest,
         note=own.policy_note,
         devices=ReportedDevices(newest.edge, online, edge.payloads, _RATE_WINDOW_S),

@@ -17,6 +17,7 @@ from tidegate.damage import Damage
 from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.sink_report import SinkReport
 from tidegate.site_state import SiteState
+from tidegate_admin.accounts.history import AccountHistory
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.uplink.bridge_report import Refusal
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
@@ -192,6 +193,8 @@ class EdgeView:
     """The streams of which it does not know whether the core still has its events, each with its `Check`."""
     check_trouble: str = ""
     checking_since_ms: int = 0
+    has_accounts: bool = False
+    """Whether it has central device accounts, or requires a login after the last one was removed."""
     accounts_digest: str = ""
     note: str = ""
     """Information that needs no attention: the stream settings for rare events that have not matched yet."""
@@ -578,7 +581,7 @@ class CommandView:
 class CaFolderView:
     """Describes the sites as the CA's folder knows them. It is empty on a machine without that folder."""
 
-    account_digests: Mapping[str, str] = field(default_factory=dict)
+    accounts: Mapping[str, AccountHistory] = field(default_factory=dict)
     revoked_ms: Mapping[str, int] = field(default_factory=dict)
     """When each name was last revoked. The site may have joined again since."""
     is_retiring: bool = False

@@ -96,7 +96,16 @@ Examples:
   tidegate device sync plant-7
 
 Send sites all their accounts, and remove those that the CA's folder lacks. Run it after you replace or restore an edge,
-or when a site was offline for more than 30 days. It is safe to run at any time.
+or when a site was offline for more than 30 days. It is safe to run at any time, because it first asks each site, and
+leaves out one that is offline or whose accounts may be newer than the folder's. --overwrite sends them regardless.
+"""
+
+ADOPT_HELP = """\b
+Examples:
+  tidegate device adopt plant-7
+
+Replace a site's accounts in the CA's folder with those that its edge has, and print the differences. Use it when a
+restored or rolled-back server lacks the latest changes. Devices keep their passwords, and removed ones stay out.
 """
 
 WAIT_S: Final = 60.0
@@ -125,6 +134,7 @@ def make_app() -> typer.Typer:
     app.command("remove", help=REMOVE_HELP, short_help="Remove an account.")(_remove)
     app.command("list", help=LIST_HELP, short_help="List the accounts.")(_list)
     app.command("sync", help=SYNC_HELP, short_help="Send sites all their accounts again.")(_sync)
+    app.command("adopt", help=ADOPT_HELP, short_help="Take over a site's newer accounts.")(_adopt)
     return app
 
 
@@ -188,7 +198,7 @@ class _Job:
         if Status.REFUSED in states or Status.DIFFERS in states:
             raise RefusedError(
                 f"not every site has the accounts that are saved in {self.directory}",
-                hint="remove the cause, then run `tidegate device sync`",
+                hint="do what the site's line says, or remove the cause and then run `tidegate device sync`",
             )
         if Status.NO_ANSWER in states and self.wait_s:
             raise UnreachableError("not every site has answered yet", hint=f"check later with {check}")
@@ -300,6 +310,9 @@ def _sync(  # one parameter per option
     *,
     labels: SelectLabels = None,
     check: Annotated[bool, typer.Option("--check", help="Only compare the online sites with the folder.")] = False,
+    overwrite: Annotated[
+        bool, typer.Option("--overwrite", help="Also send to sites that are offline, or may have newer accounts.")
+    ] = False,
     as_json: AsJson = False,
     wait: Wait = WAIT_S,
     channel: Channel = "",
@@ -308,7 +321,27 @@ def _sync(  # one parameter per option
     login: LoginOptions,
 ) -> None:
     job = _Job(directory, core, login, channel, wait)
-    job.report(job.rollout().sync(sites or (), labels or (), only_compare=check), typer.echo, as_json=as_json)
+    syncing = job.rollout().sync(sites or (), labels or (), only_compare=check, overwrite=overwrite)
+    job.report(syncing, typer.echo, as_json=as_json)
+
+
+@with_login
+@with_ca_dir
+def _adopt(  # one parameter per option
+    site: Annotated[str, typer.Argument(metavar="SITE", help="The site, which has to be online.", show_default=False)],
+    *,
+    wait: Wait = WAIT_S,
+    channel: Channel = "",
+    core: Core,
+    directory: Path,
+    login: LoginOptions,
+) -> None:
+    adoption = finished(_Job(directory, core, login, channel, wait).rollout().adopt(site))
+    kinds = {"added": adoption.added, "changed": adoption.changed, "removed": adoption.removed}
+    for kind, names in (kinds | {"left out, because it was removed here": adoption.left_out}).items():
+        for name in names:
+            typer.echo(printable(f"{site}/{name}: {kind}"))
+    say(f"this server now has the accounts of {site}")
 
 
 @with_ca_dir

@@ -14,7 +14,7 @@ import threading
 import zlib
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
@@ -25,7 +25,7 @@ import structlog
 from tidegate_edge.devices.central_access import CentralAccess, CentralUser
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError, RefusedError
-from tidegate_wire.uplink.commands import Command
+from tidegate_wire.uplink.commands import PAGE_BYTES, Command
 from tidegate_wire.uplink.device_accounts import (
     ACCOUNTS_HANDLER,
     SITE_BYTES_MAX,
@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 
 FILE_NAMES: Final = ("device-accounts.json", "device-accounts.copy.json")
 """There are two copies, because one damaged file would otherwise lock out every device."""
+CHANGED_NAME: Final = "device-accounts.changed"
+"""The digest of the accounts, and the time of the command that led to it. The edge can do without this file."""
 FORMAT: Final = 1
 SYNC_HINT: Final = "run `tidegate device sync SITE` on the gateway"
 _NAMES_SHOWN_MAX: Final = 5
@@ -213,6 +215,7 @@ class CentralAccounts:
         self._is_enabled = is_enabled
         self.stored = StoredAccounts.read(data_dir) if is_enabled else StoredAccounts()
         self._digest = digest_of_json(self.stored.to_json())
+        self._changed = ("", 0) if self.stored.damage else _read_changed(data_dir)
         self._files = AccountFiles(data_dir)
         self._has_served = False
         self._one_write = threading.Lock()
@@ -254,8 +257,10 @@ class CentralAccounts:
             raise RefusedError("this edge takes no central accounts, because it has central_accounts = false")
         try:
             update = AccountUpdate.decode(command.payload or b"{}")
+            if update.export_from is not None:
+                return (await asyncio.to_thread(self._export, update.export_from)).encode()
             if command.payload:
-                await asyncio.to_thread(self._store, update)
+                await asyncio.to_thread(self._store, update, command.time_ms)
         except (UplinkMessageError, ConfigError) as error:
             raise RefusedError(str(error)) from error
         except OSError as error:
@@ -272,14 +277,32 @@ class CentralAccounts:
         agent.central_access = new
         if running.access is not None:
             running.endpoint.judge_again(running.access.use_central(new))
-        return AccountReport(digest=self._digest, count=len(new.users), notes=self._notes(agent, update)).encode()
+        return replace(self._report(), notes=self._notes(agent, update)).encode()
 
-    def _store(self, update: AccountUpdate) -> None:
+    def _report(self) -> AccountReport:
+        digest, changed_ms = self._changed
+        count = len(self.stored.access.users)
+        return AccountReport(digest=self._digest, count=count, changed_ms=changed_ms * (digest == self._digest))
+
+    def _export(self, first: str) -> AccountReport:
+        users, entries, size_bytes = self.stored.access.users, list[bytes](), 0
+        for name in sorted(name for name in users if name >= first):
+            if (size_bytes := size_bytes + len(users[name].entry)) > PAGE_BYTES and entries:
+                break
+            entries.append(users[name].entry)
+        return replace(
+            self._report(), exported=accounts_from_fields(from_json(b"{%s}" % b",".join(entries), "accounts"))
+        )
+
+    def _store(self, update: AccountUpdate, time_ms: int) -> None:
         with self._one_write:
             stored = self.stored.updated(update)
             if stored != self.stored:
                 self._files.store(stored, update)
                 self.stored, self._digest = stored, digest_of_json(stored.to_json())
+                self._changed = self._digest, time_ms
+                with suppress(OSError):
+                    replace_file(self._data_dir / CHANGED_NAME, f"{self._digest} {time_ms}".encode(), mode=0o600)
                 log.info(
                     "accounts.applied", accounts=len(stored.access.users), requires_login=stored.access.requires_login
                 )
@@ -295,6 +318,13 @@ class CentralAccounts:
         if overridden := [name for name in (*update.accounts, *update.remove) if access.is_local(name)]:
             notes.append(f"the site's own password_file also has these accounts, and it wins: {_some(overridden)}")
         return tuple(filter(None, notes))
+
+
+def _read_changed(data_dir: Path) -> tuple[str, int]:
+    with suppress(OSError, ValueError):
+        digest, time_ms = (data_dir / CHANGED_NAME).read_text(encoding="ascii").split()
+        return digest, int(time_ms)
+    return "", 0
 
 
 def _some(names: list[str]) -> str:

@@ -5,6 +5,7 @@ import time
 import pytest
 
 from tests.admin.state.states import NOW_MS, NOW_S, last_will, report, status_report
+from tidegate_admin.accounts.history import AccountHistory
 from tidegate_admin.ca.authority import make_authority, read_authority
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
@@ -40,11 +41,34 @@ def site(name, accounts):
 )
 def test_a_site_needs_attention_until_it_has_the_accounts_of_the_folder(tmp_path, saved, at_site, kind):
     inventory, reader = Inventory(tmp_path), CaFolderReader(tmp_path)
+    inventory.save_accounts("plant", at_site)
     inventory.save_accounts("plant", saved)
     assert alerts(reader, site("plant", at_site)) == [(kind, "Run `tidegate device sync plant`.")]
     assert alerts(reader, site("plant", saved)) == []
     inventory.save_accounts("plant", at_site)
     assert alerts(reader, site("plant", at_site)) == []
+
+
+def test_a_sync_is_not_advised_for_a_site_whose_accounts_may_be_newer(tmp_path):
+    inventory, reader = Inventory(tmp_path), CaFolderReader(tmp_path)
+    inventory.save_accounts("plant", PUMP)
+    inventory.confirm_accounts("plant", digest_of(PUMP))
+    ((kind, hint),) = alerts(reader, site("plant", BOTH))
+    assert (kind, "`tidegate device adopt plant`" in hint, "sync" in hint) == ("accounts newer", True, False)
+    emptied = status_report("plant", accounts="present", accounts_digest=digest_of({}))
+    assert alerts(reader, emptied) == [
+        ("accounts in doubt", "`tidegate device sync --check plant` shows which side is newer.")
+    ]
+
+
+def test_an_earlier_digest_is_older_only_if_the_site_has_not_returned_to_it():
+    history = AccountHistory().followed_by({}, PUMP, 1_000).followed_by(PUMP, BOTH, 2_000)
+    pump = digest_of(PUMP)
+    assert [history.is_older(pump, changed_ms) for changed_ms in (0, 1_001, 2_500)] == [True, True, False]
+    assert [history.confirmed().is_older(pump, changed_ms) for changed_ms in (0, 1_001)] == [False, True]
+    assert not history.is_older(digest_of({"other": Account()}), 1)
+    removal = history.confirmed().followed_by(BOTH, PUMP, 5)  # the clock was set back
+    assert (removal.is_older(digest_of(BOTH)), removal.removed, removal.confirmed().removed) == (True, ("boiler",), ())
 
 
 def test_many_sites_make_one_line(tmp_path):

@@ -1,14 +1,15 @@
 """Encodes and decodes a site's centrally managed device accounts, which travel as commands to the edge itself. No I/O.
 
 Each command states the desired accounts for some user names, so it can be repeated and needs no earlier one. The edge
-answers with a digest of all its accounts. A command without a payload only asks for that answer.
+answers with a digest of all its accounts. A command without a payload only asks for that answer, and one
+with `export_from` also for a page of the accounts. An edge of 0.3.0 refuses that field.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from typing import Any, Final, Self, TypeVar
 
 from tidegate_wire.errors import ConfigError
@@ -106,6 +107,8 @@ class AccountUpdate:
     """If set, the edge also removes every other account from this user name on, in the order of code points."""
     complete_before: str | None = None
     """Where that range of names ends. None means that it has no end."""
+    export_from: str | None = None
+    """If set, the edge changes nothing, and answers with a page of its accounts from this user name on."""
 
     @classmethod
     def pages(cls, accounts: Mapping[str, Account], *, complete: bool) -> Iterator[Self]:
@@ -137,6 +140,7 @@ class AccountUpdate:
     def encode(self) -> bytes:
         """Return the JSON payload."""
         rest = {"remove": self.remove or None, "from": self.complete_from, "before": self.complete_before}
+        rest["export_from"] = self.export_from
         given = {name: value for name, value in rest.items() if value is not None}
         return to_json({"accounts": accounts_to_fields(self.accounts)} | given)
 
@@ -148,12 +152,13 @@ class AccountUpdate:
             UplinkMessageError: it is not such an update.
         """
         given = from_json(payload, "accounts")
-        _refuse_unknown(given, ("accounts", "remove", "from", "before"))
+        _refuse_unknown(given, ("accounts", "remove", "from", "before", "export_from"))
         return cls(
             accounts=accounts_from_fields(get(given, "accounts", dict, {})),
             remove=tuple(strings(get(given, "remove", list, []), "remove")),
             complete_from=get_optional(given, "from", str),
             complete_before=get_optional(given, "before", str),
+            export_from=get_optional(given, "export_from", str),
         )
 
 
@@ -165,10 +170,15 @@ class AccountReport:
     count: int
     notes: tuple[str, ...] = ()
     """What the operator should know, such as an account that the site's own password file overrides."""
+    changed_ms: int = 0
+    """The time of the command that last changed the accounts, or 0 if that is not known."""
+    exported: Mapping[str, Account] = field(default_factory=dict)
+    """The answer to `export_from`. It is empty after the last account."""
 
     def encode(self) -> bytes:
         """Return the JSON payload."""
-        return to_json(asdict(self))
+        fields = {"digest": self.digest, "count": self.count, "notes": self.notes, "changed_ms": self.changed_ms}
+        return to_json(fields | ({"exported": accounts_to_fields(self.exported)} if self.exported else {}))
 
     @classmethod
     def decode(cls, payload: bytes) -> Self:
@@ -179,7 +189,13 @@ class AccountReport:
         """
         given = from_json(payload, "account report")
         notes = tuple(strings(get(given, "notes", list, []), "notes"))
-        return cls(digest=get(given, "digest", str), count=get(given, "count", int), notes=notes)
+        return cls(
+            digest=get(given, "digest", str),
+            count=get(given, "count", int),
+            notes=notes,
+            changed_ms=get(given, "changed_ms", int, 0),
+            exported=accounts_from_fields(get(given, "exported", dict, {})),
+        )
 
 
 def _refuse_unknown(given: Mapping[str, Any], known: tuple[str, ...]) -> None:

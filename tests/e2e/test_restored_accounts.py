@@ -1,0 +1,116 @@
+"""Accounts, readers and joins from after a backup outlive a restore, with real services."""
+
+import json
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack
+
+import pytest
+from paho.mqtt import MQTTException, publish
+
+from tests.e2e.test_server_join import Gateway, joined
+from tests.e2e.test_server_restore import lose
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S
+
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.timeout(900)]
+
+
+def logs_in(plant, name, password):
+    try:
+        login = {"username": name, "password": password}
+        publish.single("x", "1", 1, hostname="127.0.0.1", port=plant.ports["devices"], client_id=name, auth=login)
+    except MQTTException:
+        return False
+    return True
+
+
+def wait_for_status(server, text):
+    wait_until(lambda: text in server.run("status").stdout, PATIENCE_S, f"status shows {text!r}")
+
+
+def test_a_site_keeps_its_newer_accounts_until_they_are_adopted(tmp_path):
+    with ExitStack() as stack:
+        gateway = Gateway(tmp_path, stack)
+        server, plant = gateway.server, gateway.machine("plant")
+        plant.must(*plant.edge_join(server.token("plant")))
+        wait_for_status(server, "1 of 1 online")
+        filters = [f"--publish=a/{'long' * 50}/{number}" for number in range(50)]  # an export then has several pages
+        passwords = {name: server.must("device", "add", f"plant/{name}").stdout.strip() for name in ("old", "kept")}
+        server.must("server", "backup", tmp_path / "usb")
+        (tmp_path / "usb").rename(tmp_path / "unplugged")
+        for name in ("new", "other"):
+            passwords[name] = server.must("device", "add", f"plant/{name}", "--publish=x", *filters).stdout.strip()
+        server.must("device", "remove", "plant/old")
+        lose(server)
+        server.must("server", "restore", tmp_path / "unplugged")
+
+        wait_for_status(server, "tidegate device adopt plant")
+        for words in (("sync", "plant"), ("acl", "plant/old", "--all-topics")):
+            refused = server.run("device", *words)
+            assert (refused.returncode, "may be newer" in refused.stdout + refused.stderr) == (4, True)
+        passwords["later"] = server.must("device", "add", "plant/later").stdout.strip()
+        assert server.run("device", "sync").returncode == 4
+        assert server.must("device", "adopt", "plant").stdout.splitlines() == [
+            "plant/new: added",
+            "plant/other: added",
+            "plant/old: removed",
+        ]
+        server.must("device", "sync")
+        assert [name for name, password in passwords.items() if not logs_in(plant, name, password)] == ["old"]
+
+        saved = shutil.copy(file := gateway.pki / "accounts/plant.json", tmp_path)
+        server.must("device", "remove", "plant/later")
+        shutil.copy(saved, file)
+        assert server.run("device", "sync").returncode == 4
+        server.must("device", "sync", "--overwrite")
+        assert logs_in(plant, "later", passwords["later"])
+
+
+def test_a_site_whose_join_no_backup_has_follows_a_rotation_after_the_restore(tmp_path):
+    with ExitStack() as stack:
+        gateway = Gateway(tmp_path, stack)
+        server, plant = gateway.server, gateway.machine("plant")
+        server.must("server", "backup", tmp_path / "backups")
+        plant.must(*plant.edge_join(server.token("plant")))
+        lose(server)
+        server.must("server", "restore", tmp_path / "backups")
+        wait_for_status(server, "1 of 1 online")
+        assert json.loads(server.must("site", "list", "--json").stdout)["plant"] == "joined"
+        server.must("pki", "rotate")
+        server.must("pki", "rotate", "--retire", "--yes")
+        wait_until(lambda: server.run("site", "logs", "plant").returncode == 0, PATIENCE_S, "the site answers")
+
+        lose(server)  # the backup itself is from before the rotation
+        server.must("server", "restore", tmp_path / "backups")
+        wait_until(lambda: server.run("site", "logs", "plant").returncode == 0, PATIENCE_S, "the site answers")
+
+
+def test_a_restored_cluster_has_the_readers_and_streams_that_any_of_its_nodes_knew(tmp_path):
+    with ExitStack() as stack:
+        gateway = Gateway(tmp_path, stack)
+        server, *others = machines = [gateway.server, *map(gateway.machine, ("core-2", "core-3"))]
+        for node in others:
+            joined(node, "node", gateway.add("node")[0])
+        server.must("reader", "add", "contractor", "--stream=events")
+        for machine in machines:
+            machine.must("cluster", "backup", tmp_path / "copies", "--config", machine.etc / "core.toml")
+        server.must("reader", "remove", "contractor")
+        server.must("stream", "create", "later", "--partitions=2")
+        server.must("reader", "add", "auditor", "--stream=later")
+        for machine in machines:
+            machine.kill()
+            shutil.rmtree(machine.root / "var/lib/tidegate/core")
+            machine.must("cluster", "restore", tmp_path / "copies", "--config", machine.etc / "core.toml")
+        start_all(machines)
+        readers = server.must("reader", "list").stdout
+        assert ("auditor" in readers, "contractor" in readers) == (True, False)
+        assert "later" in server.must("stream", "list").stdout
+
+
+def start_all(machines):
+    """A node is ready only once the others run."""
+    command = ["start", "tidegate-core"]
+    starts = [subprocess.Popen([one.systemctl, *command], env=os.environ | one.env) for one in machines]
+    assert [one.wait(PATIENCE_S) for one in starts] == [0] * len(machines)
