@@ -20,6 +20,11 @@ def changes_kept(words: Sequence[str], root: Path | None) -> Iterator[None]:
     root = Path(root or os.environ.get("TIDEGATE_ROOT") or "/").absolute()
     if words[0] in _PROBES:
         _keep(words, root)
+    elif list(words) == ["site", "sync"] and os.access(root / "etc/tidegate/last-backup.json", os.F_OK):
+        from tidegate_admin.machine.backup.changes import check_not_rolled_back
+        from tidegate_admin.machine.server.layout import ServerLayout
+
+        check_not_rolled_back(ServerLayout(root))
     try:
         yield
     finally:

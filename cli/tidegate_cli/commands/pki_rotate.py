@@ -86,7 +86,7 @@ def rotate(
             say("Back up that file now. Without it, you can neither finish this rotation nor begin another.")
             return
         if not status:
-            say("The old CA is retired. Back up the server now, because earlier backups have only the old CA.")
+            say("The old CA is retired.")
             say(f"{CaFolder(directory).ca.key} is a new key, so replace the copies that you keep elsewhere.")
             say(f"The files for readers are in {CaFolder(directory).handout}.")
         _print(rotation.report(), directory, as_json=as_json)

@@ -69,6 +69,7 @@ def test_a_rolled_back_server_does_not_overwrite_the_newer_changes(server, folde
     snapshot.rename(server.etc)
     assert "probably rolled back" in server.must("site", "label", "plant-1", "floor=2").stderr
     assert alerts(server, monkeypatch) == ["rolled back"]
+    assert "could admit a revoked site" in server.run("site", "sync").stderr
     server.must("server", "restore", folder, "--replace")
     assert (region(server), alerts(server, monkeypatch)) == ("south", [])
 

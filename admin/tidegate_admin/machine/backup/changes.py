@@ -23,10 +23,11 @@ from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, Problem
 from tidegate_admin.machine.backup.share import Share, ShareHangsError, run_folder
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
-from tidegate_wire.errors import IntegrityError, TidegateError, UnreachableError
+from tidegate_wire.errors import IntegrityError, RefusedError, TidegateError, UnreachableError
 
 TIMEOUT_S: Final = 4.0
 """How long a command waits for the share."""
+_ROLLED_BACK: Final = "rolled back"
 _BACKUP_TIMEOUT_S: Final = 15.0
 """How long a backup or a restore waits for the share's first answer. A disk may have to spin up."""
 
@@ -67,6 +68,14 @@ def keep_changes(layout: ServerLayout, *, probe: bool = False, timeout_s: float 
     return [Notice("warning", f"{one.text}; {one.hint}") for one in kept.problems.values()]
 
 
+def check_not_rolled_back(layout: ServerLayout) -> None:
+    """Raise `RefusedError` if the backup has changes that this server has forgotten, such as a revocation."""
+    keep_changes(layout, probe=True)
+    for problem in KeptChanges.read(layout.etc).problems.values():
+        if problem.kind == _ROLLED_BACK:
+            raise RefusedError(f"{problem.text}, so a sync could admit a revoked site", hint=problem.hint)
+
+
 def copy_core_metadata(layout: ServerLayout) -> None:
     """Update the copy of the core's users, ACLs and streams, if this machine has a node. Raises `OSError`."""
     if data_dir := _core_data(layout):
@@ -102,9 +111,9 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
         has_ca_key, kept.orders[path], newest = share.look()
         if kept.is_foreign(newest):
             return Problem(
-                "rolled back",
+                _ROLLED_BACK,
                 f"the backup in {folder} has newer accounts than this server, which was probably rolled back",
-                f"run `sudo tidegate server restore {folder} --replace` to get them back",
+                f"run `sudo tidegate server restore {folder} --replace` before the next backup, which gives them up",
             )
         if kept.orders[path] != kept.order:
             share.write(kept.order, _packed(layout, kept, Path(path), with_ca_key=has_ca_key))

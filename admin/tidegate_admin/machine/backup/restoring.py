@@ -106,9 +106,12 @@ def restore_server(
         _install(layout, manifest.host, restored, rollback)
         node = None
         if copy := backup.node_copy():
+            from tidegate_admin.cluster.backup import Backup  # noqa: PLC0415 # as below
             from tidegate_admin.machine.backup.node import restore_node  # noqa: PLC0415 # a bridge needs no core
 
             unpacking.state_directory(layout.root, "core", rollback)
+            if warning := Backup(backup.path).clock_warning():
+                restored.notices.append(Notice("warning", warning.removeprefix("warning: ")))
             later = sorted(combined.new_nodes | unpacking.read_amendment(unpacking.LATER_NODES, backup))
             later *= with_later_nodes
             node = restore_node(layout.installation("core"), backup, copy, rollback, later=later, replace=replace)
