@@ -5,7 +5,7 @@
                                               bridge --Reply-> edge     commands
 
 An edge polls only after a notification (`RING`) or when it has outcomes, and repeats a poll until it has the reply. A
-command is known everywhere by its edge and its id, never by an offset: a core that was restored uses offsets again.
+command is known everywhere by its edge and its id, never by an offset: a rolled-back core can use offsets again.
 """
 
 from __future__ import annotations
