@@ -1,7 +1,7 @@
 """Provides `Consumer`, which reads streams as an asynchronous iterator of events.
 
-The blocking Kafka client (`kafka_reader`) runs on a thread that the consumer owns. This module is the asyncio side: it
-hands events to the application, and decides when they count as handled. `progress` tracks the offsets.
+The blocking Kafka client (`kafka_reader`) runs on a thread (`reader_thread`). This module is the asyncio side: it
+hands events to the application, and decides when they count as handled. `event_buffer` tracks the offsets.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import logging
 import threading
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -20,17 +19,18 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, get_args
 
 from tidegate import kafka_settings, sigterm
 from tidegate.batching import BatchIterator, BatchLimits, BatchMeter
-from tidegate.checkpoint import Checkpoint, Rewind, checkpoints_at
+from tidegate.checkpoint import Rewind
 from tidegate.cluster_identity import ClusterIdentity
-from tidegate.delivery_notes import DeliveryNotes
 from tidegate.errors import CommitRefusedError, ConfigError, TidegateError, UnreachableError
 from tidegate.event import Event, StreamPartition, metadata_bytes, require_protobuf
+from tidegate.event_buffer import EventBuffer
 from tidegate.gap import Gap
 from tidegate.handler_watch import Activity, watch_handler
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
-from tidegate.mapping_follower import MappingFollower, MappingUse
-from tidegate.progress import Progress, lost_partition
+from tidegate.mapping_follower import MappingUse
+from tidegate.progress import lost_partition
+from tidegate.reader_thread import NOT_OPEN, ReaderThread
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -157,35 +157,28 @@ class Consumer:
             raise ConfigError(f"mappings: {mappings!r} is not 'optional', 'required' or 'ignored'")
         if sparkplug:
             require_protobuf()
-        self._sparkplug = sparkplug
-        self._mapping_use = mappings if any(map(has_device_events, streams)) else "ignored"
-        self._follower: MappingFollower | None = None
-        self._annotate: Callable[[list[Event]], None] = lambda _events: None
+        self._new_thread = partial(
+            ReaderThread,
+            self._options,
+            wait_for_streams=wait_for_streams,
+            sparkplug=sparkplug,
+            mappings=mappings if any(map(has_device_events, streams)) else "ignored",
+        )
         self._auto_commit = auto_commit
-        self._wait_for_streams = wait_for_streams
         self._handler_timeout_s = handler_timeout_s
         self._on_assign = on_assign
         self._on_revoke = on_revoke
         self._on_rewind = on_rewind
         self._unannounced_rewinds: list[Rewind] = []
-        self._evidence: Mapping[StreamPartition, Checkpoint] = {}
-        self._notes = DeliveryNotes()
         self._identity = ClusterIdentity(self._options)
-        self._progress = Progress()
-        self._read_up_to: dict[StreamPartition, int] = {}  # `Reading.positions`, which lie after `_batch`
+        self._buffer = EventBuffer()
         self._unannounced_revoked: list[StreamPartition] = []
-        self._stopping = False
+        self._stopping = self._is_closed = False
         self._refill_at_s = 0.0
-        self._reader: KafkaReader | None = None
-        self._thread: ThreadPoolExecutor | None = None
+        self._thread: ReaderThread | None = None
         self._reading: asyncio.Future[Reading] | None = None
-        self._leaving: Future[None] | None = None
         self._awaited = False
         self._finished = False
-        self._batch: list[Event] = []
-        self._yielded = 0  # how many events of the batch were handed to the application
-        self._handled = 0  # how many of those it has handled, which it signals by asking for more
-        self._recorded = 0  # how many of those are recorded in `_progress`
         self._polled_bytes = 0  # what `_stay_active` has added to the batch since it was last empty
         self._polled_s = 0.0
         self._committed_s = 0.0
@@ -194,26 +187,17 @@ class Consumer:
 
     async def __aenter__(self) -> Self:
         assert self._thread is None, "a consumer can be opened only once; create a new one"
-        self._reader = KafkaReader(self._options, wait_for_streams=self._wait_for_streams)
-        if self._sparkplug:
-            from tidegate.sparkplug_reader import SparkplugReader  # noqa: PLC0415 # protobuf is optional
-
-            self._annotate = SparkplugReader(self._options, self._reader.stop).annotate
-        if self._mapping_use != "ignored":
-            self._follower = MappingFollower(self._options, self._reader, is_required=self._mapping_use == "required")
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="tidegate-consumer")
+        thread = self._thread = self._new_thread()
         self._committed_s = time.monotonic()
         try:
-            await self._call(self._reader.open)
-            if self._follower is not None:
-                await self._call(self._follower.refresh)
+            await thread.open()
         except BaseException:
             await self._close()
             raise
         self._polled_s = time.monotonic()
         if self._options.group is not None:
             sigterm.register(self._leave_at_sigterm)
-            arguments = self._options, self._reader, self._thread, self._activity, self._handler_timeout_s
+            arguments = self._options, thread.reader, thread.executor, self._activity, self._handler_timeout_s
             threading.Thread(target=watch_handler, args=arguments, name="tidegate-consumer-watch", daemon=True).start()
         return self
 
@@ -224,74 +208,50 @@ class Consumer:
 
     async def _close(self) -> None:
         """Commit what was handled (with `auto_commit`) and leave the group. This completes even if it is cancelled."""
-        if self._thread is None or self._reader is None:
+        if self._thread is None or self._is_closed:
             return
-        thread, reader = self._thread, self._reader
-        self._thread = None
-        closing = asyncio.wrap_future(self._start_leaving(reader, thread))
-        cancelled = False
-        while not closing.done():
-            try:
-                await asyncio.wait([closing])
-            except asyncio.CancelledError:
-                cancelled = True
-        thread.shutdown(wait=False)
-        sigterm.unregister(self._leave_at_sigterm)
-        self._identity.close()
-        if self._reading is not None and not self._reading.cancelled():
-            self._reading.exception()  # retrieve it, because nobody awaits it any more
-        if cancelled:
-            closing.exception()
-            raise asyncio.CancelledError
-        closing.result()
+        self._is_closed = True
+        try:
+            await self._thread.close(self._last_commit())
+        finally:
+            sigterm.unregister(self._leave_at_sigterm)
+            self._identity.close()
+            if self._reading is not None and not self._reading.cancelled():
+                self._reading.exception()  # retrieve it, because nobody awaits it any more
 
-    def _start_leaving(self, reader: KafkaReader, thread: ThreadPoolExecutor) -> Future[None]:
-        reader.stop.set()
-        self._record(self._handled)
-        positions = self._progress.uncommitted() if self._auto_commit else {}
-        handled, notes = self._progress.last_events, self._notes.due(self.next_offsets, self._progress.positions)
+    def _last_commit(self) -> Callable[[], None]:
+        reader, buffer = self._open_reader(), self._buffer
+        buffer.record(buffer.handled)
+        positions = buffer.progress.uncommitted() if self._auto_commit else {}
+        handled, notes = buffer.progress.last_events, buffer.notes.due(self.next_offsets, buffer.progress.positions)
 
-        def leave() -> None:
-            try:
-                if positions:
-                    reader.commit(positions, handled)
-                if notes:
-                    with suppress(TidegateError):  # at worst, the next start delivers some events again
-                        reader.note_delivered(notes)
-            finally:
-                reader.close()
-                if self._follower is not None:
-                    self._follower.close()
+        def commit() -> None:
+            if positions:
+                reader.commit(positions, handled)
+            if notes:
+                with suppress(TidegateError):  # at worst, the next start delivers some events again
+                    reader.note_delivered(notes)
 
-        self._leaving = thread.submit(leave)
-        return self._leaving
+        return commit
 
     def _leave_at_sigterm(self) -> None:
-        if self._thread is not None:
-            self._start_leaving(self._open_reader(), self._thread)
-        if self._leaving is not None:
-            self._leaving.exception()
+        self._open_thread().start_leaving(self._last_commit()).exception()
 
     def stop(self) -> None:
         """End the loop when it next asks for an event. It is safe to call from a signal handler or another thread."""
         self._stopping = True
         self._refill_at_s = 0.0
 
-    def _start_call(self, function: Callable[[], T]) -> asyncio.Future[T]:
+    def _open_thread(self) -> ReaderThread:
         if self._thread is None:
-            raise RuntimeError("the consumer is not open: use `async with Consumer(...) as consumer`")
-        return asyncio.get_running_loop().run_in_executor(self._thread, function)
-
-    async def _call(self, function: Callable[[], T]) -> T:
-        """Run a blocking call on the reader's thread. The call continues if this task is cancelled."""
-        call = self._start_call(function)
-        call.add_done_callback(_seen)  # if this task is cancelled, nobody else retrieves the exception
-        return await asyncio.shield(call)
+            raise RuntimeError(NOT_OPEN)
+        return self._thread
 
     def _open_reader(self) -> KafkaReader:
-        if self._reader is None:
-            raise RuntimeError("the consumer is not open: use `async with Consumer(...) as consumer`")
-        return self._reader
+        return self._open_thread().reader
+
+    async def _call(self, function: Callable[[], T]) -> T:
+        return await self._open_thread().call(function)
 
     # --- iterating
 
@@ -299,23 +259,25 @@ class Consumer:
         return self
 
     async def __anext__(self) -> Event:
-        index = self._handled = self._yielded
-        if index == len(self._batch) or time.monotonic() > self._refill_at_s:
+        buffer = self._buffer
+        index = buffer.handled = buffer.yielded
+        if index == len(buffer.events) or time.monotonic() > self._refill_at_s:
             await self._refill()
-            index = self._yielded
-        self._yielded = index + 1
-        return self._batch[index]
+            index = buffer.yielded
+        buffer.yielded = index + 1
+        return buffer.events[index]
 
     def _next_buffered(self) -> Event | None:
         """Do the part of `__anext__` that needs no event loop, for `BlockingConsumer`.
 
         Return None if it would have to wait.
         """
-        index = self._handled = self._yielded
-        if index == len(self._batch) or time.monotonic() > self._refill_at_s:
+        buffer = self._buffer
+        index = buffer.handled = buffer.yielded
+        if index == len(buffer.events) or time.monotonic() > self._refill_at_s:
             return None
-        self._yielded = index + 1
-        return self._batch[index]
+        buffer.yielded = index + 1
+        return buffer.events[index]
 
     def batches(
         self,
@@ -342,11 +304,12 @@ class Consumer:
         return BatchIterator(lambda: self._next_batch(limits))
 
     async def _next_batch(self, limits: BatchLimits) -> list[Event]:
-        self._handled = self._yielded
+        buffer = self._buffer
+        buffer.handled = buffer.yielded
         began_s, has_read, meter = time.monotonic(), False, BatchMeter(limits)
         first_event_s: float | None = None
         while not self._stopping:
-            count, is_full = meter.fit(self._batch, self._yielded)
+            count, is_full = meter.fit(buffer.events, buffer.yielded)
             now_s = time.monotonic()
             if count and first_event_s is None:
                 first_event_s = now_s
@@ -354,8 +317,8 @@ class Consumer:
             is_ready = bool(count or limits.yield_empty) and has_read and (left_s <= 0 or self._finished)
             if is_ready or (count and self._finished) or (is_full and (has_read or now_s <= self._refill_at_s)):
                 if await self._may_deliver():
-                    self._yielded += count
-                    return self._batch[self._yielded - count : self._yielded]
+                    buffer.yielded += count
+                    return buffer.events[buffer.yielded - count : buffer.yielded]
                 meter = BatchMeter(limits)
                 continue
             if self._finished:
@@ -375,30 +338,31 @@ class Consumer:
             StopAsyncIteration: the consumer was stopped, or has reached the end with `until_end`.
         """
         while not self._stopping:
-            if self._yielded < len(self._batch):
+            if self._buffer.waiting:
                 await self._stay_active()
             elif self._finished:
                 break
             else:
                 await self._read(self._options.limits.batch_events_max, _POLL_TIMEOUT_S)
-            if self._yielded < len(self._batch) and await self._may_deliver() and not self._stopping:
+            if self._buffer.waiting and await self._may_deliver() and not self._stopping:
                 self._refill_at_s = self._polled_s + _POLL_INTERVAL_S
                 return
         raise StopAsyncIteration
 
     async def _may_deliver(self) -> bool:
         """Note in the group how far a program with its own offsets gets. If that fails, poll, and return False."""
-        if not self._notes:
+        buffer = self._buffer
+        if not buffer.notes:
             return True
-        self._record(self._yielded)
-        reader, due = self._open_reader(), self._notes.due(self._read_up_to, self._progress.positions)
+        buffer.record(buffer.yielded)
+        reader, due = self._open_reader(), buffer.notes.due(buffer.read_up_to, buffer.progress.positions)
         try:
             stored = await self._call(lambda: reader.note_delivered(due)) if due else {}
         except (CommitRefusedError, UnreachableError) as error:
             _log.debug("events are held back until the group has stored its position: %s", error)
             stored = {}
             await asyncio.sleep(_POLL_TIMEOUT_S)
-        self._notes.stored(stored)
+        buffer.notes.stored(stored)
         if stored != due:
             await self._stay_active()
         return stored == due
@@ -406,10 +370,10 @@ class Consumer:
     async def _stay_active(self) -> None:
         """Poll while events are still buffered, to stay in the group. A poll may add an event, within a limit."""
         has_room = self._polled_bytes < self._options.limits.buffered_bytes_max
-        waiting = len(self._batch) - self._yielded
+        waiting = self._buffer.waiting
         await self._read(1 if has_room else 0, 0.0)
-        if len(self._batch) > waiting:
-            self._polled_bytes += len(self._batch[-1].payload) + metadata_bytes(self._batch[-1])
+        if len(self._buffer.events) > waiting:
+            self._polled_bytes += len(self._buffer.events[-1].payload) + metadata_bytes(self._buffer.events[-1])
 
     async def _read(self, events_max: int, timeout_s: float) -> None:
         """Call the reader once, then the hooks. If this is cancelled, the next call picks up the result."""
@@ -420,13 +384,11 @@ class Consumer:
             except (CommitRefusedError, UnreachableError) as error:  # the next commit covers these events too
                 _log.warning("an automatic commit failed, so events may be delivered again: %s", error)
                 self._committed_s = time.monotonic()
-        self._record(self._yielded)
+        self._buffer.record(self._buffer.yielded)
         if self._reading is None:
-            commits = self._progress.uncommitted() if self._auto_commit else {}
-            is_idle = not self._batch
-            self._reading = self._start_call(
-                lambda: self._read_annotated(events_max, timeout_s, commits, is_idle=is_idle)
-            )
+            commits = self._buffer.progress.uncommitted() if self._auto_commit else {}
+            thread, is_idle = self._open_thread(), not self._buffer.events
+            self._reading = thread.start_call(lambda: thread.read(events_max, timeout_s, commits, is_idle=is_idle))
         held = await self._finish_reading()
         if self._unannounced_revoked and self._on_revoke is not None:
             await _result(self._on_revoke(list(self._unannounced_revoked)))
@@ -439,17 +401,8 @@ class Consumer:
             for position in (starts or {}).values():
                 kafka_settings.check_position(position)
             if self._options.group is not None:
-                self._notes.track(partition for partition in held if partition in (starts or {}))
+                self._buffer.notes.track(partition for partition in held if partition in (starts or {}))
             await self._call(lambda: self._open_reader().begin(held, starts or {}))
-
-    def _read_annotated(
-        self, events_max: int, timeout_s: float, commits: Mapping[StreamPartition, int], *, is_idle: bool
-    ) -> Reading:
-        if self._follower is not None:
-            self._follower.refresh(is_idle=is_idle)
-        reading = self._open_reader().read(events_max, timeout_s, commits)
-        self._annotate(reading.events)
-        return reading
 
     def _check_not_awaited(self) -> None:
         if self._awaited:
@@ -467,30 +420,14 @@ class Consumer:
             self._awaited = False
         done, self._reading = self._reading, None
         reading = done.result()
-        waiting = self._batch[self._yielded :]
-        if reading.revoked:
-            revoked = set(reading.revoked)
-            waiting = [event for event in waiting if (event.stream, event.partition) not in revoked]
-            self._progress.release(revoked)
-            self._notes.release(revoked)
-            self._unannounced_revoked += sorted(revoked)
-        for rewind in reading.rewinds:
-            waiting = [
-                one
-                for one in waiting
-                if (one.stream, one.partition) != rewind.partition or one.offset < rewind.to_offset
-            ]
-            self._progress.release([rewind.partition])
-            self._notes.rewind(rewind)
+        self._buffer.take(reading)
+        self._unannounced_revoked += sorted(set(reading.revoked))
         self._unannounced_rewinds += reading.rewinds
-        if not waiting:
+        if len(self._buffer.events) == len(reading.events):
             self._polled_bytes = 0
-        self._yielded = self._handled = self._recorded = 0
-        self._batch = waiting + reading.events
-        self._read_up_to, self._evidence = reading.positions, reading.evidence
         self._finished = reading.finished
         self._polled_s = time.monotonic()
-        is_due = self._notes or self._unannounced_rewinds  # then no event may bypass `_refill`
+        is_due = self._buffer.notes or self._unannounced_rewinds  # then no event may bypass `_refill`
         self._refill_at_s = 0.0 if is_due else self._polled_s + _POLL_INTERVAL_S
         return reading.held
 
@@ -513,19 +450,12 @@ class Consumer:
             )
         if position == "latest":  # asked first, so that nothing is dropped from the buffer if the core is down
             position = await self._call(lambda: reader.latest(partition))
-        self._record(self._handled)
-        in_hand, waiting = (
-            [event for event in events if (event.stream, event.partition) != partition]
-            for events in (self._batch[self._handled : self._yielded], self._batch[self._yielded :])
-        )
-        self._handled = self._recorded = 0
-        self._batch, self._yielded, self._finished = in_hand + waiting, len(in_hand), False
-        self._progress.release([partition])
-        self._read_up_to[partition] = position if isinstance(position, int) else -1
+        self._buffer.move(partition, position if isinstance(position, int) else -1)
+        self._finished = False
         await self._call(lambda: reader.seek(partition, position))
 
     def _activity(self) -> Activity:
-        return Activity(self._polled_s, self._awaited, self._batch[self._handled : self._yielded])
+        return Activity(self._polled_s, self._awaited, self._buffer.events[self._buffer.handled : self._buffer.yielded])
 
     # --- committing
 
@@ -545,12 +475,14 @@ class Consumer:
         if self._options.group is None:
             raise ConfigError("commit needs a group: Consumer(..., group=NAME)")
         reader = self._open_reader()
-        self._record(self._yielded)
-        positions = self._progress.uncommitted() if event is None else self._progress.uncommitted_up_to(event)
+        self._buffer.record(self._buffer.yielded)
+        positions = (
+            self._buffer.progress.uncommitted() if event is None else self._buffer.progress.uncommitted_up_to(event)
+        )
         if positions:
-            handled = self._progress.last_events if event is None else [event]
+            handled = self._buffer.progress.last_events if event is None else [event]
             stored = await self._call(lambda: reader.commit(positions, handled))
-            self._progress.commit_done(stored)
+            self._buffer.progress.commit_done(stored)
             if event is not None and not stored:
                 raise lost_partition(StreamPartition(event.stream, event.partition))
         self._committed_s = time.monotonic()
@@ -568,18 +500,13 @@ class Consumer:
         starts = {StreamPartition(event.stream, event.partition): event.offset for event in reversed(unhandled)}
         return await self._call(lambda: reader.annotate(metadata, starts))
 
-    def _record(self, count: int) -> None:
-        if count > self._recorded:
-            self._progress.deliver(self._batch[self._recorded : count])
-            self._recorded = count
-
     # --- positions and lag
 
     @property
     def positions(self) -> dict[StreamPartition, int]:
         """For each partition that has delivered events, the offset after the last one that the application received."""
-        self._record(self._yielded)
-        return self._progress.positions
+        self._buffer.record(self._buffer.yielded)
+        return self._buffer.progress.positions
 
     @property
     def next_offsets(self) -> dict[StreamPartition, int]:
@@ -587,8 +514,7 @@ class Consumer:
 
         Unlike `positions`, it includes idle partitions, and it advances past offsets that hold no event.
         """
-        offsets = self._read_up_to | self._first_waiting()
-        return {partition: offset for partition, offset in offsets.items() if offset >= 0}
+        return self._buffer.next_offsets()
 
     @property
     def checkpoints(self) -> dict[StreamPartition, str]:
@@ -596,13 +522,7 @@ class Consumer:
 
         `on_assign`, `start` and `seek` take them. The consumer then notices if the core has other events there.
         """
-        self._record(self._yielded)
-        found = checkpoints_at(self.next_offsets, self._evidence, self._progress.last_events)
-        return {partition: checkpoint.encode() for partition, checkpoint in found.items()}
-
-    def _first_waiting(self) -> dict[StreamPartition, int]:
-        offsets = {(event.stream, event.partition): event.offset for event in reversed(self._batch[self._yielded :])}
-        return {StreamPartition(*partition): offset for partition, offset in offsets.items()}
+        return self._buffer.checkpoints()
 
     async def cluster_id(self) -> str:
         """The id of the cluster that answers now. Stored offsets are only valid on the cluster that they came from.
@@ -623,29 +543,29 @@ class Consumer:
     @property
     def mappings(self) -> TopicMappings | None:
         """The gateway's mappings, which the next events get. None if it has none, or they could not be read."""
-        return None if self._follower is None else self._follower.mappings
+        return self._thread.follower.mappings if self._thread and self._thread.follower else None
 
     @property
     def mappings_problem(self) -> str | None:
         """Why some or all of the gateway's mappings are not applied now, with the next step. It does no I/O."""
-        return None if self._follower is None else self._follower.problem
+        return self._thread.follower.problem if self._thread and self._thread.follower else None
 
     @property
     def skipped_events(self) -> int:
         """How many offsets were skipped because their records can't be read. Each skip is logged as a warning."""
-        return self._open_reader().skipped_events
+        return self._open_reader().skips.skipped_events
 
     @property
     def expired_events(self) -> int:
         """How many events retention deleted before this consumer read them; each gap is logged as a warning."""
-        return self._open_reader().expired_events
+        return self._open_reader().skips.expired_events
 
     def take_gaps(self) -> list[Gap]:
         """Return the offsets that `expired_events` and `skipped_events` have counted since the last call.
 
         A gap may lie after the events that the application has received. Only the last 10,000 are kept.
         """
-        gaps = self._open_reader().gaps
+        gaps = self._open_reader().skips.gaps
         return [gaps.popleft() for _ in range(len(gaps))]
 
     async def lag(self) -> dict[StreamPartition, int]:
@@ -656,7 +576,7 @@ class Consumer:
         """
         reader, lag = self._open_reader(), {}
         ends = await self._call(reader.ends)
-        waiting = self._first_waiting()
+        waiting = self._buffer.first_waiting()
         for partition, (position, end) in ends.items():
             start = waiting.get(partition, position)
             jumps = await self._call(partial(reader.jumps.between, partition, start, end)) if end >= JUMPED_MIN else ()
@@ -667,8 +587,3 @@ class Consumer:
 async def _result(returned: Any) -> Any:
     """Return the result of a hook, awaiting it if the hook is async."""
     return await returned if inspect.isawaitable(returned) else returned
-
-
-def _seen(call: asyncio.Future[Any]) -> None:
-    if not call.cancelled():
-        call.exception()

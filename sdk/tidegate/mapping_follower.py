@@ -136,8 +136,8 @@ class MappingFollower:
                     continue
                 for record in reading.events:
                     records.take(record)
-                is_changed |= bool(reading.events) or reader.skipped_events != records.damaged
-                records.damaged = reader.skipped_events
+                is_changed |= bool(reading.events) or reader.skips.skipped_events != records.damaged
+                records.damaged = reader.skips.skipped_events
                 # Earlier versions of a mapping must not be applied on the way to the end.
                 is_placed = all(position >= 0 for position in reading.positions.values())
                 if is_changed and is_placed and all(position >= end for position, end in reader.ends().values()):

@@ -50,8 +50,9 @@ def find_divergence(
     found = {offset: "lost" if _jump_at(offset, jumps) else now for offset, now in found.items()}
     in_record = _first_difference(record.fingerprints, found) if record else None
     own = _first_difference(fingerprints, found)
-    if own is None and found.get(position - 1) == "lost" and (_jump_at(position - 1, jumps) or not claim.is_plain):
-        own = position - 1
+    if own is None and found.get(position - 1) == "lost":
+        jump = _jump_at(position - 1, jumps)  # the end of a jump is a valid position
+        own = position - 1 if (position < jump.to_offset if jump else not claim.is_plain) else None
     if own is not None:
         known = record.fingerprints if record is not None and not fingerprints else fingerprints
         agreed = _agreed(known, found, min(own, own if in_record is None else in_record), jumps)

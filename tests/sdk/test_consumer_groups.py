@@ -467,7 +467,7 @@ async def test_a_commit_that_crosses_a_new_member_epoch_is_repeated(core: Core, 
 async def test_members_of_the_new_protocol_read_until_the_end_even_if_one_gets_no_partition(
     core: Core, stream: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tidegate.kafka_reader._CONSUMER_GROUP_SETTLES_S", 1.0)
+    monkeypatch.setattr("tidegate.assignment._CONSUMER_GROUP_SETTLES_S", 1.0)
     async with asyncio.timeout(TIMEOUT_S), member(core, stream, client_options=NEW_PROTOCOL, until_end=True) as first:
         events = await take(first, 1)
         async with member(core, stream, client_options=NEW_PROTOCOL, until_end=True) as second:
