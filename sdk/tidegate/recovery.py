@@ -144,13 +144,13 @@ class Recovery:
     def _check_histories(self, timeout_s: float) -> None:
         """Advance the open checks, and continue each partition whose check has ended."""
         outcomes = self._guard.work(timeout_s)
-        self.suspect(self._guard.recreated())
         if any(one.divergence and one.claim.origin == "reading" for one in outcomes):
             self._recover(outcomes)
         else:
             for partition, claim, divergence in outcomes:
                 if partition in self._assignment.positions and partition not in self._assignment.held:
                     self._continue(partition, claim, divergence)
+        self.suspect(self._guard.recreated())
         self._guard.rest()
 
     def _continue(self, partition: StreamPartition, claim: Claim, divergence: Divergence | None) -> None:

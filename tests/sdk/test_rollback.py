@@ -1,6 +1,7 @@
 """No reader skips an event when a rolled-back cluster gives old offsets to new events."""
 
 import asyncio
+import shutil
 from contextlib import AsyncExitStack, suppress
 
 import pytest
@@ -98,6 +99,7 @@ async def test_stopped_programs_go_back_to_where_the_histories_agree(cluster):
     assert [len(one.numbers) for one in programs] == counts
 
 
+@pytest.mark.long
 async def test_running_readers_notice_a_rollback_but_not_a_restart(cluster):
     core = create_stream(cluster.core, "events")
     programs = [
@@ -175,3 +177,34 @@ async def test_a_checkpoint_survives_retention_and_reveals_a_recreated_stream(co
     await program.run()
     assert program.numbers[60:] == [*range(1001, 1051), *range(51, 61)]
     assert "created again" in program.rewinds[0].reason
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("loss", ["wiped", "only leader epochs"])
+async def test_running_consumers_continue_on_a_cluster_that_their_clients_reject(tmp_path, loss):
+    with BuiltInSnapshots(tmp_path) as cluster:
+        core = create_stream(cluster.core, "events")
+        programs = [Program(core), Program(core, group="plain", auto_commit=True, start="latest")]
+        async with AsyncExitStack() as stack:
+            tasks = await stack.enter_async_context(asyncio.TaskGroup())
+            for one in programs:
+                stack.callback(tasks.create_task(one.run(until_end=False)).cancel)
+            await until(lambda: committed(core, "plain") == 0)
+            produce(core, 1, 100)
+            await until(lambda: all(100 in one.numbers for one in programs) and committed(core, "plain") == 100)
+            if loss == "wiped":
+                cluster.stop()
+                shutil.rmtree(cluster.data)
+                cluster.start()
+                create_stream(core, "events")
+            else:
+                cluster.take()
+                for _ in range(3):
+                    await asyncio.to_thread(cluster.restart)
+                    await asyncio.sleep(1)  # time to learn the epoch; the test also holds if the clients miss it
+                cluster.roll_back()
+            produce(core, 101, 300)
+            await until(lambda: all(300 in one.numbers for one in programs))
+    for one in programs:
+        assert one.numbers == [*range(1, 301)]
+        assert len(one.rewinds) == (loss == "wiped")
