@@ -14,6 +14,7 @@ from tests.simulator.cluster_seeds import run_cluster_seed, run_groups_seed, run
 from tests.simulator.edge_seeds import run_edge_seed
 from tests.simulator.invariants import Violation
 from tests.simulator.raft_seeds import run_raft_seed, run_raft_voters_seed
+from tests.simulator.resend_seeds import run_resend_seed
 
 PROGRESS_S: Final = 10.0
 FAILURES_MAX: Final = 20
@@ -26,6 +27,7 @@ LEVELS: Final[dict[str, Callable[[int, Callable[[str], None] | None], object]]] 
     "voters": run_voters_seed,
     "groups": run_groups_seed,
     "edge": run_edge_seed,
+    "resend": run_resend_seed,
 }
 """What can be run, by name: a function of the seed and of what shows the trace."""
 

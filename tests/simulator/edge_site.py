@@ -18,7 +18,7 @@ from types import SimpleNamespace
 from typing import NamedTuple
 from unittest.mock import patch
 
-from tests.simulator.virtual_loop import _LIFE, Life, VirtualExecutor, living
+from tests.simulator.virtual_loop import Life, VirtualExecutor, living
 from tidegate_edge.agent import Agent
 from tidegate_edge.event_log.database import Database
 from tidegate_edge.uplink.broker_client import _TCP_INFO
@@ -200,7 +200,9 @@ class Cloud:
         return Ack(stream=batch.stream, partition=batch.partition, offset=0, error=error, records=span[1], **same)
 
 
-class _BridgeConnection:
+class BridgeConnection:
+    """The bridge's end of the uplink: as much of an MQTT broker as one edge needs."""
+
     def __init__(self, cloud):
         self.pipe = None
         self._cloud, self._decoder = cloud, Decoder(packet_bytes_max=2**21)
@@ -222,9 +224,12 @@ class _BridgeConnection:
                 yield Pingresp()
             case Publish():
                 yield Puback(packet_id=packet.packet_id)
-                edge, kind = parse_topic(packet.topic)
-                if answer := self._cloud.answer(kind, packet.payload):
-                    yield Publish(topic=topic(edge, answer[0]), payload=answer[1].encode())
+                yield from self._published(packet)
+
+    def _published(self, packet):
+        edge, kind = parse_topic(packet.topic)
+        if answer := self._cloud.answer(kind, packet.payload):
+            yield Publish(topic=topic(edge, answer[0]), payload=answer[1].encode())
 
     def lost(self):
         pass
@@ -283,6 +288,8 @@ class Site:
         self.free_bytes = 2**40
         self._true_ns = time.time_ns
         self.cloud = Cloud(lambda: self._true_ns() // 10**6, on_record)
+        self.connect_bridge = lambda: BridgeConnection(self.cloud)
+        """Returns the bridge's end of a new uplink, or None if no bridge listens."""
         self._weather = Weather("outage")
         self._life, self._make_protocol, self._uplink = None, None, None
         self._pipes, self._databases = [], []
@@ -316,8 +323,11 @@ class Site:
             try:
                 yield
             finally:
-                if self._life is not None and not self._life.is_dead:
-                    self._kill()
+                self.kill()
+
+    def kill(self):
+        if self._life is not None and not self._life.is_dead:
+            self._kill()
 
     async def start(self, *, is_reboot=False):
         if is_reboot:
@@ -328,17 +338,18 @@ class Site:
             starting = self.loop.create_task(self.agent.start())
         await starting
 
+    def run(self, work):
+        """Start a coroutine in the edge's process."""
+        with living(self._life):
+            return self.loop.create_task(work)
+
     async def stop(self, *, is_crash):
         self._make_protocol = None
         if not is_crash:
-            with living(self._life):
-                closing = self.loop.create_task(self.agent.close())
-            await closing
+            await self.run(self.agent.close())
         self._kill(is_locked=is_crash)
         await self.loop.bury(self._life)
-        for timer in self.loop._scheduled:
-            if timer._context.get(_LIFE) is self._life:
-                timer.cancel()
+        self.loop.cancel_timers(self._life)
 
     def _kill(self, *, is_locked=True):
         self.loop.kill(self._life)
@@ -376,9 +387,8 @@ class Site:
     async def _dial(self, *_):
         await asyncio.sleep(2 * self._weather.delay_s)
         weather = self._weather
-        if not weather.bytes_per_s:
+        if not weather.bytes_per_s or (bridge := self.connect_bridge()) is None:
             raise ConnectionRefusedError
-        bridge = _BridgeConnection(self.cloud)
         self._uplink = bridge.pipe = Pipe(self.loop, self._life, bridge, weather.bytes_per_s, weather.delay_s)
         self._pipes.append(bridge.pipe)
         if weather.connection_s is not None:

@@ -227,6 +227,12 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         for task in list(life.tasks):
             task.cancel()
 
+    def cancel_timers(self, life: Life) -> None:
+        """Cancel the callbacks that a dead life has scheduled."""
+        for timer in self._scheduled:
+            if timer._context.get(_LIFE) is life:
+                timer.cancel()
+
     async def bury(self, life: Life) -> None:
         """Wait for the tasks of a dead life to end."""
         for _ in range(CANCEL_ROUNDS_MAX):
