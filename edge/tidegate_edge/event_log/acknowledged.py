@@ -68,9 +68,10 @@ def note_stored(transaction: Transaction, stream: StreamState, place: Place, sto
         repair = repair._replace(
             returned=repair.returned + count, waiting=repair.waiting - count, changed_ms=transaction.now_ms
         )
-        if stream.first_kept > repair.last:
+        first = stream.first_kept if stream.events else stream.next_sequence  # the core may have the events in between
+        if first > repair.last:
             _record_recovery(transaction, stream.name, repair)
-            repair = repair.as_of(stream.first_delivered, stream.first_kept)._replace(recovering=())
+            repair = repair.as_of(stream.first_delivered, first)._replace(recovering=())
         store_repair(transaction, stream, repair)
 
 
