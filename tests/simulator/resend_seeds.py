@@ -43,7 +43,13 @@ PHASES: Final = 6
 SETTLE_S_MAX: Final = 600
 
 STEADY: Final = Weather("steady", 200_000)
-WEATHERS: Final = (STEADY, STEADY, Weather("slow", 2_000, delay_s=0.4), Weather("flapping", 20_000, 3), Weather("outage"))
+WEATHERS: Final = (
+    STEADY,
+    STEADY,
+    Weather("slow", 2_000, delay_s=0.4),
+    Weather("flapping", 20_000, 3),
+    Weather("outage"),
+)
 FAULTS: Final = (
     *("rollback",) * 3,
     "rollback during the resend",
@@ -104,7 +110,8 @@ class Run:
         """The events that a restored edge no longer knows of."""
         self._excused: set[int] = set()
         """Those of them that the core lacked, too, before the edge could learn of them from the bridge."""
-        self._is_edge_behind = False
+        self._unaware: dict[str, int] = {}
+        """The streams in which a restored edge has not caught up yet, each with the last event before the restore."""
         self._times, self._reports_read = {}, 0
 
     def __str__(self):
@@ -124,7 +131,10 @@ class Run:
 
     def _sent(self, kind, payload):
         if kind is UplinkKind.BATCH and (batch := Batch.decode(payload)).stream in STREAMS:
-            self._sequences |= {_number(one.value): _sequence(one) for one in read_records(batch.record_batch)}
+            sent = {_number(one.value): _sequence(one) for one in read_records(batch.record_batch)}
+            self._sequences |= sent
+            if max(sent) > self._unaware.get(batch.stream, runs.UNLIMITED):
+                del self._unaware[batch.stream]
 
     async def play(self):
         chance, site, server = self._chance, self.site, self.server
@@ -216,7 +226,7 @@ class Run:
         await asyncio.sleep(chance.uniform(0, 3))
         await server.start_core()
         self._times, self._reports_read = {}, 0
-        if self._is_edge_behind:
+        if self._unaware:
             await self._excuse()
         if with_bridge:
             await server.start_bridge()
@@ -227,14 +237,14 @@ class Run:
         await self.site.stop(is_crash=True)
         await asyncio.sleep(3)
         self._forgotten |= self._stored.keys() - known
-        self._is_edge_behind = True
+        self._unaware = dict.fromkeys(STREAMS, next(self._numbers))
         await (self._roll_back() if with_core else self._excuse())
         backup.restore(file, self.site.settings.data_dir, replace=True)
         await self.site.start()
 
     async def _excuse(self):
         await self.server.read(STREAMS)
-        self._excused |= self._forgotten - self._in_core()
+        self._excused |= {one for one in self._forgotten - self._in_core() if self._stored[one].stream in self._unaware}
 
     async def _release(self):
         command = Command(edge=EDGE, device="", id="resend", topic=RESEND_HANDLER)

@@ -24,7 +24,7 @@ from tidegate_core.cluster import backup
 from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, Disconnect, Publish
-from tidegate_wire.records import read_records, iter_batches
+from tidegate_wire.records import iter_batches, read_records
 from tidegate_wire.uplink.topics import parse_topic
 
 _PRODUCE = 0
