@@ -159,7 +159,9 @@ class SimulatedNode:
         error = None if task.cancelled() else task.exception()
         self.cluster.trace(f"{life}: ended{'' if error is None else f': {error!r}'}")
         if error is not None and not (self.disk_failed and isinstance(error, TidegateError | OSError)):
-            self.cluster.loop.fail(Violation(NO_EXCEPTIONS, f"{life} ended with {error!r}"))
+            violation = Violation(NO_EXCEPTIONS, f"{life} ended with {error!r}")
+            violation.__cause__ = error
+            self.cluster.loop.fail(violation)
         self._note_safe_ends()
         self.disk.crash(Loss.NOTHING)
         self._bury(life)

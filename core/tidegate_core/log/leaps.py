@@ -26,6 +26,9 @@ MARGIN_MS: Final = 1_000_000
 SPREAD_MS: Final = 3_600_000
 """With a wrong clock, a counter advances by the margin plus a part of the spread that differs between attempts."""
 
+SKEW_MS: Final = 60_000
+"""A clock that lags a counter by less than this is not wrong. Another node's clock may have set that counter."""
+
 CLAIM_AHEAD_MS: Final = 30 * 86_400_000
 """How far ahead of the clock an edge's receipt can move the offsets. A stolen edge could claim any offset."""
 
@@ -74,4 +77,6 @@ def _beyond(used: int, now_ms: int, backup_ms: int | None, at: Callable[[int], i
             return floor + max(at(now_ms) - at(backup_ms), 1)
         if at(now_ms) > used:
             return at(now_ms)
+        if at(now_ms + SKEW_MS) > used:
+            return used + at(CLOCK_MIN_MS + 1000 + now_ms % 1000) - at(CLOCK_MIN_MS)
     return floor + at(CLOCK_MIN_MS + MARGIN_MS + now_ms % SPREAD_MS) - at(CLOCK_MIN_MS)

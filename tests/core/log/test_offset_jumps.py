@@ -68,6 +68,12 @@ def test_two_restores_with_a_clock_before_the_backup_differ_and_a_later_right_on
     assert end + 10**9 <= first < second
 
 
+def test_a_second_jump_by_a_slightly_slower_clock_does_not_pass_the_next_restore():
+    epoch = epoch_after_loss(epoch_after_loss(7, RESTORE_MS, BACKUP_MS), RESTORE_MS - 500, None)
+    assert epoch < epoch_after_loss(7, RESTORE_MS + 5000, BACKUP_MS)
+    assert JUMPED < offset_after_loss(JUMPED, RESTORE_MS - 500, None) < (RESTORE_MS + 5000) * 1000
+
+
 async def restored(partition):
     """Write three records, and then the record with which a restored partition starts its epoch."""
     await write(partition, "rrHr")
