@@ -9,21 +9,27 @@ from contextlib import AsyncExitStack
 import pytest
 from kio.schema.delete_topics.v4.request import DeleteTopicsRequest
 
+from tests.bridge.batches import cut
 from tests.bridge.conftest import stop
 from tests.bridge.receipt_edge import LOG, ReceiptEdge
+from tests.support.cluster import Cluster
+from tests.support.peers import require_peer
 from tests.support.ports import free_port
+from tests.support.processes import mosquitto_broker
 from tests.support.waiting import until
 from tidegate_bridge.kafka import api, batch_lookup
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import CompactedWriter
 from tidegate_bridge.uplink import receipt_checks, rollback_fence
+from tidegate_bridge.uplink.held_edges import SHARED_HOLD_S, HeldEdges
+from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.log.producers import ProducerStates
 from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import milliseconds
 from tidegate_wire.moves import MOVES_STREAM, MoveRecord, Step
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.messages import Feature
-from tidegate_wire.uplink.receipts import CHECK_AGAIN, NEEDS_SAMPLES, Receipt, Sample, Shortfall
+from tidegate_wire.uplink.receipts import CHECK_AGAIN, NEEDS_SAMPLES, UNKNOWN, Receipt, Sample, Shortfall
 from tidegate_wire.uplink.status_report import StatusReport
 
 ALL = slice(None)
@@ -60,6 +66,12 @@ class Gateway:
         shutil.rmtree(self.stage.directory / "core")
         shutil.copytree(self.stage.directory / "snapshot", self.stage.directory / "core")
         await self.start_core()
+
+    async def complete_times(self):
+        async with asyncio.timeout(20):
+            while not (reports := await self.stage.read(self.core, EDGES_STREAM)):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        return [StatusReport.decode(one.value).complete_ms for one in reports]
 
     async def delete(self, stream):
         await self.client.call_any(DeleteTopicsRequest(topic_names=(stream,), timeout=milliseconds(5_000)))
@@ -139,10 +151,7 @@ async def test_after_a_rollback_no_batch_or_claim_passes_before_the_edges_handsh
     edge.records = 2  # a batch that the core would accept
     assert (await edge.try_write()).error.code == CHECK_AGAIN
     await until(lambda: idle.check_requests)
-    async with asyncio.timeout(20):
-        while not (reports := await gateway.stage.read(gateway.core, EDGES_STREAM)):  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
-    assert [StatusReport.decode(one.value).complete_ms for one in reports] == [0]
+    assert await gateway.complete_times() == [0]
     assert await gateway.client.end_offset("events", 0) == 2
 
     assert await edge.verdict(edge.receipt(ALL)._replace(records=4)) == ((2,), ROLLED_BACK)
@@ -152,7 +161,80 @@ async def test_after_a_rollback_no_batch_or_claim_passes_before_the_edges_handsh
     assert edge.samples[0].offset > 4, "the offsets of the lost records are not used again"
 
 
-async def test_invented_receipts_hold_no_other_edge(gateway, monkeypatch):
+@pytest.mark.peer("mosquitto")
+async def test_behind_a_broker_a_new_bridge_trusts_neither_a_retained_report_nor_an_old_handshake(stage, tmp_path):
+    with mosquitto_broker(require_peer("mosquitto"), tmp_path) as port:
+        async with AsyncExitStack() as stack:
+            gateway = Gateway(stage, stack)
+            gateway.port, broker = port, f"mqtt://127.0.0.1:{port}"
+            await gateway.start_core()
+            bridge = await stage.restartable_bridge(gateway.core, broker=broker)
+            edge = await gateway.edge()
+            await edge.write(1)
+            await stop(bridge)
+            edge.be_present(online=True, has_receipts=True, complete_ms=1_000, time_ms=1)
+            await stage.bridge(gateway.core, broker=broker)
+            assert await gateway.complete_times() == [0]
+            await until(lambda: edge.calls, "the bridge asks for a new status report")
+            assert (await edge.try_write()).error.code == CHECK_AGAIN
+            assert await edge.verdict() is None
+            await edge.write(1)
+
+
+def test_behind_a_broker_an_edge_is_released_although_another_bridge_gets_its_handshake():
+    for is_behind_broker in (False, True):
+        edges = HeldEdges(is_behind_broker=is_behind_broker)
+        edges.greeted("old", ("events",), has_receipts=False)
+        edges.meet(["new"])
+        edges.hold(["old", "new"])
+        arrived = edges.generation
+        assert edges.release_due(100.0) == [], "it was not asked yet"
+        assert edges.to_ask(100.0, 1.0) == ["new"]
+        assert edges.release_due(100.0 + SHARED_HOLD_S) == ["new"] * is_behind_broker
+        assert edges.refuses("new", edges.generation) != is_behind_broker
+        assert edges.refuses("new", arrived), "a batch that was queued is never produced"
+        assert not edges.refuses("old", arrived)
+
+
+async def test_a_partition_without_a_leader_delays_only_its_own_stream_and_is_checked_later(gateway, monkeypatch):
+    edge = await gateway.edge()
+    await edge.write(1)
+    monkeypatch.setattr(receipt_checks, "LEADER_WAIT_S", 0.1)
+    monkeypatch.setattr(rollback_fence, "PATIENCE_S", 0.1)
+    with monkeypatch.context() as patched:
+        patched.setattr(ReplicaManager, "is_settled", lambda _, partition: partition.topic != "events")
+        assert await edge.verdict() == ((UNKNOWN,), ROLLED_BACK)
+        edge.send(cut(edge.producer_id, 2, [b"c"]), stream="events")
+    assert (await edge.wait_for_acks(2))[-1].error.code == CHECK_AGAIN
+    assert await edge.verdict() is None
+    await edge.write(1)
+
+
+@pytest.mark.slow
+@pytest.mark.long
+async def test_a_failover_causes_no_shortfall_and_no_handshake(stage, tmp_path, monkeypatch):
+    monkeypatch.setattr(receipt_checks, "LEADER_WAIT_S", 60.0)
+    with Cluster(tmp_path / "cluster") as cluster:
+        await asyncio.to_thread(cluster.start)
+        port = await stage.bridge_port(Address.parse_list(cluster.bootstrap)[0], stream_partitions=1)
+        async with ReceiptEdge("edge-1", port) as edge:
+            await edge.start()
+            for fail, recover in ((cluster.kill, cluster.start), (cluster.freeze, cluster.thaw)):
+                await edge.write(2)
+                await asyncio.to_thread(cluster.wait_in_sync, "events", 1)
+                leader = await asyncio.to_thread(cluster.leader, "events", 0)
+                await asyncio.to_thread(fail, leader)
+                assert await edge.verdict(timeout_s=60) is None
+                await edge.write(2)
+                await asyncio.to_thread(recover, leader)
+                for _ in range(20):
+                    assert await edge.verdict(timeout_s=60) is None
+                    await edge.write(1)
+            assert edge.check_requests == 0
+            assert await edge.verdict(Receipt(0, 7, 1, (Sample(0, 2**40),))) == ((0,), ROLLED_BACK)
+
+
+async def test_invented_receipts_hold_no_other_edge(gateway):
     edge, thief = await gateway.edge(), await gateway.edge("thief")
     await edge.write(1)
     offsets = []

@@ -1,9 +1,10 @@
-"""Tests conversions and forgotten producers on an Apache Kafka node on which no other bridge runs."""
+"""Tests conversions, forgotten producers and a rollback on an Apache Kafka node on which no other bridge runs."""
 
 import pytest
 
 from tests.bridge import conftest
 from tests.interop import kafka_duplicate_checks as duplicates
+from tests.interop import kafka_receipt_checks as receipts
 from tests.interop import kafka_retention_checks as retention
 from tests.interop import test_apache_kafka_as_core as as_core
 
@@ -34,3 +35,7 @@ async def test_a_returning_site_stores_its_batch_once_or_reports_its_doubt(
     await duplicates.check_returning_site(
         kafka.address, stage, monkeypatch, bridge_crashes=bridge_crashes, batch_is_deleted=batch_is_deleted
     )
+
+
+async def test_a_rollback_is_noticed_and_counted(kafka, stage, monkeypatch):
+    await receipts.check_rollback(kafka, stage, monkeypatch)

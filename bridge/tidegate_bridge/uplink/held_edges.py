@@ -14,7 +14,10 @@ ASKED_PER_S: Final = 2_000
 
 ASK_AGAIN_S: Final = 60.0
 
-SHARED_HOLD_S: Final = 5.0
+STARTING_S: Final = 15.0
+"""How long after its first batch a bridge behind a broker assumes that edges have not answered its roll call yet."""
+
+SHARED_HOLD_S: Final = 2.0
 """How long an edge is held behind a broker, where another bridge may get its handshake.
 
 The edge sends nothing between the request and its `Welcome`, so this only has to cover what the broker has queued.
@@ -36,6 +39,7 @@ class HeldEdges:
         self.generation = 0
         """It rises whenever edges are held or released."""
         self._hold_s = SHARED_HOLD_S if is_behind_broker else math.inf
+        self._starting_until_s: float | None = None if is_behind_broker else -math.inf
         self._edges: dict[str, _Edge] = {}
         self._asked_s: dict[str, float | None] = {}
         """The held edges, and when each was asked for a handshake."""
@@ -54,6 +58,12 @@ class HeldEdges:
         for edge in edges:
             if edge not in self._edges:
                 self.greeted(edge, None)
+
+    def is_stranger(self, edge: str, now_s: float) -> bool:
+        """Whether a batch that arrives now may rest on a handshake from before this bridge's start."""
+        if self._starting_until_s is None:
+            self._starting_until_s = now_s + STARTING_S
+        return now_s < self._starting_until_s and edge not in self._edges
 
     def writers_of(self, stream: str | None) -> list[str]:
         """Return the edges that may have receipts for a stream, or all edges."""

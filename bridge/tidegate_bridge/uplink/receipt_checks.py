@@ -35,6 +35,9 @@ READ_BYTES_PER_S: Final = 1024 * 1024
 LEADER_WAIT_S: Final = 8.0
 """How long handshakes wait for a partition's leader. Then they go on, so that the edges' other streams can flow."""
 
+FAILURE_KEPT_S: Final = 30.0
+"""A failure that comes later than this after the last one starts a new wait."""
+
 _SEQUENCES: Final = SEQUENCE_MAX + 1
 
 _log = structlog.get_logger()
@@ -208,7 +211,7 @@ class ReceiptChecks:
         """Raise the error during a failover. After that the edge goes on, and is checked when the leader is back."""
         key, now_s = (claim.stream, claim.receipt.partition), time.monotonic()
         first_s, last_s = self._failing.get(key, (now_s, now_s))
-        first_s = first_s if now_s - last_s < LEADER_WAIT_S else now_s
+        first_s = first_s if now_s - last_s < FAILURE_KEPT_S else now_s
         self._failing[key] = first_s, now_s
         if isinstance(error, CoreUnreachable) and now_s - first_s < LEADER_WAIT_S:
             raise error

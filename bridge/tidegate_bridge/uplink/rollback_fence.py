@@ -20,6 +20,7 @@ from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka.batch_lookup import BatchLookup
 from tidegate_bridge.kafka.client import KafkaClient, Tenure
 from tidegate_bridge.kafka.shared_request import SharedRequest
+from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.held_edges import HeldEdges
 from tidegate_wire.errors import TidegateError
@@ -53,8 +54,8 @@ _log = structlog.get_logger()
 class Host:
     """What the fence needs from the rest of the bridge."""
 
-    others_edges: Callable[[], Iterable[str]]
-    """Returns the edges with receipts that can reach this bridge after a handshake with another one."""
+    roster: EdgeRoster | None
+    """Behind a broker, it shows the edges that can reach this bridge after a handshake with another one."""
     on_loss: Callable[[bool], None]
     """Called when the edges are held: with True after a rollback, and with False if a stream is gone."""
     ask_for_check: Callable[[str], None]
@@ -74,8 +75,8 @@ class _Postponed:
 class RollbackFence:
     """Verifies partitions, and holds edges. `run` does so for idle partitions too."""
 
-    def __init__(self, client: KafkaClient, lookup: BatchLookup, host: Host, *, is_behind_broker: bool) -> None:
-        self.edges = HeldEdges(is_behind_broker=is_behind_broker)
+    def __init__(self, client: KafkaClient, lookup: BatchLookup, host: Host) -> None:
+        self.edges = HeldEdges(is_behind_broker=host.roster is not None)
         self.losses = 0
         """How often a loss was noticed. A handshake that spans one is repeated."""
         self._client = client
@@ -143,6 +144,15 @@ class RollbackFence:
                 )
 
     # --- what waits for it
+
+    def arrived(self, batch: CheckedBatch) -> None:
+        """Stamp a batch. A bridge that has just started can't tell whether the cluster was restored meanwhile."""
+        batch.generation = self.edges.generation
+        if self._host.roster is not None and self.edges.is_stranger(batch.edge, time.monotonic()):
+            state = self._host.roster.state_of(batch.edge)
+            if state is not None and state.figures.has_receipts:
+                self.edges.meet([batch.edge])
+                self.edges.hold([batch.edge])
 
     def refuses(self, batch: CheckedBatch) -> bool:
         """Whether a batch must be answered with `MUST_CHECK`, and not be produced."""
@@ -237,7 +247,7 @@ class RollbackFence:
         cluster = await self._client.describe_ids(names)
         gone = [name for name in names if cluster.error_of(name) is ErrorCode.unknown_topic_or_partition]
         found = {name: cluster.topics[name].topic_id for name in names if name in cluster.topics}
-        for stream in {stream for stream, _ in self._newest}.intersection(gone):
+        for stream in {stream for stream, _ in (*self._newest, *self._postponed)}.intersection(gone):
             self._topic_ids.setdefault(stream, "")  # it was deleted before the bridge learned its id
         self.note_topic_ids({**found, **dict.fromkeys(gone)})
         for stream, partition in list(self._newest):
@@ -246,13 +256,14 @@ class RollbackFence:
                 return
 
     async def _verify(self, keys: list[_Key]) -> None:
-        await self._compare_topic_ids({stream for stream, _ in keys})
         tenures = {key: self._client.tenure(*key) for key in keys}
         newest = {key: self._newest[key] for key in keys if key in self._newest}
         postponed = {key: self._postponed[key] for key in keys if key in self._postponed}
         probes = [*newest.values(), *(one.probe for one in postponed.values())]
         losses = self.losses
         found = dict(zip(probes, await self._lookup.find_all(probes), strict=True))
+        if doubted := {probe.stream for probe, one in found.items() if not _is_present(one)}:
+            await self._compare_topic_ids(doubted)
         for key, probe in newest.items():
             location, tenure = found[probe], tenures[key]
             if isinstance(location, CoreUnreachable) or self.losses != losses:
@@ -269,7 +280,7 @@ class RollbackFence:
             elif not isinstance(location, CoreUnreachable):
                 one.is_urgent = False
         for location in found.values():
-            if isinstance(location, CoreUnreachable):
+            if isinstance(location, CoreUnreachable) and self.losses == losses:
                 raise location
 
     def _rolled_back(self, stream: str, reason: str) -> None:
@@ -280,8 +291,12 @@ class RollbackFence:
 
     def _hold(self, stream: str, reason: str, *, is_rolled_back: bool) -> None:
         self.losses += 1
-        self.edges.meet(self._host.others_edges())
+        self.edges.meet(self._host.roster.with_receipts() if self._host.roster else ())
         edges = self.edges.writers_of(None if is_rolled_back else stream)
         self.edges.hold(edges)
         _log.warning("core_lost_events", stream=stream, reason=reason, edges_to_check=len(edges))
         self._host.on_loss(is_rolled_back)
+
+
+def _is_present(location: Location | TidegateError) -> bool:
+    return isinstance(location, Location) and location.place is Place.PRESENT

@@ -187,7 +187,6 @@ class UplinkService:
         self._duplicates = Duplicates(self.client, self._producers, search)
         is_behind_broker = settings.broker is not None
         self._features = _features(settings)
-        self._fence = self._make_fence(is_behind_broker=is_behind_broker)
         self._advertised = settings.advertise or "", settings.advertised_join, settings.advertised_shared
         self.directory = BridgeDirectory(
             self.client, lambda edge, payload: publish(topic(edge, UplinkKind.WELCOME), payload)
@@ -195,9 +194,9 @@ class UplinkService:
         self._started_ms = time.time_ns() // 1_000_000
         self._process = None if is_behind_broker else BridgeProcess(settings.name, self._started_ms)
         self._edge_reports = EdgeReports(self.client, self._send_call, process=self._process, chance=chance)
-        self._edge_reports.writer.before_flush = partial(self._fence.settle_for, EDGES_STREAM)
         self._report_pacing = ReportPacing(self._read_report)
         self.roster = self._edge_reports.roster
+        self._fence = self._make_fence(is_behind_broker=is_behind_broker)
         self._reports = CompactedWriter(self.client, BRIDGES_STREAM, chance=chance)
         self._traces = BatchTraces(self.client, settings.name)
         self._name = settings.name
@@ -246,12 +245,14 @@ class UplinkService:
 
     def _make_fence(self, *, is_behind_broker: bool) -> RollbackFence:
         host = Host(
-            others_edges=lambda: self.roster.with_receipts() if is_behind_broker else (),
+            roster=self.roster if is_behind_broker else None,
             on_loss=lambda is_rolled_back: self._forget_history(is_rolled_back=is_rolled_back),
             ask_for_check=lambda edge: self._publish(topic(edge, UplinkKind.WELCOME), CHECK_REQUEST),
             ask_for_report=lambda edge: self._send_call(edge, Call(watched_for_ms=0)),
         )
-        return RollbackFence(self.client, self._lookup, host, is_behind_broker=is_behind_broker)
+        fence = RollbackFence(self.client, self._lookup, host)
+        self._edge_reports.writer.before_flush = partial(fence.settle_for, EDGES_STREAM)
+        return fence
 
     async def __aenter__(self) -> Self:
         self._tasks = [
@@ -440,7 +441,8 @@ class UplinkService:
             self._send_ack(edge, ack)
             done()
             return
-        size_bytes, checked.generation = len(payload), self._fence.edges.generation
+        self._fence.arrived(checked)
+        size_bytes = len(payload)
         if not self._window.take(edge, size_bytes):
             error = AckError(
                 code=WINDOW_EXCEEDED,
