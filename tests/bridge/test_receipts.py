@@ -214,7 +214,7 @@ async def test_a_partition_without_a_leader_delays_only_its_own_stream_and_is_ch
 @pytest.mark.long
 async def test_a_failover_causes_no_shortfall_and_no_handshake(stage, tmp_path, monkeypatch):
     monkeypatch.setattr(receipt_checks, "LEADER_WAIT_S", 60.0)
-    with Cluster(tmp_path / "cluster") as cluster:
+    with Cluster(tmp_path) as cluster:
         await asyncio.to_thread(cluster.start)
         port = await stage.bridge_port(Address.parse_list(cluster.bootstrap)[0], stream_partitions=1)
         async with ReceiptEdge("edge-1", port) as edge:

@@ -32,6 +32,9 @@ READ_BYTES_BURST: Final = 512 * 1024 * 1024
 READ_BYTES_PER_S: Final = 1024 * 1024
 """One edge's share of what the cluster reads for checks. Beyond it, that edge's handshakes wait."""
 
+LOST_BYTES: Final = 16 * 1024
+"""The least that a lost batch counts as, because receipts can be invented."""
+
 LEADER_WAIT_S: Final = 8.0
 """How long handshakes wait for a partition's leader. Then they go on, so that the edges' other streams can flow."""
 
@@ -134,7 +137,7 @@ class ReceiptChecks:
             if claim.receipt.partition < partitions[name] and (causes[name] or Verdict(())).cause != Shortfall.MOVED
         ]
         found = dict(zip(probes, await self._lookup.find_all(probes), strict=True))  # where one is lost, the core jumps
-        self._charge(hello.edge, sum(one.read_bytes for one in found.values() if isinstance(one, Location)))
+        self._charge(hello.edge, sum(_cost(one) for one in found.values() if isinstance(one, Location)))
         verdicts = {}
         for name, some in claims.items():
             exact = tuple(claim.receipt.records for claim in some)
@@ -260,7 +263,7 @@ class ReceiptChecks:
         count, low, high, middle = 0, -1, len(samples) - 1, 0  # most producers are lost whole, so the first comes first
         while high - low > 1:
             location = await self._lookup.find(claim.probe(samples[middle]))
-            self._charge(claim.edge, location.read_bytes)
+            self._charge(claim.edge, _cost(location))
             if location.place is Place.PRESENT and location.next_sequence != NONE:
                 return _Held(min(count_near(location.next_sequence, samples[middle].records_before), samples[high][0]))
             if location.place in (Place.PRESENT, Place.DELETED):
@@ -302,6 +305,10 @@ class ReceiptChecks:
     def _charge(self, edge: str, size_bytes: int) -> None:
         if size_bytes:
             self._reads.take(edge, time.monotonic(), size_bytes)
+
+
+def _cost(location: Location) -> int:
+    return max(location.read_bytes, LOST_BYTES if location.place is Place.LOST else 0)
 
 
 def _is_short(receipt: Receipt, held: int) -> bool:

@@ -128,6 +128,8 @@ class RollbackFence:
         postponed = self._postponed.setdefault(key, _Postponed(probe, is_urgent))
         postponed.edges.add(edge)
         postponed.is_urgent |= is_urgent
+        if probe.offset > postponed.probe.offset:  # retention answers an old probe, and would hold all these edges
+            postponed.probe = probe
 
     def note_topic_ids(self, topic_ids: Mapping[str, str | None]) -> None:
         """Compare the streams' topic ids with the known ones. None means that the stream does not exist."""
@@ -259,7 +261,8 @@ class RollbackFence:
         tenures = {key: self._client.tenure(*key) for key in keys}
         newest = {key: self._newest[key] for key in keys if key in self._newest}
         postponed = {key: self._postponed[key] for key in keys if key in self._postponed}
-        probes = [*newest.values(), *(one.probe for one in postponed.values())]
+        awaited = {key: one.probe for key, one in postponed.items()}
+        probes = [*newest.values(), *awaited.values()]
         losses = self.losses
         found = dict(zip(probes, await self._lookup.find_all(probes), strict=True))
         if doubted := {probe.stream for probe, one in found.items() if not _is_present(one)}:
@@ -273,7 +276,7 @@ class RollbackFence:
             elif tenure is not None:
                 self._verified[key] = tenure
         for key, one in postponed.items():
-            location = found[one.probe]
+            location = found[awaited[key]]
             is_answered = isinstance(location, Location) and (one.is_urgent or location.place is not Place.UNSEEN)
             if is_answered and self._postponed.get(key) is one:
                 self.edges.hold(self._postponed.pop(key).edges)

@@ -58,11 +58,11 @@ async def _look_up(node: Node, probe: Probe, asked_ms: int, deadline_s: float) -
     if location.place is Place.LOST:
         is_past_end = probe.offset >= partition.client_span[1]
         async with asyncio.timeout_at(deadline_s):
-            if is_past_end:
-                await _confirm_leadership(node, partition, asked_ms)
             await partition.jump_past(probe.offset, node.clock_ms())
             for log_offset, _ in partition.client_offsets.jump_entries[-1:]:  # another request may have begun the jump
                 await partition.committed(Offset(log_offset + 1), epoch)
+            if is_past_end and not partition.client_offsets.is_in_jump(probe.offset):
+                await _confirm_leadership(node, partition, asked_ms)
     return location
 
 
