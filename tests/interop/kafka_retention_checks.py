@@ -27,7 +27,8 @@ from tidegate.kafka_admin.errors import RequestRefused
 from tidegate_admin.machine.doctor.core import judge_core, measure_core
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka import api, retention_store
-from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_bridge.kafka.retention import Retention
 from tidegate_runtime.kafka_client.connection import KafkaConnection
 from tidegate_wire.kafka.acls import Acl, AclFilter

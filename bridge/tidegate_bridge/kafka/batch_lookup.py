@@ -11,7 +11,8 @@ from functools import partial
 from typing import Final
 
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
-from tidegate_bridge.kafka.client import LOOKUP_CHANNEL, KafkaClient, ProducerConnection
+from tidegate_bridge.kafka.client import LOOKUP_CHANNEL, KafkaClient
+from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.fetch import Fetched, fetch_request, read_fetched

@@ -9,8 +9,9 @@ from typing import Any, Final
 import structlog
 
 from tidegate_bridge.errors import Chance, CoreRefused, CoreUnreachable
-from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
+from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.duplicates import Duplicates, Finding
+from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_bridge.kafka.send_queue import (
     Answer,
     QueuedBatch,

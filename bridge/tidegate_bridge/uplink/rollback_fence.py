@@ -89,6 +89,7 @@ class RollbackFence:
         self._settled_at = -1
         """The client's `changes` when all partitions were last verified."""
         self._unsettled_s: float | None = None
+        self._verifying: dict[_Key, SharedRequest[None, None]] = {}
         self._all: SharedRequest[None, None] = SharedRequest(lambda _: self._verify_all())
 
     # --- what the bridge learns
@@ -104,8 +105,10 @@ class RollbackFence:
         Raises:
             TidegateError: the batch that it replaces can't be verified.
         """
-        await self.verify(probe.stream, probe.partition)
-        self._note(probe._replace(is_owner=False))  # a rolled-back cluster may issue the producer id again
+        known = self._newest.get((probe.stream, probe.partition))
+        if known is None or known.offset < probe.offset:
+            await self.verify(probe.stream, probe.partition)
+            self._note(probe._replace(is_owner=False))  # a rolled-back cluster may issue the producer id again
 
     def _note(self, probe: Probe) -> None:
         key = probe.stream, probe.partition
@@ -173,8 +176,10 @@ class RollbackFence:
         Raises:
             TidegateError: its leader does not answer.
         """
-        if not self.is_verified(stream, partition):
-            await self._verify([(stream, partition)])
+        if not self.is_verified(*(key := (stream, partition))):
+            if key not in self._verifying:
+                self._verifying[key] = SharedRequest(lambda _: self._verify_one(key))
+            await self._verifying[key].ask()
 
     async def settle(self) -> None:
         """Wait until all partitions are verified, or for `PATIENCE_S` since the first of them could not be.
@@ -214,7 +219,7 @@ class RollbackFence:
                     for edge in self.edges.to_ask(time.monotonic(), TICK_S):
                         self._host.ask_for_check(edge)
         finally:
-            await self._all.close()
+            await asyncio.gather(*(one.close() for one in (self._all, *self._verifying.values())))
 
     @staticmethod
     async def _repeat(step: Callable[[], Awaitable[None]], pause_s: float) -> None:
@@ -237,6 +242,10 @@ class RollbackFence:
             await self._verify(keys)
 
     # --- verifying
+
+    async def _verify_one(self, key: _Key) -> None:
+        if not self.is_verified(*key):
+            await self._verify([key])
 
     async def _verify_all(self) -> None:
         changes = self._client.changes

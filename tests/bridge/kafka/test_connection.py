@@ -20,7 +20,8 @@ from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate_bridge.errors import CoreRefused, CoreTooOld, CoreUnreachable
 from tidegate_bridge.kafka import api
-from tidegate_bridge.kafka.client import KafkaClient, ProducerConnection
+from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.connection import ClientOptions
 from tidegate_runtime.kafka_client.conversation import RESPONSE_BYTES_MAX
