@@ -19,7 +19,7 @@ from tidegate_devtools.demo.counts import GroupCounts, Proof
 from tidegate_devtools.local.relay import Relay
 from tidegate_runtime.address import Address
 
-SHORT = ["--seconds", "6", "--devices", "10", "--outage", "2"]
+SHORT = ["--seconds", "12", "--devices", "5", "--outage", "2"]
 SIX_COUNTS = {"published", "acknowledged", "read", "lost", "duplicated", "out_of_order"}
 
 
@@ -67,14 +67,15 @@ class Demo:
 
 
 @pytest.mark.slow
-def test_demo_with_json_prints_one_object_with_the_six_counts(tmp_path: Path) -> None:
+def test_demo_with_json_prints_one_object_with_the_six_counts_and_what_the_sites_sent_again(tmp_path: Path) -> None:
     demo = Demo(tmp_path, *SHORT, "--json")
     code, stdout, stderr = demo.finish()
     assert code == 0, stdout + stderr
     counts = json.loads(stdout)
     assert stdout.count("\n") == 1
-    assert set(counts) == SIX_COUNTS
-    assert counts["published"] == counts["acknowledged"] == counts["read"] == 6 * 10 * 20
+    assert set(counts) == SIX_COUNTS | {"core"}
+    assert 0 < counts["core"]["lost_events"] == counts["core"]["resent_events"] < counts["read"], stderr
+    assert counts["published"] == counts["acknowledged"] == counts["read"] == 12 * 5 * 20
     assert (counts["lost"], counts["duplicated"], counts["out_of_order"]) == (0, 0, 0)
     assert "the uplink is cut" in stderr
     demo.assert_nothing_left()

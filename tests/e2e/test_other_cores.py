@@ -107,6 +107,8 @@ def test_the_demo_makes_up_for_a_lossy_broker_on_a_tls_cluster_and_leaves_the_cl
         broker = counts["broker"]
         assert 0 < broker["lost_batches"] == broker["resent_batches"] <= broker["lost_events"], stderr
         assert "killing a leader is skipped" in stderr
+        assert "losing the whole core is skipped" in stderr
+        assert "core" not in counts
         demo.assert_nothing_left()
 
         streams = ask(core, KafkaAdmin.describe_cluster, login).topics
@@ -240,6 +242,7 @@ def test_make_demo_kafka_survives_a_killed_leader_and_leaves_nothing_behind_also
     code, stdout, stderr = demo.finish(400)
     assert code == 0, stdout + stderr
     assert "kafka-" in next(line for line in stdout.splitlines() if "which leads the stream, is killed" in line)
+    assert "losing the whole core is skipped, because Apache Kafka" in stdout
     assert "Every acknowledged event was read exactly once, in order." in stdout
     demo.assert_nothing_left()
 

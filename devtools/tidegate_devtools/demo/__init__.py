@@ -1,7 +1,8 @@
-"""Implements `tidegate demo`, which runs the whole pipeline through crashes and an outage, and verifies the events.
+"""Implements `tidegate demo`, which runs the whole pipeline through failures, and verifies the events.
 
 `plan` holds the options and names, and `nodes` starts the core. `scenario` starts the other processes and injects the
 failures. `counts` collects and shows the figures, and `lossy_broker` counts what a broker in between loses.
+`core_loss` backs up and restores the core.
 """
 
 from __future__ import annotations

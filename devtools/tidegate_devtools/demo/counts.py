@@ -125,6 +125,16 @@ INTEGRITY_EXIT_CODE: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CoreLoss:
+    """Holds what the loss of the whole core took, and what came back."""
+
+    lost_events: int
+    """The events that the consumer group had read before the loss, and that the restored stream lacked."""
+    resent_events: int
+    """How many of those the stream had again at the end."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Proof:
     """Holds the counts of `tidegate verify`, and the events that the consumer group missed during the failures."""
 
@@ -137,6 +147,8 @@ class Proof:
     missed_by_group: int
     broker: BrokerLoss | None = None
     """What the broker in between lost, if there was one."""
+    core: CoreLoss | None = None
+    """What the core lost, if the demo destroyed it."""
 
     @property
     def holds(self) -> bool:
@@ -151,6 +163,9 @@ class Proof:
             meaning = f"batches ({broker.lost_events:,} events) that it had acknowledged"
             yield "broker lost", broker.lost_batches, meaning, False
             yield "sent again", broker.resent_batches, "of those batches, because no end-to-end ack came", False
+        if (core := self.core) is not None:
+            yield "core lost", core.lost_events, "events that it had stored after its backup", False
+            yield "sent again", core.resent_events, "of those events, by the sites", False
         yield "read", self.read, "by a consumer that started afterwards", False
         yield "lost", self.lost, "acknowledged, and not read", True
         yield "duplicated", self.duplicated, "read more than once", True
@@ -165,17 +180,13 @@ class Proof:
         return "The check failed. See the counts above."
 
     def to_json(self) -> str:
-        """The six counts as one JSON object, with the field `broker` if there was a broker in between."""
-        fields = asdict(self)
+        """The six counts as one JSON object, with the fields `broker` and `core` if the demo made those fail."""
+        fields = {name: value for name, value in asdict(self).items() if value is not None}
         del fields["missed_by_group"]
-        if self.broker is None:
-            del fields["broker"]
         return json.dumps(fields)
 
 
-async def prove(
-    core: CoreAccess, stream: str, ledger: Path, *, missed_by_group: int, broker: BrokerLoss | None
-) -> Proof:
+async def prove(core: CoreAccess, stream: str, ledger: Path, *, missed_by_group: int) -> Proof:
     """Run `tidegate verify` as a process of its own.
 
     Raises:
@@ -205,7 +216,6 @@ async def prove(
         duplicated=counts["duplicated"],
         out_of_order=counts["out_of_order"],
         missed_by_group=missed_by_group,
-        broker=broker,
     )
 
 

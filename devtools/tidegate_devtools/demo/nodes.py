@@ -65,6 +65,8 @@ class Core(NamedTuple):
     access: CoreAccess
     nodes: Sequence[ComponentProcess | KafkaProcess] = ()
     """The nodes that the demo started, in the order of their ids from 1. It may kill only these."""
+    data_dirs: Sequence[Path] = ()
+    """Those nodes' data directories, if they are nodes of the built-in core. The demo may destroy only these."""
 
 
 async def start_built_in(directory: Path, processes: Processes) -> Core:
@@ -76,7 +78,8 @@ async def start_built_in(directory: Path, processes: Processes) -> Core:
         arguments = topology.core_node(number, addresses[number], directory / name, *topology.voters(addresses))
         return ComponentProcess(arguments, directory, name=name)
 
-    return await _start([node(number) for number in addresses], processes)
+    core = await _start([node(number) for number in addresses], processes)
+    return core._replace(data_dirs=[directory / one.name for one in core.nodes])
 
 
 async def start_apache_kafka(jars: Path, directory: Path, processes: Processes) -> Core:

@@ -1,19 +1,24 @@
-"""Runs the demo's scenario: it kills a leader, interrupts the uplink, kills an edge, and verifies all events."""
+"""Runs the demo's scenario: it kills a leader and an edge, cuts the uplink, destroys the core, and verifies events."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import sys
 import time
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from tidegate_devtools.demo import overtaking
+from tidegate_devtools.demo.core_loss import CoreBackup, RestoredStream
 from tidegate_devtools.demo.counts import (
+    CoreLoss,
     CountAligner,
     Display,
+    EventName,
     GroupCounts,
     Proof,
     acknowledged_events,
@@ -79,6 +84,8 @@ class Scenario:
         display: Shows the progress.
     """
 
+    _bridge: ComponentProcess
+
     def __init__(
         self,
         options: DemoOptions,
@@ -105,6 +112,12 @@ class Scenario:
         self._edge_addresses: list[Address] = []
         self._others: list[Process] = []
         """The bridge, and then the other processes that are neither nodes nor edges."""
+        self._down: set[Process] = set()
+        """The processes that the demo has killed, and not yet started again."""
+        self._backup = CoreBackup(core, directory, processes)
+        self._restored: RestoredStream | None = None
+        """It is set when the core is destroyed."""
+        self._following: asyncio.Task[None] | None = None
         self._ledger = directory / "ledger.jsonl"
         self._fleet_status = directory / "fleet.json"
         self._aligner = CountAligner()
@@ -125,6 +138,9 @@ class Scenario:
             async with self._relay, self._bridge_relay:
                 return await self._run()
         finally:
+            if self._following is not None:
+                self._following.cancel()
+                await asyncio.gather(self._following, return_exceptions=True)
             if self._asking is not None:
                 await asyncio.gather(self._asking, return_exceptions=True)
             await self._core_view.aclose()
@@ -139,6 +155,9 @@ class Scenario:
         if self._broker is not None:
             await self._watch_until(start_s + BROKER_PART * options.seconds)
             await self._kill_the_broker(self._broker, fleet)
+        if self._core.data_dirs:
+            await self._watch_during(self._backup.make())
+            display.phase("the core is backed up with `tidegate cluster backup`, while it runs")
         await self._watch_until(start_s + LEADER_PART * options.seconds)
         await self._kill_a_leader()
         cut_s = max(start_s + QUIET_PART * options.seconds, time.monotonic())
@@ -153,6 +172,7 @@ class Scenario:
         if options.outage_s:
             await self._watch_until(cut_s + options.outage_s)
             await self._end_the_outage()
+        taken = await self._lose_the_core()
         while fleet.running():
             await self._tick()
             await asyncio.sleep(_TICK_S)
@@ -161,8 +181,13 @@ class Scenario:
         display.phase("the devices are done; the last events arrive")
         missed = await self._drain()
         display.phase("a fresh consumer reads everything, and the devices' ledger is compared with it")
-        loss = None if self._broker is None else self._tally.loss
-        return await prove(self._core.access, self._names.stream, self._ledger, missed_by_group=missed, broker=loss)
+        proof = await prove(self._core.access, self._names.stream, self._ledger, missed_by_group=missed)
+        if self._broker is not None:
+            proof = replace(proof, broker=self._tally.loss)
+        if self._restored is not None:
+            loss = CoreLoss(lost_events=len(taken), resent_events=len(taken & self._restored.events))
+            proof = replace(proof, core=loss)
+        return proof
 
     async def _wait_for_the_first_event(self, fleet: Process) -> float:
         """Return the time at which the core has an event. The faults are timed from then, however slow the start."""
@@ -197,15 +222,19 @@ class Scenario:
             arguments = topology.bridge(broker_at, access.addresses, *options, *topology.AT_AMQTT, is_broker=True)
         else:
             arguments = topology.bridge("127.0.0.1:0", access.addresses, *options)
-        bridge = ComponentProcess(arguments, self._directory)
+        bridge = self._bridge = ComponentProcess(arguments, self._directory)
         self._edges = [self._edge(name, "127.0.0.1:0") for name in names.edges]
         members = [self._member(number, path) for number, path in enumerate(self._group_counts.paths, start=1)]
         for part in (bridge, *self._edges, *members):
             self._processes.start(part)
         self._others = [bridge, *members, *filter(None, [self._broker])]
-        bridge_at = await bridge.ready()
-        self._relay.target = self._bridge_relay.target or bridge_at
+        await self._wait_for_the_bridge()
         self._edge_addresses = [await edge.ready() for edge in self._edges]
+
+    async def _wait_for_the_bridge(self) -> None:
+        """Wait until the bridge is ready, and lead the edges' uplinks to it."""
+        bridge_at = await self._bridge.ready()
+        self._relay.target = self._bridge_relay.target or bridge_at
 
     def _member(self, number: int, output: Path) -> Process:
         names, access = self._names, self._core.access
@@ -254,14 +283,54 @@ class Scenario:
             raise ComponentFailedError(f"the stream {stream} has no leader")
         node = self._core.nodes[leader - 1]
         self._display.phase(f"{node.name}, which leads the stream, is killed with kill -9: the other two take over")
-        node.kill()
-        await self._watch_until(time.monotonic() + LEADER_GONE_S / 2, without=node)
+        self._kill(node)
+        await self._watch_until(time.monotonic() + LEADER_GONE_S / 2)
         committed = self._last_committed  # by now this includes what the dead node had committed
-        await self._watch_until(time.monotonic() + LEADER_GONE_S / 2, without=node)
-        await self._watch_for(lambda: self._last_committed > committed or not self._waiting, without=node)
-        self._processes.start(node)
+        await self._watch_until(time.monotonic() + LEADER_GONE_S / 2)
+        await self._watch_for(lambda: self._last_committed > committed or not self._waiting)
+        self._start_again(node)
         await self._watch_during(node.ready())
         self._display.phase(f"{node.name} is back, and catches up")
+
+    async def _lose_the_core(self) -> set[EventName]:
+        """Destroy all nodes and their data, and restore the backup. Return the events that the core has lost."""
+        core, say = self._core, self._display.phase
+        if not core.data_dirs:
+            why = "Apache Kafka has no backup command" if core.nodes else "the demo did not start this cluster"
+            say(f"losing the whole core is skipped, because {why}")
+            return set()
+        backlog_end = read_fleet_status(self._fleet_status).acknowledged
+        await self._watch_for(lambda: len(self._group_counts.seen) >= backlog_end)
+        say("the whole core is lost: all nodes and the bridge are killed, and all data is deleted", uplink_is_cut=True)
+        self._relay.cut()
+        self._kill(*core.nodes, self._bridge)
+        for path in core.data_dirs:
+            shutil.rmtree(path)
+        restored = self._restored = RestoredStream(core.access.addresses, self._names.stream)
+        await self._watch_during(self._backup.restore())
+        self._start_again(*core.nodes)
+        for node in core.nodes:
+            await self._watch_during(node.ready())
+        self._start_again(self._bridge)
+        await self._watch_during(restored.read(until_end=True))  # the edges can't reach the bridge yet
+        taken = self._group_counts.seen - restored.events
+        say(f"`tidegate cluster restore` has restored the backup, which lacks {len(taken):,} events")
+        self._following = asyncio.create_task(restored.read(until_end=False), name="read the restored stream")
+        await self._watch_during(self._wait_for_the_bridge())
+        self._relay.mend()
+        await self._watch_for(lambda: taken <= restored.events)
+        say(f"without any command, the sites have sent {len(taken & restored.events):,} of those events again")
+        return taken
+
+    def _kill(self, *parts: Process) -> None:
+        self._down.update(parts)
+        for part in parts:
+            part.kill()
+
+    def _start_again(self, *parts: Process) -> None:
+        for part in parts:
+            self._processes.start(part)
+        self._down.difference_update(parts)
 
     def _edge(self, name: str, listen: str) -> ComponentProcess:
         assert self._uplink is not None
@@ -296,6 +365,10 @@ class Scenario:
 
         It is fetched in the background, because a request to a dead node takes long.
         """
+        if self._restored is not None:
+            if self._following is not None and self._following.done():
+                self._following.result()
+            return len(self._restored.events)
         if self._asking is None or self._asking.done():
             if self._asking is not None:
                 self._last_committed = max(self._last_committed, self._asking.result())
@@ -303,17 +376,17 @@ class Scenario:
             self._asking = asyncio.create_task(asking, name="ask the core")
         return self._last_committed
 
-    async def _watch_until(self, time_s: float, *, without: Process | None = None) -> None:
-        """Show the counts until the monotonic time `time_s`. All components except `without` must keep running."""
+    async def _watch_until(self, time_s: float) -> None:
+        """Show the counts until the monotonic time `time_s`."""
         while time.monotonic() < time_s:
-            await self._tick(without)
+            await self._tick()
             await asyncio.sleep(min(_TICK_S, max(0.0, time_s - time.monotonic())))
 
-    async def _watch_for(self, condition: Callable[[], bool], *, without: Process | None = None) -> None:
+    async def _watch_for(self, condition: Callable[[], bool]) -> None:
         """Show the counts until the condition holds, or for `STEP_TIMEOUT_S`."""
         deadline_s = time.monotonic() + STEP_TIMEOUT_S
         while not condition() and time.monotonic() < deadline_s:
-            await self._watch_until(time.monotonic() + _TICK_S, without=without)
+            await self._watch_until(time.monotonic() + _TICK_S)
 
     async def _watch_during(self, work: Coroutine[Any, Any, object]) -> None:
         """Show the counts until `work` is done."""
@@ -327,28 +400,32 @@ class Scenario:
         await task
 
     async def _drain(self) -> int:
-        """Wait until the group saw everything acknowledged; returns how many it missed."""
+        """Wait until the stream and the group have everything acknowledged, and return how many the group missed."""
         acknowledged = acknowledged_events(self._ledger)
-        missed, deadline_s = len(acknowledged), time.monotonic() + DRAIN_TIMEOUT_S
+        awaited, deadline_s = len(acknowledged), time.monotonic() + DRAIN_TIMEOUT_S
         while True:
             await self._tick()
-            missed_before, missed = missed, len(acknowledged - self._group_counts.seen)
-            if missed < missed_before:
+            missed = acknowledged - self._group_counts.seen
+            absent = set() if self._restored is None else acknowledged - self._restored.events
+            awaited_before, awaited = awaited, len(missed | absent)
+            if awaited < awaited_before:
                 deadline_s = time.monotonic() + DRAIN_TIMEOUT_S
-            if not missed or time.monotonic() > deadline_s:
-                return missed
+            if not awaited or time.monotonic() > deadline_s:
+                return len(missed)
             await asyncio.sleep(_TICK_S)
 
-    async def _tick(self, without: Process | None = None) -> None:
+    async def _tick(self) -> None:
         """Show the counts as they are now.
 
         Raises:
             ComponentFailedError: a component that must be running has exited.
         """
         for part in (*self._core.nodes, *self._edges, *self._others):
-            if part is not without and not part.running():
+            if part not in self._down and not part.running():
                 raise part.failure("exited during the demo")
         committed, consumed = self._committed(), self._group_counts.read()
+        if self._restored is not None:  # the group has also read events that the core no longer has
+            consumed = min(consumed, committed)
         counts = self._aligner.align(time.time(), read_fleet_status(self._fleet_status), committed, consumed)
         self._waiting = counts.buffered
         self._display.counts(counts)
