@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -78,6 +79,16 @@ class ScriptedBridge:
             self._ends[stream, partition, header.producer_id] = header.base_sequence
         self._is_fenced = True
         self._send(UplinkKind.WELCOME, CHECK_REQUEST)
+
+    def back_up(self) -> Callable[[], None]:
+        """Return a function that restores the present state, whatever has happened since."""
+        backup = deepcopy((self.stored, self.batches, self._ends, self._seen))
+
+        def restore() -> None:
+            self.stored, self.batches, self._ends, self._seen = deepcopy(backup)
+            self.roll_back(len(self.batches))
+
+        return restore
 
     def _verdicts(self, hello: Hello) -> dict[str, Verdict]:
         verdicts = {}

@@ -94,6 +94,26 @@ async def test_random_rollbacks_and_restarts_leave_each_event_once(tmp_path, bro
         assert not losses(bridge)
 
 
+@BOTH_KINDS
+async def test_a_newer_backup_after_an_older_one_brings_no_event_twice(tmp_path, broker, by_device):
+    async with (
+        open_log(tmp_path) as log,
+        ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge,
+        running(log, options(broker, by_device=by_device)),
+    ):
+        backups = []
+        for _ in range(4):
+            backups.append(bridge.back_up())
+            await deliver(log, 10, groups=3)
+        for count, restore in zip((130, 140, 150, 160), (backups[at] for at in (1, 0, 2, 3)), strict=True):
+            restore()
+            await deliver(log, 10)
+            await bridge.until_stored(count)
+            await repaired(log, bridge, lost=0)
+            assert_once_and_in_order(bridge, count)
+        assert not losses(bridge)
+
+
 async def test_events_that_are_not_kept_become_a_loss_record(tmp_path, broker):
     async with (
         open_log(tmp_path, limits=KEEPS_NOTHING) as log,

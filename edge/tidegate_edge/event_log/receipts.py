@@ -29,6 +29,9 @@ TRAILS_MAX: Final = 100
 EXTRA_PER_PARTITION: Final = 6
 """A stream's limits on kept marks and on trails. Each partition raises both by `EXTRA_PER_PARTITION`."""
 
+FORMER_MAX: Final = 16
+"""The limit on a stream's former trails. Each partition raises it in the same way."""
+
 NO_OFFSET: Final = -1
 INHERITED: Final = -1
 """In `Trail.device_partitions`: a later copy of this log has delivered the records, so their events are unknown."""
@@ -102,6 +105,25 @@ class Place(NamedTuple):
 NOWHERE: Final = Place()
 
 
+class Former(NamedTuple):
+    """Trails as they were before the core lost their ends. The restore of a newer backup can bring those back."""
+
+    place: Place = NOWHERE
+    trails: tuple[Trail, ...] = ()
+
+    def adding(self, place: Place, lost: Sequence[Trail]) -> Former:
+        """Add trails that have just been cut. Only the longest version of each is kept."""
+        longest: dict[tuple[int, int], Trail] = {}
+        for trail in (*(self.trails if place == self.place else ()), *lost):
+            if trail.device_partitions != INHERITED and trail.records >= longest.get(trail[:2], trail).records:
+                longest[trail[:2]] = trail
+        limit = FORMER_MAX + EXTRA_PER_PARTITION * len({partition for _, partition in longest})
+        return Former(place, tuple(longest.values())[-limit:])
+
+
+NO_FORMER: Final = Former()
+
+
 class Acknowledgement(NamedTuple):
     """What the uplink knows of a batch that the core has stored."""
 
@@ -117,6 +139,7 @@ class Receipts(NamedTuple):
     trails: tuple[Trail, ...] = ()
     unproven_last: int = 0
     """Events up to this sequence were delivered without a trail: by an earlier version, or too many starts ago."""
+    former: Former = NO_FORMER
     fresh: tuple[int, ...] = ()
     """The positions of the trails whose last mark is newer than in `meta`."""
     is_stored: bool = False
@@ -125,18 +148,18 @@ class Receipts(NamedTuple):
     @classmethod
     def decode(cls, stored: Sequence[Any], fresh_marks: Sequence[Sequence[int]]) -> Receipts:
         """Read what `stored` and `fresh_marks` returned."""
-        place, rows, unproven_last = stored
-        trails = [Trail(row[0], row[1], row[2], tuple(Mark(*mark) for mark in row[3])) for row in rows]
+        place, rows, unproven_last, (former_place, former_rows) = stored
+        trails, former = [*map(_trail, rows)], Former(Place(*former_place), tuple(map(_trail, former_rows)))
         for at, records, sequence, batch_records, offset in fresh_marks:
             marks = trails[at].marks
             mark = Mark(records, sequence, marks[-1].received_ms, batch_records, offset)
             trails[at] = trails[at]._replace(marks=(*marks, mark))
-        return cls(Place(*place), tuple(trails), unproven_last, tuple(row[0] for row in fresh_marks), True)
+        return cls(Place(*place), tuple(trails), unproven_last, former, tuple(row[0] for row in fresh_marks), True)
 
     @property
     def stored(self) -> tuple[object, ...]:
         """The value for `meta`."""
-        return self[:3]
+        return self[:4]
 
     @property
     def fresh_marks(self) -> list[tuple[int, ...]]:
@@ -154,7 +177,7 @@ class Receipts(NamedTuple):
         if known == self.place:
             return self
         is_same = all(before in ("", now) for before, now in zip(self.place, known, strict=True))
-        return self._replace(place=known, is_stored=False) if is_same else Receipts(place)
+        return self._replace(place=known, is_stored=False) if is_same else Receipts(place, former=self.former)
 
     def after(self, batch: RecordedBatch, ack: Acknowledgement, records: int, last_sequence: int) -> Receipts:
         """Return the receipts once the core has the batch's first `records`, up to that sequence."""
@@ -178,7 +201,7 @@ class Receipts(NamedTuple):
             mark = Mark(mark.records, last_sequence, ack.received_ms or last.received_ms, since, sampled.offset)
         if at not in self.fresh:
             trails = _replaced(self.trails, at, Trail(*trail[:3], (*marks, mark)))
-            return Receipts(self.place, trails, self.unproven_last, (*self.fresh, at), self.is_stored)
+            return Receipts(self.place, trails, self.unproven_last, self.former, (*self.fresh, at), self.is_stored)
         trails = _replaced(self.trails, at, Trail(*trail[:3], (*marks[:-1], mark)))
         kept = marks[-2]
         if (
@@ -186,7 +209,7 @@ class Receipts(NamedTuple):
             or mark.records - kept.records >= MARK_INTERVAL_RECORDS
         ):
             return self.with_trails(trails)
-        return Receipts(self.place, trails, self.unproven_last, self.fresh, self.is_stored)
+        return Receipts(self.place, trails, self.unproven_last, self.former, self.fresh, self.is_stored)
 
     def inheriting(self, receipts: Sequence[Receipt], first: int, last: int) -> Receipts:
         """Add what a later copy of this log has delivered, from events in this range of sequences."""
@@ -200,6 +223,11 @@ class Receipts(NamedTuple):
                 trails.append(Trail(producer_id, partition, INHERITED, (Mark(known, first - 1), mark)))
         return self.with_trails(tuple(trails))
 
+    def regaining(self, place: Place, trails: Sequence[Trail]) -> Receipts:
+        """Add former trails that the core has again. They replace their shorter versions, and are the newest."""
+        known, chains = self.at(place), {trail[:2] for trail in trails}
+        return known.with_trails((*(one for one in known.trails if one[:2] not in chains), *trails))
+
     def with_trails(self, trails: tuple[Trail, ...]) -> Receipts:
         """Return the receipts with other trails, within the limits."""
         newest = {one.partition: one for one in trails}
@@ -209,7 +237,7 @@ class Receipts(NamedTuple):
         staying = [one for one in trails if one not in gone]
         while sum(max(0, len(one.marks) - 3) for one in staying) > MARKS_MAX + extra:
             _drop_a_mark(staying)
-        return Receipts(self.place, tuple(staying), unproven_last)
+        return Receipts(self.place, tuple(staying), unproven_last, self.former)
 
     def _find(self, producer_id: int, partition: int) -> int | None:
         for at in range(len(self.trails) - 1, -1, -1):
@@ -226,6 +254,10 @@ def unwrapped(base_sequence: int, records: int) -> int:
     """Return the number of records before a batch. Base sequences wrap, so take the number nearest to `records`."""
     ahead = (base_sequence - records + _SEQUENCES // 2) % _SEQUENCES - _SEQUENCES // 2
     return records + ahead if records + ahead >= 0 else base_sequence
+
+
+def _trail(row: Sequence[Any]) -> Trail:
+    return Trail(row[0], row[1], row[2], tuple(Mark(*mark) for mark in row[3]))
 
 
 def _replaced(trails: tuple[Trail, ...], at: int, trail: Trail) -> tuple[Trail, ...]:

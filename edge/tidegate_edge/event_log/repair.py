@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidegate_edge.event_log import runs
 from tidegate_edge.event_log.acknowledged import store_receipts, store_repair
 from tidegate_edge.event_log.changes import Change
 from tidegate_edge.event_log.corrected_times import received_ms
 from tidegate_edge.event_log.epochs import DropDelivered
-from tidegate_edge.event_log.receipts import INHERITED, Place, Receipts
+from tidegate_edge.event_log.receipts import INHERITED, Former, Place, Receipts
 from tidegate_edge.event_log.repair_state import Missing, Repair, Rewinding, Withheld
 from tidegate_edge.event_log.state import StreamState
 from tidegate_edge.event_log.transaction import Transaction
@@ -62,27 +62,35 @@ class ForgetReceipts(Change[None]):
         store_repair(transaction, stream, stream.repair.as_of(runs.UNLIMITED, stream.first_kept))
 
 
-@dataclass(frozen=True, slots=True)
-class Resend(Change[None]):
-    """Rewinds the stream. `left` is the receipts without the missing events. `rewinds` is False if none is kept."""
+class Loss(NamedTuple):
+    """What a check has found in a stream."""
 
-    stream: str
     cause: str
     missing: Missing
     left: Receipts
+    """The receipts without the missing events."""
+    regained: Former
+    """Events of an earlier loss that the core has again. They are among the missing ones if they were resent."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resend(Change[None]):
+    """Rewinds the stream. `rewinds` is False if no missing event is kept."""
+
+    stream: str
+    loss: Loss
     rewinds: bool
 
     def apply(self, transaction: Transaction) -> None:
         """`SkipHeld` must follow."""
-        stream, missing = transaction.stream(self.stream), self.missing
-        store_receipts(transaction, stream, self.left)
-        repair = _noticing(transaction, stream, self.cause, missing)
+        stream, missing = transaction.stream(self.stream), self.loss.missing
+        repair = _noticing(transaction, stream, self.loss)
         has_no_gap = 0 < stream.kept_events == stream.first_kept - stream.first_delivered and not stream.aside_last
         is_prefix = has_no_gap and missing.first < stream.first_delivered and not missing.is_inherited
         gone_last = min(missing.last, stream.first_delivered - 1) if is_prefix else missing.last
         rewinding = Rewinding((), 0, 0, None)
         if self.rewinds:
-            rewinding = _rewind(transaction, stream, missing.resend_from, missing.last)
+            rewinding = _rewind(transaction, stream, self.loss.left, missing.resend_from, missing.last)
         rewinding = rewinding._replace(missing=missing, gone_last=gone_last)
         store_repair(transaction, stream, repair._replace(last=max(repair.last, missing.last), rewinding=rewinding))
 
@@ -92,17 +100,14 @@ class Withhold(Change[None]):
     """Writes a loss record for missing events, about `kept` of which can be resent later."""
 
     stream: str
-    cause: str
-    missing: Missing
-    left: Receipts
+    loss: Loss
     kept: int
     reason: str
 
     def apply(self, transaction: Transaction) -> None:
         """The stream then goes on with its backlog."""
-        stream, missing = transaction.stream(self.stream), self.missing
-        store_receipts(transaction, stream, self.left)
-        repair = _noticing(transaction, stream, self.cause, missing)
+        stream, missing = transaction.stream(self.stream), self.loss.missing
+        repair = _noticing(transaction, stream, self.loss)
         withheld = (*repair.withheld, Withheld(missing.first, missing.last, missing.resend_from, self.kept))
         lost = max(0, missing.events - self.kept) + sum(one.events for one in withheld[:-WITHHELD_MAX])
         repair = repair._replace(
@@ -140,7 +145,8 @@ class ResendWithheld(Change[None]):
         repair = stream.repair.as_of(stream.first_delivered, stream.first_kept)._replace(is_released=False)
         if withheld := repair.withheld:
             last = max(one.last for one in withheld)
-            rewinding = _rewind(transaction, stream, min(one.resend_from for one in withheld), last)
+            first = min(one.resend_from for one in withheld)
+            rewinding = _rewind(transaction, stream, stream.receipts, first, last)
             repair = repair._replace(last=max(repair.last, last), rewinding=rewinding)
         store_repair(transaction, stream, repair)
 
@@ -176,20 +182,44 @@ class SkipHeld(Change[None]):
             _record_loss(transaction, stream, gone, "the site no longer has them")
 
 
-def _noticing(transaction: Transaction, stream: StreamState, cause: str, missing: Missing) -> Repair:
-    """Return the repair for a further loss. It continues one that has not ended."""
+@dataclass(frozen=True, slots=True)
+class SkipRegained(Change[None]):
+    """Takes some of `Repair.regained` out of the backlog."""
+
+    stream: str
+
+    def apply(self, transaction: Transaction) -> None:
+        """The last step empties `regained`."""
+        stream = transaction.stream(self.stream)
+        repair = stream.repair
+        first = min(one.first for one in repair.regained)
+        step = DropDelivered(stream=self.stream, delivered=repair.regained, first=first, keeps=True)
+        skipped, following = step.apply(transaction)
+        count = min(skipped, repair.waiting)
+        left = [one._replace(first=max(one.first, following)) for one in repair.regained if following]
+        repair = repair._replace(waiting=repair.waiting - count, returned=repair.returned + count)
+        store_repair(transaction, stream, repair._replace(regained=tuple(one for one in left if one.first <= one.last)))
+
+
+def _noticing(transaction: Transaction, stream: StreamState, loss: Loss) -> Repair:
+    """Store the receipts after a loss, and return its repair. It continues one that has not ended."""
+    store_receipts(transaction, stream, loss.left.regaining(*loss.regained) if loss.regained.trails else loss.left)
     repair = stream.repair.as_of(stream.first_delivered, stream.first_kept)
     if repair.waiting:  # what had returned is missing again
-        repair = repair._replace(returned=max(0, repair.returned - missing.events))
+        repair = repair._replace(returned=max(0, repair.returned - loss.missing.events))
     elif not repair.withheld:
         repair = Repair()
-    return repair._replace(cause=cause, noticed_ms=transaction.now_ms, changed_ms=transaction.now_ms)
+    regained = tuple(trail.span for trail in loss.regained.trails)
+    return repair._replace(
+        cause=loss.cause, noticed_ms=transaction.now_ms, changed_ms=transaction.now_ms, regained=regained
+    )
 
 
-def _rewind(transaction: Transaction, stream: StreamState, first: int, missing_last: int) -> Rewinding:
+def _rewind(transaction: Transaction, stream: StreamState, receipts: Receipts, first: int, last: int) -> Rewinding:
+    """Rewind for the missing events from `first` to `last`. The receipts say which others the core has."""
     events = transaction.rewind(stream, first)
-    held = [trail.span for trail in stream.receipts.trails if trail.device_partitions != INHERITED]
-    held.append(Delivered(missing_last + 1, stream.receipts.unproven_last))
+    held = [trail.span for trail in receipts.trails if trail.device_partitions != INHERITED]
+    held.append(Delivered(last + 1, receipts.unproven_last))
     first = stream.first_kept
     return Rewinding(tuple(one for one in held if one.last >= max(first, one.first)), first, events, None)
 

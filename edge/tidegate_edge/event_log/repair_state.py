@@ -70,11 +70,18 @@ class Repair(NamedTuple):
     recovering: tuple[Withheld, ...] = ()
     """Released events that wait. Once they are stored, a further record corrects their loss record."""
     rewinding: Rewinding | None = None
+    regained: tuple[Delivered, ...] = ()
+    """Ranges that the core has again after a further restore, and that have yet to be taken out of the backlog."""
+
+    @property
+    def has_steps(self) -> bool:
+        """Whether the backlog may have events that the core has, so that the stream must not send yet."""
+        return self.rewinding is not None or bool(self.regained)
 
     @classmethod
     def decode(cls, stored: Sequence[Any]) -> Repair:
         """Read the row."""
-        *plain, withheld, recovering, steps = stored
+        *plain, withheld, recovering, steps, regained = stored
         rewinding = None
         if steps is not None:
             held, next_sequence, events, missing, gone_last = steps
@@ -84,6 +91,7 @@ class Repair(NamedTuple):
             withheld=tuple(Withheld(*one) for one in withheld),
             recovering=tuple(Withheld(*one) for one in recovering),
             rewinding=rewinding,
+            regained=tuple(Delivered(*one) for one in regained),
         )
 
     def as_of(self, first_delivered: int, first_kept: int) -> Repair:

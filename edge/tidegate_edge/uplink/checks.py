@@ -1,17 +1,18 @@
 """Checks at each handshake that the core still has what it acknowledged, and starts a repair if not. No I/O.
 
-    due --short--> deep --short--> repair --> due
+    due --short--> deep --short--> (former) --> repair --> due
      |              |
      +--------------+--> passed, or unknown
 
-A stream is paused while it is `due` or `deep`, so that no new event overtakes a missing one. A stream that has passed
-is checked again in each later handshake, and goes on meanwhile (ADR 0054).
+`due` sends the newest receipts, and `deep` all of them. `former` asks about those of an earlier loss, if there was one.
+A stream is paused in these stages, so that no new event overtakes a missing one. A stream that has passed is checked
+again in each later handshake, and goes on meanwhile (ADR 0054).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
 from tidegate_edge.event_log.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place, Receipts
@@ -36,7 +37,7 @@ UNKNOWN_LONGEST_MS: Final = 3_600_000.0
 
 REASON_LENGTH_MAX: Final = 500
 
-Stage = Literal["due", "deep", "repair", "passed", "unknown"]
+Stage = Literal["due", "deep", "former", "repair", "passed", "unknown"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +47,10 @@ class Finding:
     cause: str = ""
     held: Mapping[tuple[int, int], int] = field(default_factory=dict)
     """How many records the core has left, for each producer id and partition of which it lacks some."""
+    former_held: Mapping[tuple[int, int], int] = field(default_factory=dict)
+    """The same for the former trails."""
+    absent: frozenset[tuple[int, int]] = frozenset()
+    """The chains in those partitions that have only batches in flight, none of which the core has."""
 
 
 @dataclass(slots=True)
@@ -53,8 +58,6 @@ class _Stream:
     stage: Stage = "due"
     asked: tuple[Receipt, ...] | None = None
     """The receipts in the pending `Hello`."""
-    was_deep: bool = False
-    """Whether those were all receipts."""
     has_gone_unchecked: bool = False
     """Whether batches were stored after a handshake without a result. The newest receipts then prove too little."""
     is_refused: bool = False
@@ -81,8 +84,8 @@ class Checks:
         for name, stream in self._streams.items():
             stream.asked = None
             if not stream.is_repair_running:
-                is_news |= stream.stage not in ("due", "deep")
-                self._enter(name, "deep" if stream.stage == "deep" else "due")
+                is_news |= not _is_paused(stream)
+                self._enter(name, "deep" if stream.stage in ("deep", "former") else "due")
         return is_news
 
     def ask(self) -> tuple[str, dict[str, StreamReceipts]]:
@@ -93,13 +96,14 @@ class Checks:
             if stream.stage == "repair":
                 continue
             known = self._known(name)
+            place = known.former.place if stream.stage == "former" else known.place
             if not known.trails:
                 stream.asked = ()
-            elif cluster in (None, known.place.cluster) and samples < HELLO_SAMPLES:
-                cluster, stream.was_deep = known.place.cluster, stream.stage == "deep"
+            elif cluster in (None, place.cluster) and samples < HELLO_SAMPLES:
+                cluster = place.cluster
                 stream.asked = self._to_ask(name, known)
                 samples += sum(1 + len(one.samples) for one in stream.asked)
-                asked[name] = StreamReceipts(known.place.topic_id, stream.asked)
+                asked[name] = StreamReceipts(place.topic_id, stream.asked)
         return cluster or "", asked
 
     def welcomed(self, welcome: Welcome) -> None:
@@ -110,7 +114,7 @@ class Checks:
             asked, stream.asked = stream.asked, None
             stream.is_refused = name not in granted
             known = self._known(name)
-            if asked is not None or not self.has_receipts:
+            if (asked is not None and stream.stage != "former") or not self.has_receipts:
                 same_id = known.place.topic_id if known.place.cluster == welcome.cluster else ""
                 stream.place = Place(welcome.cluster, welcome.topic_ids.get(name, same_id))
             if stream.stage == "repair":
@@ -140,7 +144,7 @@ class Checks:
     def release(self, name: str, *, is_interrupted: bool = False) -> None:
         """Start a resend that an operator has released, once the stream is checked. An interrupted one can't wait."""
         if is_interrupted or self._streams[name].stage in ("passed", "unknown"):
-            self._repair(name, Finding(), {})
+            self._repair(name, Finding())
             self._streams[name].is_repair_running = is_interrupted
 
     def begin_repair(self, name: str) -> Finding:
@@ -195,6 +199,8 @@ class Checks:
 
     def _to_ask(self, name: str, known: Receipts) -> tuple[Receipt, ...]:
         stream = self._streams[name]
+        if stream.stage == "former":
+            return tuple(trail.receipt(with_all_samples=True) for trail in known.former.trails)
         if stream.stage != "deep":
             trails = (
                 known.trails if stream.has_gone_unchecked else {one.partition: one for one in known.trails}.values()
@@ -218,32 +224,38 @@ class Checks:
             for one, held in answers
             if held == NEEDS_SAMPLES or 0 <= held < one.records
         }
-        if verdict.cause == Shortfall.MOVED:
-            self._repair(name, Finding(Shortfall.MOVED), {})
-        elif short and not (stream.was_deep and stream.stage == "deep"):
+        if stream.stage == "former":
+            counts = {(one.producer_id, one.partition): held for one, held in answers}
+            self._repair(name, replace(stream.finding, former_held={} if verdict.cause == Shortfall.MOVED else counts))
+        elif verdict.cause == Shortfall.MOVED:
+            self._repair(name, Finding(Shortfall.MOVED))
+        elif short and stream.stage != "deep":
             self._enter(name, "deep")
         elif short:
             partitions = {partition for _, partition in short}
-            absent = {
-                (one.producer_id, one.partition): 0
+            absent = frozenset(
+                (one.producer_id, one.partition)
                 for one, held in answers
                 if one.partition in partitions and not one.records and held <= 0
-            }
-            stream.has_gone_unchecked = False
-            self._repair(name, Finding(verdict.cause, short), short | absent)
+            )
+            stream.has_gone_unchecked, stream.finding = False, Finding(verdict.cause, short, absent=absent)
+            if self._receipts(name).former.trails:
+                self._enter(name, "former")
+            else:
+                self._repair(name, stream.finding)
         else:
             is_unknown = UNKNOWN in {one.partition: held for one, held in answers if one.records}.values()
             stream.has_gone_unchecked, stream.reason = is_unknown, verdict.reason
             self._enter(name, "unknown" if is_unknown else "passed")
 
-    def _repair(self, name: str, finding: Finding, ended_chains: Mapping[tuple[int, int], int]) -> None:
+    def _repair(self, name: str, finding: Finding) -> None:
         stream = self._streams[name]
         stream.stage, stream.finding = "repair", finding
-        self._window.repair(name, ended_chains)
+        self._window.repair(name, {**finding.held, **dict.fromkeys(finding.absent, 0)})
 
 
 def _is_paused(stream: _Stream) -> bool:
-    return stream.stage in ("due", "deep")
+    return stream.stage in ("due", "deep", "former")
 
 
 def _is_waiting(stream: _Stream) -> bool:

@@ -13,8 +13,17 @@ import structlog
 
 from tidegate_edge.event_log import EventLog, Rows
 from tidegate_edge.event_log.epochs import STEP_EVENTS_MAX, covered
-from tidegate_edge.event_log.receipts import INHERITED, NO_RECEIPTS, Mark, Receipts, Trail
-from tidegate_edge.event_log.repair import ForgetReceipts, Release, Resend, ResendWithheld, SkipHeld, Withhold
+from tidegate_edge.event_log.receipts import INHERITED, NO_RECEIPTS, Former, Mark, Receipts, Trail
+from tidegate_edge.event_log.repair import (
+    ForgetReceipts,
+    Loss,
+    Release,
+    Resend,
+    ResendWithheld,
+    SkipHeld,
+    SkipRegained,
+    Withhold,
+)
 from tidegate_edge.event_log.repair_state import Missing
 from tidegate_edge.uplink.checks import Finding
 from tidegate_wire.errors import RefusedError
@@ -48,7 +57,7 @@ class Repairs:
 
     def interrupted(self, names: Iterable[str]) -> list[str]:
         """Return the streams whose rewind an earlier process did not finish."""
-        return [name for name in names if self._log.stats.streams[name].repair.rewinding and not self._log.failure]
+        return [name for name in names if self._log.stats.streams[name].repair.has_steps and not self._log.failure]
 
     async def run(self, name: str, finding: Finding) -> bool:
         """Repair a stream that has no batches. Return whether events are to be resent."""
@@ -58,11 +67,13 @@ class Repairs:
             return False
         if finding.cause:
             await self._take_loss(name, finding)
-        elif repair.is_released and not repair.rewinding:
+        elif repair.is_released and not repair.has_steps:
             await self._log.change(ResendWithheld(name))
         is_rewound = self._log.stats.streams[name].repair.rewinding is not None
         while self._log.stats.streams[name].repair.rewinding is not None:
             await self._log.change(SkipHeld(name))
+        while self._log.stats.streams[name].repair.regained:
+            await self._log.change(SkipRegained(name))
         if is_rewound and (waiting := self._log.stats.streams[name].repair.waiting):
             log.info("uplink.resending", stream=name, events=waiting)
         return is_rewound
@@ -89,8 +100,12 @@ class Repairs:
         if not parts:  # only batches that had not been settled, and that are in the backlog again
             return
         missing, kept = _joined([one for one, _ in parts]), sum(count for _, count in parts)
+        lost = [trail for trail in receipts.trails if trail not in left]
         remaining = receipts.with_trails(tuple(left))
-        if receipts.unproven_last and not left:
+        if finding.cause != Shortfall.DELETED:
+            remaining = remaining._replace(former=receipts.former.adding(receipts.place, lost))
+        regained = await self._regained(name, receipts.former, left, finding)
+        if receipts.unproven_last and not (left or regained.trails):
             missing = missing._replace(first=1, from_ms=0, resend_from=1, is_counted=False)
             remaining = remaining._replace(unproven_last=0)
         reason = await self._reason_to_withhold(name, finding.cause, missing, kept) if kept else ""
@@ -103,10 +118,22 @@ class Repairs:
             last_sequence=missing.last,
             **({"withheld": reason, "hint": "`tidegate site resend` sends them"} if reason else {}),
         )
-        if reason:
-            await self._log.change(Withhold(name, finding.cause, missing, remaining, kept, reason))
-        else:
-            await self._log.change(Resend(name, finding.cause, missing, remaining, rewinds=kept > 0))
+        loss = Loss(finding.cause, missing, remaining, regained)
+        await self._log.change(Withhold(name, loss, kept, reason) if reason else Resend(name, loss, rewinds=kept > 0))
+
+    async def _regained(self, name: str, former: Former, left: Sequence[Trail], finding: Finding) -> Former:
+        """Return the former trails of which the core now has more than the receipts say, as far as it has them."""
+        known = {trail[:2]: trail.records for trail in left}
+        regained: list[Trail] = []
+        for trail in former.trails:
+            held = finding.former_held.get(trail[:2], 0)
+            if held >= trail.records > known.get(trail[:2], 0):
+                regained.append(trail)
+            elif trail.records > held > known.get(trail[:2], trail.marks[0].records):
+                others = [one for one in (*left, *regained) if one[:2] != trail[:2]]
+                _, high = await self._last_held(name, [*others, trail], *trail.around(held), held)
+                regained += filter(None, [trail.cut(held, high)])
+        return Former(former.place, tuple(regained))
 
     async def _last_held(
         self, name: str, trails: Sequence[Trail], start: Mark, end: Mark, held: int
