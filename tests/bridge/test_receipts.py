@@ -300,6 +300,9 @@ async def test_a_restored_edge_inherits_receipts_only_for_what_the_core_has(gate
     welcome = await edge.say_hello("events", **restored)
     assert welcome.inherited["events"] == (edge.topic_id, (first,))
     assert [one[:2] for one in welcome.behind["events"].delivered] == [(1, 4)]
+    no_shared_epoch = LOG._replace(first_unsent=3, epochs=(LOG.epochs[0]._replace(name="since-the-restore", first=3),))
+    welcome = await edge.say_hello("events", **restored | {"logs": {"events": no_shared_epoch}})
+    assert (welcome.inherited["events"], welcome.behind["events"].delivered) == ((edge.topic_id, (first,)), ())
 
 
 @pytest.mark.parametrize(

@@ -252,7 +252,9 @@ class Producers:
             checked, receipts = [], []
             for producer_id, reach in reaches.items():
                 is_related = bool(names & {one.name for one in reach.epochs})
-                located = await self._locate(edge, stream, topic_id, producer_id, reach) if is_related else {}
+                # A log without a backlog names no epoch that it shares, but it needs the receipts all the same.
+                is_needed = is_related or any(mark.sequence >= log.first_unsent for mark in reach.marks.values())
+                located = await self._locate(edge, stream, topic_id, producer_id, reach) if is_needed else {}
                 marks = {
                     partition: mark
                     if partition in located and located[partition].place in _HAD
