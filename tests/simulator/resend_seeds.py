@@ -7,6 +7,7 @@ import json
 import time
 from collections import Counter, defaultdict
 from itertools import count, pairwise
+from random import Random
 from typing import Final, NamedTuple
 from unittest.mock import patch
 
@@ -96,10 +97,12 @@ class Run:
     def __init__(self, loop, base, show):
         self.happened = Counter()
         self.trace = Trace(loop.time, show)
-        self.site = Site(loop, _settings(loop.random, base / "edge"), None)
+        self._chance = Random(loop.random.random())
+        """Chooses the faults, so that a seed keeps them when the product's timing changes."""
+        self.site = Site(loop, _settings(self._chance, base / "edge"), None)
         self.server = Server(loop, base, self._sent)
         self.site.connect_bridge = self.server.accept
-        self._loop, self._chance, self._base = loop, loop.random, base
+        self._loop, self._base = loop, base
         self._numbers = count(1)
         self._devices = {}
         self._stored: dict[int, _Stored] = {}
@@ -142,7 +145,7 @@ class Run:
         await server.start_bridge()
         await site.start()
         self._devices = {name: Device(site, name) for name in ("hub", *(f"meter-{n}" for n in range(4)))}
-        publishing = asyncio.create_task(self._publish())
+        publishing = asyncio.create_task(self._publish(Random(chance.random())))
         for phase in range(PHASES):
             self._set_weather(chance.choice(WEATHERS) if phase else STEADY)
             await self._watch(chance.uniform(2, 10))
@@ -160,8 +163,7 @@ class Run:
         await self._drain()
         await self._check_end()
 
-    async def _publish(self):
-        chance = self._chance
+    async def _publish(self, chance):
         while True:
             await asyncio.sleep(chance.expovariate(2))
             name = chance.choice(list(self._devices))
