@@ -185,6 +185,14 @@ class StreamReader:
         """The last record that was read from each partition, and the tenure in which it was last seen."""
         self._must_restart = False
 
+    @property
+    def is_trusted(self) -> bool:
+        """Whether what was read can't have been rolled back since. It may lack the newest records."""
+        return not self._must_restart and all(
+            seen_in is not None and seen_in == self._client.tenure(self._stream, partition)
+            for partition, (_, seen_in) in self._last.items()
+        )
+
     def restart(self) -> None:
         """Make the next `read_on` start from the beginning."""
         self._must_restart = True

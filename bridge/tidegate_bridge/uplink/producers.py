@@ -13,7 +13,7 @@ import random
 import sys
 import time
 from collections import OrderedDict, deque
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -356,6 +356,12 @@ class Producers:
             CoreRefused: the core refuses.
         """
         await self._reads.ask()
+
+    async def learn_owners(self, producer_ids: Iterable[int]) -> None:
+        """Make `owner` right for these ids. Usually that needs no request."""
+        is_trusted = self._reader.is_trusted and self._next_table is None
+        if not is_trusted or None in map(self.owner, producer_ids):
+            await self.read_if_allowed()
 
     async def read_if_allowed(self) -> None:
         """Call `read_to_end`. A bridge that may not read has logged that at its start, and goes on without."""

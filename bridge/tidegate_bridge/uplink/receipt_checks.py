@@ -127,7 +127,7 @@ class ReceiptChecks:
         streams = {name: one for name, one in hello.receipts.items() if name in partitions and one.receipts}
         if not streams:
             return {}
-        await self._producers.read_if_allowed()
+        await self._producers.learn_owners(one.producer_id for stream in streams.values() for one in stream.receipts)
         claims = {name: self._claims(hello.edge, name, one) for name, one in streams.items()}
         causes = {name: await self._cause(hello, name, topic_ids.get(name, "")) for name in streams}
         probes = [
