@@ -28,8 +28,6 @@ class Pump:
         self.site = site
         self.acknowledged: dict[int, tuple[float, float]] = {}
         """For each acknowledged reading, when it was sent and when it was acknowledged."""
-        self.excused = (0.0, 0.0)
-        """The period whose readings a restore has reported as missing, in seconds since 1970."""
         self._lab = lab
         self._login = Connect(client_id="pump", version=_VERSION, username="pump", password=password.encode())
         self._stop = threading.Event()
@@ -80,7 +78,7 @@ def start_database(machine: Machine) -> None:
 
 
 def assert_table_is_complete(lab: Lab, pump: Pump) -> None:
-    """Assert that the table has each acknowledged reading once, except the excused ones, and that new ones arrive."""
+    """Assert that the table has each acknowledged reading once, and that new ones arrive."""
     pump.wait_for_more()
     acknowledged = dict(pump.acknowledged)
     query = f"SELECT json FROM readings WHERE edge = '{pump.site}' AND topic = 'sensors/pump'"
@@ -92,6 +90,4 @@ def assert_table_is_complete(lab: Lab, pump: Pump) -> None:
         done = lab["db"].attempt(f'cd /; sudo -u postgres psql -At sensors -c "{query}"')
         rows = Counter(map(int, done.stdout.split() if done.returncode == 0 else ()))
     assert [number for number, count in rows.items() if count > 1] == []
-    since, until = pump.excused
-    required = {number for number, (sent, acked) in acknowledged.items() if acked < since or sent > until}
-    assert sorted(required - rows.keys()) == []
+    assert sorted(acknowledged.keys() - rows.keys()) == []

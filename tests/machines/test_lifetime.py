@@ -3,11 +3,13 @@
 import json
 import re
 import time
-from datetime import datetime
+from contextlib import ExitStack
 
 import pytest
 
 from tests.machines.gateway import (
+    MACHINES,
+    add_site,
     install_from_files,
     install_from_repository,
     install_sink,
@@ -22,11 +24,14 @@ from tests.support.processes import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 
+FURTHER_SITES = ("plant-2", "plant-3")
+"""These machines only run while the server is lost and restored."""
+
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory, packages):
     packages.build("edge", "server")
-    with three_machines(tmp_path_factory.mktemp("machines"), packages) as lab:
+    with three_machines(tmp_path_factory.mktemp("machines"), packages, FURTHER_SITES) as lab:
         yield lab
 
 
@@ -41,8 +46,8 @@ def pump(lab, packages):
 
 def test_readings_reach_the_table_on_machines_without_pip_or_a_compiler(lab, pump):
     assert_table_is_complete(lab, pump)
-    for machine in lab.machines.values():
-        assert machine.attempt("command -v pip pip3 cc gcc").stdout == ""
+    for machine in MACHINES:
+        assert lab[machine].attempt("command -v pip pip3 cc gcc").stdout == ""
 
 
 def test_a_package_brings_its_licences_and_names_the_package_with_the_other_commands(lab, pump):
@@ -57,7 +62,7 @@ def test_no_acknowledged_reading_is_lost_when_all_machines_lose_power(lab, pump)
     pump.wait_for_more()  # only the edge has these
     lab["plant-1"].cut_power()
     lab["db"].cut_power()
-    lab.boot(*lab.machines)
+    lab.boot(*MACHINES)
     assert "page cache" not in lab["server"].attempt("cat not-flushed").stdout
     assert_table_is_complete(lab, pump)
 
@@ -66,27 +71,61 @@ READ_ONE = "tidegate tail events --client-properties dashboards.properties --fro
 
 
 @pytest.mark.long
-def test_a_lost_server_is_restored_on_a_bare_machine_and_names_the_missing_period(lab, pump, packages, tmp_path):
+def test_the_only_server_is_destroyed_while_three_sites_publish_and_its_restore_loses_no_reading(
+    lab, pump, packages, tmp_path
+):
     server, page = lab["server"], "operate/backup"
-    server.run("sudo mkdir /mnt/backup")
-    follow(lab, page, "Back up every night")
-    assert_table_is_complete(lab, pump)  # the table is now ahead of the backup
-    server.run("sudo systemctl stop tidegate-sink-postgres")
-    pump.wait_for_more(30)  # these are lost with the server
-    run("cp", "--archive", server.path("/mnt/backup"), *server.path("").glob("dashboards*"), tmp_path)
-    server.destroy()
-    lost = time.time()
+    lab.boot(*FURTHER_SITES)
+    with ExitStack() as stack:
+        pumps = [pump, *(stack.enter_context(add_site(lab, site, packages)) for site in FURTHER_SITES)]
+        server.run("sudo mkdir /mnt/backup")
+        follow(lab, page, "Back up every night")
+        backed_up_s = time.time()
+        server.run("sudo systemctl start tidegate-backup-changes")
+        for one in pumps:
+            assert_table_is_complete(lab, one)  # the table is now ahead of the backup
+        server.run("sudo systemctl stop tidegate-sink-postgres")
+        for one in pumps:
+            one.wait_for_more(30)  # neither the backup nor the table has these
+        stored = readings_in_the_stream(server)
+        after_the_backup = sum(
+            sent_s > backed_up_s and number in stored[one.site]
+            for one in pumps
+            for number, (sent_s, _) in dict(one.acknowledged).items()
+        )
+        run("cp", "--archive", server.path("/mnt/backup"), *server.path("").glob("dashboards*"), tmp_path)
+        server.destroy()
 
-    server.boot()
-    install_from_files(lab, "server", packages)
-    run("cp", "--archive", tmp_path / "backup", server.path("/mnt"))
-    printed = follow(lab, page, "Restore a server", on="server")
-    since = re.search(r"acknowledged between (.*) UTC and the loss", printed)[1]
-    pump.excused = (datetime.fromisoformat(f"{since}Z").timestamp(), lost)
-    assert_table_is_complete(lab, pump)
+        server.boot()
+        install_from_files(lab, "server", packages)
+        run("cp", "--archive", tmp_path / "backup", server.path("/mnt"))
+        printed = follow(lab, page, "Restore a server", on="server")
+        came_back = re.search(r"3 of 3 sites checked .*; ([\d,]+) events came back, none is missing", printed)
+        assert came_back, printed
+        assert int(came_back[1].replace(",", "")) >= after_the_backup > 60, printed
+        acknowledged = {one.site: set(dict(one.acknowledged)) for one in pumps}
+        for one in pumps:
+            assert_table_is_complete(lab, one)
+    assert lab["db"].run('cd /; sudo -u postgres psql -At sensors -c "SELECT count(*) FROM readings_gaps"') == "0"
+    for site, numbers in readings_in_the_stream(server).items():
+        assert numbers == sorted(acknowledged[site].union(numbers)), "the stream has each reading once, and in order"
     run("cp", "--archive", *tmp_path.glob("dashboards*"), server.path(""))
     assert "edge/joined" in server.run(READ_ONE)
     assert server.run("systemctl is-active tidegate-backup.timer") == "active"
+    for site in FURTHER_SITES:
+        lab[site].destroy()
+        server.run(f"sudo tidegate site remove {site}")
+
+
+def readings_in_the_stream(server):
+    """Each site's readings, in the stream's order."""
+    count = json.loads(server.run("sudo tidegate stream describe events --json 2>/dev/null"))["events"]
+    printed = server.run(f"sudo timeout 60 tidegate tail events --from earliest --count {count} --json 2>/dev/null")
+    readings = {site: [] for site in ("plant-1", *FURTHER_SITES)}
+    for event in map(json.loads, printed.splitlines()):
+        if event["topic"] == "sensors/pump":
+            readings[event["edge"]].append(int(event["payload"]))
+    return readings
 
 
 def versions(lab):
