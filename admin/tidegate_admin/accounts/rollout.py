@@ -205,7 +205,7 @@ class AccountRollout:
 
     async def _finish(self, fleet: Fleet, rollout: Rollout, digests: Mapping[str, str]) -> list[AccountsResult]:
         warnings = await asyncio.to_thread(announce_passwords, self._inventory.directory, digests)
-        results, confirmed = [], {}
+        results, confirmed = [], dict[str, str]()
         for one in await rollout.run():
             if one.status is Status.ANSWERED:
                 result, report = self._result(fleet, one, digests[one.site], is_query=False)
