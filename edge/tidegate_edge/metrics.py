@@ -209,7 +209,7 @@ class EdgeMetrics:
             **uplink_details(running.uplink),
             "backlog_events": log.stats.events,
             "backlog_bytes": log.stats.used_bytes,
-            "lost_events": log.stats.lost_events,
+            "lost_events": log.stats.all_lost_events,
         }
         return Readiness(missing=log_metrics.missing(log), details=details)
 

@@ -114,7 +114,7 @@ class EdgeStatus:
             time_ms=_now_ms(),
             backlog_events=stats.events,
             backlog_bytes=stats.used_bytes,
-            lost_events=stats.lost_events,
+            lost_events=stats.all_lost_events,
             started_ms=self._started_ms,
             software=SOFTWARE,
             received_events=self._endpoint.stats.messages_received,
@@ -160,10 +160,7 @@ class EdgeStatus:
             return None
 
     def _resends(self) -> tuple[Resend, ...]:
-        reports = (
-            stream.repair.as_of(stream.first_delivered, stream.first_kept).report(name, _now_ms())
-            for name, stream in self.log.stats.streams.items()
-        )
+        reports = (stream.current_repair.report(name, _now_ms()) for name, stream in self.log.stats.streams.items())
         return tuple(filter(None, reports))
 
     def _streams(self) -> tuple[StreamStatus, ...]:

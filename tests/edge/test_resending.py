@@ -123,6 +123,7 @@ async def test_events_that_are_not_kept_become_a_loss_record(tmp_path, broker):
         await deliver(log, 10, groups=5)
         bridge.roll_back(2)
         await repaired(log, bridge, returned=0, lost=30)
+        assert bridge.status_reports[-1].lost_events == 30
         (loss,) = losses(bridge)
         assert (loss["first_sequence"], loss["last_sequence"], loss["count"]) == (21, 50, 30)
         assert loss["from_ms"] <= event(21).receive_time_ms
@@ -171,6 +172,7 @@ async def test_a_withheld_resend_waits_for_the_command(tmp_path, broker, by_devi
         await repaired(log, bridge, returned=missing, withheld=0, lost=0)
         await deliver(log, 10, groups=2)
         assert sorted(sequences(bridge)) == list(range(1, 91))
+        assert bridge.status_reports[-1].lost_events == 0
         recovery = losses(bridge)[1]
         assert (recovery["first_sequence"], recovery["recovered"]) == (loss["first_sequence"], missing)
 

@@ -53,6 +53,6 @@ async def _backlog_of(uplink: Uplink, log: EventLog) -> dict[str, object]:
         "backlog/age_s": (age_ms or 0) // 1000,
         "backlog/drain_s": -1 if drain_s is None or math.isinf(drain_s) else math.ceil(drain_s),
         "backlog/full": int(bool(log.blocked or log.refusing)),
-        "backlog/lost_events": stats.lost_events,
+        "backlog/lost_events": stats.all_lost_events,
         **{f"streams/{name}/backlog/events": stream.events for name, stream in stats.streams.items()},
     }

@@ -280,7 +280,7 @@ class LoseMessage(Change[None]):
     def apply(self, transaction: Transaction) -> None:
         """Append it to the loss stream."""
         facts = {"device": self.device, "topic": self.topic[:REASON_LENGTH_MAX], "size_bytes": self.size_bytes}
-        transaction.add_loss(self.stream, 0, 0, self.count, why=self.why, reason=self.reason, **facts)
+        transaction.add_loss(self.stream, 0, 0, self.count, why=self.why, reason=self.reason, kept=0, **facts)
 
 
 def _drop_plans(transaction: Transaction) -> None:

@@ -155,7 +155,7 @@ def _of_log(log: EventLog, oldest_age_s: float | None) -> list[Reading]:
     stats, wear = log.stats, log.wear
     streams = stats.streams.values()
     stored = {stream.name: stream.next_sequence - 1 for stream in streams}
-    freed = sum(stored.values()) - stats.events - stats.lost_events + stats.unstored_events
+    freed = sum(stored.values()) - stats.new_events - stats.lost_events + stats.unstored_events
     return [
         STORED.by(stored),
         FREED.of(max(0, freed)),

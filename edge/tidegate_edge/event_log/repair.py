@@ -127,7 +127,7 @@ class Release(Change[int]):
     def apply(self, transaction: Transaction) -> int:
         """Return about how many events that is."""
         known = transaction.state.streams[self.stream]
-        repair = known.repair.as_of(known.first_delivered, known.first_kept)
+        repair = known.current_repair
         if repair.withheld:
             store_repair(transaction, transaction.stream(self.stream), repair._replace(is_released=True))
         return sum(one.events for one in repair.withheld)
@@ -142,7 +142,7 @@ class ResendWithheld(Change[None]):
     def apply(self, transaction: Transaction) -> None:
         """`SkipHeld` must follow."""
         stream = transaction.stream(self.stream)
-        repair = stream.repair.as_of(stream.first_delivered, stream.first_kept)._replace(is_released=False)
+        repair = stream.current_repair._replace(is_released=False)
         if withheld := repair.withheld:
             last = max(one.last for one in withheld)
             first = min(one.resend_from for one in withheld)
@@ -204,11 +204,11 @@ class SkipRegained(Change[None]):
 def _noticing(transaction: Transaction, stream: StreamState, loss: Loss) -> Repair:
     """Store the receipts after a loss, and return its repair. It continues one that has not ended."""
     store_receipts(transaction, stream, loss.left.regaining(*loss.regained) if loss.regained.trails else loss.left)
-    repair = stream.repair.as_of(stream.first_delivered, stream.first_kept)
+    repair = stream.current_repair
     if repair.waiting:  # what had returned is missing again
         repair = repair._replace(returned=max(0, repair.returned - loss.missing.events))
     elif not repair.withheld:
-        repair = Repair()
+        repair = Repair(given_up=repair.given_up)
     regained = tuple(trail.span for trail in loss.regained.trails)
     return repair._replace(
         cause=loss.cause, noticed_ms=transaction.now_ms, changed_ms=transaction.now_ms, regained=regained
@@ -234,13 +234,13 @@ def _shared_out(withheld: Sequence[Withheld], events: int) -> list[Withheld]:
     return shares
 
 
-def _record_loss(transaction: Transaction, stream: StreamState, gone: Missing, advice: str, **facts: object) -> None:
+def _record_loss(transaction: Transaction, stream: StreamState, gone: Missing, advice: str, kept: int = 0) -> None:
     cause = stream.repair.cause
     after = transaction.read_kept(stream, gone.last + 1, runs.UNLIMITED, 1)
     after = after or transaction.read(stream, gone.last + 1, runs.UNLIMITED, 1)
-    facts["to_ms"] = received_ms(after) if after else transaction.now_ms
+    facts = {"cause": cause, "to_ms": received_ms(after) if after else transaction.now_ms}
     if gone.from_ms:
         facts["from_ms"] = gone.from_ms
     reason = f"lost in the core: {_CAUSES.get(cause, 'it lacks events that it had acknowledged')}; {advice}"
     count = gone.events if gone.is_counted else 0
-    transaction.add_loss(stream.name, gone.first, gone.last, count, why="core", reason=reason, cause=cause, **facts)
+    transaction.add_loss(stream.name, gone.first, gone.last, count, why="core", reason=reason, kept=kept, **facts)

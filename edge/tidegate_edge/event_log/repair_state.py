@@ -61,6 +61,8 @@ class Repair(NamedTuple):
     returned: int = 0
     waiting: int = 0
     lost: int = 0
+    given_up: int = 0
+    """The withheld events of this and all earlier repairs that can no longer be resent."""
     last: int = 0
     """The resend has ended once the backlog begins after this sequence."""
     withheld_reason: str = ""
@@ -101,9 +103,10 @@ class Repair(NamedTuple):
             for one in self.withheld
             if one.last >= first_delivered
         )
-        lost = self.lost + sum(one.events for one in self.withheld) - sum(one.events for one in withheld)
+        gone = sum(one.events for one in self.withheld) - sum(one.events for one in withheld)
         waiting = self.waiting if first_kept <= self.last else 0
-        return self._replace(withheld=withheld, waiting=waiting, lost=lost + self.waiting - waiting)
+        lost = self.lost + gone + self.waiting - waiting
+        return self._replace(withheld=withheld, waiting=waiting, lost=lost, given_up=self.given_up + gone)
 
     def report(self, stream: str, now_ms: int) -> Resend | None:
         """Return what a status report says about the repair, if anything."""

@@ -184,6 +184,11 @@ class StreamState:
         return max(0, self.events - rewound - (repair.waiting if self.first_kept <= repair.last else 0))
 
     @property
+    def current_repair(self) -> Repair:
+        """The repair, in which events that have left the log without being resent count as lost."""
+        return self.repair.as_of(self.first_delivered, self.first_kept)
+
+    @property
     def backlog_head(self) -> Rows:
         """The events in the head that are not delivered."""
         return self.head.between(self.first_kept, self.next_sequence)
@@ -259,7 +264,7 @@ class LogStats:
     lost_events: int = 0
     """The events in all loss records since the log was created."""
     unstored_events: int = 0
-    """The part of `lost_events` that was never in the log."""
+    """The part of `lost_events` that did not leave the backlog as lost: it was never stored, or was delivered."""
     losses: Mapping[LossReason, int] = field(default_factory=lambda: dict.fromkeys(get_args(LossReason), 0))
     """The events that were lost since the log was opened, by cause."""
     lost_through: Mapping[str, int] = field(default_factory=dict)
@@ -300,6 +305,11 @@ class LogStats:
     def events(self) -> int:
         """Events in the backlog."""
         return sum(stream.events for stream in self.streams.values())
+
+    @property
+    def all_lost_events(self) -> int:
+        """`lost_events`, and the events that were deleted while their resend was withheld."""
+        return self.lost_events + sum(stream.current_repair.given_up for stream in self.streams.values())
 
     @property
     def new_events(self) -> int:

@@ -112,9 +112,21 @@ class Transaction:
             stream.planned = stream.planned + rows if stream.may_imply_batch_set() else NO_ROWS
 
     def add_loss(
-        self, stream: str, first: int, last: int, count: int, *, why: LossReason, reason: str, **facts: object
+        self,
+        stream: str,
+        first: int,
+        last: int,
+        count: int,
+        *,
+        why: LossReason,
+        reason: str,
+        kept: int = 0,
+        **facts: object,
     ) -> None:
-        """Append a loss record which says that `count` events of a range are gone."""
+        """Append a loss record which says that `count` events of a range are gone.
+
+        `kept` of them can still be resent, and are not counted as lost yet.
+        """
         edge, state = self._encoder.edge, self.state
         fields = {
             "edge": edge,
@@ -125,14 +137,16 @@ class Transaction:
             "reason": reason,
             "time_ms": self.now_ms,
             **facts,
+            **({"kept": kept} if kept else {}),
         }
         payload = json.dumps(fields, ensure_ascii=False).encode()
         self.append([Event(LOSS_STREAM, edge, LOSS_TOPIC, self.now_ms, self.now_ms, payload, 0, None)])
+        count = max(0, count - kept)
         state.losses = {**state.losses, why: state.losses.get(why, 0) + count}
         state.lost_events += count
         if last > state.lost_through.get(stream, 0):
             state.lost_through = {**state.lost_through, stream: last}
-        if not first:
+        if not first or why == "core":
             state.unstored_events += count
         counts = (state.lost_events, state.unstored_events)
         self._add(("REPLACE INTO meta VALUES ('lost_events', ?), ('unstored_events', ?)", counts))

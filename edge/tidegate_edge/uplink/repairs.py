@@ -179,7 +179,7 @@ class Repairs:
         stream, now_s = self._log.stats.streams[name], time.monotonic()
         if cause not in (Shortfall.ROLLED_BACK, Shortfall.OTHER_CLUSTER):
             return "the stream was deleted"
-        withheld = stream.repair.as_of(stream.first_delivered, stream.first_kept).withheld
+        withheld = stream.current_repair.withheld
         if any(one.last >= missing.resend_from for one in withheld):
             return stream.repair.withheld_reason
         while self._resends and now_s - self._resends[0][0] >= DAY_S:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
+from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
 LOOK_INTERVAL_S: Final = 5.0
@@ -114,6 +115,8 @@ def _state(report: StatusReport) -> tuple[object, ...]:
         report.possible_duplicates,
         report.checks,
         [(one.noticed_ms, bool(one.waiting), one.withheld, one.lost) for one in report.resends],
+        # A loss record holds back the complete time until a report shows that it has been delivered.
+        [one.freed for one in report.streams if report.resends and one.name == LOSS_STREAM],
     )
 
 
