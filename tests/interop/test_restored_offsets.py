@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -77,6 +78,7 @@ def counts(cluster):
     return stream["events"], group["lag"], *(one["lag"] for one in status["groups"] if one["name"] == "billing")
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # kafka-python leaks the socket of each refused connection
 def test_consumers_that_reset_to_the_latest_offset_get_every_new_event_and_no_count_includes_the_jump(tmp_path):
     stop, readers = threading.Event(), {}
     with Cluster(tmp_path, 1) as cluster, ThreadPoolExecutor(9) as pool:
@@ -110,6 +112,7 @@ def test_consumers_that_reset_to_the_latest_offset_get_every_new_event_and_no_co
             stop.set()
         assert readers == {key: [*NEW] if key[1] else [*BACKED_UP, *LOST, *NEW] for key in readers}
         assert counts(cluster) == (15, 9, 9)
+    gc.collect()  # or those sockets would fail a later test
 
 
 @pytest.mark.long
