@@ -121,7 +121,7 @@ def describe_returned(records: Mapping[str, StreamRecord], now_ms: int) -> Retur
     """Note each stream that has come back lately, and report each that now deletes events sooner than before."""
     found = ReturnedStreams([], [])
     for name, record in sorted(records.items()):
-        if not record.returned_ms:
+        if not record.returned_ms or (stream_changes.is_internal(name) and not record.earlier):
             continue
         ago, now = age(record.returned_ms, now_ms), stream_changes.retention_text(record.settings)
         shape = f"{number_of(record.partitions, 'partitions')} and retention {now}"
