@@ -34,5 +34,6 @@ def test_each_sink_copies_a_stream_and_continues_where_it_stopped(tmp_path):
 @pytest.mark.long
 def test_running_sinks_follow_a_restored_copy_and_a_recreated_topic(tmp_path):
     settings = {"group_min_session_timeout_ms": "1000", "auto_create_topics_enable": "false"}
+    settings["log_retention_ms"] = "-1"  # Kafka counts from the events' own times, which are years ago
     with ApacheKafka(tmp_path, offsets_topic_num_partitions="1", **settings) as kafka, Postgres() as postgres:
         check_running_sinks(KafkaSnapshots(kafka), tmp_path, postgres.dsn())

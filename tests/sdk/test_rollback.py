@@ -24,7 +24,9 @@ QUICK = {"session.timeout.ms": 6000, "reconnect.backoff.max.ms": 200}
 @pytest.fixture(params=["built-in", pytest.param("kafka", marks=[pytest.mark.peer("java"), pytest.mark.long])])
 def cluster(request, tmp_path):
     if request.param == "kafka":
-        with ApacheKafka(tmp_path, group_initial_rebalance_delay_ms="0", offsets_topic_num_partitions="1") as kafka:
+        settings = {"group_initial_rebalance_delay_ms": "0", "offsets_topic_num_partitions": "1"}
+        settings["log_retention_ms"] = "-1"  # Kafka counts from the events' own times, which are years ago
+        with ApacheKafka(tmp_path, **settings) as kafka:
             yield KafkaSnapshots(kafka)
     else:
         with BuiltInSnapshots(tmp_path) as snapshots:
