@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import json
+import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -15,6 +15,7 @@ import kafka
 import pytest
 
 from tests.faults.test_cluster_backup import produce, typed
+from tests.interop.test_kafka_cluster import what_clients_left_open  # noqa: F401 # a fixture
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, KafkaTools
 from tests.support.cluster import Cluster
 from tests.support.processes import Process, wait_until
@@ -79,7 +80,8 @@ def counts(cluster):
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # kafka-python leaks the socket of each refused connection
-def test_consumers_that_reset_to_the_latest_offset_get_every_new_event_and_no_count_includes_the_jump(tmp_path):
+def test_consumers_that_reset_to_the_latest_offset_get_every_new_event_and_no_count_includes_the_jump(tmp_path, caplog):
+    caplog.set_level(logging.CRITICAL, "kafka")  # a captured error would keep its socket until the session ends
     stop, readers = threading.Event(), {}
     with Cluster(tmp_path, 1) as cluster, ThreadPoolExecutor(9) as pool:
 
@@ -112,7 +114,6 @@ def test_consumers_that_reset_to_the_latest_offset_get_every_new_event_and_no_co
             stop.set()
         assert readers == {key: [*NEW] if key[1] else [*BACKED_UP, *LOST, *NEW] for key in readers}
         assert counts(cluster) == (15, 9, 9)
-    gc.collect()  # or those sockets would fail a later test
 
 
 @pytest.mark.long
