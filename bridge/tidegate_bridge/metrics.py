@@ -128,6 +128,46 @@ EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]],
         lambda edge: _seconds(edge.oldest_event_time_ms),
     ),
     (
+        gauge(
+            "tidegate_bridge_edge_resend_waiting_events",
+            "Events that the core has lost, and that the edge will resend by itself. Absent without a recent loss.",
+            "edge",
+        ),
+        lambda edge: sum(one.waiting for one in edge.resends) if edge.resends else None,
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_resend_withheld_events",
+            "Events that the core has lost, and that wait for `tidegate site resend`. Absent without a recent loss.",
+            "edge",
+        ),
+        lambda edge: sum(one.withheld for one in edge.resends) if edge.resends else None,
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_resend_returned_events",
+            "Events that the core had lost, and that the edge has resent. Absent without a recent loss.",
+            "edge",
+        ),
+        lambda edge: sum(one.returned for one in edge.resends) if edge.resends else None,
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_resend_lost_events",
+            "Events that the core has lost, and that the edge no longer has. Absent without a recent loss.",
+            "edge",
+        ),
+        lambda edge: sum(one.lost for one in edge.resends) if edge.resends else None,
+    ),
+    (
+        gauge(
+            "tidegate_bridge_edge_unchecked_streams",
+            "Streams of which the edge does not know whether the core still has its events. Absent if there is none.",
+            "edge",
+        ),
+        lambda edge: len(edge.checks) or None,
+    ),
+    (
         gauge("tidegate_bridge_edge_disk_free_bytes", "Free space on the edge's disk.", "edge"),
         lambda edge: edge.disk_free_bytes,
     ),

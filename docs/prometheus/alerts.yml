@@ -178,6 +178,32 @@ groups:
             An edge that Prometheus does not scrape has reported that it dropped events. First: read the loss records
             with `tidegate tail tidegate.losses --from earliest`. They give each range of events and the reason.
 
+      - alert: TidegateCoreLostEvents
+        expr: >-
+          sum(max by (edge) (tidegate_bridge_edge_resend_waiting_events + tidegate_bridge_edge_resend_withheld_events)) > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: 'The core lacks {{ $value | printf "%.0f" }} events that sites still have'
+          description: >-
+            The core was rolled back, or a stream was deleted. The sites keep the events only for a limited time. First:
+            run `sudo tidegate status`. It shows the progress of the resend, and whether sites wait for `tidegate site
+            resend`.
+
+      - alert: TidegateCoreNotChecked
+        expr: >-
+          count(max by (edge) (tidegate_bridge_edge_unchecked_streams and tidegate_bridge_edge_online == 1)) > 0
+          unless on () tidegate:cloud_down
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $value }} sites can't find out whether the core still has their events"
+          description: >-
+            A loss in the core would go unnoticed, so no new time is called complete. First: run `sudo tidegate status`,
+            which gives the reason. On Apache Kafka, the bridge usually lacks the right to read the stream.
+
       - alert: TidegateBridgeWithoutCore
         expr: tidegate_bridge_core_connections == 0 unless on () tidegate:core_down
         for: 2m

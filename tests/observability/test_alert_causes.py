@@ -226,6 +226,18 @@ def test_events_that_were_dropped_in_a_short_outage(site):
     assert site.near_and_far(well, cut, back) == (["EventsLost"], ["EventsLostFarAway"])
 
 
+@pytest.mark.long
+def test_a_site_whose_receipts_get_no_answer(site):
+    well = site.start_edge()
+    site.publish()
+    site.when(is_well)
+    assert site.edge.terminate() == 0
+    site.link.drop_publishes(b"/welcome")
+    site.edge.start()
+    waiting = site.when(lambda now: now("bridge_edge_unchecked_streams") and now("bridge_edge_online"))
+    assert "CoreNotChecked" in site.alerts(well, waiting.lasting(60))
+
+
 def test_a_card_that_something_else_fills(site, tmp_path):
     card = site.stack.enter_context(small_disk(tmp_path, 2**26))
     well = site.start_edge("--disk-free-bytes-min", "1000000", disk=card)
@@ -576,6 +588,15 @@ def a_site_dies_while_its_bridge_restarts(gateway):
     assert re.search(r"^joined +plant +offline$", listed, re.MULTILINE), listed
 
 
+def a_stream_is_deleted(gateway):
+    gateway.do("stream", "delete", "events", "--yes", *gateway.as_admin)
+    gateway.publish(b"1")
+    yield lambda now: now("bridge_edge_resend_withheld_events") and is_sink_idle(now)
+    assert re.match(
+        r"plant: resends \d+ events? of stream events", gateway.do("site", "resend", "plant", *gateway.as_admin)
+    )
+
+
 def a_site_joins_and_never_starts(gateway):
     gateway.join("annex")
     yield lambda now: now("bridge_edge_never_reported")
@@ -715,6 +736,7 @@ class Cause(NamedTuple):
     command: str
     rule: str
     is_long: bool = False
+    other_rules: tuple[str, ...] = ()
 
 
 CAUSES = [
@@ -734,6 +756,14 @@ CAUSES = [
     Cause(a_site_dies_while_its_bridge_restarts, "plant has been offline", "tidegate doctor edge", "EdgeOffline"),
     Cause(
         a_site_joins_and_never_starts, "never reported: annex", "site remove annex", "SiteNeverReported", is_long=True
+    ),
+    Cause(
+        a_stream_is_deleted,
+        "still have and withhold",
+        "site resend plant",
+        "CoreLostEvents",
+        other_rules=("EventsLostFarAway",),
+        is_long=True,
     ),
     Cause(a_site_has_no_room, "no room for events of", "site doctor plant", "EdgeTakesNothing"),
     Cause(a_site_writes_a_forbidden_stream, "refuses edge plant", "journalctl", "EdgeRefused", is_long=True),
@@ -767,7 +797,7 @@ def test_status_the_monitor_and_a_rule_name_the_cause_until_it_is_repaired(opera
         operated.monitor(lambda alerts: any(cause.words in one.line and cause.command in one.line for one in alerts))
         operated.status(3, cause.words, cause.command)
         troubled = operated.when(is_visible).without("edge")
-        assert operated.alerts(before, troubled.lasting(60)) == [cause.rule]
+        assert operated.alerts(before, troubled.lasting(60)) == [cause.rule, *cause.other_rules]
     finally:
         next(steps, None)
     operated.well = operated.settled()
