@@ -42,10 +42,10 @@ async def wait_for_resends(
             except TidegateError as error:
                 failure = error
             else:
-                if last.repair is not None:
-                    on_progress(last.repair)
                 if has_ended(last):
                     break
+                if last.repair is not None:
+                    on_progress(last.repair)
             if time.monotonic() >= deadline_s:
                 break
             await asyncio.sleep(LOOK_INTERVAL_S)

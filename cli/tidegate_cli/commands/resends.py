@@ -110,9 +110,9 @@ def follow_resends(root: Path, wait_s: float) -> None:
     def show_progress(repair: RepairView) -> None:
         nonlocal shown, shown_s
         text = progress_text(repair, _now_ms())
-        if text != shown and not repair.is_whole and time.monotonic() - shown_s >= _PROGRESS_INTERVAL_S:
+        if text != shown and time.monotonic() - shown_s >= _PROGRESS_INTERVAL_S:
             shown, shown_s = text, time.monotonic()
-            say(text)
+            say(f"so far: {text}")
 
     async def wait() -> list[RepairView | None]:
         saved = ContextFile.of_machine(root).read()
