@@ -736,7 +736,6 @@ class Cause(NamedTuple):
     command: str
     rule: str
     is_long: bool = False
-    other_rules: tuple[str, ...] = ()
 
 
 CAUSES = [
@@ -757,14 +756,7 @@ CAUSES = [
     Cause(
         a_site_joins_and_never_starts, "never reported: annex", "site remove annex", "SiteNeverReported", is_long=True
     ),
-    Cause(
-        a_stream_is_deleted,
-        "still have and withhold",
-        "site resend plant",
-        "CoreLostEvents",
-        other_rules=("EventsLostFarAway",),
-        is_long=True,
-    ),
+    Cause(a_stream_is_deleted, "still have and withhold", "site resend plant", "CoreLostEvents", is_long=True),
     Cause(a_site_has_no_room, "no room for events of", "site doctor plant", "EdgeTakesNothing"),
     Cause(a_site_writes_a_forbidden_stream, "refuses edge plant", "journalctl", "EdgeRefused", is_long=True),
     Cause(
@@ -797,7 +789,7 @@ def test_status_the_monitor_and_a_rule_name_the_cause_until_it_is_repaired(opera
         operated.monitor(lambda alerts: any(cause.words in one.line and cause.command in one.line for one in alerts))
         operated.status(3, cause.words, cause.command)
         troubled = operated.when(is_visible).without("edge")
-        assert operated.alerts(before, troubled.lasting(60)) == [cause.rule, *cause.other_rules]
+        assert operated.alerts(before, troubled.lasting(60)) == [cause.rule]
     finally:
         next(steps, None)
     operated.well = operated.settled()

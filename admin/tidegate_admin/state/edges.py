@@ -87,8 +87,6 @@ class _Edge:
     had_accounts: bool = False
     heard_ms: int = 0
     checking_since_ms: int = 0
-    recovered: int = 0
-    """The events that the edge counts as lost, and has resent since."""
     own: EdgeReport | None = None
     """The newest report that the edge itself wrote, as opposed to a last will."""
     offline_since_ms: int | None = None
@@ -114,7 +112,6 @@ class EdgeTracker:
         self._views: tuple[EdgeView, ...] = ()
         self._streams: dict[tuple[str, str], EdgeStreamView] | None = None
         self._changed = False
-        self._recovered: Mapping[str, int] = {}
         self._complete = CompleteTimes(None)
         self._complete_ms: Mapping[str, int | None] | None = None
 
@@ -159,10 +156,6 @@ class EdgeTracker:
         self._changed = True
         self._streams = self._complete_ms = None
 
-    def recovered(self, events: Mapping[str, int]) -> None:
-        """Take note of how many withheld events each edge has resent."""
-        self._recovered = events
-
     def restored(self, restores: Iterable[LostPeriod]) -> None:
         """Take note of the restores of the core."""
         for restore in restores:
@@ -193,9 +186,7 @@ class EdgeTracker:
         """Return the views, ordered by name. An unchanged edge that is online keeps its previous object."""
         unheard: list[_Edge] = []
         rule = SiteRule((edge.record for edge in self._edges.values()), bridges, now_ms)
-        for name, edge in self._edges.items():
-            if edge.recovered != (recovered := self._recovered.get(name, 0)):
-                edge.recovered, edge.viewed_ms = recovered, 0
+        for edge in self._edges.values():
             edge.is_unanswered = edge.is_unanswered or self._is_unanswered(edge, now_ms)  # until its next report
             verdict = rule.judge(edge.record, heard_ms=edge.heard_ms, is_unanswered=edge.is_unanswered)
             if verdict != edge.verdict or now_ms - edge.viewed_ms > _VIEW_AGE_MS_MAX:
@@ -256,7 +247,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         for stream in own.streams
         if not stream.name.startswith(_OWN_PREFIX)
     )
-    stored, lost = sum(stream.stored for stream in streams), max(0, own.lost_events - edge.recovered)
+    stored = sum(stream.stored for stream in streams)
     troubles = list(_certificate_troubles(own, now_ms))
     if online and not silent:
         troubles += [*_uplink_troubles(edge.own or edge.newest), *_disk_troubles(edge, own, now_ms)]
@@ -298,9 +289,9 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         drain_estimate_s=_drain_s(own.backlog_events, edge.rate_in.per_s, edge.rate_out.per_s),
         stored_events=stored,
         acknowledged_events=stored,
-        committed_events=max(0, sum(stream.freed for stream in streams) - lost),
+        committed_events=max(0, sum(stream.freed for stream in streams) - own.lost_events),
         repeats=own.repeats,
-        lost_events=lost,
+        lost_events=own.lost_events,
         disk_free_bytes=own.disk_free_bytes,
         disk_total_bytes=own.disk_total_bytes,
         log_bytes=own.backlog_bytes,

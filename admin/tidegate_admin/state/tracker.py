@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Final
@@ -150,7 +150,7 @@ class FeedState:
 
     def snapshot(self, now_ms: int, now_s: float) -> Snapshot:
         """Everything at this moment; `now_s` is monotonic."""
-        bridges, losses = self.bridge_records(), self._losses()
+        bridges = self.bridge_records()
         edges, streams = self.edges.views(now_ms, bridges), self.streams.views()
         unreported = sorted(name for name in unreported_sites(bridges or {}, now_ms) if not self.edges.knows(name))
         running = [one.report for one in (bridges or {}).values() if one.is_running(now_ms)]
@@ -172,7 +172,7 @@ class FeedState:
             controller=self.nodes.controller,
             elections=self.streams.elections.elections,
             integrity=self._integrity(edges),
-            losses=losses,
+            losses=self._losses(),
             repair=self._repair(edges, unreported, now_ms),
             commands=self.commands.views(),
             skipped_records=dict(self.skipped_records),
@@ -183,10 +183,6 @@ class FeedState:
     def _losses(self) -> tuple[LossView, ...]:
         if self._losses_view is None:
             self._losses_view = net_losses(self.losses)
-            recovered: Counter[str] = Counter()
-            for loss in self.losses:
-                recovered[loss.edge] += loss.recovered
-            self.edges.recovered(recovered)
         return self._losses_view
 
     def _repair(self, edges: Sequence[EdgeView], unreported: Sequence[str], now_ms: int) -> RepairView | None:

@@ -81,11 +81,10 @@ def test_withheld_events_name_the_command_and_only_what_no_site_has_stays_a_loss
 
 
 def test_a_loss_that_was_resent_whole_leaves_no_loss_record(world) -> None:
-    says(world, lost_events=100)
     loses(world, kept=100)
     loses(world, count=0, recovered=100)
     snapshot, alerts = look(world)
-    assert (snapshot.losses, alerts, snapshot.edges[0].lost_events) == ((), {}, 0)
+    assert (snapshot.losses, alerts) == ((), {})
 
 
 def test_what_an_older_edge_has_lost_is_unknown(world) -> None:
