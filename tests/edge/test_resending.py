@@ -183,6 +183,28 @@ async def test_a_withheld_resend_waits_for_the_command(tmp_path, broker, by_devi
             assert sorted(sequences(bridge)) == list(range(1, 91))
 
 
+@pytest.mark.parametrize("later", [0, 10])
+async def test_a_restore_after_a_deleted_stream_leaves_only_the_rest_to_the_command(tmp_path, broker, later):
+    async with (
+        open_log(tmp_path) as log,
+        ScriptedBridge(broker, checks_receipts=True, cause=Shortfall.DELETED) as bridge,
+        running(log, options(broker)),
+    ):
+        await deliver(log, 10, groups=3)
+        restore = bridge.back_up()
+        await deliver(log, 10, groups=2)
+        bridge.roll_back(0)
+        await repaired(log, bridge, withheld=50)
+        await deliver(log, 10, groups=later // 10)
+        bridge.cause = Shortfall.ROLLED_BACK
+        restore()
+        await bridge.until_stored(30 + later)
+        await release_resends(log, Command(id="c1", edge="edge-1", device="", topic=RESEND_HANDLER, payload=b""))
+        await repaired(log, bridge, returned=50 + later, withheld=0, lost=0)
+        assert sorted(sequences(bridge)) == list(range(1, 51 + later))
+        assert sum(loss["count"] - loss.get("recovered", 0) for loss in losses(bridge)) == 0
+
+
 async def test_a_rewind_that_a_crash_interrupts_sends_nothing_twice(tmp_path, broker, monkeypatch):
     settings = options(broker, by_device=("events",))
     async with ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge:

@@ -108,7 +108,10 @@ class Withhold(Change[None]):
         """The stream then goes on with its backlog."""
         stream, missing = transaction.stream(self.stream), self.loss.missing
         repair = _noticing(transaction, stream, self.loss)
-        withheld = (*repair.withheld, Withheld(missing.first, missing.last, missing.resend_from, self.kept))
+        withheld = (
+            *repair.withheld,
+            Withheld(missing.first, missing.last, missing.resend_from, self.kept, missing.events),
+        )
         lost = max(0, missing.events - self.kept) + sum(one.events for one in withheld[:-WITHHELD_MAX])
         repair = repair._replace(
             withheld=withheld[-WITHHELD_MAX:], withheld_reason=self.reason, lost=repair.lost + lost
@@ -135,14 +138,15 @@ class Release(Change[int]):
 
 @dataclass(frozen=True, slots=True)
 class ResendWithheld(Change[None]):
-    """Rewinds the stream to the first withheld event."""
+    """Rewinds the stream to the first withheld event. `regained` is as in `Loss`."""
 
     stream: str
+    regained: Former
 
     def apply(self, transaction: Transaction) -> None:
         """`SkipHeld` must follow."""
         stream = transaction.stream(self.stream)
-        repair = stream.current_repair._replace(is_released=False)
+        repair = _regaining(transaction, stream, stream.receipts, self.regained)._replace(is_released=False)
         if withheld := repair.withheld:
             last = max(one.last for one in withheld)
             first = min(one.resend_from for one in withheld)
@@ -203,16 +207,30 @@ class SkipRegained(Change[None]):
 
 def _noticing(transaction: Transaction, stream: StreamState, loss: Loss) -> Repair:
     """Store the receipts after a loss, and return its repair. It continues one that has not ended."""
-    store_receipts(transaction, stream, loss.left.regaining(*loss.regained) if loss.regained.trails else loss.left)
-    repair = stream.current_repair
+    repair = _regaining(transaction, stream, loss.left, loss.regained)
     if repair.waiting:  # what had returned is missing again
         repair = repair._replace(returned=max(0, repair.returned - loss.missing.events))
     elif not repair.withheld:
-        repair = Repair(given_up=repair.given_up)
-    regained = tuple(trail.span for trail in loss.regained.trails)
-    return repair._replace(
-        cause=loss.cause, noticed_ms=transaction.now_ms, changed_ms=transaction.now_ms, regained=regained
-    )
+        repair = Repair(given_up=repair.given_up, regained=repair.regained)
+    return repair._replace(cause=loss.cause, noticed_ms=transaction.now_ms, changed_ms=transaction.now_ms)
+
+
+def _regaining(transaction: Transaction, stream: StreamState, receipts: Receipts, regained: Former) -> Repair:
+    """Store the receipts with what the core has again, and correct the loss records of withheld events among that."""
+    store_receipts(transaction, stream, receipts.regaining(*regained) if regained.trails else receipts)
+    repair, known = stream.current_repair, {trail[:2]: trail.records for trail in receipts.trails}
+    staying = []
+    for one in repair.withheld:
+        own = [trail for trail in regained.trails if one.first <= trail.marks[-1].sequence <= one.last]
+        count = min(one.missing, sum(trail.records - known.get(trail[:2], trail.marks[0].records) for trail in own))
+        events = min(one.events, one.missing - count)
+        if count:
+            reason = "recovered: a restore has brought back events that were lost in the core"
+            transaction.add_loss(stream.name, one.first, one.last, 0, why="core", reason=reason, recovered=count)
+            lost = max(0, repair.lost - count + one.events - events)
+            repair = repair._replace(returned=repair.returned + count, lost=lost, changed_ms=transaction.now_ms)
+        staying += [one._replace(events=events, missing=one.missing - count)] * bool(events)
+    return repair._replace(withheld=tuple(staying), regained=tuple(trail.span for trail in regained.trails))
 
 
 def _rewind(transaction: Transaction, stream: StreamState, receipts: Receipts, first: int, last: int) -> Rewinding:

@@ -37,6 +37,9 @@ class Withheld(NamedTuple):
     """The range of that loss record."""
     resend_from: int
     events: int
+    """About how many of them are kept."""
+    missing: int
+    """How many the core lacks, kept or not."""
 
 
 class Rewinding(NamedTuple):

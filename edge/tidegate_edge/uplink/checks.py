@@ -97,7 +97,7 @@ class Checks:
                 continue
             known = self._known(name)
             place = known.former.place if stream.stage == "former" else known.place
-            if not known.trails:
+            if not known.trails and stream.stage != "former":
                 stream.asked = ()
             elif cluster in (None, place.cluster) and samples < HELLO_SAMPLES:
                 cluster = place.cluster
@@ -122,9 +122,9 @@ class Checks:
             if not self.has_receipts:
                 stream.has_gone_unchecked = True
                 self._enter(name, "passed")
-            elif not known.trails and _is_paused(stream):
+            elif not known.trails and stream.stage in ("due", "deep"):
                 self._enter(name, "passed")
-            elif stream.is_refused and known.trails:
+            elif stream.is_refused and (known.trails or stream.stage == "former"):
                 stream.reason = "the bridge refuses the stream"
                 self._enter(name, "due")
             elif asked and (not _is_paused(stream) or asked == self._to_ask(name, known)):  # else a late ack has come
@@ -141,11 +141,18 @@ class Checks:
         self._unknown_pause_ms = min(UNKNOWN_LONGEST_MS, 2 * pause_ms)
         return now_ms + pause_ms
 
-    def release(self, name: str, *, is_interrupted: bool = False) -> None:
-        """Start a resend that an operator has released, once the stream is checked. An interrupted one can't wait."""
-        if is_interrupted or self._streams[name].stage in ("passed", "unknown"):
-            self._repair(name, Finding())
-            self._streams[name].is_repair_running = is_interrupted
+    def release(self, now_ms: float, name: str) -> None:
+        """Start a resend that an operator has released, once the stream is checked."""
+        stream = self._streams[name]
+        if stream.stage in ("passed", "unknown") and not stream.is_refused:
+            stream.asked = None
+            self._prepare(name, Finding())
+            self._window.hello_by(now_ms)
+
+    def resume(self, name: str) -> None:
+        """Go on with a repair that an earlier process has begun, before anything else."""
+        self._repair(name, Finding())
+        self._streams[name].is_repair_running = True
 
     def begin_repair(self, name: str) -> Finding:
         """Return what the repair that the window asks for has to do."""
@@ -238,15 +245,20 @@ class Checks:
                 for one, held in answers
                 if one.partition in partitions and not one.records and held <= 0
             )
-            stream.has_gone_unchecked, stream.finding = False, Finding(verdict.cause, short, absent=absent)
-            if self._receipts(name).former.trails:
-                self._enter(name, "former")
-            else:
-                self._repair(name, stream.finding)
+            stream.has_gone_unchecked = False
+            self._prepare(name, Finding(verdict.cause, short, absent=absent))
         else:
             is_unknown = UNKNOWN in {one.partition: held for one, held in answers if one.records}.values()
             stream.has_gone_unchecked, stream.reason = is_unknown, verdict.reason
             self._enter(name, "unknown" if is_unknown else "passed")
+
+    def _prepare(self, name: str, finding: Finding) -> None:
+        """Start a repair, after a handshake about the former receipts if there are any."""
+        if self.has_receipts and self._receipts(name).former.trails:
+            self._streams[name].finding = finding
+            self._enter(name, "former")
+        else:
+            self._repair(name, finding)
 
     def _repair(self, name: str, finding: Finding) -> None:
         stream = self._streams[name]

@@ -68,7 +68,9 @@ class Repairs:
         if finding.cause:
             await self._take_loss(name, finding)
         elif repair.is_released and not repair.has_steps:
-            await self._log.change(ResendWithheld(name))
+            receipts = self.receipts(name)
+            regained = await self._regained(name, receipts.former, receipts.trails, finding)
+            await self._log.change(ResendWithheld(name, regained))
         is_rewound = self._log.stats.streams[name].repair.rewinding is not None
         while self._log.stats.streams[name].repair.rewinding is not None:
             await self._log.change(SkipHeld(name))
@@ -102,8 +104,7 @@ class Repairs:
         missing, kept = _joined([one for one, _ in parts]), sum(count for _, count in parts)
         lost = [trail for trail in receipts.trails if trail not in left]
         remaining = receipts.with_trails(tuple(left))
-        if finding.cause != Shortfall.DELETED:
-            remaining = remaining._replace(former=receipts.former.adding(receipts.place, lost))
+        remaining = remaining._replace(former=receipts.former.adding(receipts.place, lost))
         regained = await self._regained(name, receipts.former, left, finding)
         if receipts.unproven_last and not (left or regained.trails):
             missing = missing._replace(first=1, from_ms=0, resend_from=1, is_counted=False)

@@ -143,7 +143,7 @@ class Uplink:
         self._repairs = Repairs(event_log, options.resend_bytes_max)
         self._checks = Checks(self._window, self._streams, self._repairs.receipts)
         for name in self._repairs.interrupted(self._streams):
-            self._checks.release(name, is_interrupted=True)
+            self._checks.resume(name)
         self._drain = DrainEstimate()
         self._latest_streams = [
             name for name, policy in options.policies.items() if policy.latest and name in self._streams
@@ -349,7 +349,7 @@ class Uplink:
                 if name in self._streams:
                     self._window.rows_available(now_ms, name, state.unbatched)
             if state.repair.is_released and not self._log.failure:
-                self._checks.release(name)
+                self._checks.release(now_ms, name)
         while self._inbox:
             self._inbox.popleft()(now_ms)
 
