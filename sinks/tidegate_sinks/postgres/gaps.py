@@ -124,13 +124,14 @@ class LossCopier:
         self._statement = schema.statement
         self._admin = admin
         self._ends: dict[int, int] | None = None
+        self._checkpoints: dict[int, str] = {}
         self._last_ids: dict[bool, str] = {}  # of a loss at an edge, and of one in the core
         self._core_losses = CoreLosses(schema, admin)
         self._retry_s = math.inf  # when to try again, after the core has refused
 
     def rewind(self) -> None:
         """Read all records again, because the core or the database may have been rolled back."""
-        self._ends, self._last_ids = None, {}
+        self._ends, self._checkpoints, self._last_ids = None, {}, {}
         self._core_losses.forget()
 
     async def copy(self, connection: Connection, offsets: Mapping[StreamPartition, int]) -> None:
@@ -155,7 +156,7 @@ class LossCopier:
         if not is_longer or self._retry_s != math.inf:
             self.rewind()
         try:
-            await self._read(connection, self._ends or {})
+            await self._read(connection)
             statement, self._retry_s = _DELETE_UNKNOWN, math.inf
         except RefusedError as error:
             core, right = ",".join(self._settings.core), Right("read", (LOSS_STREAM,))
@@ -176,10 +177,15 @@ class LossCopier:
             raise UnreachableError(f"{LOSS_STREAM} has no leader")
         return ends
 
-    async def _read(self, connection: Connection, start: Mapping[int, int]) -> None:
+    async def _read(self, connection: Connection) -> None:
         core, login = ",".join(self._settings.core), self._settings.login()
         consumer = Consumer(
-            LOSS_STREAM, core=core, login=login, start=start or "earliest", until_end=True, wait_for_streams=True
+            LOSS_STREAM,
+            core=core,
+            login=login,
+            start=self._checkpoints or "earliest",
+            until_end=True,
+            wait_for_streams=True,
         )
         async with consumer:
             async for events in consumer.batches(200):
@@ -192,6 +198,7 @@ class LossCopier:
                 if of_core := {key: one for key, one in losses.items() if key not in dropped}:
                     await self._core_losses.store(connection, of_core)
                     self._last_ids[True] = next(reversed(of_core))
+            self._checkpoints = {one.partition: checkpoint for one, checkpoint in consumer.checkpoints.items()}
 
     def _is_copied(self, stream: str) -> bool:
         """An edge can drop events of a stream that the core does not have yet."""

@@ -79,14 +79,14 @@ async def _replay(settings: PostgresSettings, target: PostgresTarget, before: Of
             return was_alone
         if left == stuck_at:
             raise RefusedError(
-                f"the sink that is running has taken over part of the reload, and has stopped {left:,} events short",
+                f"the sink that is running has taken over part of the reload, and has stopped {left:,} offsets short",
                 hint="run `tidegate status`; the sink finishes the reload as soon as it can write again",
             )
         stuck_at = left  # if the other sink has exited, the next round gets its partitions
 
 
 async def _wait_for(target: PostgresTarget, offsets: Offsets) -> int:
-    """Wait for as long as another sink makes progress towards the offsets. Return how many events it has left."""
+    """Wait for as long as another sink makes progress towards the offsets. Return how many offsets it has left."""
     earlier, deadline_s = None, 0.0
     while True:
         stored = await target.repair(read_offsets)

@@ -104,7 +104,7 @@ def _settings(fields: Any, key: str) -> dict[str, str]:
 
 def newest_records(records: Iterable[Record]) -> dict[str, StreamRecord]:
     """Return each stream's last readable record."""
-    found = {}
+    found: dict[str, StreamRecord] = {}
     for key, value in ((record.key or b"", record.value) for record in records):
         if value is None:
             found.pop(key.decode(errors="replace"), None)
