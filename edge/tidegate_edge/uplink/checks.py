@@ -114,9 +114,6 @@ class Checks:
             asked, stream.asked = stream.asked, None
             stream.is_refused = name not in granted
             known = self._known(name)
-            if (asked is not None and stream.stage != "former") or not self.has_receipts:
-                same_id = known.place.topic_id if known.place.cluster == welcome.cluster else ""
-                stream.place = Place(welcome.cluster, welcome.topic_ids.get(name, same_id))
             if stream.stage == "repair":
                 continue
             if not self.has_receipts:
@@ -129,6 +126,10 @@ class Checks:
                 self._enter(name, "due")
             elif asked and (not _is_paused(stream) or asked == self._to_ask(name, known)):  # else a late ack has come
                 self._judge(name, asked, welcome.verdicts.get(name))
+            # Until a loss is repaired, the batches that are stored but not settled belong to the earlier place.
+            if (asked is not None or not self.has_receipts) and not self.is_open(name):
+                same_id = known.place.topic_id if known.place.cluster == welcome.cluster else ""
+                stream.place = Place(welcome.cluster, welcome.topic_ids.get(name, same_id))
 
     def next_check_ms(self, now_ms: float) -> float | None:
         """After a `Welcome`, return when the next `Hello` is needed."""
