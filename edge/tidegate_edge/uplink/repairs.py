@@ -132,16 +132,19 @@ class Repairs:
                 regained.append(trail)
             elif trail.records > held > known.get(trail[:2], trail.marks[0].records):
                 others = [one for one in (*left, *regained) if one[:2] != trail[:2]]
-                _, high = await self._last_held(name, [*others, trail], *trail.around(held), held)
-                regained += filter(None, [trail.cut(held, high)])
+                start, end = trail.around(held)
+                low, high = await self._last_held(name, [*others, trail], start, end, held, is_rewound=True)
+                # The edge skips these events. So if it can't count them, it resends some that the core may have.
+                regained += filter(None, [trail.cut(held, high) if low == high else trail.cut(*start[:2])])
         return Former(former.place, tuple(regained))
 
     async def _last_held(
-        self, name: str, trails: Sequence[Trail], start: Mark, end: Mark, held: int
+        self, name: str, trails: Sequence[Trail], start: Mark, end: Mark, held: int, *, is_rewound: bool = False
     ) -> tuple[int, int]:
         """Return the lowest and highest sequence at which the last trail's first `held` records can end.
 
-        The two differ if events between the marks are no longer kept, and so can't be counted.
+        The two differ if events between the marks are no longer kept, and so can't be counted. With `is_rewound`,
+        some of them may be in the backlog.
         """
         wanted, trail = end.records - held, trails[-1]
         if held == start.records:
@@ -154,14 +157,14 @@ class Repairs:
         own = partial(_own_sequences, trail.span, [one for one in others if one.last > start.sequence])
         last = high = end.sequence
         while last > (floor := max(start.sequence, self._log.stats.streams[name].first_delivered - 1)):
-            first = following = max(floor, last - STEP_EVENTS_MAX) + 1
+            first = max(floor, last - STEP_EVENTS_MAX) + 1
             found: list[int] = []
-            while following <= last and (
-                part := await self._log.read_kept(
-                    name, following, last, own, rows_max=STEP_EVENTS_MAX, bytes_max=_READ_BYTES_MAX
-                )
-            ):
-                found, following = found + part[0], part[1] + 1
+            for read in (self._log.read_kept, self._log.read)[: 1 + is_rewound]:
+                following = first
+                while following <= last and (
+                    part := await read(name, following, last, own, rows_max=STEP_EVENTS_MAX, bytes_max=_READ_BYTES_MAX)
+                ):
+                    found, following = sorted(found + part[0]), part[1] + 1
             if len(found) >= wanted:
                 return found[-wanted] - 1, found[-wanted] - 1
             wanted, last, high = wanted - len(found), first - 1, found[0] - 1 if found else high
