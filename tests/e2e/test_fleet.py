@@ -341,7 +341,7 @@ def the_clusters_backup_grows_old(operator):
     )
 
 
-def a_restored_cluster_lacks_only_what_no_backup_has(operator):
+def a_restored_cluster_gets_back_what_no_backup_has(operator):
     fleet, section = operator.fleet, manual("operate/backup", "Back up and restore only the core's data")
     back_up, check, restore = re.findall(r"`(sudo tidegate .*?)`", section)
 
@@ -364,7 +364,8 @@ def a_restored_cluster_lacks_only_what_no_backup_has(operator):
     at_once(NODES, "systemctl start tidegate-core")
     operator.follow(HEALTH)
     at_once(BRIDGES, "systemctl start tidegate-bridge")
-    assert "unsaved" not in operator.read_all()
+    operator.look(f"{KCAT} -t events", lambda read: "unsaved" in read)
+    assert operator.read_all().count("unsaved") == 1
 
 
 def mistakes_are_named(operator):
@@ -591,7 +592,7 @@ STORY = (
     manual("operate/upgrade"),
     manual("operate/backup", "Back up and restore an edge"),
     the_edge_resumes,
-    a_restored_cluster_lacks_only_what_no_backup_has,
+    a_restored_cluster_gets_back_what_no_backup_has,
     manual("operate/backup", "Sync the site list"),
     all_goes_wrong,
     manual("sites/sites", "Revoke a stolen Pi"),

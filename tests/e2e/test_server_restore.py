@@ -1,6 +1,7 @@
 """A server is lost and restored from its backup, with real services."""
 
 import json
+import re
 import shutil
 from contextlib import ExitStack
 
@@ -60,18 +61,22 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         send(plant, "lost 1", "lost 2")
         wait_for_rows("before", "lost 1", "lost 2")
         lose(server)
-        waiting = [f"waited {number}" for number in range(5)]  # they take the offsets that the table has passed
+        waiting = [f"waited {number}" for number in range(5)]
         send(plant, *waiting)
         send(stolen, "forged")
         server.follow(manual("operate/backup", "Restore a server"))
 
+        resend = json.loads(server.must("status", "--json").stdout)["resend"]
+        assert (resend["sites_checked"], resend["returned"], resend["sites_not_heard"]) == (2, 3, ["stolen"])
         assert server.services() == ["tidegate-bridge", "tidegate-core", "tidegate-sink-postgres"]
         assert (server.root / "etc/systemd/system/tidegate-backup.timer").exists()
         send(late, "late")
         wait_for_rows("before", "lost 1", "lost 2", *waiting, "late")
         assert json.loads(server.must("site", "list", "--json").stdout)["stolen"] == "revoked"
-        read = server.must("tail", "events", "--client-properties=auditor.properties", "--from=earliest", "--count=9")
-        assert ["before" in read.stdout, "lost" in read.stdout, "forged" in read.stdout] == [True, False, False]
+        read = server.must("tail", "events", "--client-properties=auditor.properties", "--from=earliest", "--count=12")
+        payloads = re.findall(r"(?m)pumps/1 (.*)$", read.stdout)  # the other three events are the sites' joins
+        payloads.remove("late")  # another site's
+        assert payloads == ["before", "lost 1", "lost 2", *waiting]
         assert "dashboards" not in server.must("reader", "list").stdout
         server.must("server", "uninstall")
         assert server.services() == []

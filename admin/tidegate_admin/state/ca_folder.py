@@ -20,6 +20,7 @@ class CaFolderReader:
         self._folder = CaFolder(directory)
         self._histories: dict[str, tuple[object, AccountHistory]] = {}
         self._revoked: tuple[object, dict[str, int]] = (None, {})
+        self._in_doubt: tuple[object, frozenset[str]] = (None, frozenset())
 
     def read(self) -> CaFolderView:
         """Return the folder's content. A folder that is not on this machine is empty."""
@@ -30,15 +31,28 @@ class CaFolderReader:
                 self._read_accounts(errors)
                 if (version := _version(self._folder.site_list)) != self._revoked[0]:
                     self._revoked = version, revoked_ms(self._folder.path)
+                self._read_joins_in_doubt(version)
                 retiring = is_retiring(self._folder.path)
         except (ConfigError, OSError) as error:
             errors.append(str(error))
         return CaFolderView(
             accounts={site: history for site, (_, history) in self._histories.items()},
             revoked_ms=self._revoked[1],
+            joins_in_doubt=self._in_doubt[1],
             is_retiring=retiring,
             error=errors[0] if errors else "",
         )
+
+    def _read_joins_in_doubt(self, list_version: object) -> None:
+        """Only a restore marks joins, and it also replaces the site list's file."""
+        if list_version == self._in_doubt[0]:
+            return
+        try:
+            from tidegate_admin.ca.lost_joins import joins_in_doubt  # noqa: PLC0415 # these need `cryptography`
+            from tidegate_runtime.enrolment.site_list import StoredSiteList  # noqa: PLC0415
+        except ModuleNotFoundError:
+            return
+        self._in_doubt = list_version, frozenset(joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list)))
 
     def _read_accounts(self, errors: list[str]) -> None:
         inventory, before = Inventory(self._folder.path), self._histories

@@ -584,6 +584,8 @@ class CaFolderView:
     accounts: Mapping[str, AccountHistory] = field(default_factory=dict)
     revoked_ms: Mapping[str, int] = field(default_factory=dict)
     """When each name was last revoked. The site may have joined again since."""
+    joins_in_doubt: frozenset[str] = frozenset()
+    """The sites that may have joined between a backup and its restore."""
     is_retiring: bool = False
     """Whether the retirement of an old CA has begun and not finished."""
     error: str = ""

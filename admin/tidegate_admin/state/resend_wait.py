@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from pathlib import Path
 from typing import Final
 
 from tidegate.errors import TidegateError, UnreachableError
@@ -20,11 +21,17 @@ _LAST_LOOK_S: Final = 30.0
 
 
 async def wait_for_resends(
-    core: str, login: Login | None, wait_s: float, on_progress: Callable[[RepairView], None]
+    core: str,
+    login: Login | None,
+    wait_s: float,
+    on_progress: Callable[[RepairView], None],
+    *,
+    ca_dir: Path | None = None,
+    revoked: Collection[str] = (),
 ) -> RepairView | None:
     """Return the repair once nothing more comes back by itself, or as it is after `wait_s`.
 
-    None means that the cluster reports no restore and no loss.
+    None means that the cluster reports no restore and no loss. `revoked` sites can't connect, so none is waited for.
 
     Raises:
         TidegateError: the state of the sites could not be read in that time.
@@ -36,13 +43,13 @@ async def wait_for_resends(
         while True:
             try:
                 async with asyncio.timeout(max(0.0, deadline_s - time.monotonic()) + _LAST_LOOK_S):
-                    last = _readable(await take_snapshot(admin, core=core, login=login))
+                    last = _readable(await take_snapshot(admin, core=core, login=login, ca_dir=ca_dir))
             except TimeoutError:
                 break
             except TidegateError as error:
                 failure = error
             else:
-                if has_ended(last):
+                if has_ended(last, revoked):
                     break
                 if last.repair is not None:
                     on_progress(last.repair)
@@ -61,13 +68,13 @@ def _readable(snapshot: Snapshot) -> Snapshot:
     return snapshot
 
 
-def has_ended(snapshot: Snapshot) -> bool:
+def has_ended(snapshot: Snapshot, revoked: Collection[str] = ()) -> bool:
     """Whether every site has checked its receipts and resent what it will, and its loss records have arrived."""
     if (repair := snapshot.repair) is None:
         return not snapshot.edges and not snapshot.unreported_sites
     described = {(one.edge, one.stream) for one in repair.missing}
     return not (
-        repair.unheard
+        any(name not in revoked for name in repair.unheard)
         or repair.waiting
         or any(Check.PENDING in edge.checks.values() for edge in snapshot.edges)
         or any((one.lost or one.withheld) and (name, one.stream) not in described for name, one in repair.resends)

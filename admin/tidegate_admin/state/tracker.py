@@ -187,6 +187,9 @@ class FeedState:
 
     def _repair(self, edges: Sequence[EdgeView], unreported: Sequence[str], now_ms: int) -> RepairView | None:
         """Sum up a loss in the core, but only if something has changed, or a minute has passed."""
+        if self.edges.restores:  # a site that joined after the backup is unknown to the cluster until it reconnects
+            in_doubt = (name for name in self.ca_folder.joins_in_doubt if not self.edges.knows(name))
+            unreported = sorted({*unreported, *in_doubt})
         losses, others, known = (
             self._losses(),
             (unreported, len(self.edges.restores), now_ms // 60_000),

@@ -9,6 +9,7 @@ import pytest
 from tests.admin.state.states import NOW_MS, NOW_S, STREAM, report, status_report
 from tidegate.lost_periods import LostPeriod
 from tidegate_admin.state.integrity import GAP_SETTLES_S, Integrity
+from tidegate_admin.state.model import CaFolderView
 from tidegate_admin.state.resend_wait import has_ended
 from tidegate_admin.state.tracker import FeedState
 from tidegate_cli.status_report import to_fields, to_text
@@ -49,6 +50,7 @@ def test_a_restore_needs_attention_until_every_site_has_resent_and_is_then_a_not
     world.edges.restored([RESTORE])
     snapshot, alerts = look(world)
     assert "have not reconnected since: mill" in alerts["not checked"]
+    assert (has_ended(snapshot, revoked={"pump"}), has_ended(snapshot, revoked={"mill"})) == (False, True)
     assert (snapshot.complete_up_to_ms["mill"] or 0) <= BEFORE_MS
     says(world, checks={STREAM: "pending"})
     assert not has_ended(look(world)[0])
@@ -60,6 +62,16 @@ def test_a_restore_needs_attention_until_every_site_has_resent_and_is_then_a_not
     assert (alerts, has_ended(snapshot)) == ({}, True)
     assert "100 events came back, none is missing" in to_text(snapshot, "", everything=False)
     assert look(world, 25 * HOUR_MS)[0].repair is None
+
+
+def test_a_site_that_joined_after_the_backup_counts_before_the_cluster_knows_it(world) -> None:
+    world.ca_folder = CaFolderView(joins_in_doubt=frozenset({"late"}))
+    world.edges.restored([RESTORE])
+    says(world, counts={"returned": 100})
+    snapshot, _ = look(world)
+    assert (snapshot.repair.unheard, snapshot.repair.is_whole, has_ended(snapshot)) == (("late",), False, False)
+    says(world, "late", counts={"returned": 1})
+    assert look(world)[0].repair.is_whole
 
 
 def test_withheld_events_name_the_command_and_only_what_no_site_has_stays_a_loss(world) -> None:
