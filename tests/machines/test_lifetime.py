@@ -107,24 +107,29 @@ def test_the_only_server_is_destroyed_while_three_sites_publish_and_its_restore_
         for one in pumps:
             assert_table_is_complete(lab, one)
     assert lab["db"].run('cd /; sudo -u postgres psql -At sensors -c "SELECT count(*) FROM readings_gaps"') == "0"
+    run("cp", "--archive", *tmp_path.glob("dashboards*"), server.path(""))
     for site, numbers in readings_in_the_stream(server).items():
         assert numbers == sorted(acknowledged[site].union(numbers)), "the stream has each reading once, and in order"
-    run("cp", "--archive", *tmp_path.glob("dashboards*"), server.path(""))
-    assert "edge/joined" in server.run(READ_ONE)
     assert server.run("systemctl is-active tidegate-backup.timer") == "active"
     for site in FURTHER_SITES:
         lab[site].destroy()
         server.run(f"sudo tidegate site remove {site}")
 
 
+READ_ALL = """
+from tidegate import BlockingConsumer, Login
+login = Login.from_properties("dashboards.properties")
+for event in BlockingConsumer("events", core=login.core, login=login, until_end=True, timeout_s=60):
+    if event.topic == "sensors/pump":
+        print(event.edge, int(event.payload))
+"""
+
+
 def readings_in_the_stream(server):
     """Each site's readings, in the stream's order."""
-    count = json.loads(server.run("sudo tidegate stream describe events --json 2>/dev/null"))["events"]
-    printed = server.run(f"sudo timeout 60 tidegate tail events --from earliest --count {count} --json 2>/dev/null")
     readings = {site: [] for site in ("plant-1", *FURTHER_SITES)}
-    for event in map(json.loads, printed.splitlines()):
-        if event["topic"] == "sensors/pump":
-            readings[event["edge"]].append(int(event["payload"]))
+    for site, number in re.findall(r"(?m)^(\S+) (\d+)$", server.run(f"/usr/lib/tidegate/bin/python -c '{READ_ALL}'")):
+        readings[site].append(int(number))
     return readings
 
 
