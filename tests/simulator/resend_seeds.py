@@ -94,7 +94,9 @@ def _settings(chance, directory):
 class Run:
     """One seed. An event is known by the number in its payload. `happened` counts log events and faults."""
 
-    def __init__(self, loop, base, show):
+    def __init__(self, loop, base, show, *, revisits):
+        self._revisits = revisits
+        """Whether a newer backup may follow an older one. Duplicates are then possible, but no unreported loss."""
         self.happened = Counter()
         self.trace = Trace(loop.time, show)
         self._chance = Random(loop.random.random())
@@ -216,9 +218,9 @@ class Run:
         chance, server = self._chance, self.server
         if chance.random() < 0.15:
             self._rollbacks = [("nothing", server.wipe)]
-        for _ in range(min(chance.randrange(3), len(self._rollbacks) - 1)):
-            self._rollbacks.pop()  # the core never returns to a history that it has left
-        name, roll_back = self._rollbacks[-1]
+        for _ in range(0 if self._revisits else min(chance.randrange(3), len(self._rollbacks) - 1)):
+            self._rollbacks.pop()
+        name, roll_back = chance.choice(self._rollbacks[-3:]) if self._revisits else self._rollbacks[-1]
         with_bridge = name == "nothing" or chance.random() < 0.5  # a bridge exits if it finds another cluster
         self.note("core returns", f"to {name}{', and the bridge restarts' * with_bridge}")
         if with_bridge:
@@ -314,7 +316,7 @@ class Run:
     async def _check_end(self):
         await self.server.read([*STREAMS, LOSS_STREAM])
         for stream in STREAMS:
-            self._check_order(stream, self.server.records[stream])
+            self._check_order(stream, [] if self._revisits else self.server.records[stream])
             if missing := self._unreported(stream):
                 raise Violation(ACCOUNTED, f"{stream} lacks {len(missing)} events: {missing[:5]}")
             await self._check_losses(stream)
@@ -340,7 +342,7 @@ class Run:
         missing = sum(one.stream == stream for number, one in self._stored.items() if number not in in_core)
         counted = sum(loss["count"] - loss.get("recovered", 0) for loss in losses)
         self.happened["events in loss records"] += counted
-        if self._forgotten or self._losses(LOSS_STREAM):
+        if self._revisits or self._forgotten or self._losses(LOSS_STREAM):
             return
         is_counted = all(loss["count"] or "recovered" in loss for loss in losses)
         if counted > missing or (counted < missing and is_counted):
@@ -367,7 +369,7 @@ def run_resend_seed(seed, show=None):
         Violation: a check failed.
     """
     with temporary_base() as base, virtual_time(seed) as loop:
-        run, append = Run(loop, base, show), Transaction.append
+        run, append = Run(loop, base, show, revisits=seed % 5 == 4), Transaction.append
 
         def noting_append(transaction, events):
             run.note_append(events)

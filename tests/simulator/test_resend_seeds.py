@@ -43,7 +43,7 @@ MUTANTS = {
 }
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 8), 26))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 8), 26, 104))])
 def test_every_acknowledged_event_is_in_the_stream_once_or_in_a_loss_record(seed) -> None:
     try:
         run = run_resend_seed(seed)
