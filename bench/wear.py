@@ -119,6 +119,7 @@ def _measure(directory: Path, name: str, server: str, pid: int) -> list[Measurem
     command = [sys.executable, "-m", "tidegate", "sim", "--target", f"mqtt://{server}", "--trace", "bundled"]
     command += ["--devices", str(DEVICES), "--rate", str(EVENTS_PER_S / DEVICES), "--ledger", str(ledger)]
     with Process([*command, "--seconds", str(WARM_UP_S + SECONDS + 1)], directory / "sim.log"):
+        wait_until(ledger.exists, 60, "the devices have started")
         time.sleep(WARM_UP_S)
         before = _counters(pid, ledger)
         time.sleep(SECONDS)
