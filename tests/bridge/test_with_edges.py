@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import re
 import shutil
+import sqlite3
 import time
 from random import Random
 from types import SimpleNamespace
@@ -364,6 +365,31 @@ async def test_edges_go_on_when_the_core_is_put_back_to_an_older_state(site, tmp
         await site.publish(edge, 300)
         await site.all_arrive(edge)
     assert len(site.said("uplink.core_lost_events")) == 1
+
+
+@pytest.mark.slow
+async def test_an_upgraded_edge_inherits_receipts_and_reports_no_loss_before_them(site, tmp_path):
+    await site.bridge()
+    async with site.edge() as edge:
+        await site.publish(edge, 10)
+        await site.all_arrive(edge)
+    with contextlib.closing(sqlite3.connect(site.stage.directory / "card" / "event-log.db")) as connection, connection:
+        assert connection.execute("DELETE FROM meta WHERE key = 'receipts events'").rowcount
+    await stop(site.core_task)
+    shutil.copytree(tmp_path / "core", tmp_path / "copy")
+    await site.start_core()
+    async with site.edge() as edge:
+        await site.publish(edge, 10)
+        await site.all_arrive(edge)
+        await stop(site.core_task)
+        shutil.rmtree(tmp_path / "core")
+        shutil.move(tmp_path / "copy", tmp_path / "core")
+        await site.start_core()
+        await site.publish(edge, 10)
+        await site.all_arrive(edge)
+        assert edge.log.stats.streams["tidegate.losses"].next_sequence == 1
+    assert [(one["first_sequence"], one["events"]) for one in site.said("uplink.core_lost_events")] == [(11, 10)]
+    assert not site.said("uplink.resumed")
 
 
 async def test_the_pause_grows_after_connections_that_end_soon_after_their_welcome(site, monkeypatch):

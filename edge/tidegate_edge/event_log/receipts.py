@@ -34,7 +34,7 @@ FORMER_MAX: Final = 16
 
 NO_OFFSET: Final = -1
 INHERITED: Final = -1
-"""In `Trail.device_partitions`: a later copy of this log has delivered the records, so their events are unknown."""
+"""In `Trail.device_partitions`: a bridge has reported the records, so their events are unknown."""
 
 _SEQUENCES: Final = SEQUENCE_MAX + 1
 

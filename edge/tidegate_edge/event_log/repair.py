@@ -35,7 +35,7 @@ _CAUSES: Final[dict[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class Inherit(Change[None]):
-    """Adds the receipts for what a later copy of this log has delivered, up to the sequence `reached`."""
+    """Adds receipts for what a later copy of this log, or an earlier version, has delivered up to `reached`."""
 
     stream: str
     place: Place
@@ -45,7 +45,8 @@ class Inherit(Change[None]):
     def apply(self, transaction: Transaction) -> None:
         """Store them."""
         stream = transaction.stream(self.stream)
-        receipts = stream.receipts.at(self.place).inheriting(self.receipts, stream.first_kept, self.reached)
+        first = stream.first_kept if stream.receipts.trails or not stream.receipts.unproven_last else 1
+        receipts = stream.receipts.at(self.place).inheriting(self.receipts, first, self.reached)
         store_receipts(transaction, stream, receipts)
 
 

@@ -18,6 +18,7 @@ from tidegate_edge.event_log import (
     Refusal,
     RefuseEvent,
     SettleBatchSet,
+    StreamState,
 )
 from tidegate_edge.event_log import TakeProducer as RememberProducer
 from tidegate_edge.event_log.epochs import DropDelivered, Renumber
@@ -227,6 +228,14 @@ def _is_followed(requested: BuildBatchSet, cut: EncodedBatchSet, unbatched_rows:
     return is_largest and unbatched_rows >= 2 * sum(batch.record_count for batch in cut.batches)
 
 
+def _first_to_ask(stream: StreamState) -> int:
+    """A stream that was delivered without receipts asks about its last event too, and so inherits some."""
+    receipts = stream.receipts
+    if receipts.unproven_last and not receipts.trails:
+        return min(stream.first_unbatched, receipts.unproven_last)
+    return stream.first_unbatched
+
+
 class Resumption:
     """Before a stream's first producer id, asks whether the log was restored from a backup, and catches up if so."""
 
@@ -235,7 +244,7 @@ class Resumption:
         """Whether events are being renumbered, so that no handshake may mention their sequences."""
         self._log = event_log
         self._by_device = by_device
-        self._first_unsent = {name: stream.first_unbatched for name, stream in event_log.stats.streams.items()}
+        self._first_unsent = {name: _first_to_ask(stream) for name, stream in event_log.stats.streams.items()}
 
     def logs(self, streams: Set[str]) -> dict[str, StreamLog]:
         """Describe the streams for which a `Hello` requests a producer id.
@@ -280,6 +289,7 @@ class Resumption:
             if welcome is not None and (inherited := welcome.inherited.get(name)) is not None:
                 place = Place(welcome.cluster, inherited.topic_id)
                 await self._log.change(Inherit(name, place, inherited.receipts, behind.reached))
+            is_news = behind.reached > max(behind.shared, self._log.stats.streams[name].delivered_last)
             dropped = renumbered = 0
             first: int | None = 0
             while first is not None:
@@ -290,7 +300,7 @@ class Resumption:
             while count := await self._log.change(Renumber(stream=name, behind=behind)):
                 renumbered += count
             del self._first_unsent[name]
-            if dropped or behind.shared < behind.reached:
+            if dropped or is_news:
                 log.warning(
                     "uplink.resumed",
                     stream=name,
