@@ -9,7 +9,7 @@ The rule fails if the core loses events in between. So a loss withdraws every ti
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
@@ -21,6 +21,7 @@ from tidegate_wire.uplink.status_report import StatusReport
 COMMIT_MARGIN_MS: Final = 10_000
 """A report without `complete_ms` does not count the events that are still being written to the edge's disk."""
 CHECKPOINTS_MAX: Final = 64
+REMOVED_MAX: Final = 20_000
 DELETION_NOTICED_MS: Final = 60_000
 """An edge that stays connected learns within this time that a stream was deleted."""
 _UNREPORTED: Final = ""
@@ -54,6 +55,8 @@ class _Edge:
     history: ReceiptHistory = field(default_factory=ReceiptHistory)
     started_ms: int | None = None
     reported_ms: int = 0
+    is_repairing: bool = False
+    """Whether its last report had an open check, or events to resend."""
     before_ms: dict[LostPeriod, int] = field(default_factory=dict)
     """The time that was proven when each lost period began."""
 
@@ -85,6 +88,8 @@ class CompleteTimes:
         self._streams = streams
         self._passes_unknown = passes_unknown
         self._edges: dict[str, _Edge] = {}
+        self.removed: dict[str, tuple[_Edge, int]] = {}
+        """The removed edges that had reported, each with the time of its removal."""
         self._checkpoints: list[_Checkpoint] = []
         """Those that the reader has not passed yet."""
         self._passed = _Checkpoint({}, {})
@@ -107,6 +112,7 @@ class CompleteTimes:
             if edge.history.noticed_ms.get(resend.stream) != resend.noticed_ms and self._is_included(resend.stream):
                 self._withdraw(report.edge)
         edge.history.note(report, edge.reported_ms)
+        edge.is_repairing = bool(report.checks) or any(one.waiting or one.withheld for one in report.resends)
         for lost in self.lost_periods:
             if edge.reported_ms > lost.from_ms:
                 edge.before_ms.setdefault(lost, edge.complete_ms)
@@ -127,6 +133,7 @@ class CompleteTimes:
     def forget_reports(self) -> None:
         """Withdraw all times that the reader has not reached, because the core may have been rolled back."""
         self._edges.clear()
+        self.removed.clear()
         self._checkpoints.clear()
         self.delivered_streams.clear()
 
@@ -139,24 +146,35 @@ class CompleteTimes:
         for checkpoint in self._checkpoints:
             checkpoint.times.pop(name, None)
 
-    def remove(self, edge: str) -> None:
-        """Forget an edge that an operator has removed."""
-        self._edges.pop(edge, None)
+    def remove(self, name: str, at_ms: int) -> None:
+        """Forget the time of an edge that an operator has removed. What it has not accounted for stays unknown."""
+        if (edge := self._edges.pop(name, None)) and edge.reported_ms:
+            self.removed[name] = edge, at_ms
+            if len(self.removed) > REMOVED_MAX:
+                del self.removed[next(iter(self.removed))]
 
     def unknown_periods(self) -> list[UnknownPeriod]:
         """Return the lost periods that an edge does not account for."""
         return [
             UnknownPeriod(name, edge.before_ms.get(lost, edge.complete_ms) or None, lost, doubt)
             for lost in self.lost_periods
-            for name, edge in self._edges.items()
-            if (doubt := edge.history.doubt(lost))
+            for name, edge, doubt in self._doubts(lost)
+            if doubt
         ]
+
+    def _doubts(self, lost: LostPeriod) -> Iterator[tuple[str, _Edge, Doubt | None]]:
+        for name, edge in self._edges.items():
+            yield name, edge, edge.history.doubt(lost)
+        for name, (edge, removed_ms) in self.removed.items():
+            if not lost.stream and removed_ms > lost.from_ms and (edge.is_repairing or edge.history.doubt(lost)):
+                yield name, edge, Doubt.REVOKED
 
     def in_core(self) -> Times:
         """Return for each edge the time up to which its events of all the streams are in the core."""
         times: Times = {name: edge.complete_ms or None for name, edge in self._edges.items()}
         for unknown in () if self._passes_unknown else self.unknown_periods():
-            times[unknown.edge] = min(times[unknown.edge] or 0, unknown.from_ms or 0) or None
+            if unknown.doubt is not Doubt.REVOKED:
+                times[unknown.edge] = min(times[unknown.edge] or 0, unknown.from_ms or 0) or None
         return times
 
     def checkpoint(self, end_offsets: Mapping[StreamPartition, int]) -> None:

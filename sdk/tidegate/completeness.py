@@ -145,8 +145,8 @@ class CompletenessTracker:
     def _note(self, event: Event) -> None:
         self._askable.discard(event.device)
         if event.deleted:
-            self._times.remove(event.device)
-            self._times_of_all.remove(event.device)
+            self._times.remove(event.device, event.event_time_ms)
+            self._times_of_all.remove(event.device, event.event_time_ms)
             return
         try:
             report = StatusReport.decode(event.payload, with_devices=False)
@@ -217,7 +217,10 @@ class CompletenessTracker:
 
     def _warn_of_stopped_times(self) -> None:
         periods = () if self._passes_unknown else self.unknown_periods()
-        if stopped := {one.edge for one in periods if one.doubt is not Doubt.NOT_HEARD} - self._stopped:
+        if (
+            stopped := {one.edge for one in periods if one.doubt not in (Doubt.NOT_HEARD, Doubt.REVOKED)}
+            - self._stopped
+        ):
             self._stopped |= stopped
             _log.warning(
                 "the times of %d edges, such as %s, have stopped, because they can't tell what the core has lost; "

@@ -32,6 +32,7 @@ class Doubt(StrEnum):
     """This is the only doubt that a later report can remove."""
     NO_RECEIPTS = "or its bridge was too old to check what the core has lost"
     REPLACED = "was replaced or restored, and no longer knows what it had delivered"
+    REVOKED = "was revoked or removed, and can't resend"
 
 
 class UnknownPeriod(NamedTuple):

@@ -5,7 +5,9 @@ import time
 from dataclasses import replace
 from functools import cache
 from itertools import product
+from types import SimpleNamespace
 
+import psycopg
 import pytest
 
 from tests.sdk.test_unreadable import batch as record_batch
@@ -16,9 +18,13 @@ from tests.sinks.test_postgres_values import reading
 from tests.support.postgres import query, row_count
 from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Fingerprint
+from tidegate.complete_times import CompleteTimes
 from tidegate.gap import Gap
+from tidegate.lost_periods import LostPeriod
+from tidegate_sinks.postgres.core_losses import store_unknown_periods
 from tidegate_sinks.postgres.marker import TableLostError
 from tidegate_sinks.postgres.repair import accept_loss
+from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.target import Batch, NothingAcceptedError, OffsetsRewoundError
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -99,6 +105,33 @@ def log_of(text, partition=0):
         one = Event(**place, device="d", event_time_ms=partition, payload=b"1", headers=headers)
         (filtered if "(" in word else events).append(one)
     return Batch(events=events, filtered=filtered, gaps=gaps, sources=SOURCES, next_offsets={key: offset + 1})
+
+
+async def test_a_site_that_returns_clears_the_gaps_of_all_restores_and_one_that_is_gone_keeps_them(dsn):
+    def says(times, edge, time_ms):
+        times.note(StatusReport(edge=edge, online=True, time_ms=time_ms, has_receipts=True), time_ms)
+
+    def restored(time_ms):
+        times = CompleteTimes(["events"], passes_unknown=True)
+        times.lose(LostPeriod(1500, time_ms))
+        for edge in ("offline", "removed"):
+            says(times, edge, 1000)
+        times.remove("removed", time_ms + 1)
+        return times
+
+    async def gaps(times):
+        tracker = SimpleNamespace(unknown_periods=times.unknown_periods, lost_periods=lambda: times.lost_periods)
+        async with await psycopg.AsyncConnection.connect(dsn, cursor_factory=psycopg.AsyncRawCursor) as connection:
+            await store_unknown_periods(connection, Schema("readings"), tracker, times.in_core(), ["events"])
+        return dict(query(dsn, "SELECT edge, count(*) FROM readings_gaps WHERE cause = 'unknown' GROUP BY 1"))
+
+    async with opened(dsn) as target:
+        await target.write(log_of("c1 c2"))  # the backup has no report of this site
+    assert await gaps(restored(5000)) == {"offline": 1, "removed": 1, "c": 1}
+    times = restored(9000)
+    assert await gaps(times) == {"offline": 2, "removed": 2, "c": 2}
+    says(times, "offline", 10_000)
+    assert await gaps(times) == {"removed": 2, "c": 2}
 
 
 async def test_expired_events_are_counted_for_the_sites_whose_sequences_skip_them(dsn):

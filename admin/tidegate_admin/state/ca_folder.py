@@ -8,7 +8,7 @@ from tidegate_admin.accounts.history import AccountHistory
 from tidegate_admin.ca.check import is_retiring
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.ca.revocations import revoked_ms
+from tidegate_admin.ca.revocations import Membership, memberships, revoked_ms
 from tidegate_admin.state.model import CaFolderView
 from tidegate_wire.errors import ConfigError
 
@@ -20,6 +20,7 @@ class CaFolderReader:
         self._folder = CaFolder(directory)
         self._histories: dict[str, tuple[object, AccountHistory]] = {}
         self._revoked: tuple[object, dict[str, int]] = (None, {})
+        self._memberships: dict[str, Membership] = {}
         self._in_doubt: tuple[object, frozenset[str]] = (None, frozenset())
 
     def read(self) -> CaFolderView:
@@ -30,6 +31,7 @@ class CaFolderReader:
             if self._folder.path.is_dir():
                 self._read_accounts(errors)
                 if (version := _version(self._folder.site_list)) != self._revoked[0]:
+                    self._memberships = memberships(self._folder.path)
                     self._revoked = version, revoked_ms(self._folder.path)
                 self._read_joins_in_doubt(version)
                 retiring = is_retiring(self._folder.path)
@@ -38,6 +40,7 @@ class CaFolderReader:
         return CaFolderView(
             accounts={site: history for site, (_, history) in self._histories.items()},
             revoked_ms=self._revoked[1],
+            memberships=self._memberships,
             joins_in_doubt=self._in_doubt[1],
             is_retiring=retiring,
             error=errors[0] if errors else "",

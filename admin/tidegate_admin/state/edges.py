@@ -146,13 +146,13 @@ class EdgeTracker:
         edge.verdict = Verdict(SiteState.ONLINE) if online else Verdict(SiteState.OFFLINE, report.written_ms)
         edge.view, edge.viewed_ms = _view(edge, edge.heard_ms), edge.heard_ms
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str, at_ms: int) -> None:
         """Handle a tombstone. The edge is permanently removed, and its last will does not bring it back."""
         if len(self.removed) >= EDGES_MAX:
             del self.removed[next(iter(self.removed))]
         self.removed[name] = None
         self._edges.pop(name, None)
-        self._complete.remove(name)
+        self._complete.remove(name, at_ms)
         self._changed = True
         self._streams = self._complete_ms = None
 
@@ -171,6 +171,10 @@ class EdgeTracker:
     def unknown_periods(self) -> list[UnknownPeriod]:
         """Return the restores for which an edge can't tell what is missing, or has not told yet."""
         return self._complete.unknown_periods()
+
+    def had_reported(self, name: str) -> bool:
+        """Return whether any report of the edge was read, even if the edge has been removed since."""
+        return name in self._edges or name in self._complete.removed
 
     def knows(self, name: str) -> bool:
         """Return whether the edge has reported."""

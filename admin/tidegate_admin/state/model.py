@@ -18,6 +18,7 @@ from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.sink_report import SinkReport
 from tidegate.site_state import SiteState
 from tidegate_admin.accounts.history import AccountHistory
+from tidegate_admin.ca.revocations import Membership
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.uplink.bridge_report import Refusal
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
@@ -584,6 +585,8 @@ class CaFolderView:
     accounts: Mapping[str, AccountHistory] = field(default_factory=dict)
     revoked_ms: Mapping[str, int] = field(default_factory=dict)
     """When each name was last revoked. The site may have joined again since."""
+    memberships: Mapping[str, Membership] = field(default_factory=dict)
+    """When each site joined and was revoked."""
     joins_in_doubt: frozenset[str] = frozenset()
     """The sites that may have joined between a backup and its restore."""
     is_retiring: bool = False

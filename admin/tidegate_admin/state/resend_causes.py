@@ -60,7 +60,7 @@ def unknown_sites(repair: RepairView, now_ms: int) -> Iterator[Finding]:
             f"It is not known which events of {some(sites)} the restore has lost, "
             f"{period_text(lost.from_ms, lost.to_ms)}: the edge {doubt}."
         )
-        hint = "They can't be resent. A PostgreSQL sink lists the period in readings_gaps."
+        hint = "They can't be resent. This warning ends a day after the restore; see also a sink's readings_gaps."
         yield Finding(Health.WARNING, _subject(sites), f"unknown loss: {doubt}", text, hint, lost.to_ms)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -27,11 +27,10 @@ async def wait_for_resends(
     on_progress: Callable[[RepairView], None],
     *,
     ca_dir: Path | None = None,
-    revoked: Collection[str] = (),
 ) -> RepairView | None:
     """Return the repair once nothing more comes back by itself, or as it is after `wait_s`.
 
-    None means that the cluster reports no restore and no loss. `revoked` sites can't connect, so none is waited for.
+    None means that the cluster reports no restore and no loss. Revoked sites are not waited for.
 
     Raises:
         TidegateError: the state of the sites could not be read in that time.
@@ -49,7 +48,7 @@ async def wait_for_resends(
             except TidegateError as error:
                 failure = error
             else:
-                if has_ended(last, revoked):
+                if has_ended(last):
                     break
                 if last.repair is not None:
                     on_progress(last.repair)
@@ -68,13 +67,13 @@ def _readable(snapshot: Snapshot) -> Snapshot:
     return snapshot
 
 
-def has_ended(snapshot: Snapshot, revoked: Collection[str] = ()) -> bool:
+def has_ended(snapshot: Snapshot) -> bool:
     """Whether every site has checked its receipts and resent what it will, and its loss records have arrived."""
     if (repair := snapshot.repair) is None:
         return not snapshot.edges and not snapshot.unreported_sites
     described = {(one.edge, one.stream) for one in repair.missing}
     return not (
-        any(name not in revoked for name in repair.unheard)
+        repair.unheard
         or repair.waiting
         or any(Check.PENDING in edge.checks.values() for edge in snapshot.edges)
         or any((one.lost or one.withheld) and (name, one.stream) not in described for name, one in repair.resends)

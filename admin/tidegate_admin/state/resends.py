@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from tidegate.lost_periods import Doubt, LostPeriod, UnknownPeriod
+from tidegate_admin.state.finding import some
 from tidegate_admin.state.model import EdgeView, LossView, RepairView
 from tidegate_admin.units import count, number_of, utc, when
 from tidegate_wire.uplink.receipts import Resend
@@ -70,7 +71,7 @@ def repair_of(
     unsure = {edge.name for edge in edges if edge.checks}
     return RepairView(
         restore=restore,
-        sites=len(edges) + len(unreported),
+        sites=len({*(edge.name for edge in edges), *unreported, *unchecked}),
         checked=sum(not (edge.name in unheard or edge.name in unchecked or edge.name in unsure) for edge in edges),
         unheard=tuple(sorted(unheard)),
         unchecked=tuple(unchecked[name] for name in sorted(unchecked)),
@@ -92,6 +93,8 @@ def progress_text(repair: RepairView, now_ms: int) -> str:
     parts = [f"{number_of(repair.returned, 'events')} came back", *(f"{count(n)} {word}" for n, word in counts if n)]
     if repair.is_whole:
         parts.append("none is missing")
+    elif repair.unchecked:
+        parts.append(f"unknown for {some([one.edge for one in repair.unchecked])}")
     if repair.restore is None:
         return f"after a loss in the core, {', '.join(parts)}"
     checked = f"{repair.checked:,} of {number_of(repair.sites, 'sites')} checked"

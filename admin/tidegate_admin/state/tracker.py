@@ -31,6 +31,7 @@ from tidegate_admin.state.model import (
     Source,
 )
 from tidegate_admin.state.reports import BridgeTracker, decode_edge, decode_loss
+from tidegate_admin.state.resend_sites import sites_of_restore
 from tidegate_admin.state.resends import net_losses, repair_of
 from tidegate_wire.uplink.bridge_report import BridgeReport
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
@@ -127,8 +128,10 @@ class FeedState:
                 self.losses.append(loss)
                 self._losses_view = None
             return loss
-        if not payload:
-            (self.edges if stream == EDGES_STREAM else self.bridges).remove(key)
+        if not payload and stream == EDGES_STREAM:
+            self.edges.remove(key, written_ms)
+        elif not payload:
+            self.bridges.remove(key)
         elif stream == EDGES_STREAM:
             if (edge := decode_edge(payload, written_ms, headers)) is not None:
                 self.edges.add(edge, heard_ms)
@@ -187,17 +190,15 @@ class FeedState:
 
     def _repair(self, edges: Sequence[EdgeView], unreported: Sequence[str], now_ms: int) -> RepairView | None:
         """Sum up a loss in the core, but only if something has changed, or a minute has passed."""
-        if self.edges.restores:  # a site that joined after the backup is unknown to the cluster until it reconnects
-            in_doubt = (name for name in self.ca_folder.joins_in_doubt if not self.edges.knows(name))
-            unreported = sorted({*unreported, *in_doubt})
+        folder = self.ca_folder
         losses, others, known = (
             self._losses(),
-            (unreported, len(self.edges.restores), now_ms // 60_000),
+            (unreported, len(self.edges.restores), now_ms // 60_000, folder.joins_in_doubt, folder.memberships),
             self._repair_of,
         )
         if known[0] is not edges or known[1] is not losses or known[2] != others:
-            unknown = self.edges.unknown_periods()
-            self._repair_view = repair_of(edges, unreported, self.edges.restores, unknown, losses, now_ms=now_ms)
+            active, awaited, unknown = sites_of_restore(self.edges, edges, unreported, folder)
+            self._repair_view = repair_of(active, awaited, self.edges.restores, unknown, losses, now_ms=now_ms)
             self._repair_of = edges, losses, others
         return self._repair_view
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import json
 import time
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -100,15 +99,27 @@ def _show_site(one: SiteResend, *, as_json: bool) -> None:
         typer.echo(printable(f"{one.site}: resends {streams}" if streams else f"{one.site}: withholds nothing"))
 
 
+def show_revoked_sites(ca_dir: Path, backup_ms: int) -> None:
+    """Name the sites that were revoked after the backup. Whatever happens, the restore stands."""
+    from tidegate_admin.ca.revocations import memberships
+    from tidegate_admin.state.finding import some
+
+    try:
+        names = sorted(name for name, site in memberships(ca_dir).items() if site.revoked_after(backup_ms))
+    except (TidegateError, OSError) as error:
+        say(f"warning: {error}")
+        return
+    if names:
+        say(f"unknown: the events since the backup of sites that were revoked or removed after it: {some(names)}")
+
+
 def follow_resends(root: Path, wait_s: float) -> None:
     """Wait for the sites of a restored server, and print what came back. Whatever happens, the restore stands."""
-    from tidegate_admin.ca.revocations import revoked_ms
     from tidegate_admin.contexts.store import ContextFile
     from tidegate_admin.state.resend_wait import wait_for_resends
     from tidegate_admin.state.resends import progress_text
 
     shown, shown_s = "", 0.0
-    revoked: set[str] = set()
 
     def show_progress(repair: RepairView) -> None:
         nonlocal shown, shown_s
@@ -122,12 +133,8 @@ def follow_resends(root: Path, wait_s: float) -> None:
         if (context := saved.contexts.get(saved.current or "")) is None:
             raise ConfigError("this machine has no context for the gateway")
         say(f"waiting up to {wait_s:g} s for the sites to resend what the backup lacks; Ctrl-C only ends the waiting")
-        if context.ca_dir is not None:
-            revoked.update(revoked_ms(context.ca_dir, only_locked_out=True))
         login = LoginOptions(context.login).resolve()
-        return [
-            await wait_for_resends(context.core, login, wait_s, show_progress, ca_dir=context.ca_dir, revoked=revoked)
-        ]
+        return [await wait_for_resends(context.core, login, wait_s, show_progress, ca_dir=context.ca_dir)]
 
     try:
         ended = run_until_stopped(wait()) if wait_s else None
@@ -137,13 +144,12 @@ def follow_resends(root: Path, wait_s: float) -> None:
     except KeyboardInterrupt:
         ended = None
     if ended and ended[0] is not None:
-        _show_result(ended[0], revoked)
+        _show_result(ended[0])
     else:
         say(f"it is not known yet which events are missing; {_GOES_ON}")
 
 
-def _show_result(repair: RepairView, revoked: set[str]) -> None:
-    from tidegate_admin.state.finding import some
+def _show_result(repair: RepairView) -> None:
     from tidegate_admin.state.resend_causes import unknown_sites, withheld_events
     from tidegate_admin.state.resends import missing_text, progress_text
 
@@ -152,12 +158,9 @@ def _show_result(repair: RepairView, revoked: set[str]) -> None:
         say(printable(f"missing: {missing_text(loss)}"))
     if more := repair.missing[_LINES_MAX:]:
         say(f"missing: {number_of(len(more), 'more ranges')}, which `sudo tidegate status --all` lists")
-    if locked_out := sorted(revoked.intersection(repair.unheard)):
-        say(f"revoked sites can't resend, so their events since the backup may be missing: {some(locked_out)}")
-    awaited = replace(repair, unheard=tuple(name for name in repair.unheard if name not in revoked))
-    for finding in (*withheld_events(repair), *unknown_sites(awaited, _now_ms())):
+    for finding in (*withheld_events(repair), *unknown_sites(repair, _now_ms())):
         say(printable(f"{finding.text} {finding.hint}"))
-    if repair.waiting or repair.checked + len(repair.unchecked) + len(locked_out) < repair.sites:
+    if repair.waiting or repair.checked + len(repair.unchecked) < repair.sites:
         say(f"this is not final; {_GOES_ON}")
 
 

@@ -12,7 +12,7 @@ import typer
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.machine import SYSTEM, Root, prepare_root
 from tidegate_cli.commands.notices import show_notices
-from tidegate_cli.commands.resends import RESTORE_WAIT_S, RestoreWait, follow_resends
+from tidegate_cli.commands.resends import RESTORE_WAIT_S, RestoreWait, follow_resends, show_revoked_sites
 from tidegate_cli.commands.server_growth import show_progress
 from tidegate_wire.errors import ConfigError, UnreachableError
 
@@ -156,6 +156,8 @@ def restore(
     if layout.pki.is_dir():
         moment = utc(restored.changes_ms, "%Y-%m-%d %H:%M:%S UTC")
         say(f"sites, devices, readers and streams are as they were at {moment}, the last change that is known")
+        if restored.awaits_resends:
+            show_revoked_sites(layout.pki, manifest.time_ms)
     is_running = restored.services[0].has_systemd and not restored.failures
     if restored.awaits_resends and not is_running:
         say(

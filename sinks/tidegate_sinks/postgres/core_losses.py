@@ -87,15 +87,20 @@ _STORE_UNKNOWN: Final = """
         greatest(complete_up_to, to_timestamp(from_ms / 1000.0)), to_timestamp($2 / 1000.0), 'unknown', reason
     FROM (
         SELECT * FROM unnest($4::text[], $5::text[], $6::text[], $7::bigint[]) AS given (edge, kind, reason, from_ms)
-        UNION ALL SELECT DISTINCT edge, 'unheard', $9::text, NULL::bigint FROM {progress}
-        WHERE complete_up_to > to_timestamp($1::bigint / 1000.0) AND $1 > 0
+        UNION ALL SELECT DISTINCT edge, 'unheard', $9::text, NULL::bigint FROM (
+            SELECT edge, complete_up_to FROM {progress}
+            UNION ALL SELECT edge, receive_time FROM {seen} WHERE receive_time < to_timestamp($2 / 1000.0)
+        ) AS alive (edge, time)
+        WHERE time > to_timestamp($1::bigint / 1000.0) AND $1 > 0
         AND edge NOT IN (SELECT unnest($8::text[]))
     ) AS doubts CROSS JOIN unnest($3::text[]) AS stream LEFT JOIN {progress} USING (edge, stream)
     WHERE coalesce(complete_up_to < to_timestamp($2 / 1000.0), true) ORDER BY 1 ON CONFLICT DO NOTHING
 """
+# An edge checks all its receipts at once. That also answers for an earlier restore, which a later one may have erased
+# from the core's history.
 _DELETE_UNHEARD: Final = """
-    DELETE FROM {losses} WHERE starts_with(id, 'unheard/' || $1::bigint || '/') AND stream = ANY($2::text[])
-    AND edge IN (SELECT unnest($3::text[]))
+    DELETE FROM {losses} WHERE starts_with(id, 'unheard/') AND to_time <= to_timestamp($1::bigint / 1000.0)
+    AND stream = ANY($2::text[]) AND edge IN (SELECT unnest($3::text[])) AND starts_with(reason, $4::text)
 """
 # A row that the view leaves out remembers when the sink first saw that a stream was recreated, in `last_offset`.
 _NOTE_RECREATED: Final = """
@@ -211,7 +216,7 @@ async def store_unknown_periods(
     for lost in tracker.lost_periods():
         what = "the stream was deleted" if lost.stream else "the core was restored from a backup"
         own = [one for one in unknown if one.lost == lost and "\0" not in one.edge]
-        unheard = {one.edge for one in own if one.doubt is Doubt.NOT_HEARD}
+        unheard = {one.edge for one in own if one.doubt in (Doubt.NOT_HEARD, Doubt.REVOKED)}
         affected = [lost.stream] if lost.stream else list(streams)
         columns = (
             [one.edge for one in own],
@@ -223,4 +228,4 @@ async def store_unknown_periods(
         parameters = [lost.from_ms, lost.to_ms, affected, *columns, names, absent]
         await connection.execute(schema.statement(_STORE_UNKNOWN), parameters)
         heard = [name for name in names if name not in unheard]
-        await connection.execute(schema.statement(_DELETE_UNHEARD), [lost.to_ms, affected, heard])
+        await connection.execute(schema.statement(_DELETE_UNHEARD), [lost.to_ms, affected, heard, f"unknown: {what}"])

@@ -145,7 +145,7 @@ def test_views_of_edges_without_news_are_the_same_objects() -> None:
     after = book.views(NOW_MS + 5_000)
     assert after[0] is before[0]
     assert after[1] is not before[1]
-    book.remove("a")
+    book.remove("a", NOW_MS)
     assert [view.name for view in book.views(NOW_MS)] == ["b"]
 
 

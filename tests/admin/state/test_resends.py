@@ -8,12 +8,17 @@ import pytest
 
 from tests.admin.state.states import NOW_MS, NOW_S, STREAM, report, status_report
 from tidegate.lost_periods import LostPeriod
+from tidegate_admin.ca.authority import CLOCK_SLACK, make_authority, read_authority
+from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.state.ca_folder import CaFolderReader
 from tidegate_admin.state.integrity import GAP_SETTLES_S, Integrity
 from tidegate_admin.state.model import CaFolderView
 from tidegate_admin.state.resend_wait import has_ended
 from tidegate_admin.state.tracker import FeedState
 from tidegate_cli.status_report import to_fields, to_text
-from tidegate_wire.uplink.event import LOSS_STREAM
+from tidegate_runtime.enrolment.signing import Statement
+from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
+from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.receipts import Resend
 
 HOUR_MS = 3_600_000
@@ -50,7 +55,7 @@ def test_a_restore_needs_attention_until_every_site_has_resent_and_is_then_a_not
     world.edges.restored([RESTORE])
     snapshot, alerts = look(world)
     assert "have not reconnected since: mill" in alerts["not checked"]
-    assert (has_ended(snapshot, revoked={"pump"}), has_ended(snapshot, revoked={"mill"})) == (False, True)
+    assert not has_ended(snapshot)
     assert (snapshot.complete_up_to_ms["mill"] or 0) <= BEFORE_MS
     says(world, checks={STREAM: "pending"})
     assert not has_ended(look(world)[0])
@@ -72,6 +77,44 @@ def test_a_site_that_joined_after_the_backup_counts_before_the_cluster_knows_it(
     assert (snapshot.repair.unheard, snapshot.repair.is_whole, has_ended(snapshot)) == (("late",), False, False)
     says(world, "late", counts={"returned": 1})
     assert look(world)[0].repair.is_whole
+
+
+DURING_MS, AFTER_MS = NOW_MS - HOUR_MS, NOW_MS - 10_000
+
+
+@pytest.mark.parametrize(
+    ("changes", "reported_ms", "is_unknown"),
+    [
+        ({"join": DURING_MS - 5000, "revoke": DURING_MS}, None, True),
+        ({"join": BEFORE_MS, "revoke": DURING_MS}, BEFORE_MS, True),
+        ({"join": BEFORE_MS, "remove": AFTER_MS}, BEFORE_MS, True),
+        ({"remove": AFTER_MS}, None, True),  # the restore has lost its join
+        ({"join": BEFORE_MS, "remove": AFTER_MS}, AFTER_MS - 5000, False),  # it had checked its receipts
+        ({"join": BEFORE_MS, "revoke": BEFORE_MS + 5000}, BEFORE_MS, False),
+        ({"join": BEFORE_MS, "revoke": BEFORE_MS + 5000, "remove": AFTER_MS}, BEFORE_MS, False),
+    ],
+)
+def test_a_site_revoked_after_the_backup_is_unknown_for_a_day(world, tmp_path, changes, reported_ms, is_unknown):
+    make_authority(tmp_path)
+    signer, listed = read_authority(tmp_path), StoredSiteList(CaFolder(tmp_path).site_list)
+    for kind, time_ms in changes.items():
+        starts_s = time_ms // 1000 - round(CLOCK_SLACK.total_seconds())
+        statement = Statement(kind=kind, name="pump", starts_s=starts_s, expires_s=1)
+        listed.add(SiteRecord(statement, signer.state(statement)))
+    listed.save()
+    world.ca_folder = CaFolderReader(tmp_path).read()
+    if reported_ms:
+        says(world, "pump", reported_ms)
+    if "remove" in changes:
+        world.take_report(EDGES_STREAM, "pump", b"", changes["remove"])
+    says(world, counts={"returned": 100})
+    world.edges.restored([RESTORE])
+    snapshot, _ = look(world)
+    text = to_text(snapshot, "", everything=True)
+    assert ("none is missing" in text, "unknown for pump" in text) == (not is_unknown, is_unknown)
+    assert any("not known which events of pump" in alert.line for alert in snapshot.alerts) == is_unknown
+    assert (snapshot.repair.unheard, has_ended(snapshot)) == ((), True)
+    assert look(world, 25 * HOUR_MS)[0].repair is None
 
 
 def test_withheld_events_name_the_command_and_only_what_no_site_has_stays_a_loss(world) -> None:

@@ -1,0 +1,53 @@
+"""Decides which sites have to account for a restore. It does no I/O.
+
+The restored core does not know the sites that joined or were revoked after the backup. The CA's folder does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tidegate.lost_periods import Doubt, UnknownPeriod
+from tidegate_admin.ca.revocations import REVOCATION_MS
+from tidegate_admin.state.edges import EdgeTracker
+from tidegate_admin.state.model import CaFolderView, EdgeView
+
+
+def sites_of_restore(
+    tracker: EdgeTracker, edges: Sequence[EdgeView], unreported: Sequence[str], folder: CaFolderView
+) -> tuple[Sequence[EdgeView], Sequence[str], Sequence[UnknownPeriod]]:
+    """Return the edges that count, the awaited sites without a report, and the periods that are not accounted for."""
+    unknown = tracker.unknown_periods()
+    if not tracker.restores:
+        return edges, unreported, unknown
+    restore, views = tracker.restores[-1], {edge.name: edge for edge in edges}
+    unheard = {one.edge for one in unknown if one.doubt is Doubt.NOT_HEARD}
+    awaited, gone, revoked = {*unreported, *folder.joins_in_doubt}, set[str](), list[UnknownPeriod]()
+    unfinished = unheard | {
+        edge.name for edge in edges if edge.checks or any(one.waiting or one.withheld for one in edge.resends)
+    }
+    for name, site in folder.memberships.items():
+        view = views.get(name)
+        is_back = view is not None and view.reported_at_ms > site.locked_out_ms + REVOCATION_MS and name not in unheard
+        is_gone = bool(site.locked_out_ms) and not is_back and name not in folder.joins_in_doubt
+        if is_gone:
+            gone.add(name)
+        elif 0 < site.joined_ms < restore.to_ms:
+            awaited.add(name)
+        is_open = name in unfinished or not tracker.had_reported(name)
+        for lost in tracker.restores:
+            first_ms = site.revoked_after(lost.from_ms)
+            if first_ms and site.joined_ms < lost.to_ms and (first_ms < lost.to_ms or (is_gone and is_open)):
+                revoked.append(UnknownPeriod(name, None, lost, Doubt.REVOKED))
+
+    def counts(one: UnknownPeriod) -> bool:
+        """A revoked site is not waited for, and has lost nothing if it was revoked before the backup."""
+        if one.edge not in gone:
+            return True
+        return one.doubt is not Doubt.NOT_HEARD and bool(folder.memberships[one.edge].revoked_after(one.lost.from_ms))
+
+    return (
+        [edge for edge in edges if edge.name not in gone or edge.name not in unfinished],
+        sorted(awaited - gone - views.keys()),
+        sorted([*filter(counts, unknown), *revoked], key=lambda one: one.lost.to_ms),
+    )
