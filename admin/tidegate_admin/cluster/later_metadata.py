@@ -71,6 +71,21 @@ def save_copy(data_dir: Path, etc: Path) -> None:
         replace_file(file, content, mode=0o600)
 
 
+def prefer_copy(data_dir: Path, etc: Path) -> None:
+    """Give a restored node the copy's users and ACLs, even if its own have changed later. Raises `OSError`.
+
+    After a rollback, any change makes the node's own look newer, although they include readers that were removed.
+    """
+    cluster_id, node_id = _owner(data_dir)
+    try:
+        copy = decode_image((etc / FOLDER_NAME / cluster_id).read_bytes(), node_id)
+    except _UNREADABLE:
+        return
+    if (own := newest_image(cluster_id, node_id, data_dir, [])) and own.access_changed_ms > copy.access_changed_ms:
+        copy.access_changed_ms = own.access_changed_ms + 1
+        hand_over(copy, data_dir)
+
+
 def hand_over(image: MetadataImage, data_dir: Path) -> None:
     """Give a restored node metadata that may be newer than its own. Raises `OSError`."""
     replace_file(file := data_dir / RESTORED_METADATA_NAME, encode_snapshot(image), mode=0o600)

@@ -63,6 +63,9 @@ def back_up(
     daily: Annotated[bool, typer.Option("--daily", help="Also install a timer that repeats this every night.")] = False,
     keep: Annotated[int, typer.Option(min=1, help="How many backups of this server to keep in the folder.")] = 7,
     without_ca_key: Annotated[bool, typer.Option("--without-ca-key", help="Leave out the CA's key.")] = False,
+    use_own_accounts: Annotated[
+        bool, typer.Option("--use-own-accounts", help="After a rollback, give up the backup's newer accounts.")
+    ] = False,
     root: Root = SYSTEM,
 ) -> None:
     """Back up this server."""
@@ -75,7 +78,9 @@ def back_up(
 
     layout, folder = ServerLayout(prepare_root(context, root)), folder.absolute()
     check_share_answers(layout, folder)
-    made = back_up_server(layout, folder, keep=keep, with_ca_key=not without_ca_key, daily=daily)
+    made = back_up_server(
+        layout, folder, keep=keep, with_ca_key=not without_ca_key, daily=daily, use_own_accounts=use_own_accounts
+    )
     show_notices(made.notices)
     key = "with the CA's key" if made.backup.manifest.has_ca_key else "without the CA's key"
     state = "readable, but of another cluster than the earlier backups" if made.is_doubtful else "verified"

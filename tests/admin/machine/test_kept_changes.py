@@ -61,17 +61,41 @@ def test_a_backup_of_0_3_0_is_restored_with_its_amendments_and_damaged_changes_a
     assert sorted(Inventory(new.etc / "pki").sites()) == ["plant-1", "plant-9"]
 
 
-def test_a_rolled_back_server_does_not_overwrite_the_newer_changes(server, folder, tmp_path, monkeypatch):
+def roll_back(server, folder, tmp_path, *, past_a_backup=False):
     server.must("server", "backup", folder)
     snapshot = shutil.copytree(server.etc, tmp_path / "snapshot")
     server.must("site", "label", "plant-1", "region=south")
+    if past_a_backup:
+        server.must("server", "backup", folder, "--keep=1")
     shutil.rmtree(server.etc)
     snapshot.rename(server.etc)
+
+
+def test_a_rolled_back_server_neither_overwrites_nor_deletes_the_newer_changes(
+    server, folder, new, tmp_path, monkeypatch
+):
+    roll_back(server, folder, tmp_path)
+    for _ in range(2):
+        assert "probably rolled back" in server.must("server", "backup", folder, "--keep=1").stderr
+    assert len(list(folder.glob("localhost-*"))) == 2
     assert "probably rolled back" in server.must("site", "label", "plant-1", "floor=2").stderr
     assert alerts(server, monkeypatch) == ["rolled back"]
     assert "could admit a revoked site" in server.run("site", "sync").stderr
-    server.must("server", "restore", folder, "--replace")
-    assert (region(server), alerts(server, monkeypatch)) == ("south", [])
+    for machine in (server, new):
+        machine.must("server", "restore", folder, "--replace")
+        assert (region(machine), alerts(machine, monkeypatch)) == ("south", [])
+
+
+def test_the_warning_outlasts_a_restore_without_the_newer_changes_until_they_are_given_up(
+    server, folder, new, tmp_path, monkeypatch
+):
+    roll_back(server, folder, tmp_path, past_a_backup=True)
+    server.must("server", "backup", tmp_path / "usb")
+    assert "probably rolled back" in server.must("server", "restore", tmp_path / "usb", "--replace").stderr
+    server.must("server", "backup", folder, "--use-own-accounts")
+    assert alerts(server, monkeypatch) == []
+    new.must("server", "restore", folder)
+    assert region(new) == "north"
 
 
 def test_a_share_that_hangs_is_reported_and_gets_the_changes_once_it_is_back(server, folder, new, monkeypatch):

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_admin.ca.folder import CaFolder
-from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, Problem
+from tidegate_admin.machine.backup.last import Forgotten, KeptChanges, LastBackup, Problem
 from tidegate_admin.machine.backup.share import Share, ShareHangsError, run_folder
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
@@ -30,6 +30,8 @@ TIMEOUT_S: Final = 4.0
 _ROLLED_BACK: Final = "rolled back"
 _BACKUP_TIMEOUT_S: Final = 15.0
 """How long a backup or a restore waits for the share's first answer. A disk may have to spin up."""
+_TURN_TIMEOUT_S: Final = 120.0
+"""How long a backup waits for another command that is writing changes."""
 
 
 def check_share_answers(layout: ServerLayout, folder: Path) -> None:
@@ -76,6 +78,51 @@ def check_not_rolled_back(layout: ServerLayout) -> None:
             raise RefusedError(f"{problem.text}, so a sync could admit a revoked site", hint=problem.hint)
 
 
+def find_forgotten(layout: ServerLayout, folder: Path) -> Forgotten | None:
+    """Find and record the changes that this server lacks, before a backup into `folder`. Raises `OSError`."""
+    with _record(layout) as kept:
+        for path in map(Path, LastBackup.read(layout.etc).paths):
+            timeout_s = _BACKUP_TIMEOUT_S if path.parent == folder else TIMEOUT_S
+            try:
+                _note_if_foreign(kept, Share(path, root=layout.root, timeout_s=timeout_s).look()[2], path.parent)
+            except OSError as error:  # a new backup is the remedy for one that is missing or damaged
+                if isinstance(error, ShareHangsError) and path.parent == folder:
+                    raise ShareHangsError(f"{folder} hangs") from None
+        return kept.forgotten
+
+
+def give_up_forgotten(layout: ServerLayout) -> None:
+    """Make this server's files count as newer than the changes that it lacks. Raises `OSError`."""
+    with _record(layout) as kept:
+        if kept.forgotten:
+            kept.issued, kept.files_stamp = [max(kept.order, kept.forgotten.order)], ""
+            kept.forgotten, kept.problems = None, {}
+
+
+@contextmanager
+def _record(layout: ServerLayout) -> Iterator[KeptChanges]:
+    with _locked(run_folder(layout.root), _TURN_TIMEOUT_S) as is_alone:
+        if not is_alone:
+            raise ShareHangsError("another command is still waiting for the backup share")
+        yield (kept := KeptChanges.read(layout.etc))
+        kept.write(layout.etc)
+
+
+def _note_if_foreign(kept: KeptChanges, order: int, folder: Path) -> None:
+    if kept.is_foreign(order) and (kept.forgotten is None or order > kept.forgotten.order):
+        kept.forgotten = Forgotten(order, str(folder))
+
+
+def _rolled_back(folder: str) -> Problem:
+    return Problem(
+        _ROLLED_BACK,
+        f"the backup in {folder} has newer accounts than this server, which was probably rolled back; removed devices, "
+        "readers and sites may have access again, and new changes are not kept with the backup",
+        f"run `sudo tidegate server restore {folder} --replace` to apply the newer accounts, or "
+        f"`sudo tidegate server backup {folder} --use-own-accounts` to give them up",
+    )
+
+
 def copy_core_metadata(layout: ServerLayout) -> None:
     """Update the copy of the core's users, ACLs and streams, if this machine has a node. Raises `OSError`."""
     if data_dir := _core_data(layout):
@@ -96,10 +143,12 @@ def _keep(layout: ServerLayout, backups: list[str], *, probe: bool, timeout_s: f
     kept.orders = {path: kept.orders.get(path, 0) for path in backups}
     known, kept.problems = kept.problems, {}
     for path in backups:
-        if probe or path in known or kept.orders[path] != kept.order:
+        if not kept.forgotten and (probe or path in known or kept.orders[path] != kept.order):
             kept.write(layout.etc)  # the order counts as this server's, even if the command is killed now
             if problem := _bring_up_to_date(layout, kept, path, timeout_s):
                 kept.problems[path] = problem
+    if kept.forgotten:
+        kept.problems[kept.forgotten.folder] = _rolled_back(kept.forgotten.folder)
     kept.write(layout.etc)
     return kept
 
@@ -109,13 +158,8 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
     lacks = f"a restore from {folder} would undo this server's latest changes, such as a removed device or reader"
     try:
         has_ca_key, kept.orders[path], newest = share.look()
-        if kept.is_foreign(newest):
-            return Problem(
-                _ROLLED_BACK,
-                f"the backup in {folder} has newer accounts than this server, which was probably rolled back",
-                f"run `sudo tidegate server restore {folder} --replace` before the next backup, which gives them up",
-            )
-        if kept.orders[path] != kept.order:
+        _note_if_foreign(kept, newest, folder)
+        if not kept.forgotten and kept.orders[path] != kept.order:
             share.write(kept.order, _packed(layout, kept, Path(path), with_ca_key=has_ca_key))
             kept.orders[path] = kept.order
     except ShareHangsError:

@@ -63,6 +63,14 @@ class Manifest:
     history: str = ""
     number: int = 0
     """These two say which earlier backups this one continues (see `history.py`)."""
+    forgotten_order: int = 0
+    forgotten_folder: str = ""
+    """If the server was rolled back, these two name the newer changes that its files lack (see `last.Forgotten`)."""
+
+    @property
+    def files_order(self) -> int:
+        """Sorts the backup's files among the server's changes."""
+        return self.forgotten_order - 1 if self.forgotten_order else self.order
 
     @property
     def order(self) -> int:

@@ -82,6 +82,14 @@ class Problem(NamedTuple):
     hint: str
 
 
+class Forgotten(NamedTuple):
+    """Changes that are kept with a backup, and that the server lacks because it was rolled back."""
+
+    order: int
+    folder: str
+    """The folder of the backups that has them."""
+
+
 @dataclass(slots=True, kw_only=True)
 class KeptChanges:
     """How far the backups have the server's changes. Each state of its files has an order, which only rises."""
@@ -98,6 +106,8 @@ class KeptChanges:
     """The order that each backup has, by its path."""
     problems: dict[str, Problem] = field(default_factory=dict)
     """By the backup's path."""
+    forgotten: Forgotten | None = None
+    """It stays until a restore applies those changes, or the operator gives them up."""
 
     @classmethod
     def read(cls, etc: Path) -> Self:
@@ -106,6 +116,7 @@ class KeptChanges:
             kept = cls(**json.loads((etc / cls.NAME).read_bytes()))
             kept.issued, kept.orders = [*map(int, kept.issued)], dict(kept.orders)
             kept.problems = {path: Problem(*one) for path, one in kept.problems.items()}
+            kept.forgotten = Forgotten(*kept.forgotten) if kept.forgotten else None
             return kept
         return cls()
 

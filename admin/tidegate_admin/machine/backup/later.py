@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup, backups_of, pack_entries, unpack_entries
-from tidegate_admin.machine.backup.last import KeptChanges, LastBackup
+from tidegate_admin.machine.backup.last import Forgotten, KeptChanges, LastBackup
 from tidegate_admin.machine.backup.making import collect
 from tidegate_admin.machine.backup.share import LATER_FILES, orders_in, with_siblings
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
@@ -49,7 +49,7 @@ class Files:
     def of(cls, backup: ServerBackup) -> Self:
         """Read a backup's own files. Raises `IntegrityError` or `OSError`."""
         manifest = backup.manifest
-        return cls(manifest.order, manifest.time_ms, manifest.root, backup.entries())
+        return cls(manifest.files_order, manifest.time_ms, manifest.root, backup.entries())
 
     @classmethod
     def read(cls, file: Path) -> Self:
@@ -130,6 +130,10 @@ class Combined:
     """The highest order in the folder of the backups."""
     new_nodes: set[str]
     """The addresses of the nodes that have joined after the backup."""
+    undoes_rollback: bool = False
+    """Whether the entries have the changes that the machine or the backup lacks because of a rollback."""
+    forgotten: Forgotten | None = None
+    """Such changes, if the entries still lack them."""
     notices: list[Notice] = field(default_factory=list)
 
 
@@ -152,19 +156,36 @@ def combine(layout: ServerLayout, backup: ServerBackup, *, keeps_settings: bool 
         if found.can_follow(old):
             new = found.below(layout.root)
             break
-    if (own := _own_if_newer(layout, new, is_backup=not isinstance(sources.get(new.order), Path))) is not None:
+    kept, manifest = KeptChanges.read(layout.etc), backup.manifest
+    of_backup = Forgotten(manifest.forgotten_order, manifest.forgotten_folder) if manifest.forgotten_order else None
+    forgotten = max(filter(None, (kept.forgotten, of_backup)), default=None)
+    is_backup = not isinstance(sources.get(new.order), Path)
+    is_foreign = not is_backup and kept.is_foreign(new.order)  # perhaps no command has noticed the rollback yet
+    undoes_rollback = new.order >= forgotten.order if forgotten else is_foreign
+    if undoes_rollback:
+        text = "the accounts are those from before the rollback; repeat any change that you have made since, above all "
+        notices.append(Notice("warning", text + "the removal of a device, reader or site"))
+    elif (own := _own_if_newer(layout, new, is_backup=is_backup)) is not None:
         new = own
     new_nodes = new.node_addresses() - old.node_addresses()
     if keeps_settings:
         old, new = (_without_settings_of(layout, files) for files in (old, new))
     entries = _overlaid(old, new, notices)
     order = max([old.order, *sources])
-    return Combined(entries=entries, time_ms=new.time_ms, order=order, new_nodes=new_nodes, notices=notices)
+    return Combined(
+        entries=entries,
+        time_ms=new.time_ms,
+        order=order,
+        new_nodes=new_nodes,
+        undoes_rollback=undoes_rollback,
+        forgotten=None if undoes_rollback else forgotten,
+        notices=notices,
+    )
 
 
 def _sources(backup: ServerBackup) -> Iterator[tuple[int, Path | ServerBackup]]:
     """Later files count even if their backup is damaged."""
-    yield from ((one.manifest.order, one) for one in backups_of(backup.path.parent, backup.manifest.host))
+    yield from ((one.manifest.files_order, one) for one in backups_of(backup.path.parent, backup.manifest.host))
     for path in with_siblings(backup.path):
         yield from ((order, path / f"{LATER_FILES}{order}") for order in orders_in(path))
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 from tidegate_admin.ca.check import check_folder
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.machine.backup.changes import find_forgotten, give_up_forgotten
 from tidegate_admin.machine.backup.folder import (
     PARTIAL_SUFFIX,
     Entry,
@@ -29,6 +30,7 @@ from tidegate_admin.machine.backup.folder import (
 from tidegate_admin.machine.backup.history import is_predecessor, notices_about, take_place
 from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, ca_digest
 from tidegate_admin.machine.backup.schedule import Schedule
+from tidegate_admin.machine.backup.share import orders_in
 from tidegate_admin.machine.installation import SECRETS
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.machine.server.lost_data import bridge_refusal, known_cluster
@@ -60,11 +62,18 @@ class MadeBackup:
 
 
 def back_up_server(
-    layout: ServerLayout, folder: Path, *, keep: int, with_ca_key: bool, daily: bool = False
+    layout: ServerLayout,
+    folder: Path,
+    *,
+    keep: int,
+    with_ca_key: bool,
+    daily: bool = False,
+    use_own_accounts: bool = False,
 ) -> MadeBackup:
     """Write a new backup into `folder`, and then delete all but the newest `keep` of this server's history.
 
-    With `daily`, a timer then repeats this.
+    With `daily`, a timer then repeats this. On a server that was rolled back, the newer changes in the earlier backups
+    stay and still count at a restore, unless `use_own_accounts` gives them up.
 
     Raises:
         TidegateError, OSError: no backup was made, and the earlier ones are unchanged.
@@ -83,7 +92,16 @@ def back_up_server(
         if is_daily and not daily:
             _check_mounted(LastBackup.read(layout.etc).daily_mount, folder)
         with _locked(folder), ExitStack() as cleanup:
-            made = _back_up(layout, folder, of_timer, cleanup, keep=keep, with_ca_key=with_ca_key, is_daily=is_daily)
+            made = _back_up(
+                layout,
+                folder,
+                of_timer,
+                cleanup,
+                keep=keep,
+                with_ca_key=with_ca_key,
+                is_daily=is_daily,
+                use_own_accounts=use_own_accounts,
+            )
     except (TidegateError, OSError) as error:
         with suppress(OSError):
             replace(LastBackup.read(layout.etc), failure=str(error)).write(layout.etc)
@@ -124,6 +142,7 @@ def _back_up(
     keep: int,
     with_ca_key: bool,
     is_daily: bool,
+    use_own_accounts: bool,
 ) -> MadeBackup:
     services = layout.installed()
     settings = {name: dict(layout.installation(name).settings()) for name in services}
@@ -145,6 +164,8 @@ def _back_up(
     shares_disk = (data_dir or layout.etc).stat().st_dev == folder.stat().st_dev
     _check_room(folder, _size_of(data_dir) if data_dir else 0, shares_disk=shares_disk)
 
+    forgotten = find_forgotten(layout, folder)
+    lacks = None if use_own_accounts else forgotten
     older = backups_of(folder, host)
     if any(one.manifest.time_ms // 1000 == int(time.time()) for one in older):
         time.sleep(1)  # the name has whole seconds
@@ -163,6 +184,8 @@ def _back_up(
         previous_order=older[-1].manifest.order if older else 0,
         history=place.history,
         number=place.number,
+        forgotten_order=lacks.order if lacks else 0,
+        forgotten_folder=lacks.folder if lacks else "",
     )
     if data_dir:
         from tidegate_admin.cluster.backup import back_up_node  # noqa: PLC0415 # a bridge needs no core
@@ -175,6 +198,9 @@ def _back_up(
     _sync(folder)
     last = LastBackup.read(layout.etc) if further else LastBackup()  # without a timer, no backup is the daily one
     last.followed_by(made.path, time_ms, ca_sha256, is_daily=is_daily).write(layout.etc)
+    if forgotten and use_own_accounts:
+        give_up_forgotten(layout)
+        notices.append(Notice("note", f"this server's accounts now replace the newer ones in {forgotten.folder}"))
 
     continued = [one for one in older if is_predecessor(one, made)]
     others = [one for one in older if one not in continued]
@@ -183,6 +209,7 @@ def _back_up(
         not continued or not _has_events(made)
     )
     deleted = [one.path for one in continued[: max(0, len(continued) - keep + 1)]]
+    deleted = [path for path in deleted if not (lacks and lacks.order in orders_in(path))]
     for path in deleted:  # a half-deleted backup must not look like a complete one
         shutil.rmtree(path.rename(staging))
     if shares_disk:

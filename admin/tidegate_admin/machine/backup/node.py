@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from tidegate.kafka_admin import ClusterInfo, KafkaAdmin
 from tidegate_admin.cluster.backup import Backup
+from tidegate_admin.cluster.later_metadata import prefer_copy
 from tidegate_admin.machine.backup.folder import ServerBackup
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.rollback import Rollback
@@ -41,11 +42,19 @@ class RestoredNode:
 
 
 def restore_node(
-    node: Installation, backup: ServerBackup, copy: NodeCopy, rollback: Rollback, *, later: Sequence[str], replace: bool
+    node: Installation,
+    backup: ServerBackup,
+    copy: NodeCopy,
+    rollback: Rollback,
+    *,
+    later: Sequence[str],
+    replace: bool,
+    undoes_rollback: bool,
 ) -> RestoredNode:
     """Restore the data of an installed node that is not running. Raises `TidegateError` or `OSError`.
 
-    `later` are the addresses of the nodes that have joined after the backup.
+    `later` are the addresses of the nodes that have joined after the backup. With `undoes_rollback`, a cluster's only
+    node gets the users and ACLs of the restored files, even if it has changed its own since.
     """
     settings = dict(node.settings())
     knew = {one for _, replicas in copy.placement.values() for one in replicas} | {copy.node_id}
@@ -69,6 +78,8 @@ def restore_node(
     if not result.is_empty:
         newer = None if result.is_replicated else [path / copy.name for path in reversed(backup.with_newer())]
         Backup(backup.path).restore_node(copy.node_id, settings["data_dir"], node.config, replace=replace, newer=newer)
+        if undoes_rollback and not (result.is_replicated or result.waits_for):
+            prefer_copy(settings["data_dir"], ServerLayout(node.root).etc)
     elif (read_meta(settings["data_dir"], NodeId(copy.node_id)) or {}).get("cluster_id"):
         raise RefusedError(
             f"the other nodes have newer data than the backup, and {settings['data_dir']} is not empty",

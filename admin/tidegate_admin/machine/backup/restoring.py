@@ -114,8 +114,16 @@ def restore_server(
                 restored.notices.append(Notice("warning", warning.removeprefix("warning: ")))
             later = sorted(combined.new_nodes | unpacking.read_amendment(unpacking.LATER_NODES, backup))
             later *= with_later_nodes
-            node = restore_node(layout.installation("core"), backup, copy, rollback, later=later, replace=replace)
-    KeptChanges(issued=[combined.order]).write(layout.etc)
+            node = restore_node(
+                layout.installation("core"),
+                backup,
+                copy,
+                rollback,
+                later=later,
+                replace=replace,
+                undoes_rollback=combined.undoes_rollback,
+            )
+    KeptChanges(issued=[combined.order], forgotten=combined.forgotten).write(layout.etc)
     is_daily = schedule.writes_to(unit, backup.path.parent)
     LastBackup().followed_by(backup.path, manifest.time_ms, ca_digest(layout.etc), is_daily=is_daily).write(layout.etc)
     restored.missing = _missing(layout, manifest.moment, node)

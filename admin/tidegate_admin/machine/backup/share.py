@@ -96,9 +96,11 @@ def _touch(folder: Path) -> None:
 
 
 def _look(backup: Path) -> tuple[bool, int, int]:
+    orders = [order for one in with_siblings(backup) if one.name >= backup.name for order in orders_in(one)]
+    if orders and not backup.exists():  # a server that was rolled back by a week remembers a backup that is deleted
+        return False, 0, max(orders)
     manifest = json.loads((backup / "server-backup.json").read_bytes())
     _touch(backup)
-    orders = [order for one in with_siblings(backup) if one.name >= backup.name for order in orders_in(one)]
     return manifest["has_ca_key"] is True, max(orders_in(backup), default=0), max(orders, default=0)
 
 
