@@ -67,7 +67,8 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         server.follow(manual("operate/backup", "Restore a server"))
 
         resend = json.loads(server.must("status", "--json").stdout)["resend"]
-        assert (resend["sites_checked"], resend["returned"], resend["sites_not_heard"]) == (2, 3, ["stolen"])
+        assert (resend["sites_checked"], resend["returned"], resend["sites_unknown"]) == (2, 3, ["stolen"])
+        assert (resend["sites_not_heard"], resend["nothing_missing"]) == ([], False)
         assert server.services() == ["tidegate-bridge", "tidegate-core", "tidegate-sink-postgres"]
         assert (server.root / "etc/systemd/system/tidegate-backup.timer").exists()
         send(late, "late")
