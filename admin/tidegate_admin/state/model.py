@@ -23,6 +23,7 @@ from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.uplink.bridge_report import Refusal
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.commands import Status
+from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.upgrade import UpgradeReport
 
@@ -529,7 +530,7 @@ class RepairView:
     @property
     def returned(self) -> int:
         """The events that the core has again."""
-        return sum(one.returned for _, one in self.resends)
+        return sum(one.returned for _, one in self.resends if one.stream != LOSS_STREAM)
 
     @property
     def waiting(self) -> int:
