@@ -146,6 +146,36 @@ tests:
         eval_time: 30m
         exp_samples: []
 
+  - name: the core lacks events until a site has resent them
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_resend_waiting_events{instance="bridge:9102", edge="oslo-3"}'
+        values: 0x4 500x10 0x10
+      - series: 'tidegate_bridge_edge_resend_withheld_events{instance="bridge:9102", edge="oslo-3"}'
+        values: 0x30
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateCoreLostEvents", alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{ labels: '{}', value: 1 }]
+      - expr: count(ALERTS{alertname="TidegateCoreLostEvents", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+
+  - name: an online site's receipts can't be checked
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_edge_unchecked_streams{instance="bridge:9102", edge="oslo-3"}'
+        values: 1x40
+      - series: 'tidegate_bridge_edge_online{instance="bridge:9102", edge="oslo-3"}'
+        values: 1x40
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateCoreNotChecked", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateCoreNotChecked", alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
   - name: a bridge has no core
     interval: 1m
     input_series:
