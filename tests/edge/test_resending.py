@@ -198,7 +198,7 @@ async def test_a_restore_after_a_deleted_stream_leaves_only_the_rest_to_the_comm
         await deliver(log, 10, groups=later // 10)
         bridge.cause = Shortfall.ROLLED_BACK
         restore()
-        await bridge.until_stored(30 + later)
+        await repaired(log, bridge, returned=30 + later, withheld=20)
         await release_resends(log, Command(id="c1", edge="edge-1", device="", topic=RESEND_HANDLER, payload=b""))
         await repaired(log, bridge, returned=50 + later, withheld=0, lost=0)
         assert sorted(sequences(bridge)) == list(range(1, 51 + later))

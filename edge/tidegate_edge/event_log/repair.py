@@ -139,7 +139,7 @@ class Release(Change[int]):
 
 @dataclass(frozen=True, slots=True)
 class ResendWithheld(Change[None]):
-    """Rewinds the stream to the first withheld event. `regained` is as in `Loss`."""
+    """Notes what the core has `regained`. If the withheld events are released, rewinds the stream to the first."""
 
     stream: str
     regained: Former
@@ -147,8 +147,9 @@ class ResendWithheld(Change[None]):
     def apply(self, transaction: Transaction) -> None:
         """`SkipHeld` must follow."""
         stream = transaction.stream(self.stream)
+        is_released = stream.repair.is_released
         repair = _regaining(transaction, stream, stream.receipts, self.regained)._replace(is_released=False)
-        if withheld := repair.withheld:
+        if is_released and (withheld := repair.withheld):
             last = max(one.last for one in withheld)
             first = min(one.resend_from for one in withheld)
             rewinding = _rewind(transaction, stream, stream.receipts, first, last)

@@ -42,7 +42,7 @@ Stage = Literal["due", "deep", "former", "repair", "passed", "unknown"]
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """What a stream's repair has to deal with. Without `cause`, a resend was released or interrupted."""
+    """What a stream's repair has to deal with. Without `cause`, the core lacks nothing new."""
 
     cause: str = ""
     held: Mapping[tuple[int, int], int] = field(default_factory=dict)
@@ -60,17 +60,25 @@ class _Stream:
     """The receipts in the pending `Hello`."""
     has_gone_unchecked: bool = False
     """Whether batches were stored after a handshake without a result. The newest receipts then prove too little."""
+    is_former_due: bool = False
+    """Whether the core may have changed since the former receipts were last checked."""
     is_refused: bool = False
     reason: str = ""
-    finding: Finding = Finding()
+    finding: Finding | None = None
     is_repair_running: bool = False
     place: Place = NOWHERE
 
 
 class Checks:
-    """Owns the check of each stream. `receipts(stream)` returns a stream's receipts as the log has them."""
+    """Owns the check of each stream.
 
-    def __init__(self, window: Window, streams: Iterable[str], receipts: Callable[[str], Receipts]) -> None:
+    `receipts(stream)` returns its receipts as the log has them. `owes(stream)` tells whether it has events to resend.
+    """
+
+    def __init__(
+        self, window: Window, streams: Iterable[str], receipts: Callable[[str], Receipts], owes: Callable[[str], bool]
+    ) -> None:
+        self._owes = owes
         self.has_receipts = True
         """False if the last bridge was too old to check."""
         self._window = window
@@ -82,7 +90,7 @@ class Checks:
         """Pause all streams until the next check. Return whether one of them was not waiting for that already."""
         is_news = False
         for name, stream in self._streams.items():
-            stream.asked = None
+            stream.asked, stream.is_former_due = None, True
             if not stream.is_repair_running:
                 is_news |= not _is_paused(stream)
                 self._enter(name, "deep" if stream.stage in ("deep", "former") else "due")
@@ -113,21 +121,22 @@ class Checks:
         for name, stream in self._streams.items():
             asked, stream.asked = stream.asked, None
             stream.is_refused = name not in granted
-            known = self._known(name)
+            known, was_former = self._known(name), stream.stage == "former"
             if stream.stage == "repair":
                 continue
             if not self.has_receipts:
                 stream.has_gone_unchecked = True
                 self._enter(name, "passed")
             elif not known.trails and stream.stage in ("due", "deep"):
-                self._enter(name, "passed")
+                self._pass(name)
             elif stream.is_refused and (known.trails or stream.stage == "former"):
                 stream.reason = "the bridge refuses the stream"
                 self._enter(name, "due")
             elif asked and (not _is_paused(stream) or asked == self._to_ask(name, known)):  # else a late ack has come
                 self._judge(name, asked, welcome.verdicts.get(name))
             # Until a loss is repaired, the batches that are stored but not settled belong to the earlier place.
-            if (asked is not None or not self.has_receipts) and not self.is_open(name):
+            is_sound = not self.is_open(name) or (stream.stage == "former" and stream.finding is None)
+            if ((asked is not None and not was_former) or not self.has_receipts) and is_sound:
                 same_id = known.place.topic_id if known.place.cluster == welcome.cluster else ""
                 stream.place = Place(welcome.cluster, welcome.topic_ids.get(name, same_id))
 
@@ -159,7 +168,7 @@ class Checks:
         """Return what the repair that the window asks for has to do."""
         stream = self._streams[name]
         stream.is_repair_running = True
-        return stream.finding
+        return stream.finding or Finding()
 
     def repaired(self, now_ms: float, name: str) -> None:
         """Note that a repair has ended. The core may have changed again meanwhile."""
@@ -234,7 +243,7 @@ class Checks:
         }
         if stream.stage == "former":
             counts = {(one.producer_id, one.partition): held for one, held in answers}
-            self._repair(name, replace(stream.finding, former_held={} if verdict.cause == Shortfall.MOVED else counts))
+            self._judge_former(name, {} if verdict.cause == Shortfall.MOVED else counts)
         elif verdict.cause == Shortfall.MOVED:
             self._repair(name, Finding(Shortfall.MOVED))
         elif short and stream.stage != "deep":
@@ -251,7 +260,32 @@ class Checks:
         else:
             is_unknown = UNKNOWN in {one.partition: held for one, held in answers if one.records}.values()
             stream.has_gone_unchecked, stream.reason = is_unknown, verdict.reason
-            self._enter(name, "unknown" if is_unknown else "passed")
+            if is_unknown:
+                self._enter(name, "unknown")
+            else:
+                self._pass(name)
+
+    def _pass(self, name: str) -> None:
+        """End a check that found nothing missing. The core may also have regained what the stream still owes."""
+        stream = self._streams[name]
+        if stream.is_former_due and not stream.is_refused and self._receipts(name).former.trails and self._owes(name):
+            stream.finding = None
+            self._enter(name, "former")
+        else:
+            self._enter(name, "passed")
+
+    def _judge_former(self, name: str, held: Mapping[tuple[int, int], int]) -> None:
+        stream, receipts = self._streams[name], self._receipts(name)
+        stream.is_former_due = False
+        known = {trail[:2]: trail.records for trail in receipts.trails}
+        has_regained = any(
+            min(held.get(one[:2], 0), one.records) > known.get(one[:2], one.marks[0].records)
+            for one in receipts.former.trails
+        )
+        if stream.finding is None and not has_regained:
+            self._enter(name, "passed")
+        else:
+            self._repair(name, replace(stream.finding or Finding(), former_held=held))
 
     def _prepare(self, name: str, finding: Finding) -> None:
         """Start a repair, after a handshake about the former receipts if there are any."""

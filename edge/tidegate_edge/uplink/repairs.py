@@ -55,6 +55,11 @@ class Repairs:
         """Return the receipts to check. A failed disk can't rewind, so its backlog is forwarded unchecked."""
         return NO_RECEIPTS if self._log.failure else self._log.stats.streams[name].receipts
 
+    def owes(self, name: str) -> bool:
+        """Whether a stream has events that wait for their resend."""
+        repair = self._log.stats.streams[name].current_repair
+        return bool(repair.waiting or repair.withheld)
+
     def interrupted(self, names: Iterable[str]) -> list[str]:
         """Return the streams whose rewind an earlier process did not finish."""
         return [name for name in names if self._log.stats.streams[name].repair.has_steps and not self._log.failure]
@@ -67,7 +72,7 @@ class Repairs:
             return False
         if finding.cause:
             await self._take_loss(name, finding)
-        elif repair.is_released and not repair.has_steps:
+        elif not repair.has_steps:
             receipts = self.receipts(name)
             regained = await self._regained(name, receipts.former, receipts.trails, finding)
             await self._log.change(ResendWithheld(name, regained))

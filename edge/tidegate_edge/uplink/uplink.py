@@ -141,7 +141,7 @@ class Uplink:
             bytes_per_s_max=options.bytes_per_s_max,
         )
         self._repairs = Repairs(event_log, options.resend_bytes_max)
-        self._checks = Checks(self._window, self._streams, self._repairs.receipts)
+        self._checks = Checks(self._window, self._streams, self._repairs.receipts, self._repairs.owes)
         for name in self._repairs.interrupted(self._streams):
             self._checks.resume(name)
         self._drain = DrainEstimate()
