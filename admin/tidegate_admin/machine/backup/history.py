@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup, backups_of
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import number_of
@@ -20,7 +21,7 @@ from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import IntegrityError
 
 FILE_NAME: Final = "backup-history.json"
-_AUTHORITIES: Final = "etc/tidegate/tls/authority.crt"
+_AUTHORITIES: Final = f"etc/tidegate/tls/{CA_CERTIFICATE}"
 
 
 class Place(NamedTuple):

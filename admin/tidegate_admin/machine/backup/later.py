@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final, Self
 
+from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup, backups_of, pack_entries, unpack_entries
 from tidegate_admin.machine.backup.last import Forgotten, KeptChanges, LastBackup
 from tidegate_admin.machine.backup.making import collect
@@ -28,7 +29,7 @@ from tidegate_wire.errors import ConfigError, IntegrityError, TidegateError
 
 FORMAT_VERSION: Final = 1
 _ETC: Final = "etc/tidegate"
-_CA, _CA_KEY = f"{_ETC}/pki/authority.crt", f"{_ETC}/pki/authority.key"
+_CA, _CA_KEY = map(str, CaFolder(Path(_ETC, "pki")).ca)
 _REPLACED_WHOLE: Final = (f"{_ETC}/pki/", *(f"var/lib/tidegate/{name}/" for name in LEARNED_STATE))
 """A file that was deleted from these folders stays deleted."""
 _SETTINGS: Final = (".toml", "/server.json", ".conf")
@@ -91,7 +92,7 @@ class Files:
 
     def _authorities(self) -> set[bytes]:
         """The CAs that the server trusts, and those that it has replaced."""
-        found = set(pem_blocks(self.content(_CA) or self.content(f"{_ETC}/tls/authority.crt")))
+        found = set(pem_blocks(self.content(_CA) or self.content(f"{_ETC}/tls/{CA_CERTIFICATE}")))
         for one in (one for one in self.entries if one.name.endswith(("/pki/rotations", ".trust"))):
             with suppress(ValueError):
                 steps = map(Step.unverified, (one.content or b"").decode().split())
