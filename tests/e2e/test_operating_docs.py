@@ -89,13 +89,16 @@ def test_the_loss_records_add_up_to_what_verify_misses(machines: Machines) -> No
 
 
 def backlog(path: Path, extra_bytes: int) -> tuple[int, int, int]:
-    """Of an edge's log: bytes in use, events, and the bytes of these with so much more for each."""
+    """Of an edge's backlog: bytes in use, events, and the bytes of these with so much more for each."""
     with closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True, isolation_level=None)) as log:
         log.execute("BEGIN")
         pages, free = (int(log.execute(f"PRAGMA {name}").fetchone()[0]) for name in ("page_count", "freelist_count"))
         each = f"length(payload) + length(topic) + length(device) + {extra_bytes}"
         count, size_bytes = log.execute(f"SELECT count(*), coalesce(sum({each}), 0) FROM all_events").fetchone()
-    return (pages - free) * PAGE_BYTES, int(count), int(size_bytes)
+        is_backlog = "last_sequence >= (SELECT first_sequence FROM streams WHERE name = 'events')"
+        (kept_bytes,) = log.execute(f"SELECT total(length(run)) FROM runs_1 WHERE NOT {is_backlog}").fetchone()
+        (all_bytes,) = log.execute("SELECT max(1, total(length(run))) FROM runs_1").fetchone()
+    return round((pages - free) * PAGE_BYTES * (1 - kept_bytes / all_bytes)), int(count), int(size_bytes)
 
 
 @pytest.mark.slow

@@ -191,7 +191,7 @@ async def test_a_quiet_edge_reports_while_it_is_watched_and_is_missed_when_its_l
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_a_core_that_was_put_back_is_not_called_whole_and_what_it_lacks_is_counted(tmp_path: Path) -> None:
+async def test_a_core_that_was_put_back_gets_its_events_again_and_none_counts_twice(tmp_path: Path) -> None:
     with _gateway(tmp_path) as (gateway, _), Device(gateway.ports["edge"], "pump-7") as device:
 
         def publish(count: int) -> None:
@@ -210,7 +210,7 @@ async def test_a_core_that_was_put_back_is_not_called_whole_and_what_it_lacks_is
             shutil.rmtree(gateway.data_dir("core"))
             shutil.move(tmp_path / "copy", gateway.data_dir("core"))
             gateway.start("core")
-            await see(feed, lambda seen: _counts(seen) == (60, 100, 100, 0) and not _row(seen).compared, SETTLED_S)
+            await see(feed, lambda seen: seen.repair is not None and seen.repair.returned == 40, SETTLED_S)
             await asyncio.to_thread(publish, 1)
-            row = _row(await see(feed, lambda seen: _row(seen).gaps + _row(seen).lost > 0))
-            assert (row.gaps + row.lost, row.doubles) == (40, 0)
+            row = _row(await see(feed, lambda seen: _counts(seen) == (101, 101, 101, 0), SETTLED_S))
+            assert (row.gaps + row.lost, row.doubles) == (0, 0)
