@@ -310,7 +310,7 @@ class Committer:
             self.kept_limits.note_disk(self.state, disk_free_bytes, self._disk_bytes)
             spare_bytes = disk_free_bytes - max(1, self.limits.disk_free_bytes_min)
             if spare_bytes < 0:
-                return self._gives_way()
+                return self._gives_way() and self.state.kept_bytes + self.state.free_bytes >= -spare_bytes
             if spare_bytes >= _PLENTY_BYTES:
                 self._has_space_until_s = time.monotonic() + _PLENTY_S
         return self._reserve.hold() or self._gives_way()
