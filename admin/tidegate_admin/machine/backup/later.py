@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Final, Self
 
 from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
+from tidegate_admin.machine.backup.collecting import collect
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup, backups_of, pack_entries, unpack_entries
 from tidegate_admin.machine.backup.last import Forgotten, KeptChanges, LastBackup
-from tidegate_admin.machine.backup.making import collect
 from tidegate_admin.machine.backup.share import LATER_FILES, orders_in, with_siblings
 from tidegate_admin.machine.server.layout import LEARNED_STATE, ServerLayout
 from tidegate_admin.notices import Notice
