@@ -149,8 +149,7 @@ def test_a_deleted_stream_comes_back_only_at_the_operators_command(server):
     site.assert_stream_has(live + deleted)
     eventually(lambda: [one.get("recovered") for one in site.losses()], [None, 40])
     eventually(lambda: summary(server), (40, 0, True))
-    # If the new stream rejects the old producer id before the bridge has noticed the deletion, the edge warns as well.
-    assert problems(server).keys() <= {"duplicates"}
+    assert problems(server) == {}
     server.must("site", "resend", "plant")
     site.deliver(1)
     site.assert_stream_has(live + deleted + site.acknowledged["events"][-1:])

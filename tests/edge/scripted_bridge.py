@@ -70,15 +70,16 @@ class ScriptedBridge:
     async def until_stored(self, count: int, stream: str = "events", timeout_s: float = 20.0) -> None:
         await until(lambda: len(self.records(stream)) >= count, f"{count} events of {stream} are stored", timeout_s)
 
-    def roll_back(self, batches: int) -> None:
-        """Keep only the first batches, and ask the edge for a handshake."""
+    def roll_back(self, batches: int, *, is_noticed: bool = True) -> None:
+        """Keep only the first batches, and ask the edge for a handshake if the bridge notices that."""
         while len(self.batches) > batches:
             stream, partition, header = self.batches.pop()
             del self.stored[stream, partition][-header.record_count :]
             del self._seen[stream, partition, header.producer_id, header.base_sequence]
             self._ends[stream, partition, header.producer_id] = header.base_sequence
-        self._is_fenced = True
-        self._send(UplinkKind.WELCOME, CHECK_REQUEST)
+        if is_noticed:
+            self._is_fenced = True
+            self._send(UplinkKind.WELCOME, CHECK_REQUEST)
 
     def back_up(self) -> Callable[[], None]:
         """Return a function that restores the present state, whatever has happened since."""

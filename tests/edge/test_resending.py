@@ -205,6 +205,30 @@ async def test_a_restore_after_a_deleted_stream_leaves_only_the_rest_to_the_comm
         assert sum(loss["count"] - loss.get("recovered", 0) for loss in losses(bridge)) == 0
 
 
+@pytest.mark.parametrize(("cause", "duplicates"), [(Shortfall.DELETED, 0), (Shortfall.ROLLED_BACK, 5)])
+async def test_a_deleted_stream_explains_a_forgotten_producer_id(tmp_path, broker, cause, duplicates):
+    errors = [
+        AckError(code="not_leader_or_follower", reason="later", retriable=True),
+        AckError(code="unknown_producer_id", reason="gone", retriable=False),
+    ]
+
+    def rule(*_):
+        if len(errors) == 1:
+            bridge.roll_back(0, is_noticed=False)
+        return errors.pop(0) if errors else None
+
+    async with (
+        open_log(tmp_path) as log,
+        ScriptedBridge(broker, checks_receipts=True, cause=cause) as bridge,
+        running(log, options(broker)),
+    ):
+        await deliver(log, 10)
+        bridge.rule = rule
+        await deliver(log, 5)
+        await repaired(log, bridge, missing=10)
+        assert bridge.status_reports[-1].possible_duplicates == duplicates
+
+
 async def test_a_rewind_that_a_crash_interrupts_sends_nothing_twice(tmp_path, broker, monkeypatch):
     settings = options(broker, by_device=("events",))
     async with ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge:

@@ -268,6 +268,7 @@ class Checks:
     def _pass(self, name: str) -> None:
         """End a check that found nothing missing. The core may also have regained what the stream still owes."""
         stream = self._streams[name]
+        self._window.checked(name, was_deleted=False)
         if stream.is_former_due and not stream.is_refused and self._receipts(name).former.trails and self._owes(name):
             stream.finding = None
             self._enter(name, "former")
@@ -298,6 +299,7 @@ class Checks:
     def _repair(self, name: str, finding: Finding) -> None:
         stream = self._streams[name]
         stream.stage, stream.finding = "repair", finding
+        self._window.checked(name, was_deleted=finding.cause == Shortfall.DELETED)
         self._window.repair(name, {**finding.held, **dict.fromkeys(finding.absent, 0)})
 
 

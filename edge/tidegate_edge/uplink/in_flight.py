@@ -234,6 +234,8 @@ class StreamWindow:
     """Whether the bridge refuses the stream. Its rows and batches then wait until a later `Welcome` grants it."""
     is_paused: bool = False
     """Whether the stream waits for the check of its receipts. It then neither builds nor sends a batch."""
+    doubted_events: int = 0
+    """The possible duplicates since the last check, of a producer id that the core has forgotten."""
     repair: Literal["", "due", "running"] = ""
     """A repair is due until the stream's batches are settled. The stream gets no producer id until it has ended."""
     producer: tuple[ProducerId, ProducerEpoch] | None = None

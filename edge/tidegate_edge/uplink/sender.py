@@ -358,6 +358,7 @@ class Sender:
             self.notice("uplink.producer_gone", producer_id=chain.key.producer_id, code=error.code)
             if flight.tries > 1:
                 self._may_store_twice(flight, "the core has forgotten the batch's producer id")
+                self._streams[chain.key.stream].doubted_events += flight.batch.record_count
             for stream in self._streams.values():
                 if stream.producer == chain.key[:2]:
                     stream.producer = None

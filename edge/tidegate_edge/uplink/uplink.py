@@ -458,6 +458,7 @@ class Uplink:
 
     def _repaired(self, name: str, now_ms: float) -> None:
         self._checks.repaired(now_ms, name)
+        self.condition.possible_duplicates = self._window.possible_duplicates
         self._reporter.look()
 
     async def _take_producer(self, take: TakeProducer) -> None:

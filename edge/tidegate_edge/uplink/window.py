@@ -232,6 +232,13 @@ class Window:
         stream.is_paused, stream.repair = False, "due"
         self._sender.return_lost(stream, held)
 
+    def checked(self, name: str, *, was_deleted: bool) -> None:
+        """Note a check's result. A deleted stream explains a forgotten producer id, and has none of its batches."""
+        stream = self._streams[name]
+        if was_deleted:
+            self._sender.possible_duplicates -= stream.doubted_events
+        stream.doubted_events = 0
+
     def repaired(self, now_ms: float, name: str) -> None:
         """Note that a stream's repair has ended. Its rows have waited long enough."""
         stream = self._streams[name]
