@@ -29,7 +29,7 @@ from tidegate_wire.kafka.messages import milliseconds
 from tidegate_wire.moves import MOVES_STREAM, MoveRecord, Step
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.messages import Feature
-from tidegate_wire.uplink.receipts import CHECK_AGAIN, NEEDS_SAMPLES, UNKNOWN, Receipt, Sample, Shortfall
+from tidegate_wire.uplink.receipts import CHECK_AGAIN, NEEDS_SAMPLES, UNKNOWN, Receipt, Sample, Shortfall, count_near
 from tidegate_wire.uplink.status_report import StatusReport
 
 ALL = slice(None)
@@ -310,4 +310,4 @@ async def test_a_restored_edge_inherits_receipts_only_for_what_the_core_has(gate
     [(5, 9, 5), (9, 5, 9), (3, 2**31 - 2, 2**31 + 3), (2**31 - 2, 2**32 + 1, 2**32 - 2)],
 )
 def test_a_sequence_that_has_wrapped_gives_the_whole_count(sequence, records, count):
-    assert receipt_checks.count_near(sequence, records) == count
+    assert count_near(sequence, records) == count

@@ -26,7 +26,16 @@ from tidegate_wire.kafka.batch_lookup import NONE, Location, Place, Probe
 from tidegate_wire.moves import MOVES_STREAM
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import Hello
-from tidegate_wire.uplink.receipts import NEEDS_SAMPLES, UNKNOWN, Receipt, Sample, Shortfall, StreamReceipts, Verdict
+from tidegate_wire.uplink.receipts import (
+    NEEDS_SAMPLES,
+    UNKNOWN,
+    Receipt,
+    Sample,
+    Shortfall,
+    StreamReceipts,
+    Verdict,
+    count_near,
+)
 
 READ_BYTES_BURST: Final = 512 * 1024 * 1024
 READ_BYTES_PER_S: Final = 1024 * 1024
@@ -68,12 +77,6 @@ class _Claim(NamedTuple):
         sample = sample or (receipt.samples[-1] if receipt.samples else None)
         offset, sequence = (NONE, NONE) if sample is None else (sample.offset, sample.records_before & SEQUENCE_MAX)
         return Probe(self.stream, self.edge, receipt.partition, receipt.producer_id, offset, sequence, self.is_owner)
-
-
-def count_near(sequence: int, records: int) -> int:
-    """Return the count of records that is nearest to `records`, and equals `sequence` modulo 2**31."""
-    count = records + (sequence - records + _SEQUENCES // 2) % _SEQUENCES - _SEQUENCES // 2
-    return count if count >= 0 else count + _SEQUENCES
 
 
 def count_by_state(receipt: Receipt, newest: Location) -> int | None:

@@ -16,8 +16,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from tidegate_edge.event_log.batches import RecordedBatch
-from tidegate_wire.records import SEQUENCE_MAX
-from tidegate_wire.uplink.receipts import Receipt, Sample
+from tidegate_wire.uplink.receipts import Receipt, Sample, count_near
 from tidegate_wire.uplink.resumption import Delivered
 
 MARK_INTERVAL_MS: Final = 900_000
@@ -35,8 +34,6 @@ FORMER_MAX: Final = 16
 NO_OFFSET: Final = -1
 INHERITED: Final = -1
 """In `Trail.device_partitions`: a bridge has reported the records, so their events are unknown."""
-
-_SEQUENCES: Final = SEQUENCE_MAX + 1
 
 
 class Mark(NamedTuple):
@@ -182,7 +179,7 @@ class Receipts(NamedTuple):
     def after(self, batch: RecordedBatch, ack: Acknowledgement, records: int, last_sequence: int) -> Receipts:
         """Return the receipts once the core has the batch's first `records`, up to that sequence."""
         at = self._find(batch.producer_id, batch.partition)
-        before = batch.base_sequence if at is None else unwrapped(batch.base_sequence, self.trails[at].records)
+        before = batch.base_sequence if at is None else count_near(batch.base_sequence, self.trails[at].records)
         start = Mark(before, batch.first_sequence - 1, ack.received_ms)
         mark = Mark(before + records, last_sequence, ack.received_ms, records, ack.offset)
         if at is None:
@@ -248,12 +245,6 @@ class Receipts(NamedTuple):
 
 
 NO_RECEIPTS: Final = Receipts()
-
-
-def unwrapped(base_sequence: int, records: int) -> int:
-    """Return the number of records before a batch. Base sequences wrap, so take the number nearest to `records`."""
-    ahead = (base_sequence - records + _SEQUENCES // 2) % _SEQUENCES - _SEQUENCES // 2
-    return records + ahead if records + ahead >= 0 else base_sequence
 
 
 def _trail(row: Sequence[Any]) -> Trail:

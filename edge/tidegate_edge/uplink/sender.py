@@ -30,7 +30,6 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from tidegate_edge.event_log.receipts import unwrapped
 from tidegate_edge.uplink.in_flight import (
     COMPRESSION_MAX,
     BatchSet,
@@ -46,6 +45,7 @@ from tidegate_edge.uplink.outputs import Notice, Output, Reconnect, SendBatch
 from tidegate_edge.uplink.priorities import Priorities
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 from tidegate_wire.uplink.messages import Ack, AckError, Feature, Welcome
+from tidegate_wire.uplink.receipts import count_near
 
 OUT_OF_ORDER: Final = "out_of_order_sequence_number"
 STREAM_NOT_ALLOWED: Final = "stream_not_allowed"
@@ -228,7 +228,7 @@ class Sender:
             for flight in cut.flights:
                 batch = flight.batch
                 count = held.get((batch.producer_id, batch.partition))
-                if count is None or unwrapped(batch.base_sequence, count) < count:
+                if count is None or count_near(batch.base_sequence, count) < count:
                     continue
                 flight.stored_records = 0
                 if flight.fate is None:

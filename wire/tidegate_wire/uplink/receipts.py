@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final, NamedTuple, Self
 
+from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
 from tidegate_wire.uplink.resumption import read_row
 
@@ -28,6 +29,9 @@ RESEND_HANDLER: Final = "resend"
 
 Its payload is `{"streams": [...]}`, where an empty list means all. The answer is `{"events": {stream: count}}`.
 """
+
+
+_SEQUENCES: Final = SEQUENCE_MAX + 1
 
 
 class Sample(NamedTuple):
@@ -146,6 +150,12 @@ class Resend:
 
 CHECK_REQUEST: Final = to_json({CHECK_AGAIN: True})
 """Asks an edge to repeat its handshake. It uses the `welcome` topic, and is only for edges that offered receipts."""
+
+
+def count_near(sequence: int, records: int) -> int:
+    """Return the count of records that is nearest to `records`, and equals `sequence` modulo 2**31."""
+    count = records + (sequence - records + _SEQUENCES // 2) % _SEQUENCES - _SEQUENCES // 2
+    return count if count >= 0 else count + _SEQUENCES
 
 
 def is_check_request(payload: bytes | memoryview) -> bool:
