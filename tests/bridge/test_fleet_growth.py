@@ -143,6 +143,25 @@ async def test_the_ids_of_one_edge_are_bounded_even_if_it_stores_nothing(stage, 
 
 
 @pytest.mark.slow
+async def test_a_retired_id_does_not_return_when_the_bridge_reads_its_own_record_of_it(stage, monkeypatch):
+    """It would count as the edge's newest id, and an id in use could be retired in its place."""
+    monkeypatch.setattr(producers, "LOOK_S", 0.01)
+    monkeypatch.setattr(producers, "RECORDS_OF_EDGE_MAX", 3)
+    client = KafkaClient([await stage.core()], request_timeout_ms=5_000, chance=Random(1).random)
+    issuer, may_write = producers.Producers(client, BatchLookup(client)), asyncio.Event()
+    ids = [(await issuer.give_out("crashing"))[0] for _ in range(10)]
+    task = asyncio.create_task(issuer.run(lambda _: False, may_write.wait))
+    try:
+        await until(lambda: issuer.owner(ids[0]) is None, "the old ids are retired")
+        await issuer.read_to_end()
+        assert [one for one in ids if issuer.owner(one)] == ids[-3:]
+    finally:
+        await stop(task)
+        await issuer.close()
+        await client.close()
+
+
+@pytest.mark.slow
 async def test_producers_are_kept_for_as_long_as_a_site_may_come_back_also_after_an_upgrade(stage):
     longest_days = next(one.le for one in BridgeSettings.model_fields["site_certificate_days"].metadata[1:])
     offline_ms = (longest_days + LATE_MAX.days) * 86_400_000

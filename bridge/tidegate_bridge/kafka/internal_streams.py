@@ -79,6 +79,10 @@ class CompactedWriter:
         self._changed.set()
         return True
 
+    def pending_deletions(self) -> set[bytes]:
+        """Return the keys whose tombstones are not written yet."""
+        return {key.encode() for key, value in (self._taken | self._unwritten).items() if value is None}
+
     async def run(self) -> None:
         """Write until cancelled."""
         failures = 0

@@ -371,7 +371,10 @@ class Producers:
     async def _read(self) -> None:
         async for records in self._reader.read_on():
             table = self._table if self._next_table is None else self._next_table
+            retired = self._writer.pending_deletions()
             for record in records:
+                if record.key in retired:  # learned again, it would count as its edge's newest id
+                    continue
                 if not table.learn_record(record.key, record.value):
                     reason = "the key is not a producer id, or the value names no edge"
                     self._reader.skips.record(record, reason, "producer_record_unreadable")
