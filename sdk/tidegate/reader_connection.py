@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 import time
@@ -14,6 +15,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 
 from tidegate import kafka_errors, kafka_settings
 from tidegate.commit_record import CommitRecord
+from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
 from tidegate.group_offsets import GroupOffsets
 from tidegate.jump_lookup import JumpLookup
@@ -50,11 +52,25 @@ class ReaderConnection:
     def replace_client(self) -> None:
         """Close the client, which leaves its group, and create one that knows nothing of the cluster."""
         annotation, partitions = self.group_offsets.annotation, self.offsets.first_partitions
+        member_id = self.client.memberid()
         self.client.close()
+        can_log_in = not kafka_settings.sets_security(self.options.client_options)
+        if self.options.group is not None and member_id and can_log_in:
+            asyncio.run(self._end_session(self.options.group, member_id))
         self.options = replace(self.options, start="earliest")  # the group's start offsets may be lost too
         self._create_client()
         self.group_offsets.annotation, self.offsets.first_partitions = annotation, partitions
         self.discovery.use(self.client)
+
+    async def _end_session(self, group: str, member_id: str) -> None:
+        """Repeat a closed client's LeaveGroup. librdkafka sends it only once, even if the coordinator has moved."""
+        from tidegate.kafka_admin import KafkaAdmin, groups  # noqa: PLC0415 # rarely needed, and slow to load
+
+        try:
+            async with KafkaAdmin(self.options.core, login=kafka_settings.login_of(self.options)) as admin:
+                await groups.remove_member(admin, group, member_id)
+        except TidegateError as error:
+            _log.warning("the group may wait until this consumer's earlier session has expired: %s", error)
 
     def _create_client(self) -> None:
         settings = kafka_settings.configuration(self.options) | {"error_cb": self._on_error}

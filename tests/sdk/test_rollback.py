@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+import threading
 from contextlib import AsyncExitStack, suppress
 
 import pytest
@@ -14,6 +15,7 @@ from tests.sinks.rig import DEADLINE_S, create_stream
 from tests.support.apache_kafka import ApacheKafka
 from tidegate import Consumer, Table
 from tidegate.errors import CommitRefusedError
+from tidegate.reader_connection import ReaderConnection
 from tidegate_admin.cluster.backup import Backup, back_up_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -161,6 +163,45 @@ async def test_after_a_restore_programs_are_told_and_get_nothing_twice(tmp_path)
     for one in programs:
         assert one.numbers == [*range(1, 701)]
         assert {(rewind.from_offset, rewind.to_offset) for rewind in one.rewinds} == {(300, 100)}
+
+
+async def test_a_group_does_not_wait_for_the_session_of_a_client_that_could_not_leave(tmp_path, monkeypatch):
+    """After a rollback, a member replaces its client. The coordinator may be moving just then."""
+    with BuiltInSnapshots(tmp_path) as cluster:
+
+        class ClosesWithoutCoordinator:
+            def __init__(self, client):
+                self._client = client
+
+            def __getattr__(self, name):
+                return getattr(self._client, name)
+
+            def close(self):
+                cluster.stop()
+                self._client.close()
+                cluster.start()
+                is_back.set()
+
+        def replace_client(connection):
+            monkeypatch.undo()
+            connection.client = ClosesWithoutCoordinator(connection.client)
+            connection.replace_client()
+
+        core, is_back = create_stream(cluster.core, "events"), threading.Event()
+        program = Program(core, group="patient", client_options=QUICK | {"session.timeout.ms": 290_000})
+        async with asyncio.TaskGroup() as tasks:
+            reading = tasks.create_task(program.run(until_end=False))
+            produce(core, 1, 100)
+            await until(lambda: 100 in program.numbers)
+            cluster.take()
+            produce(core, 101, 200)
+            await until(lambda: 200 in program.numbers)
+            monkeypatch.setattr(ReaderConnection, "replace_client", replace_client)
+            cluster.roll_back()
+            await until(is_back.is_set)
+            produce(core, 201, 300)
+            await until(lambda: 300 in program.numbers)
+            reading.cancel()
 
 
 async def test_a_checkpoint_survives_retention_and_reveals_a_recreated_stream(core):

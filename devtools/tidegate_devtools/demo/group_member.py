@@ -18,8 +18,6 @@ from tidegate.errors import CommitRefusedError, UnknownStreamError
 from tidegate_runtime.signals import run_until_stopped
 
 _RETRY_INTERVAL_S: Final = 0.2
-_OPTIONS: Final = {"session.timeout.ms": 10_000}
-"""After a restore, a member's request to leave can miss the new coordinator. The group then waits for its session."""
 
 
 async def run(core: str, group: str, stream: str, output: Path, login: Login) -> None:
@@ -32,9 +30,7 @@ async def run(core: str, group: str, stream: str, output: Path, login: Login) ->
 
 
 async def _consume(core: str, group: str, stream: str, output: Path, login: Login) -> None:
-    async with Consumer(
-        stream, core=core, group=group, start="earliest", login=login, client_options=_OPTIONS
-    ) as consumer:
+    async with Consumer(stream, core=core, group=group, start="earliest", login=login) as consumer:
         with output.open("a", encoding="utf-8") as lines:
             async for events in consumer.batches():
                 for event in events:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kio.schema.delete_groups.v1.request import DeleteGroupsRequest
+from kio.schema.leave_group.v1.request import LeaveGroupRequest
 from kio.schema.types import GroupId
 
 from tidegate.event import StreamPartition
@@ -20,6 +21,7 @@ from tidegate.kafka_admin.errors import RequestRefused
 from tidegate.kafka_admin.requests import check, commit_request, read_commit
 from tidegate.kafka_admin.streams import read_spans, total
 from tidegate.kafka_admin.values import GroupInfo, MemberInfo
+from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
@@ -28,6 +30,10 @@ UNKNOWN: Final = "Unknown"
 """The state of a group whose coordinator did not describe it."""
 _DEAD: Final = "Dead"
 _STOP_THEM: Final = "stop the consumers of the group, then try again"
+_ELECTION_S: Final = 10.0
+_NO_COORDINATOR: Final = frozenset(
+    {ErrorCode.not_coordinator, ErrorCode.coordinator_not_available, ErrorCode.coordinator_load_in_progress}
+)
 _NOT_EMPTY: Final = frozenset(
     {
         ErrorCode.unknown_member_id,
@@ -175,6 +181,17 @@ async def commit_offsets(
         check(code, f"the offsets of group {name}", hint=_STOP_THEM if code in _NOT_EMPTY else "", needs=needs)
 
     await try_again(commit)
+
+
+async def remove_member(admin: KafkaAdmin, name: str, member_id: str) -> None:
+    """End a member's session, unless it has ended already."""
+
+    async def remove() -> None:
+        request = LeaveGroupRequest(group_id=GroupId(name), member_id=member_id)
+        if (code := (await admin.call_coordinator(name, request)).error_code) is not ErrorCode.unknown_member_id:
+            check(code, f"a member of group {name} can't be removed", needs=Right("read", group=name))
+
+    await retrying(remove, _NO_COORDINATOR, for_s=_ELECTION_S)
 
 
 async def delete_group(admin: KafkaAdmin, name: str) -> None:
