@@ -183,6 +183,33 @@ async def test_a_withheld_resend_waits_for_the_command(tmp_path, broker, by_devi
             assert sorted(sequences(bridge)) == list(range(1, 91))
 
 
+@BOTH_KINDS
+async def test_a_second_loss_during_a_released_resend_leaves_nothing_out(tmp_path, broker, by_device):
+    release = Command(id="c1", edge="edge-1", device="", topic=RESEND_HANDLER, payload=b"")
+    busy = AckError(code="not_leader_or_follower", reason="later", retriable=True)
+    async with (
+        open_log(tmp_path) as log,
+        ScriptedBridge(broker, partitions=3, checks_receipts=True) as bridge,
+        running(log, replace(options(broker, by_device=by_device), resend_bytes_max=100)),
+    ):
+        await deliver(log, 10)
+        restore = bridge.back_up()
+        await deliver(log, 10, groups=2)
+        restore()
+        await repaired(log, bridge, withheld=20)
+        await deliver(log, 10, groups=2)  # the second loss takes these, which lie in the middle of the backlog by then
+        bridge.rule = lambda batch, _: busy if batch.stream == "events" else None
+        await release_resends(log, release)
+        await until(lambda: log.stats.streams["events"].repair.waiting, "the resend has begun")
+        bridge.roll_back(0)
+        bridge.rule = None
+        await deliver(log, 10)
+        await release_resends(log, release)
+        await repaired(log, bridge, withheld=0)
+        assert sorted(sequences(bridge)) == list(range(1, 61))
+        assert sum(loss["count"] - loss.get("recovered", 0) for loss in losses(bridge)) == 0
+
+
 @pytest.mark.parametrize("later", [0, 10])
 async def test_a_restore_after_a_deleted_stream_leaves_only_the_rest_to_the_command(tmp_path, broker, later):
     async with (

@@ -16,6 +16,7 @@ from tidegate_edge.uplink.repairs import Repairs
 pytestmark = pytest.mark.slow
 
 SEEDS_MAX = 20
+LONG_SEEDS = (*range(1, 8), 26, 104, 1074, 1124)
 
 
 def verdicts_are_ignored():
@@ -43,7 +44,7 @@ MUTANTS = {
 }
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (*range(1, 8), 26, 104))])
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in LONG_SEEDS)])
 def test_every_acknowledged_event_is_in_the_stream_once_or_in_a_loss_record(seed) -> None:
     try:
         run = run_resend_seed(seed)

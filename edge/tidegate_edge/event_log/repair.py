@@ -98,7 +98,11 @@ class Resend(Change[None]):
 
 @dataclass(frozen=True, slots=True)
 class Withhold(Change[None]):
-    """Writes a loss record for missing events, about `kept` of which can be resent later."""
+    """Holds back missing events, about `kept` of which can be resent later.
+
+    Those after the backlog's first event join the backlog all the same. A receipt covers a range of sequences, so the
+    next one would otherwise claim that the core has them.
+    """
 
     stream: str
     loss: Loss
@@ -106,20 +110,16 @@ class Withhold(Change[None]):
     reason: str
 
     def apply(self, transaction: Transaction) -> None:
-        """The stream then goes on with its backlog."""
+        """`SkipHeld` must follow."""
         stream, missing = transaction.stream(self.stream), self.loss.missing
         repair = _noticing(transaction, stream, self.loss)
-        withheld = (
-            *repair.withheld,
-            Withheld(missing.first, missing.last, missing.resend_from, self.kept, missing.events),
-        )
-        lost = max(0, missing.events - self.kept) + sum(one.events for one in withheld[:-WITHHELD_MAX])
-        repair = repair._replace(
-            withheld=withheld[-WITHHELD_MAX:], withheld_reason=self.reason, lost=repair.lost + lost
-        )
-        store_repair(transaction, stream, repair)
-        advice = f"`tidegate site resend` sends the {self.kept:,} that the site still has"
-        _record_loss(transaction, stream, missing, advice, kept=self.kept)
+        rewinding = Rewinding((), 0, 0, None)
+        if backlog := transaction.read(stream, stream.first_kept, missing.last, 1):
+            rewinding = _rewind(transaction, stream, self.loss.left, backlog.sequences[0], missing.last)
+            rewinding = rewinding._replace(held=(*rewinding.held, Delivered(0, backlog.sequences[0] - 1)))
+            repair = repair._replace(last=max(repair.last, missing.last))
+        rewinding = rewinding._replace(missing=missing, gone_last=missing.last, withheld=self.kept)
+        store_repair(transaction, stream, repair._replace(withheld_reason=self.reason, rewinding=rewinding))
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +168,7 @@ class SkipHeld(Change[None]):
         stream = transaction.stream(self.stream)
         repair = stream.repair
         assert repair.rewinding is not None
-        held, first, events, missing, gone_last = repair.rewinding
+        held, first, events, missing, gone_last, withheld = repair.rewinding
         step = DropDelivered(stream=self.stream, delivered=held, first=first, keeps=True)
         skipped, following = step.apply(transaction)
         if following is not None:
@@ -182,6 +182,9 @@ class SkipHeld(Change[None]):
             store_repair(transaction, stream, repair._replace(lost=lost, withheld=(), recovering=recovering))
             return
         lost = max(0, missing.events - events)
+        if withheld > events:
+            _withhold(transaction, stream, repair, missing._replace(events=lost), withheld - events)
+            return
         store_repair(transaction, stream, repair._replace(lost=repair.lost + lost))
         if lost or (not missing.is_counted and events <= missing.last - missing.first):
             gone = missing._replace(last=gone_last, events=lost)
@@ -242,6 +245,15 @@ def _rewind(transaction: Transaction, stream: StreamState, receipts: Receipts, f
     held.append(Delivered(last + 1, receipts.unproven_last))
     first = stream.first_kept
     return Rewinding(tuple(one for one in held if one.last >= max(first, one.first)), first, events, None)
+
+
+def _withhold(transaction: Transaction, stream: StreamState, repair: Repair, missing: Missing, kept: int) -> None:
+    """Write a loss record for the missing events, and remember that an operator can release `kept` of them."""
+    withheld = (*repair.withheld, Withheld(missing.first, missing.last, missing.resend_from, kept, missing.events))
+    lost = max(0, missing.events - kept) + sum(one.events for one in withheld[:-WITHHELD_MAX])
+    store_repair(transaction, stream, repair._replace(withheld=withheld[-WITHHELD_MAX:], lost=repair.lost + lost))
+    advice = f"`tidegate site resend` sends the {kept:,} that the site still has"
+    _record_loss(transaction, stream, missing, advice, kept=kept)
 
 
 def _shared_out(withheld: Sequence[Withheld], events: int) -> list[Withheld]:

@@ -53,6 +53,8 @@ class Rewinding(NamedTuple):
     """What is to be compared with `events` at the end, or None if loss records cover it already."""
     gone_last: int = 0
     """No missing event after this sequence was gone at the rewind."""
+    withheld: int = 0
+    """If the resend waits for a command, about how many missing events are kept. That includes the rewound ones."""
 
 
 class Repair(NamedTuple):
@@ -89,9 +91,9 @@ class Repair(NamedTuple):
         *plain, withheld, recovering, steps, regained = stored
         rewinding = None
         if steps is not None:
-            held, next_sequence, events, missing, gone_last = steps
+            held, next_sequence, events, missing, *counts = steps
             ranges = tuple(Delivered(*one) for one in held)
-            rewinding = Rewinding(ranges, next_sequence, events, missing and Missing(*missing), gone_last)
+            rewinding = Rewinding(ranges, next_sequence, events, missing and Missing(*missing), *counts)
         return cls(*plain)._replace(
             withheld=tuple(Withheld(*one) for one in withheld),
             recovering=tuple(Withheld(*one) for one in recovering),
