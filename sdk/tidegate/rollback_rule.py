@@ -75,7 +75,7 @@ def _jump_at(offset: int, jumps: Sequence[OffsetJump]) -> OffsetJump | None:
 
 
 def _is_restore(offset: int, jumps: Sequence[OffsetJump]) -> bool:
-    """Whether a restore from a backup has skipped the offset. Everything before its jump is then intact."""
+    """Whether a restore from a backup has skipped the offset."""
     return (jump := _jump_at(offset, jumps)) is not None and jump.backup_ms is not None
 
 
@@ -90,11 +90,16 @@ def _first_difference(fingerprints: Sequence[Fingerprint], found: Mapping[int, F
 def _agreed(
     fingerprints: Sequence[Fingerprint], found: Mapping[int, Found], differing: int, jumps: Sequence[OffsetJump]
 ) -> int:
-    """Go back past the last record that matches too, because a resend may have put that one back by chance."""
-    if (jump := _jump_at(differing, jumps)) is not None and jump.backup_ms is not None:
+    """Return an offset before which the reader has had every record that the partition has now.
+
+    A reader that has followed the restore of an older backup may lack the end of this one. After a rollback without a
+    restore, the last record that matches proves nothing, because a resend may have put it back by chance.
+    """
+    if (jump := _jump_at(differing, jumps)) is not None and jump.continues_backup(differing):
         return jump.from_offset
     same = [one for one in fingerprints if one.offset < differing and isinstance(found.get(one.offset), Fingerprint)]
-    return same[-2].offset + 1 if len(same) > 1 else 0
+    proven = same if _is_restore(differing, jumps) else same[:-1]
+    return proven[-1].offset + 1 if proven else 0
 
 
 def _describe(offset: int, found: Mapping[int, Found]) -> str:

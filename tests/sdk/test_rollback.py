@@ -165,6 +165,24 @@ async def test_after_a_restore_programs_are_told_and_get_nothing_twice(tmp_path)
         assert {(rewind.from_offset, rewind.to_offset) for rewind in one.rewinds} == {(300, 100)}
 
 
+async def test_a_newer_backup_after_an_older_one_brings_back_events_that_no_program_skips(tmp_path):
+    with BuiltInSnapshots(tmp_path) as cluster:
+        core, nothing = create_stream(cluster.core, "events"), tmp_path / "no.toml"
+        programs = [Program(core, stores="checkpoints"), Program(core, stores="next_offsets", group="released")]
+        produce(core, 1, 100)
+        await asyncio.gather(*(one.run() for one in programs))
+        back_up_node(tmp_path / "older", cluster.data, nothing)
+        produce(core, 101, 200)
+        back_up_node(tmp_path / "newer", cluster.data, nothing)
+        for backup, first in (("older", 201), ("newer", 301)):
+            cluster.stop()
+            Backup(tmp_path / backup).restore_node(1, cluster.data, nothing, replace=True)
+            cluster.start()
+            produce(core, first, first + 99)
+            await asyncio.gather(*(one.run() for one in programs))
+    assert [sorted(one.numbers) for one in programs] == [[*range(1, 401)]] * 2
+
+
 async def test_a_group_does_not_wait_for_the_session_of_a_client_that_could_not_leave(tmp_path, monkeypatch):
     """After a rollback, a member replaces its client. The coordinator may be moving just then."""
     with BuiltInSnapshots(tmp_path) as cluster:

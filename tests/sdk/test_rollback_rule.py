@@ -75,6 +75,21 @@ def test_only_the_jump_of_a_restore_proves_that_all_before_it_is_intact(claim):
     assert agreed([*OLD[:100], *["new"] * 20], claim, jumps=[OffsetJump(120, 10**15, 2)]) <= 100
 
 
+@pytest.mark.parametrize("base", [0, 1_790_000_000_000_000], ids=["first restore", "restored before"])
+def test_a_backup_proves_nothing_to_a_reader_that_has_passed_another_restore(base):
+    backup_ms = 1_800_000_000_000
+    jumps = [OffsetJump(base + 180, 1000 * (backup_ms + 9_000), backup_ms + 9_000, backup_ms)]
+    shared = Fingerprint.of(base + 119, "shared")
+
+    def goes_back_to(position, *evidence):
+        claim = Claim(Checkpoint(position, "", evidence), "on_assign")
+        return find_divergence(claim, {shared.offset: shared, position - 1: "passed"}, jumps=jumps).agreed
+
+    assert goes_back_to(base + 50_000_000, shared) == base + 180
+    assert goes_back_to(1000 * (backup_ms + 5_000), shared) == base + 120
+    assert goes_back_to(1000 * (backup_ms + 5_000)) == 0
+
+
 def test_skipped_offsets_are_no_gap():
     assert list(used_ranges([OffsetJump(10, 50, 1), OffsetJump(60, 90, 2)], 5, 90)) == [range(5, 10), range(50, 60)]
 

@@ -28,6 +28,13 @@ class OffsetJump(NamedTuple):
     It is None if no restore caused the jump. Offsets shortly before `from_offset` may then have been used twice.
     """
 
+    def continues_backup(self, offset: int) -> bool:
+        """Return whether a skipped offset was reached by counting on from the restored backup, without another jump.
+
+        A jump after the backup ends at that time in microseconds, or later.
+        """
+        return self.backup_ms is not None and offset < max(JUMPED_MIN, 1000 * self.backup_ms)
+
 
 def is_in_jump(jumps: Iterable[OffsetJump], offset: int) -> bool:
     """Return whether one of the jumps skipped this offset."""
