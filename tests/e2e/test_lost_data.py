@@ -6,6 +6,7 @@ import shutil
 import pytest
 
 from tests.support.server import Machine
+from tidegate_admin.ca.inventory import Inventory
 
 pytestmark = pytest.mark.slow
 
@@ -57,6 +58,18 @@ def test_every_command_names_the_loss_and_a_new_cluster_never_prunes_the_old_one
     assert f"{good} is a backup of another cluster" in server.must("server", "restore", folder, "--check").stderr
     server.must("server", "restore", good, "--replace")
     assert cluster_of(server) == old
+
+
+def test_the_old_clusters_backup_undoes_no_change_that_was_made_on_a_new_cluster(server, tmp_path):
+    old = cluster_of(server)
+    server.token("plant-1", "--label", "region=north")
+    server.must("server", "backup", tmp_path / "backups")
+    server.kill()
+    shutil.rmtree(data_of(server))
+    server.must("server", "install", "--new-cluster")
+    server.must("site", "label", "plant-1", "region=south")
+    server.must("server", "restore", tmp_path / "backups", "--replace", "--wait=0")
+    assert (cluster_of(server), Inventory(server.etc / "pki").sites()["plant-1"]["region"]) == (old, "south")
 
 
 @pytest.mark.long

@@ -118,8 +118,9 @@ def _rolled_back(folder: str) -> Problem:
         _ROLLED_BACK,
         f"the backup in {folder} has newer accounts than this server, which was probably rolled back; removed devices, "
         "readers and sites may have access again, and new changes are not kept with the backup",
-        f"run `sudo tidegate server restore {folder} --replace` to apply the newer accounts, or "
-        f"`sudo tidegate server backup {folder} --use-own-accounts` to give them up",
+        f"to apply the newer accounts and keep the present events, run `sudo tidegate server backup {folder} && "
+        f"sudo tidegate server restore {folder} --replace`; to give those accounts up, run "
+        f"`sudo tidegate server backup {folder} --use-own-accounts`",
     )
 
 

@@ -33,6 +33,8 @@ class LastBackup:
     daily_time_ms: int = 0
     daily_mount: str = ""
     """The mount point of the disk that `daily_path` is on."""
+    former_time_ms: int = 0
+    """The time of the last backup of a cluster that the server has given up. Its accounts are newer than that."""
 
     @classmethod
     def read(cls, etc: Path) -> Self:
@@ -41,8 +43,14 @@ class LastBackup:
             values = json.loads(cls.file(etc).read_bytes())
             names = ("path", "ca_sha256", "failure", "daily_path", "daily_mount")
             texts = {name: str(values.get(name, "")) for name in names}
-            return cls(time_ms=int(values["time_ms"]), daily_time_ms=int(values.get("daily_time_ms", 0)), **texts)
+            daily_ms, former_ms = (int(values.get(name, 0)) for name in ("daily_time_ms", "former_time_ms"))
+            return cls(time_ms=int(values["time_ms"]), daily_time_ms=daily_ms, former_time_ms=former_ms, **texts)
         return cls()
+
+    @property
+    def newest_time_ms(self) -> int:
+        """The time of the server's last backup of any cluster, or 0."""
+        return self.time_ms or self.former_time_ms
 
     def followed_by(self, path: Path, time_ms: int, ca_sha256: str, *, is_daily: bool) -> Self:
         """Return the record after a good backup. If it `is_daily`, it is in the timer's folder."""

@@ -194,8 +194,8 @@ def _sources(backup: ServerBackup) -> Iterator[tuple[int, Path | ServerBackup]]:
 def _own_if_newer(layout: ServerLayout, newest: Files, *, is_backup: bool) -> Files | None:
     """Return the machine's files, unless they are damaged, rolled back, or from a restore that was interrupted."""
     last, kept = LastBackup.read(layout.etc), KeptChanges.read(layout.etc)
-    is_older = last.time_ms < newest.time_ms if is_backup or not kept.issued else kept.is_foreign(newest.order)
-    if last.path and not is_older:
+    is_older = last.newest_time_ms < newest.time_ms if is_backup or not kept.issued else kept.is_foreign(newest.order)
+    if last.newest_time_ms and not is_older:
         with suppress(TidegateError, OSError):
             if (own := own_files(layout, newest.order, with_ca_key=True)).can_follow(newest):
                 return own

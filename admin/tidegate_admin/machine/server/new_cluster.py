@@ -40,7 +40,7 @@ def give_up_cluster(
         if known.foreign_data() or known.lost_data() or (only_if_lost and bridge_refusal(layout)):
             # The last backup is of the old cluster.
             rollback.protect(LastBackup.file(layout.etc))
-            LastBackup.file(layout.etc).unlink(missing_ok=True)
+            LastBackup(former_time_ms=LastBackup.read(layout.etc).newest_time_ms).write(layout.etc)
         elif only_if_lost and known.cluster_id:
             raise RefusedError(
                 f"--new-cluster is for a server that has lost its data, but {data_dir} has it; {UNCHANGED}",
