@@ -165,7 +165,7 @@ def _repair_fields(repair: RepairView) -> dict[str, Any]:
         "sites": repair.sites,
         "sites_checked": repair.checked,
         "sites_not_heard": list(repair.unheard),
-        "sites_unknown": [one.edge for one in repair.unchecked],
+        "sites_unknown": repair.unknown,
         **{name: getattr(repair, name) for name in ("returned", "waiting", "withheld", "lost")},
         "nothing_missing": repair.is_whole,
         "missing": [

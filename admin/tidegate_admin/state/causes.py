@@ -83,7 +83,7 @@ def of_edge(edge: EdgeView, now_ms: int, revoked_ms: int | None = None) -> Itera
         if (upgrade := edge.upgrade) and upgrade.state in _RESTARTS_THE_EDGE:
             text += f" It was upgrading to {upgrade.version}."
             hint = f"If that version fails, the site rolls back by itself, by default after 10 minutes. {_AT_SITE}"
-        if revoked_ms is not None and since_ms <= revoked_ms + REVOCATION_MS:
+        if revoked_ms is not None and (edge.last_online_ms or since_ms) <= revoked_ms + REVOCATION_MS:
             text = f"Edge {edge.name} is revoked, and {text.removeprefix(f'Edge {edge.name} ')}"
             hint = f"Run `tidegate site remove {edge.name}`, or `tidegate site replace {edge.name}` for a new edge."
         yield Finding(Health.DOWN, subject, "offline", text, hint, since_ms)

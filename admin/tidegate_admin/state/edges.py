@@ -96,6 +96,7 @@ class _Edge:
     """The time and the payload of the last reports that the edge itself wrote."""
     history: tuple[float, ...] = ()
     view: EdgeView = field(init=False)
+    last_online_ms: int | None = None
     viewed_ms: int = 0
     estimated_ms: int = 0
 
@@ -134,7 +135,7 @@ class EdgeTracker:
         edge.had_accounts |= report.had_accounts or report.status.accounts == "present"
         edge.newest, edge.heard_ms = report, heard_ms or report.written_ms
         if online:
-            edge.offline_since_ms = None
+            edge.offline_since_ms, edge.last_online_ms = None, edge.heard_ms
         elif edge.offline_since_ms is None:
             edge.offline_since_ms = report.written_ms
         if report.is_full:
@@ -272,6 +273,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         silent=silent,
         quiet=online and newest.watched is False,
         troubles=tuple(troubles),
+        last_online_ms=edge.last_online_ms,
         offline_since_ms=edge.offline_since_ms or since_ms,
         reason=reason,
         started_at_ms=own.started_ms,
@@ -302,6 +304,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         devices_connected=own.devices_connected if online else 0,
         devices_known=own.devices_known,
         resends=own.resends,
+        has_receipts=own.has_receipts,
         checks=own.checks,
         check_trouble=own.check_trouble,
         checking_since_ms=edge.checking_since_ms,

@@ -151,6 +151,8 @@ class EdgeView:
     """Whether it reports only changes, because it does not know that a monitor is watching."""
     troubles: tuple[EdgeProblem, ...] = ()
     """Its problems, the worst first."""
+    last_online_ms: int | None = None
+    """When it last reported that it was online. A bridge may record much later that it is offline."""
     offline_since_ms: int | None = None
     reason: str = ""
     """Why it is not online, unless it has reported that itself."""
@@ -191,6 +193,8 @@ class EdgeView:
     streams: tuple[EdgeStreamView, ...] = ()
     resends: tuple[Resend, ...] = ()
     """The streams in which the core has lost its events lately."""
+    has_receipts: bool = False
+    """Whether the edge and its bridge are new enough to notice a loss in the core."""
     checks: Mapping[str, str] = field(default_factory=dict)
     """The streams of which it does not know whether the core still has its events, each with its `Check`."""
     check_trouble: str = ""
@@ -522,6 +526,8 @@ class RepairView:
     """The sites that have not reported since the restore."""
     unchecked: tuple[UnknownPeriod, ...] = ()
     """The sites that can't tell what the restore has lost."""
+    unproven: tuple[str, ...] = ()
+    """Without a restore, the sites that can't check, or that were already offline when a site noticed the loss."""
     resends: tuple[tuple[str, Resend], ...] = ()
     """Each with its site."""
     missing: tuple[LossView, ...] = ()
@@ -547,6 +553,11 @@ class RepairView:
         """The events that no site has any more."""
         recorded = sum(max(0, one.count - one.kept) for one in self.missing)
         return max(recorded, sum(one.lost for _, one in self.resends))
+
+    @property
+    def unknown(self) -> list[str]:
+        """The sites of which nobody can say what is missing."""
+        return [*(one.edge for one in self.unchecked), *self.unproven]
 
     @property
     def is_whole(self) -> bool:

@@ -68,15 +68,27 @@ def repair_of(
     )
     if not (restore or resends or missing):
         return None
-    unsure = {edge.name for edge in edges if edge.checks}
+    unproven = () if restore else _unproven(edges, resends)
+    unsure = {*unproven, *(edge.name for edge in edges if edge.checks)}
     return RepairView(
         restore=restore,
         sites=len({*(edge.name for edge in edges), *unreported, *unchecked}),
         checked=sum(not (edge.name in unheard or edge.name in unchecked or edge.name in unsure) for edge in edges),
         unheard=tuple(sorted(unheard)),
         unchecked=tuple(unchecked[name] for name in sorted(unchecked)),
+        unproven=unproven,
         resends=resends,
         missing=missing,
+    )
+
+
+def _unproven(edges: Sequence[EdgeView], resends: Sequence[tuple[str, Resend]]) -> tuple[str, ...]:
+    """A rollback leaves no time in the core. The sites that have noticed it show when it was over."""
+    noticed_ms, aware = max((one.noticed_ms for _, one in resends), default=0), dict(resends)
+    return tuple(
+        edge.name
+        for edge in edges
+        if not (edge.name in aware or (edge.has_receipts and (edge.online or (edge.last_online_ms or 0) > noticed_ms)))
     )
 
 
@@ -93,8 +105,8 @@ def progress_text(repair: RepairView, now_ms: int) -> str:
     parts = [f"{number_of(repair.returned, 'events')} came back", *(f"{count(n)} {word}" for n, word in counts if n)]
     if repair.is_whole:
         parts.append("none is missing")
-    elif repair.unchecked:
-        parts.append(f"unknown for {some([one.edge for one in repair.unchecked])}")
+    elif repair.unknown:
+        parts.append(f"unknown for {some(repair.unknown)}")
     if repair.restore is None:
         return f"after a loss in the core, {', '.join(parts)}"
     checked = f"{repair.checked:,} of {number_of(repair.sites, 'sites')} checked"

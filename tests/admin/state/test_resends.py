@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.admin.state.states import NOW_MS, NOW_S, STREAM, report, status_report
+from tests.admin.state.states import NOW_MS, NOW_S, STREAM, last_will, report, status_report
 from tidegate.lost_periods import LostPeriod
 from tidegate_admin.ca.authority import CLOCK_SLACK, make_authority, read_authority
 from tidegate_admin.ca.folder import CaFolder
@@ -148,6 +148,27 @@ def test_what_an_older_edge_has_lost_is_unknown(world) -> None:
     snapshot, alerts = look(world)
     assert ["It is not known which events of mill" in line for line in alerts.values()] == [True]
     assert (snapshot.complete_up_to_ms, snapshot.repair.is_whole, has_ended(snapshot)) == ({"mill": None}, False, True)
+
+
+def test_after_a_rollback_nothing_is_known_of_a_site_that_is_offline_or_too_old(world) -> None:
+    def text():
+        return to_text(look(world)[0], "", everything=False)
+
+    says(world, "pump", BEFORE_MS)
+    report(world, last_will("pump"), NOW_MS + 1)  # the bridge notices that only after the rollback
+    says(world, counts={"returned": 100})
+    assert "100 events came back, unknown for pump" in text()
+    says(world, "pump", NOW_MS + 2)
+    assert "100 events came back, none is missing" in text()
+    says(world, "old", has_receipts=False)
+    assert "100 events came back, unknown for old" in text()
+
+
+def test_a_site_that_the_backup_knows_as_online_is_still_called_revoked(world) -> None:
+    world.ca_folder = CaFolderView(revoked_ms={"mill": DURING_MS})
+    says(world, time_ms=BEFORE_MS)
+    report(world, last_will("mill"), NOW_MS)
+    assert "mill is revoked" in look(world)[1]["offline"]
 
 
 def test_an_unknown_check_gives_its_reason_and_a_pending_one_only_counts_if_it_lasts(world) -> None:
