@@ -37,8 +37,10 @@ class CommitRecord(NamedTuple):
 
     def encode(self, annotation: str | None) -> str:
         """Return the metadata. A sink's report gets one more field, and any other annotation stays as it is."""
-        # Every third is enough. A mirror copies the metadata to a cluster that has other leader epochs.
-        fingerprints = tuple(one._replace(leader_epoch=None) for one in self.fingerprints[::-3][::-1])
+        # Every third is enough, with the oldest. That one reveals a reader that has run on into a recreated stream.
+        samples = (*self.fingerprints[:1], *self.fingerprints[1:][::-3][::-1])
+        # A mirror copies the metadata to a cluster that has other leader epochs.
+        fingerprints = tuple(one._replace(leader_epoch=None) for one in samples)
         own = [self.offset, self.delivered, self.is_commit, Checkpoint(self.reach, "", fingerprints).encode()]
         field = f'"{_FIELD}":{json.dumps(own, separators=(",", ":"))}'
         if annotation is None or (not self.is_commit and SinkReport.decode(annotation) is None):

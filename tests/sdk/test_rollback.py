@@ -13,7 +13,7 @@ from tests.sdk.snapshots import BuiltInSnapshots, KafkaSnapshots
 from tests.sdk.streams import numbers
 from tests.sinks.rig import DEADLINE_S, create_stream
 from tests.support.apache_kafka import ApacheKafka
-from tidegate import Consumer, Table
+from tidegate import Consumer, Table, recovery
 from tidegate.errors import CommitRefusedError
 from tidegate.reader_connection import ReaderConnection
 from tidegate_admin.cluster.backup import Backup, back_up_node
@@ -104,7 +104,7 @@ async def test_stopped_programs_go_back_to_where_the_histories_agree(cluster):
 
 
 @pytest.mark.long
-async def test_running_readers_notice_a_rollback_but_not_a_restart(cluster):
+async def test_running_readers_notice_a_rollback_but_not_a_restart(cluster, monkeypatch):
     core = create_stream(cluster.core, "events")
     programs = [
         Program(core),
@@ -134,6 +134,7 @@ async def test_running_readers_notice_a_rollback_but_not_a_restart(cluster):
         cluster.roll_back()
         produce(core, 1001, 1400)
 
+        monkeypatch.setattr(recovery, "_UNWATCHED_S", 0.0)  # a real machine takes longer to return than this cluster
         with suppress(CommitRefusedError):
             await slow.commit()
         assert committed(core, "slow") == 100

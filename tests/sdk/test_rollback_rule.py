@@ -90,6 +90,14 @@ def test_a_backup_proves_nothing_to_a_reader_that_has_passed_another_restore(bas
     assert goes_back_to(1000 * (backup_ms + 5_000)) == 0
 
 
+def test_a_commit_shows_that_the_reader_has_run_on_into_a_recreated_stream():
+    for end in range(11, 300, 7):
+        log = [f"new-{offset}" for offset in range(end)]
+        read = read_one_by_one([*OLD[:10], *log[10:]])
+        record = CommitRecord.decode(end, CommitRecord(end, read.fingerprints).encode(None))
+        assert agreed(log, Claim(Checkpoint(end, "", record.fingerprints), "start"), record=record) == 0
+
+
 def test_skipped_offsets_are_no_gap():
     assert list(used_ranges([OffsetJump(10, 50, 1), OffsetJump(60, 90, 2)], 5, 90)) == [range(5, 10), range(50, 60)]
 
