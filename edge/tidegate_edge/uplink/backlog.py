@@ -254,7 +254,7 @@ class Resumption:
         stats = self._log.stats
         return {
             name: StreamLog(
-                self._first_unsent.get(name, 0),
+                min(self._first_unsent.get(name, 0), stats.streams[name].first_unbatched),  # batches may have returned
                 self._by_device.get(name, False),
                 tuple(one._replace(first=max(one.first, first)) for one in epochs if one.last >= first),
             )
