@@ -67,9 +67,9 @@ class Gateway:
         shutil.copytree(self.stage.directory / "snapshot", self.stage.directory / "core")
         await self.start_core()
 
-    async def complete_times(self):
+    async def complete_times(self, count=1):
         async with asyncio.timeout(20):
-            while not (reports := await self.stage.read(self.core, EDGES_STREAM)):  # noqa: ASYNC110
+            while len(reports := await self.stage.read(self.core, EDGES_STREAM)) < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.02)
         return [StatusReport.decode(one.value).complete_ms for one in reports]
 
@@ -155,8 +155,10 @@ async def test_after_a_rollback_no_batch_or_claim_passes_before_the_edges_handsh
     assert await gateway.client.end_offset("events", 0) == 2
 
     assert await edge.verdict(edge.receipt(ALL)._replace(records=4)) == ((2,), ROLLED_BACK)
-    await until(lambda: edge.calls, "the bridge asks for a new status report")
+    edge.be_present(online=True, has_receipts=True, complete_ms=2_000)  # it was on its way before the verdict
+    assert await gateway.complete_times(2) == [0, 0]
     await edge.start()
+    await until(lambda: edge.calls, "the bridge asks for a new status report")
     await edge.write(1)
     assert edge.samples[0].offset > 4, "the offsets of the lost records are not used again"
 

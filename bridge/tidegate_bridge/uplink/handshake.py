@@ -166,7 +166,7 @@ class Handshakes:
             self._forget(edge)
             hello = newest
         self._answer(hello, welcome)
-        self._fence.greeted(hello)
+        self._fence.greeted(hello, has_verdicts=bool(welcome.verdicts))
         _log.info(
             "edge_welcomed",
             edge=edge,

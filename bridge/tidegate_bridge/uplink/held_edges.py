@@ -30,6 +30,7 @@ class _Edge:
     """The streams of the edge's last handshake, or None if they are not known."""
     valid_from: int = 0
     """Batches that arrived in an earlier generation are never produced."""
+    is_extended: bool = False
 
 
 class HeldEdges:
@@ -73,6 +74,13 @@ class HeldEdges:
         """Refuse the batches of these edges until their next handshake."""
         self._asked_s |= {edge: None for edge in edges if edge in self._edges}
 
+    def extend_once(self, edge: str) -> bool:
+        """Hold an edge for a further handshake. Return False if it is not held, or if its hold was extended before."""
+        if edge not in self._asked_s or self._edges[edge].is_extended:
+            return False
+        self._asked_s[edge], self._edges[edge].is_extended = None, True
+        return True
+
     def is_held(self, edge: str) -> bool:
         """Whether the edge's last handshake no longer counts."""
         return edge in self._asked_s
@@ -106,4 +114,4 @@ class HeldEdges:
         if edge in self._asked_s:
             del self._asked_s[edge]
             self.generation += 1
-            self._edges[edge].valid_from = self.generation
+            self._edges[edge].valid_from, self._edges[edge].is_extended = self.generation, False

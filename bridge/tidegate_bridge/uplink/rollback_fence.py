@@ -115,8 +115,13 @@ class RollbackFence:
         if key not in self._newest or self._newest[key].offset < probe.offset:
             self._newest[key] = probe
 
-    def greeted(self, hello: Hello) -> None:
-        """Release an edge that has got its `Welcome`. The core may lack its last status report."""
+    def greeted(self, hello: Hello, *, has_verdicts: bool) -> None:
+        """Release an edge that has got its `Welcome`. The core may lack its last status report.
+
+        Until a verdict reaches the edge, its reports count the lost events as delivered. So it is held once more.
+        """
+        if has_verdicts and self.edges.extend_once(hello.edge):
+            return
         was_held = self.edges.is_held(hello.edge)
         is_few = len(hello.streams) <= STREAMS_KEPT_MAX and all(len(name) <= NAME_CHARS_MAX for name in hello.streams)
         self.edges.greeted(
