@@ -182,6 +182,8 @@ class Run:
     def _back_up(self):
         kind = self._chance.choice(("snapshot", "back_up"))
         self._rollbacks.append((f"{kind} of {self._loop.time():.0f} s", getattr(self.server, kind)()))
+        if self._unaware:  # the manual allows duplicates from a backup of a restored edge that has not caught up
+            return
         file = self._base / f"edge-backup-{len(self._edge_backups)}"
         backup.back_up(self.site.settings.data_dir, file)
         self._edge_backups.append((file, self._acknowledged() - self._forgotten))

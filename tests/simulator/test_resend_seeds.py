@@ -16,7 +16,7 @@ from tidegate_edge.uplink.repairs import Repairs
 pytestmark = pytest.mark.slow
 
 SEEDS_MAX = 20
-LONG_SEEDS = (*range(1, 8), 26, 104, 1074, 1124)
+LONG_SEEDS = (*range(1, 8), 26, 104, 1074, 1124, 1410, 1416)
 
 
 def verdicts_are_ignored():

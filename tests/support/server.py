@@ -52,9 +52,9 @@ class Machine:
             file.unlink()
 
     def run(self, *words):
-        """Commands run in this process to save time, except those that need a real stdout or another commit's code."""
+        """Commands run in this process to save time, unless they need real output streams or another commit."""
         words = [str(word) for word in words]
-        if words[0] in ("tail", "sink") or "PYTHONPATH" in self.env:
+        if words[0] in ("tail", "sink") or words[:2] == ["core", "--config"] or "PYTHONPATH" in self.env:
             return tidegate(*words, env=self.env, cwd=self.home, timeout_s=PATIENCE_S)
         with patch.dict(os.environ, self.env), chdir(self.home):
             result = in_process(*words)
