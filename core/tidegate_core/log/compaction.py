@@ -79,16 +79,15 @@ def plan_compaction(
 ) -> CompactionPlan | None:
     """Plan a round if enough of the log is uncompacted or part of it is overdue, and otherwise return None.
 
-    Only the `committed` part is compacted, because the rest may be truncated. Raises OSError if the state is
-    unreadable.
+    Only the `committed` part is compacted, because the rest may be truncated. A segment that is not settled is left,
+    because the next checkpoint still writes its index. Raises OSError if the state is unreadable.
     """
     config = log.config
     segments: list[Segment] = []
     lag_ms = config.min_compaction_lag_ms
     for segment in log.segments[:-1]:
-        if segment.end_offset > min(log.recovery_offset, committed) or (
-            lag_ms and now_ms - segment.last_append_ms < lag_ms
-        ):
+        is_young = lag_ms and now_ms - segment.last_append_ms < lag_ms
+        if is_young or segment.end_offset > committed or not log.is_settled(segment):
             break
         segments.append(segment)
     state = load_state(log.directory)

@@ -427,7 +427,7 @@ class LogManager:
                     continue
                 try:
                     keep_in_bounds(partition, self.clock.now_ms(), self._producer_expiration_ms)
-                    if ends.get(partition) == partition.log.end:
+                    if ends.get(partition) == partition.log.end or partition.log.is_checkpoint_due:
                         partition.request_checkpoint()
                     await erase_in_partition(partition, self._files, self.clock.now_ms())
                     await compact_partition(partition, self._files, self.clock.now_ms())

@@ -71,6 +71,21 @@ async def test_small_segments_are_joined(tmp_path: Path) -> None:
         assert len(sorted((tmp_path / "p").glob("*.log"))) == len(partition.log.segments)
 
 
+async def test_partition_works_on_after_an_idle_segment_is_closed_and_compacted(tmp_path: Path) -> None:
+    """The checkpoint is at the segment's end before the segment is closed, so it does not have the final index."""
+    async with opened(tmp_path / "p", COMPACT) as partition:
+        for value in (b"a", b"b"):
+            partition.log.roll(NOW_MS)
+            await commit(partition, make_batch([(b"k", value)]))
+        await checkpoint(partition)
+        partition.log.roll(NOW_MS)
+        await compact_partition(partition, partition.log._files, NOW_MS)
+        await checkpoint(partition)
+        await commit(partition, make_batch([(b"other", b"c")]))
+        await compact(partition)
+        assert [record.value for record in read_all(partition)] == [b"b", b"c"]
+
+
 async def test_tombstones_stay_for_delete_retention_ms(tmp_path: Path) -> None:
     async with opened(tmp_path / "p", COMPACT) as partition:
         await commit(partition, make_batch([(b"gone", b"v" * 100)]))
