@@ -187,11 +187,15 @@ class Checks:
 
     @property
     def unproven(self) -> dict[str, str]:
-        """The streams whose earlier events are not known to be in the core, each with its `Check`."""
+        """The streams whose earlier events are not known to be in the core, each with its `Check`.
+
+        That includes a stream that is asked about again. The bridge trusts the reports that follow a `Hello`, and it
+        can't know whether its answer has arrived.
+        """
         return {
             name: Check.UNKNOWN if stream.stage == "unknown" or stream.is_refused else Check.PENDING
             for name, stream in self._streams.items()
-            if stream.stage == "repair" or (stream.stage != "passed" and self._known(name).trails)
+            if stream.asked or stream.stage == "repair" or (stream.stage != "passed" and self._known(name).trails)
         }
 
     @property
