@@ -145,7 +145,11 @@ def test_a_deleted_stream_comes_back_only_at_the_operators_command(server):
     eventually(lambda: [(one["cause"], one["count"], one["kept"]) for one in site.losses()], [("deleted", 40, 40)])
     assert "`tidegate site resend plant`" in problems(server)["withheld"]["hint"]
 
-    server.must("site", "resend", "plant")
+    server.must("stream", "alter", "events", "--set=cleanup.policy=compact", "--yes")
+    with pytest.raises(AssertionError, match="events of compacted streams are still withheld"):
+        server.must("site", "resend", "plant")
+    assert site.resends() == {"events": (0, 0, 40, 0)}
+    server.must("site", "resend", "plant", "--replace-newer")
     site.assert_stream_has(live + deleted)
     eventually(lambda: [one.get("recovered") for one in site.losses()], [None, 40])
     eventually(lambda: summary(server), (40, 0, True))

@@ -7,6 +7,7 @@ import json
 import random
 from collections import defaultdict
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,10 +18,11 @@ from tests.support.waiting import until
 from tidegate_edge.event_log import LogLimits
 from tidegate_edge.event_log.repair import SkipHeld
 from tidegate_edge.stream_policy import StreamPolicy
-from tidegate_edge.uplink.repairs import release_resends
+from tidegate_edge.uplink.checks import Checks
+from tidegate_edge.uplink.repairs import Repairs, release_resends
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.event import LOSS_STREAM
-from tidegate_wire.uplink.messages import AckError
+from tidegate_wire.uplink.messages import AckError, Feature, StreamInfo, Welcome
 from tidegate_wire.uplink.receipts import RESEND_HANDLER, Shortfall
 
 pytestmark = pytest.mark.peer("mosquitto")
@@ -168,7 +170,9 @@ async def test_a_withheld_resend_waits_for_the_command(tmp_path, broker, by_devi
         assert (loss["count"], loss["kept"], loss["cause"]) == (missing, missing, cause)
 
         command = Command(id="c1", edge="edge-1", device="", topic=RESEND_HANDLER, payload=b'{"streams": []}')
-        assert json.loads(await release_resends(log, command)) == {"events": {"events": missing}}
+        answer = await release_resends(log, replace(command, payload=b'{"except": ["events"]}'))
+        assert json.loads(answer) == {"events": {}, "withheld": {"events": missing}}
+        assert json.loads(await release_resends(log, command)) == {"events": {"events": missing}, "withheld": {}}
         await repaired(log, bridge, returned=missing, withheld=0, lost=0)
         await deliver(log, 10, groups=2)
         assert sorted(sequences(bridge)) == list(range(1, 91))
@@ -315,6 +319,22 @@ async def test_no_time_is_complete_until_the_check_has_passed(tmp_path, broker):
             assert {one.name: one.complete_ms for one in bridge.status_reports[-1].streams}["events"] == 0
         await until(lambda: not bridge.status_reports[-1].online, "the last report is there")
         assert bridge.status_reports[-1].complete_ms == 0
+
+
+async def test_a_stream_is_unproven_while_a_later_handshake_is_unanswered(tmp_path, broker):
+    """The bridge may have found a loss, and its answer may be late or lost."""
+    async with open_log(tmp_path) as log, ScriptedBridge(broker, checks_receipts=True):
+        async with running(log, options(broker)):
+            await deliver(log, 10)
+        window = Mock(priority=lambda _: 5, flights=lambda _: ())
+        checks = Checks(window, ["events"], Repairs(log, None).receipts, lambda _: False)
+        streams = (StreamInfo(name="events", partitions=1),)
+        limits = {"batch_bytes_max": 10_000, "window_batches_max": 5, "producer_id": None, "producer_epoch": 0}
+        for _ in range(2):
+            checks.ask()
+            assert checks.unproven == {"events": "pending"}
+            checks.welcomed(Welcome(session="s", streams=streams, features=(Feature.RECEIPTS,), **limits))
+            assert checks.unproven == {}
 
 
 async def test_a_loss_that_an_older_bridge_could_not_check_is_found_later(tmp_path, broker):

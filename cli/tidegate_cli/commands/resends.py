@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import time
+from dataclasses import asdict
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -35,8 +36,8 @@ Examples:
 Have sites resend the events that the core has lost and that they withhold, and print how many each will send. A site
 withholds them after `tidegate stream delete`, and beyond a limit on a metered link. Otherwise it resends by itself.
 
-The events keep their ids, and arrive after newer ones. A site that is offline gets the request when it reconnects.
-`tidegate status` shows the progress.
+The events keep their ids, and arrive after newer ones. So compacted streams are left out, unless you add
+--replace-newer. A site that is offline gets the request when it reconnects. `tidegate status` shows the progress.
 """
 
 RESTORE_WAIT_S: Final = 90.0
@@ -60,6 +61,10 @@ def resend(
     streams: Annotated[
         list[str] | None, typer.Option("--stream", metavar="NAME", help="Only this stream. You can repeat it.")
     ] = None,
+    replace_newer: Annotated[
+        bool,
+        typer.Option("--replace-newer", help="Also resend to compacted streams, where the events replace newer ones."),
+    ] = False,
     labels: SelectLabels = None,
     everyone: AllSites = False,
     directory: LabelsDir = None,
@@ -76,7 +81,8 @@ def resend(
     if not all(streams or ()):
         raise ConfigError("--stream: the name is empty", hint="leave the option out to resend all streams")
     cluster, selection = cluster_of(core, login, channel), selection_of(sites, labels, directory, everyone=everyone)
-    job = resend_withheld(cluster, selection, streams or (), Pace(wait), partial(_show_site, as_json=as_json))
+    show = partial(_show_site, as_json=as_json)
+    job = resend_withheld(cluster, selection, streams or (), Pace(wait), show, with_compacted=replace_newer)
     outcomes = finished(job, if_interrupted="the sites that have the request carry it out")
     if len(outcomes) > 1:
         sum_up(one.status for one in outcomes)
@@ -85,18 +91,27 @@ def resend(
     statuses = {one.status for one in outcomes}
     if statuses & {Status.REFUSED, Status.FAILED}:
         raise RefusedError("not every site resends", hint="`tidegate site logs SITE` shows a site's log")
+    if any(one.withheld for one in outcomes):
+        raise RefusedError(
+            "events of compacted streams are still withheld, because each would replace a newer event of its device",
+            hint="to resend them anyway, add --replace-newer; to keep both, first set cleanup.policy=delete",
+        )
     if wait and Status.NO_ANSWER in statuses:
         raise UnreachableError("not every site has answered", hint="the request stays valid; see `tidegate status`")
 
 
 def _show_site(one: SiteResend, *, as_json: bool) -> None:
     if as_json:
-        typer.echo(json.dumps({"site": one.site, "status": one.status, "reason": one.reason, "events": one.events}))
+        typer.echo(json.dumps(asdict(one)))
     elif one.status is not Status.ANSWERED:
         typer.echo(printable(f"{one.site}: {one.status}: {one.reason}"))
     else:
-        streams = ", ".join(f"{number_of(events, 'events')} of stream {name}" for name, events in one.events.items())
-        typer.echo(printable(f"{one.site}: resends {streams}" if streams else f"{one.site}: withholds nothing"))
+        parts = [
+            f"{verb} {number_of(events, 'events')} of stream {name}"
+            for verb, streams in (("resends", one.events), ("withholds", one.withheld))
+            for name, events in streams.items()
+        ]
+        typer.echo(printable(f"{one.site}: {', '.join(parts) or 'withholds nothing'}"))
 
 
 def show_revoked_sites(ca_dir: Path, backup_ms: int) -> None:

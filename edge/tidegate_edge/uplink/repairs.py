@@ -206,21 +206,25 @@ class Repairs:
 
 
 async def release_resends(event_log: EventLog, command: Command) -> bytes:
-    """Carry out the command `resend`, and return how many events each stream will send.
+    """Carry out the command `resend`, and return how many events each stream will send, or still withholds.
 
     Raises:
         RefusedError: the command can't be read, or the disk has failed.
     """
     try:
-        names = strings(get(from_json(command.payload or b"{}", "resend"), "streams", list, []), "streams")
+        fields = from_json(command.payload or b"{}", "resend")
+        names, left_out = (strings(get(fields, key, list, []), key) for key in ("streams", "except"))
     except UplinkMessageError as error:
         raise RefusedError(str(error)) from error
     if event_log.out_of_space:
         raise RefusedError("the site's disk is full or has failed, so it can't resend events")
     streams = event_log.stats.streams
     chosen = [name for name, stream in streams.items() if stream.repair.withheld and (not names or name in names)]
-    counts = {name: await event_log.change(Release(name)) for name in chosen}
-    return to_json({"events": {name: count for name, count in counts.items() if count}})
+    counts = {name: await event_log.change(Release(name)) for name in chosen if name not in left_out}
+    withheld = {
+        name: sum(one.events for one in streams[name].current_repair.withheld) for name in chosen if name in left_out
+    }
+    return to_json({"events": {name: count for name, count in counts.items() if count}, "withheld": withheld})
 
 
 def _joined(parts: Sequence[Missing]) -> Missing:

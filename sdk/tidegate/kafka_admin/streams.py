@@ -182,6 +182,12 @@ async def only_compacted(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
     return {name for name, settings in stored.items() if not topic_settings.deletes(_values(settings))}
 
 
+async def maybe_compacted(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
+    """Return those of the streams that are compacted, or whose settings are hidden."""
+    stored = await _settings(admin, names, keys=("cleanup.policy",)) if names else {}
+    return {name for name in names if "compact" in _values(stored.get(name, {})).get("cleanup.policy", "compact")}
+
+
 async def retained_by_arrival(admin: KafkaAdmin, names: Sequence[str]) -> set[str]:
     """Return those of the streams from which the bridges delete old events."""
     stored = await _settings(admin, names, keys=(RETENTION,))
