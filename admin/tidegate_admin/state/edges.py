@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import Final
 
 from tidegate.complete_times import CompleteTimes
-from tidegate.lost_periods import LostPeriod, UnknownPeriod
+from tidegate.lost_periods import LostPeriod, NoticedLoss, UnknownPeriod
 from tidegate.site_state import SILENT_AFTER_MS, BridgeRecord, SiteRecord, SiteRule, SiteState, Verdict
 from tidegate_admin.card_wear import describe_life, wear_remedy
 from tidegate_admin.state.devices import ReportedDevices
@@ -172,6 +172,10 @@ class EdgeTracker:
     def unknown_periods(self) -> list[UnknownPeriod]:
         """Return the restores for which an edge can't tell what is missing, or has not told yet."""
         return self._complete.unknown_periods()
+
+    def noticed_loss(self) -> NoticedLoss:
+        """Describe the latest loss in the core that an edge reports."""
+        return self._complete.noticed_loss()
 
     def had_reported(self, name: str) -> bool:
         """Return whether any report of the edge was read, even if the edge has been removed since."""

@@ -527,7 +527,7 @@ class RepairView:
     unchecked: tuple[UnknownPeriod, ...] = ()
     """The sites that can't tell what the restore has lost."""
     unproven: tuple[str, ...] = ()
-    """Without a restore, the sites that can't check, or that were already offline when a site noticed the loss."""
+    """For a loss that no restore explains, the sites that could not check, or that have been offline since."""
     resends: tuple[tuple[str, Resend], ...] = ()
     """Each with its site."""
     missing: tuple[LossView, ...] = ()

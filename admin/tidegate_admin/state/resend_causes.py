@@ -60,7 +60,7 @@ def unknown_sites(repair: RepairView, now_ms: int) -> Iterator[Finding]:
             f"It is not known which events of {some(sites)} the restore has lost, "
             f"{period_text(lost.from_ms, lost.to_ms)}: the edge {doubt}."
         )
-        hint = "They can't be resent. This warning ends a day after the restore; see also a sink's readings_gaps."
+        hint = "This warning ends a day after the restore; see also a sink's readings_gaps."
         yield Finding(Health.WARNING, _subject(sites), f"unknown loss: {doubt}", text, hint, lost.to_ms)
 
 
@@ -70,8 +70,8 @@ def withheld_events(repair: RepairView) -> Iterator[Finding]:
         names, streams = sorted({name for name, _ in withheld}), sorted({one.stream for _, one in withheld})
         reason = withheld[0][1].withheld_reason[:200]
         text = (
-            f"The core has lost {number_of(repair.withheld, 'events')} of stream {some(streams)} that these sites "
-            f"still have and withhold: {some(names)}{reason and f' ({reason})'}."
+            f"The core has lost {number_of(repair.withheld, 'events')} of stream{'s' * (len(streams) > 1)} "
+            f"{some(streams)} that these sites still have and withhold: {some(names)}{reason and f' ({reason})'}."
         )
         sites = " ".join(names) if len(names) <= 3 else "--all"
         hint = f"To get them back, run `tidegate site resend {sites}` before the sites delete them."

@@ -7,20 +7,26 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tidegate.lost_periods import Doubt, UnknownPeriod
+from tidegate.lost_periods import Doubt, NoticedLoss, UnknownPeriod
 from tidegate_admin.ca.revocations import REVOCATION_MS
 from tidegate_admin.state.edges import EdgeTracker
 from tidegate_admin.state.model import CaFolderView, EdgeView
 
 
 def sites_of_restore(
-    tracker: EdgeTracker, edges: Sequence[EdgeView], unreported: Sequence[str], folder: CaFolderView
+    tracker: EdgeTracker,
+    edges: Sequence[EdgeView],
+    unreported: Sequence[str],
+    folder: CaFolderView,
+    noticed: NoticedLoss,
 ) -> tuple[Sequence[EdgeView], Sequence[str], Sequence[UnknownPeriod]]:
     """Return the edges that count, the awaited sites without a report, and the periods that are not accounted for."""
     unknown = tracker.unknown_periods()
     if not tracker.restores:
         return edges, unreported, unknown
     restore, views = tracker.restores[-1], {edge.name: edge for edge in edges}
+    # A backup of a server that was rolled back lacks events from before its own time.
+    periods = [*tracker.restores[:-1], restore._replace(from_ms=min(restore.from_ms, noticed.from_ms or restore.to_ms))]
     unheard = {one.edge for one in unknown if one.doubt is Doubt.NOT_HEARD}
     awaited, gone, revoked = {*unreported, *folder.joins_in_doubt}, set[str](), list[UnknownPeriod]()
     unfinished = unheard | {
@@ -35,7 +41,7 @@ def sites_of_restore(
         elif 0 < site.joined_ms < restore.to_ms:
             awaited.add(name)
         is_open = name in unfinished or not tracker.had_reported(name)
-        for lost in tracker.restores:
+        for lost in periods:
             first_ms = site.revoked_after(lost.from_ms)
             if first_ms and site.joined_ms < lost.to_ms and (first_ms < lost.to_ms or (is_gone and is_open)):
                 revoked.append(UnknownPeriod(name, None, lost, Doubt.REVOKED))

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate.lost_periods import Doubt, LostPeriod, UnknownPeriod
+from tidegate.lost_periods import Doubt, LostPeriod, NoticedLoss, UnknownPeriod
 from tidegate_admin.state.finding import some
 from tidegate_admin.state.model import EdgeView, LossView, RepairView
 from tidegate_admin.units import count, number_of, utc, when
-from tidegate_wire.uplink.receipts import Resend
+from tidegate_wire.uplink.receipts import Resend, Shortfall
 
 REPORTED_MS: Final = 86_400_000
 """For how long a repair is shown after it has ended."""
@@ -43,6 +43,7 @@ def repair_of(
     unknown: Sequence[UnknownPeriod],
     losses: Sequence[LossView],
     *,
+    noticed: NoticedLoss,
     now_ms: int,
 ) -> RepairView | None:
     """Return None unless the core has lost events lately, or some may still come back."""
@@ -60,15 +61,15 @@ def repair_of(
         if edge.name not in unheard and _is_current(one, edge, restore, now_ms)
     )
     open_streams = {(name, one.stream) for name, one in resends if one.withheld}
-    since_ms = max(now_ms - REPORTED_MS, restore.from_ms if restore else 0)
     missing = tuple(
         one
         for one in losses
-        if one.cause and (one.at_ms > since_ms or (one.kept and (one.edge, one.stream) in open_streams))
+        if one.cause and (now_ms - one.at_ms < REPORTED_MS or (one.kept and (one.edge, one.stream) in open_streams))
     )
     if not (restore or resends or missing):
         return None
-    unproven = () if restore else _unproven(edges, resends)
+    is_of_restore = restore is not None and noticed.from_ms < restore.to_ms
+    unproven = () if is_of_restore else _unproven(edges, noticed, skipped={*unheard, *unchecked})
     unsure = {*unproven, *(edge.name for edge in edges if edge.checks)}
     return RepairView(
         restore=restore,
@@ -82,14 +83,17 @@ def repair_of(
     )
 
 
-def _unproven(edges: Sequence[EdgeView], resends: Sequence[tuple[str, Resend]]) -> tuple[str, ...]:
+def _unproven(edges: Sequence[EdgeView], noticed: NoticedLoss, *, skipped: Collection[str]) -> tuple[str, ...]:
     """A rollback leaves no time in the core. The sites that have noticed it show when it was over."""
-    noticed_ms, aware = max((one.noticed_ms for _, one in resends), default=0), dict(resends)
-    return tuple(
-        edge.name
-        for edge in edges
-        if not (edge.name in aware or (edge.has_receipts and (edge.online or (edge.last_online_ms or 0) > noticed_ms)))
-    )
+    noticed_ms = max((one.noticed_ms for edge in edges for one in edge.resends), default=0)
+
+    def has_checked(edge: EdgeView) -> bool:
+        if any(one.noticed_ms > noticed.from_ms for one in edge.resends):
+            return True
+        is_heard = edge.online or (edge.last_online_ms or 0) > noticed_ms
+        return is_heard and edge.has_receipts and edge.name not in noticed.blind
+
+    return tuple(edge.name for edge in edges if edge.name not in skipped and not has_checked(edge))
 
 
 def _is_current(resend: Resend, edge: EdgeView, restore: LostPeriod | None, now_ms: int) -> bool:
@@ -108,7 +112,8 @@ def progress_text(repair: RepairView, now_ms: int) -> str:
     elif repair.unknown:
         parts.append(f"unknown for {some(repair.unknown)}")
     if repair.restore is None:
-        return f"after a loss in the core, {', '.join(parts)}"
+        is_deleted = {one.cause for _, one in repair.resends} == {Shortfall.DELETED}
+        return f"after {'a stream was deleted' if is_deleted else 'a loss in the core'}, {', '.join(parts)}"
     checked = f"{repair.checked:,} of {number_of(repair.sites, 'sites')} checked"
     return f"{checked} since the restore ({when(repair.restore.to_ms, now_ms)}); {', '.join(parts)}"
 

@@ -197,8 +197,9 @@ class FeedState:
             self._repair_of,
         )
         if known[0] is not edges or known[1] is not losses or known[2] != others:
-            active, awaited, unknown = sites_of_restore(self.edges, edges, unreported, folder)
-            self._repair_view = repair_of(active, awaited, self.edges.restores, unknown, losses, now_ms=now_ms)
+            restores, noticed = self.edges.restores, self.edges.noticed_loss()
+            active, awaited, unknown = sites_of_restore(self.edges, edges, unreported, folder, noticed)
+            self._repair_view = repair_of(active, awaited, restores, unknown, losses, noticed=noticed, now_ms=now_ms)
             self._repair_of = edges, losses, others
         return self._repair_view
 

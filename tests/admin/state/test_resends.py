@@ -10,6 +10,7 @@ from tests.admin.state.states import NOW_MS, NOW_S, STREAM, last_will, report, s
 from tidegate.lost_periods import LostPeriod
 from tidegate_admin.ca.authority import CLOCK_SLACK, make_authority, read_authority
 from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.ca.revocations import Membership
 from tidegate_admin.state.ca_folder import CaFolderReader
 from tidegate_admin.state.integrity import GAP_SETTLES_S, Integrity
 from tidegate_admin.state.model import CaFolderView
@@ -162,6 +163,49 @@ def test_after_a_rollback_nothing_is_known_of_a_site_that_is_offline_or_too_old(
     assert "100 events came back, none is missing" in text()
     says(world, "old", has_receipts=False)
     assert "100 events came back, unknown for old" in text()
+
+
+def resend_line(world):
+    return next(line for line in to_text(look(world)[0], "", everything=False).splitlines() if "came back" in line)
+
+
+def test_a_site_that_was_upgraded_only_after_a_rollback_stays_unknown(world) -> None:
+    says(world, "old", BEFORE_MS, has_receipts=False)
+    says(world, "earlier", BEFORE_MS - 2000, has_receipts=False)
+    says(world, "earlier", BEFORE_MS - 1000)
+    says(world, time_ms=BEFORE_MS)
+    says(world, "old", NOW_MS - 1000)
+    says(world, counts={"returned": 100})
+    assert resend_line(world).endswith("100 events came back, unknown for old")
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_a_site_that_has_checked_a_restore_has_not_checked_a_later_rollback(world, is_rolled_back) -> None:
+    world.edges.restored([RESTORE])
+    of_restore = {"returned": 7, "noticed_ms": AFTER_MS}
+    says(world, "pump", AFTER_MS, of_restore)
+    report(world, last_will("pump"), AFTER_MS + 1000)
+    says(world, time_ms=AFTER_MS if is_rolled_back else RESTORE.from_ms - 1)
+    says(world, counts={"returned": 100})
+    says(world, "pump", AFTER_MS + 500, of_restore, online=False)
+    assert resend_line(world).endswith("unknown for pump" if is_rolled_back else "none is missing")
+
+
+def test_a_later_restore_does_not_hide_what_is_still_missing(world) -> None:
+    loses(world, cause="rolled_back")
+    world.edges.restored([LostPeriod(NOW_MS + 1000, NOW_MS + 2000)])
+    says(world, time_ms=NOW_MS + 3000)
+    assert "0 events came back, 100 lost" in to_text(look(world, 4000)[0], "", everything=False)
+
+
+def test_a_backup_after_a_rollback_does_not_vouch_for_a_site_revoked_since_the_snapshot(world) -> None:
+    revoked_ms = BEFORE_MS + 60_000
+    world.ca_folder = CaFolderView(memberships={"pump": Membership(1, (revoked_ms,), revoked_ms)})
+    says(world, "pump", BEFORE_MS)
+    says(world, time_ms=BEFORE_MS)
+    world.edges.restored([RESTORE])
+    says(world, counts={"returned": 100})
+    assert resend_line(world).endswith("100 events came back, unknown for pump")
 
 
 def test_a_site_that_the_backup_knows_as_online_is_still_called_revoked(world) -> None:
