@@ -327,7 +327,7 @@ class Consumer:
                 await self._stay_active()
             else:
                 timeout_s = max(min(left_s, _POLL_TIMEOUT_S), 0.0) if count else _POLL_TIMEOUT_S
-                await self._read(self._options.limits.batch_events_max, timeout_s)
+                await self._wait_for_events(timeout_s)
             has_read = True
         raise StopAsyncIteration
 
@@ -343,11 +343,16 @@ class Consumer:
             elif self._finished:
                 break
             else:
-                await self._read(self._options.limits.batch_events_max, _POLL_TIMEOUT_S)
+                await self._wait_for_events(_POLL_TIMEOUT_S)
             if self._buffer.waiting and await self._may_deliver() and not self._stopping:
                 self._refill_at_s = self._polled_s + _POLL_INTERVAL_S
                 return
         raise StopAsyncIteration
+
+    async def _wait_for_events(self, timeout_s: float) -> None:
+        await self._read(self._options.limits.batch_events_max, timeout_s)
+        if not self._buffer.waiting and self._buffer.notes.can_rise(self._buffer.progress.positions):
+            await self._may_deliver()  # otherwise the group would show a lag until the next event
 
     async def _may_deliver(self) -> bool:
         """Note in the group how far a program with its own offsets gets. If that fails, poll, and return False."""

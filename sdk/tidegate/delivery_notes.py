@@ -36,6 +36,10 @@ class DeliveryNotes:
         if rewind.partition in self._noted:
             self._noted[rewind.partition], self._rewound[rewind.partition] = -1, rewind.to_offset
 
+    def can_rise(self, handled: Container[StreamPartition]) -> bool:
+        """Whether a note that was kept low is due, even if no further event comes."""
+        return any(partition in handled for partition in self._rewound)
+
     def due(
         self, positions: Mapping[StreamPartition, int], handled: Container[StreamPartition]
     ) -> dict[StreamPartition, int]:

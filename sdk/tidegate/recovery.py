@@ -164,7 +164,8 @@ class Recovery:
 
     def _rewind_of(self, partition: StreamPartition, claim: Claim, divergence: Divergence) -> Rewind:
         rewind = Rewind(partition, claim.checkpoint.offset, divergence.agreed, divergence.reason)
-        _log.warning(
+        _log.log(
+            logging.WARNING if rewind.from_offset else logging.DEBUG,  # nothing was read from an empty partition
             "%s[%d] was rolled back or replaced: %s. Reading goes back from offset %d to %d, so events may be "
             "delivered again with the same id",
             *partition,

@@ -166,6 +166,25 @@ async def test_after_a_restore_programs_are_told_and_get_nothing_twice(tmp_path)
         assert {(rewind.from_offset, rewind.to_offset) for rewind in one.rewinds} == {(300, 100)}
 
 
+async def test_a_program_that_has_read_all_after_a_restore_has_no_lag(tmp_path):
+    with BuiltInSnapshots(tmp_path) as cluster:
+        core, nothing = create_stream(cluster.core, "events"), tmp_path / "no.toml"
+        program = Program(core, stores="checkpoints", group="own")
+        produce(core, 1, 100)
+        back_up_node(tmp_path / "backup", cluster.data, nothing)
+        produce(core, 101, 300)
+        await program.run()
+        cluster.stop()
+        Backup(tmp_path / "backup").restore_node(1, cluster.data, nothing, replace=True)
+        cluster.start()
+        produce(core, 301, 310)
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(program.run(until_end=False))
+            await until(lambda: 310 in program.numbers)
+            await until(lambda: committed(core, "own") > 310)
+            running.cancel()
+
+
 async def test_a_newer_backup_after_an_older_one_brings_back_events_that_no_program_skips(tmp_path):
     with BuiltInSnapshots(tmp_path) as cluster:
         core, nothing = create_stream(cluster.core, "events"), tmp_path / "no.toml"
