@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import shlex
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -56,9 +56,14 @@ which are missing. The exit code only tells whether the server works. `tidegate 
 """
 
 
+def _folder_argument(text: str) -> Any:
+    """The usual parser of a path reads its status, and would wait for ever on a share that hangs."""
+    return typer.Argument(help=text, parser=Path, metavar="FOLDER", show_default=False)
+
+
 def back_up(
     context: typer.Context,
-    folder: Annotated[Path, typer.Argument(help="The folder for the backups, on another disk.", show_default=False)],
+    folder: Annotated[Path, _folder_argument("The folder for the backups, on another disk.")],
     *,
     daily: Annotated[bool, typer.Option("--daily", help="Also install a timer that repeats this every night.")] = False,
     keep: Annotated[int, typer.Option(min=1, help="How many backups of this server to keep in the folder.")] = 7,
@@ -110,7 +115,7 @@ def back_up_changes(context: typer.Context, *, root: Root = SYSTEM) -> None:
 
 def restore(
     context: typer.Context,
-    folder: Annotated[Path, typer.Argument(help="The folder of the backups, or one of them.", show_default=False)],
+    folder: Annotated[Path, _folder_argument("The folder of the backups, or one of them.")],
     *,
     check: Annotated[bool, typer.Option("--check", help="Verify the backup, and change nothing.")] = False,
     replace: Annotated[
@@ -161,12 +166,13 @@ def restore(
     if layout.pki.is_dir():
         moment = utc(restored.changes_ms, "%Y-%m-%d %H:%M:%S UTC")
         say(f"sites, devices, readers and streams are as they were at {moment}, the last change that is known")
+        say("if you have removed a site, device or reader after that time, remove it again")
         if restored.awaits_resends:
             show_revoked_sites(layout.pki, manifest.time_ms)
     is_running = restored.services[0].has_systemd and not restored.failures
     if restored.awaits_resends and not is_running:
         say(
-            f"the backup lacks the events since {manifest.moment}; the sites resend those that they still have when "
+            f"the backup lacks the events since {restored.since}; the sites resend those that they still have when "
             "the services work, and `sudo tidegate status` shows what came back"
         )
     _conclude(manifest.host, restored)

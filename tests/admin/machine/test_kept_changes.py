@@ -5,13 +5,17 @@ import shutil
 from dataclasses import replace
 
 import pytest
+from typer.testing import CliRunner
 
 from tests.admin.machine.test_server_backup import alerts, contents, folder, new, server  # noqa: F401 # fixtures
 from tests.support.server import Machine
 from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.machine.backup import changes
 from tidegate_admin.machine.backup.changes import keep_changes
 from tidegate_admin.machine.backup.folder import find_backup, write_manifest
 from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_cli.commands import make_app
+from tidegate_wire.errors import UnreachableError
 
 # ruff: noqa: F811 # the fixtures are imported
 pytestmark = pytest.mark.slow
@@ -96,6 +100,19 @@ def test_the_warning_outlasts_a_restore_without_the_newer_changes_until_they_are
     assert alerts(server, monkeypatch) == []
     new.must("server", "restore", folder)
     assert region(new) == "north"
+
+
+@pytest.mark.parametrize("command", ["backup", "restore"])
+def test_a_command_does_not_touch_the_share_before_it_knows_that_it_answers(tmp_path, monkeypatch, command):
+    share, touched, stat = tmp_path / "share", [], os.stat
+
+    def refuse(*_):
+        raise UnreachableError("it hangs")
+
+    monkeypatch.setattr(changes, "check_share_answers", refuse)
+    monkeypatch.setattr(os, "stat", lambda path, **options: touched.append(str(path)) or stat(path, **options))
+    result = CliRunner().invoke(make_app(called=["server"]), ["server", command, str(share), f"--root={tmp_path}"])
+    assert ("it hangs" in f"{result.output}{result.exception}", str(share) in touched) == (True, False)
 
 
 def test_a_share_that_hangs_is_reported_and_gets_the_changes_once_it_is_back(server, folder, new, monkeypatch):

@@ -44,6 +44,8 @@ class Restored:
     services: Sequence[Installation]
     changes_ms: int
     """The accounts, readers and sites are as they were at this time."""
+    since: str
+    """The start of the period that the data lacks, in words."""
     missing: list[str] = field(default_factory=list)
     """What the gateway had and no longer has. If it is empty, no event is missing."""
     awaits_resends: bool = False
@@ -90,6 +92,7 @@ def restore_server(
     restored = Restored(
         services=[layout.installation(name) for name in names],
         changes_ms=combined.time_ms,
+        since="the snapshot" if manifest.forgotten_order else manifest.moment,
         notices=combined.notices,
     )
     unit = "" if daily is None else (daily.content or b"").decode()
@@ -126,7 +129,7 @@ def restore_server(
     KeptChanges(issued=[combined.order], forgotten=combined.forgotten).write(layout.etc)
     is_daily = schedule.writes_to(unit, backup.path.parent)
     LastBackup().followed_by(backup.path, manifest.time_ms, ca_digest(layout.etc), is_daily=is_daily).write(layout.etc)
-    restored.missing = _missing(layout, manifest.moment, node)
+    restored.missing = _missing(layout, restored.since, node)
     restored.awaits_resends = node is not None and _is_gateways_cluster(layout) and not node.is_replicated
     if systemd.is_booted(layout.root):
         _start(layout, manifest.host, node, restored, on_progress)
