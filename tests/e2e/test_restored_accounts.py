@@ -87,6 +87,26 @@ def test_a_site_whose_join_no_backup_has_follows_a_rotation_after_the_restore(tm
         wait_until(lambda: server.run("site", "logs", "plant").returncode == 0, PATIENCE_S, "the site answers")
 
 
+def test_a_rotation_waits_for_a_site_of_which_no_backup_has_the_token(tmp_path):
+    with ExitStack() as stack:
+        gateway = Gateway(tmp_path, stack)
+        server, plant = gateway.server, gateway.machine("plant")
+        server.must("server", "backup", tmp_path / "usb")
+        (tmp_path / "usb").rename(tmp_path / "unplugged")
+        plant.must(*plant.edge_join(server.token("plant")))
+        lose(server)
+        server.must("server", "restore", tmp_path / "unplugged")
+        wait_for_status(server, "1 of 1 online")
+        assert "site sync --keep SITE" in server.must("site", "list").stderr
+        server.must("pki", "rotate")
+        wait_until(lambda: "lost the join of plant" in server.must("site", "list").stderr, PATIENCE_S, "it is back")
+        assert server.run("pki", "rotate", "--retire", "--yes").returncode == 4
+        assert "no site named plnat" in server.run("site", "sync", "--keep=plnat").stderr
+        server.must("site", "sync", "--keep=plant")
+        server.must("pki", "rotate", "--retire", "--yes")
+        wait_until(lambda: server.run("site", "logs", "plant").returncode == 0, PATIENCE_S, "the site answers")
+
+
 def test_a_restored_cluster_has_the_readers_and_streams_that_any_of_its_nodes_knew(tmp_path):
     with ExitStack() as stack:
         gateway = Gateway(tmp_path, stack)

@@ -2,7 +2,8 @@
 
 A site can join without any command on the server, so its join may never reach the backup. A restore therefore marks
 each token whose use is not listed. When that site shows a bridge its certificate, the CA signs the join again. The
-mark limits what a thief of the site CA's key could get signed that way.
+mark limits what a thief of the site CA's key could get signed that way. If the backup lacks the token too, an operator
+has to vouch for the site.
 """
 
 from __future__ import annotations

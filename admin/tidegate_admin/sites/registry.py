@@ -5,7 +5,7 @@ from __future__ import annotations
 import secrets
 import shlex
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
@@ -16,13 +16,13 @@ from tidegate_admin.ca.authority import check_name, issue_for_device, read_autho
 from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
 from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.ca.lost_joins import joins_in_doubt, note_token, recovered_join
+from tidegate_admin.ca.lost_joins import Token, joins_in_doubt, note_token, recovered_join
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.adoption import unreserved_names
 from tidegate_admin.sites.bridge_client import PAUSES_S, BridgeClient, join_address
 from tidegate_admin.sites.labels import Labels, Selector, nearest
 from tidegate_admin.sites.lists import ListedSite, read_devices, read_sites
-from tidegate_admin.sites.sync import BridgeTooOldError, Difference, SiteListSync, starts_now_s
+from tidegate_admin.sites.sync import BridgeTooOldError, Difference, SiteListSync, some_names, starts_now_s
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.enrolment import EST_PATH, LOST_ROTATION, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, read_pem
@@ -33,6 +33,10 @@ from tidegate_runtime.tls.certificates import Revocations
 from tidegate_runtime.tls.identity import TlsTrust, read_certificate
 from tidegate_wire.errors import ConfigError, TidegateError, UnreachableError
 
+UNLISTED_HINT: Final = (
+    "for each that you have added, run `sudo tidegate site sync --keep SITE`, and for any other "
+    "`sudo tidegate site revoke SITE --force`"
+)
 _DOUBTS_AT_ONCE: Final = 40
 """Their names have to fit in one request to a bridge."""
 _TOKEN_CHARS_MAX: Final = 6_000
@@ -261,6 +265,7 @@ class SiteRegistry:
             elif difference.needs_sync:
                 self._warn(f"{difference.describe()}; run `tidegate site sync`")
         listed, remembered = self.site_list.ask("list", "list"), self.site_list.remembered
+        self.warn_of_unlisted(listed.get("unlisted", ()))
         revoked = Revocations()
         revoked.add(listed["revoked"])
         revoked.add(remembered.revoked.until_s)
@@ -288,15 +293,39 @@ class SiteRegistry:
 
     def _recover_joins(self) -> None:
         """List the sites again whose join a restore has lost, once they have shown a bridge their certificate."""
-        remembered = self.site_list.remembered
-        while doubts := joins_in_doubt(self._folder, remembered):
-            if not (names := sorted(doubts.keys() & set(self.site_list.ask("list", "list").get("unlisted", ())))):
-                return
-            texts = self.site_list.ask("list", "list", certificates_of=names[:_DOUBTS_AT_ONCE])["certificates"]
-            joins = [one for text in texts if (one := recovered_join(self._folder, self._signer, doubts, str(text)))]
-            if not (joins := [one for one in joins if remembered.add(one)]):
-                return
+        while (doubts := joins_in_doubt(self._folder, self.site_list.remembered)) and self._sign_joins(doubts):
+            pass
+
+    def _sign_joins(self, tokens: Mapping[str, Token]) -> list[str]:
+        """Sign the joins of some of these sites again, and return their names."""
+        if not (names := sorted(tokens.keys() & set(self.unlisted()))):
+            return []
+        texts = self.site_list.ask("list", "list", certificates_of=names[:_DOUBTS_AT_ONCE])["certificates"]
+        joins = [one for text in texts if (one := recovered_join(self._folder, self._signer, tokens, str(text)))]
+        if joins := [one for one in joins if self.site_list.remembered.add(one)]:
             self.site_list.send(joins)
+        return [one.name for one in joins]
+
+    def unlisted(self) -> list[str]:
+        """Return the sites that have connected with a certificate whose join the site list lacks."""
+        return list(self.site_list.ask("list", "list").get("unlisted", ()))
+
+    def keep(self, site: str) -> None:
+        """List an unlisted site again, although this folder has no record of its token."""
+        self.compare()
+        if self._sign_joins({site: Token(0, "")}):
+            self._folder.add_site(site)
+            self.site_list.remembered.save()
+        elif site not in self.site_list.remembered.joined:
+            raise ConfigError(
+                f"--keep: no site named {site} has connected with a certificate whose join is lost",
+                hint="`tidegate site list` warns of such sites while they are online",
+            )
+
+    def warn_of_unlisted(self, sites: Collection[str]) -> None:
+        """Add a warning if there are any such sites."""
+        if sites:
+            self._warn(f"a restore has lost the join of {some_names(set(sites))}; {UNLISTED_HINT}")
 
     def rotation_progress(self) -> tuple[int, dict[str, int], list[str]]:
         """Return the bridge's step of a CA rotation, the step that each component has followed, and unlisted sites.

@@ -97,6 +97,7 @@ With --uplink, each site is also online, silent, offline or unknown, as in `tide
 SYNC_HELP = """\b
 Examples:
   tidegate site sync
+  tidegate site sync --keep plant-7
   tidegate site sync --bridge new-bridge.example:8884
 
 Give the cluster every join and revocation that the CA's folder remembers, and save those that only the cluster has.
@@ -275,9 +276,20 @@ def _list(
 
 
 @with_ca_dir
-def _sync(*, directory: Path, bridges: Bridges = None) -> None:
+def _sync(
+    *,
+    keep: Annotated[
+        list[str] | None,
+        typer.Option(metavar="SITE", help="List a site again whose join a restore has lost; may be repeated."),
+    ] = None,
+    directory: Path,
+    bridges: Bridges = None,
+) -> None:
     with _registry(directory, bridges) as registry:
         say(f"the cluster's site list: {registry.sync().describe_repair()}")
+        for site in keep or ():
+            registry.keep(site)
+            say(f"{site} is listed as joined")
 
 
 @with_ca_dir

@@ -17,7 +17,7 @@ from tidegate_admin.ca.rotation import FolderRotation, State
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.bridge_client import PAUSES_S
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.sites.registry import UNLISTED_HINT, SiteRegistry
 from tidegate_admin.sites.sync import some_names, starts_now_s
 from tidegate_runtime.enrolment.signing import Statement, read_pem, to_der
 from tidegate_runtime.enrolment.site_list import JOINS, SERVERS, SiteRecord, StoredSiteList
@@ -125,10 +125,7 @@ class Rotation:
             except TidegateError as error:
                 self._warn(f"everybody is listed, and recent joins may be missing, because of this: {error}")
         if unlisted:
-            self._warn(
-                f"a restore has lost the join of {some_names(set(unlisted))}, so retiring the old CA would lock them "
-                "out; run `sudo tidegate site add SITE` for each, and join again with that token"
-            )
+            self._warn(f"{_locks_out(unlisted)}; {UNLISTED_HINT}")
         dependents = {*self._dependents({name for name in followed if followed[name] == step})}
         in_doubt = joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list))
         dependents |= {Dependent("site", name) for name in (*unlisted, *in_doubt)}
@@ -158,10 +155,15 @@ class Rotation:
         authorities = read_pem(self._folder.ca.certificate)
         if self._folder.bridge_addresses.exists():
             try:
-                records += SiteRegistry(self._directory, pauses_s=PAUSES_S[:2]).cluster_records()
+                registry = SiteRegistry(self._directory, pauses_s=PAUSES_S[:2])
+                records += registry.cluster_records()
+                unlisted = registry.unlisted()
             except TidegateError as error:
                 if not records:
                     self._warn(f"a site whose join this folder has not recorded needs a new token, because: {error}")
+            else:
+                if unlisted and not is_stolen:
+                    raise RefusedError(f"{_locks_out(unlisted)}; nothing was retired", hint=UNLISTED_HINT)
         for value in records:
             with suppress(RefusedError):
                 record = SiteRecord.decode(value, authorities)
@@ -271,3 +273,7 @@ class Rotation:
     def _warn(self, text: str) -> None:
         if (notice := Notice("warning", " ".join(text.split()))) not in self.notices:
             self.notices.append(notice)
+
+
+def _locks_out(sites: list[str]) -> str:
+    return f"a restore has lost the join of {some_names(set(sites))}, so retiring the old CA would lock them out"
