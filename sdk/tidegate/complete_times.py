@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
 from tidegate.event import StreamPartition
-from tidegate.lost_periods import Doubt, LostPeriod, NoticedLoss, ReceiptHistory, UnknownPeriod, reported_ms
+from tidegate.lost_periods import Doubt, LostPeriod, ReceiptHistory, UnknownPeriod, reported_ms
 from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -162,13 +162,9 @@ class CompleteTimes:
             if doubt
         ]
 
-    def noticed_loss(self) -> NoticedLoss:
-        """Describe the latest loss that an edge reports."""
-        if not (aware := [edge.history for edge in self._edges.values() if edge.history.noticed_ms]):
-            return NoticedLoss()
-        from_ms, to_ms = max(one.before_loss_ms for one in aware), max(max(one.noticed_ms.values()) for one in aware)
-        blind = (name for name, edge in self._edges.items() if edge.history.break_between(from_ms, to_ms))
-        return NoticedLoss(from_ms, frozenset(blind))
+    def edges_with_break(self, from_ms: int, to_ms: int) -> set[str]:
+        """Return the edges whose receipts don't cover a part of this period."""
+        return {name for name, edge in self._edges.items() if edge.history.break_between(from_ms, to_ms)}
 
     def _doubts(self, lost: LostPeriod) -> Iterator[tuple[str, _Edge, Doubt | None]]:
         for name, edge in self._edges.items():

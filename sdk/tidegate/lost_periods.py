@@ -45,15 +45,6 @@ class UnknownPeriod(NamedTuple):
     doubt: Doubt
 
 
-class NoticedLoss(NamedTuple):
-    """What the reports show of the latest loss that an edge has noticed. A rollback leaves no other trace."""
-
-    from_ms: int = 0
-    """The last time at which a report still showed no sign of it, or 0 if that is not known."""
-    blind: frozenset[str] = frozenset()
-    """The edges whose receipts had a break since then."""
-
-
 def reported_ms(report: StatusReport, written_ms: int) -> int:
     """When the edge made a report, by the bridge's clock. A bridge that starts may write an old, retained report."""
     return written_ms if report.clock_offset_ms is None else min(written_ms, report.time_ms - report.clock_offset_ms)
@@ -62,14 +53,11 @@ def reported_ms(report: StatusReport, written_ms: int) -> int:
 class ReceiptHistory:
     """Follows one edge's reports, and remembers between which of them its receipts had a break."""
 
-    __slots__ = ("_breaks", "_had_receipts", "_heard_ms", "_sound_ms", "_stored", "before_loss_ms", "noticed_ms")
+    __slots__ = ("_breaks", "_had_receipts", "_heard_ms", "_stored", "noticed_ms")
 
     def __init__(self) -> None:
         self.noticed_ms: dict[str, int] = {}
         """For each stream, when the edge last noticed a loss in the core."""
-        self.before_loss_ms = 0
-        """The time of the last report before the latest of those losses in which every check had passed."""
-        self._sound_ms = 0
         self._breaks: list[tuple[int, int, Doubt]] = []
         self._had_receipts = True
         self._heard_ms = 0
@@ -79,11 +67,7 @@ class ReceiptHistory:
         """Add a report. One from before the end of a handshake shows nothing yet."""
         if at_ms < self._heard_ms:  # the reports are being read again
             return
-        known, self.noticed_ms = self.noticed_ms, {resend.stream: resend.noticed_ms for resend in report.resends}
-        if self.noticed_ms.items() - known.items():
-            self.before_loss_ms = self._sound_ms
-        if report.online and report.has_receipts and not report.checks and report.complete_ms != 0:
-            self._sound_ms = at_ms
+        self.noticed_ms = {resend.stream: resend.noticed_ms for resend in report.resends}
         if not report.online or Check.PENDING in report.checks.values():
             return
         stored = {status.name: status.stored for status in report.streams if status.stored}

@@ -74,6 +74,8 @@ async def test_exactly_the_missing_events_return_before_new_ones(tmp_path, broke
         async with running(log, settings):
             await repaired(log, bridge, returned=missing, lost=0)
         assert_once_and_in_order(bridge, 130)
+        (resend,) = bridge.status_reports[-1].resends
+        assert 0 < resend.held_ms <= resend.lost_ms <= resend.noticed_ms
         assert {record[2:] for record in before} <= {record[2:] for record in bridge.records()}
         assert not losses(bridge)
 

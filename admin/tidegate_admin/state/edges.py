@@ -13,10 +13,10 @@ import heapq
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from tidegate.complete_times import CompleteTimes
-from tidegate.lost_periods import LostPeriod, NoticedLoss, UnknownPeriod
+from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.site_state import SILENT_AFTER_MS, BridgeRecord, SiteRecord, SiteRule, SiteState, Verdict
 from tidegate_admin.card_wear import describe_life, wear_remedy
 from tidegate_admin.state.devices import ReportedDevices
@@ -101,6 +101,17 @@ class _Edge:
     estimated_ms: int = 0
 
 
+class NoticedLoss(NamedTuple):
+    """What the edges' reports show of the latest loss in the core. A rollback leaves no other trace of its time."""
+
+    held_ms: int
+    lost_ms: int
+    noticed_ms: int
+    """The latest of these fields of `Resend`, or 0."""
+    blind: set[str]
+    """The edges whose receipts had a break meanwhile."""
+
+
 class EdgeTracker:
     """Keeps the last status report of every edge, and derives rates, problems and estimates from the reports."""
 
@@ -175,7 +186,10 @@ class EdgeTracker:
 
     def noticed_loss(self) -> NoticedLoss:
         """Describe the latest loss in the core that an edge reports."""
-        return self._complete.noticed_loss()
+        if not (resends := [one for edge in self._edges.values() for one in edge.view.resends]):
+            return NoticedLoss(0, 0, 0, set())
+        held_ms, lost_ms, noticed_ms = (max(map(attrgetter(name), resends)) for name in NoticedLoss._fields[:3])
+        return NoticedLoss(held_ms, lost_ms, noticed_ms, self._complete.edges_with_break(held_ms, noticed_ms))
 
     def had_reported(self, name: str) -> bool:
         """Return whether any report of the edge was read, even if the edge has been removed since."""

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tidegate.lost_periods import Doubt, NoticedLoss, UnknownPeriod
+from tidegate.lost_periods import Doubt, UnknownPeriod
 from tidegate_admin.ca.revocations import REVOCATION_MS
-from tidegate_admin.state.edges import EdgeTracker
+from tidegate_admin.state.edges import EdgeTracker, NoticedLoss
 from tidegate_admin.state.model import CaFolderView, EdgeView
 
 
@@ -26,7 +26,7 @@ def sites_of_restore(
         return edges, unreported, unknown
     restore, views = tracker.restores[-1], {edge.name: edge for edge in edges}
     # A backup of a server that was rolled back lacks events from before its own time.
-    periods = [*tracker.restores[:-1], restore._replace(from_ms=min(restore.from_ms, noticed.from_ms or restore.to_ms))]
+    periods = [*tracker.restores[:-1], restore._replace(from_ms=min(restore.from_ms, noticed.held_ms or restore.to_ms))]
     unheard = {one.edge for one in unknown if one.doubt is Doubt.NOT_HEARD}
     awaited, gone, revoked = {*unreported, *folder.joins_in_doubt}, set[str](), list[UnknownPeriod]()
     unfinished = unheard | {

@@ -6,7 +6,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate.lost_periods import Doubt, LostPeriod, NoticedLoss, UnknownPeriod
+from tidegate.lost_periods import Doubt, LostPeriod, UnknownPeriod
+from tidegate_admin.state.edges import NoticedLoss
 from tidegate_admin.state.finding import some
 from tidegate_admin.state.model import EdgeView, LossView, RepairView
 from tidegate_admin.units import count, number_of, utc, when
@@ -68,7 +69,7 @@ def repair_of(
     )
     if not (restore or resends or missing):
         return None
-    is_of_restore = restore is not None and noticed.from_ms < restore.to_ms
+    is_of_restore = restore is not None and noticed.lost_ms < restore.to_ms
     unproven = () if is_of_restore else _unproven(edges, noticed, skipped={*unheard, *unchecked})
     unsure = {*unproven, *(edge.name for edge in edges if edge.checks)}
     return RepairView(
@@ -85,12 +86,11 @@ def repair_of(
 
 def _unproven(edges: Sequence[EdgeView], noticed: NoticedLoss, *, skipped: Collection[str]) -> tuple[str, ...]:
     """A rollback leaves no time in the core. The sites that have noticed it show when it was over."""
-    noticed_ms = max((one.noticed_ms for edge in edges for one in edge.resends), default=0)
 
     def has_checked(edge: EdgeView) -> bool:
-        if any(one.noticed_ms > noticed.from_ms for one in edge.resends):
+        if any(one.noticed_ms > noticed.lost_ms for one in edge.resends):
             return True
-        is_heard = edge.online or (edge.last_online_ms or 0) > noticed_ms
+        is_heard = edge.online or (edge.last_online_ms or 0) > noticed.noticed_ms
         return is_heard and edge.has_receipts and edge.name not in noticed.blind
 
     return tuple(edge.name for edge in edges if edge.name not in skipped and not has_checked(edge))

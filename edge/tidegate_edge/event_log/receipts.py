@@ -163,6 +163,11 @@ class Receipts(NamedTuple):
         """What the head page has to hold."""
         return [(at, (mark := self.trails[at].marks[-1])[0], mark[1], mark[3], mark[4]) for at in self.fresh]
 
+    @property
+    def newest_ms(self) -> int:
+        """An acknowledged event was received at this time or later. It is 0 if that is unknown."""
+        return max((trail.marks[-1].received_ms for trail in self.trails), default=0)
+
     def at(self, place: Place) -> Receipts:
         """Return the receipts for batches that are stored in this place.
 

@@ -212,12 +212,14 @@ class SkipRegained(Change[None]):
 
 def _noticing(transaction: Transaction, stream: StreamState, loss: Loss) -> Repair:
     """Store the receipts after a loss, and return its repair. It continues one that has not ended."""
+    held_ms, lost_ms = loss.left.newest_ms, stream.receipts.newest_ms
     repair = _regaining(transaction, stream, loss.left, loss.regained)
     if repair.waiting:  # what had returned is missing again
         repair = repair._replace(returned=max(0, repair.returned - loss.missing.events))
     elif not repair.withheld:
         repair = Repair(given_up=repair.given_up, regained=repair.regained)
-    return repair._replace(cause=loss.cause, noticed_ms=transaction.now_ms, changed_ms=transaction.now_ms)
+    now_ms = transaction.now_ms
+    return repair._replace(cause=loss.cause, noticed_ms=now_ms, changed_ms=now_ms, held_ms=held_ms, lost_ms=lost_ms)
 
 
 def _regaining(transaction: Transaction, stream: StreamState, receipts: Receipts, regained: Former) -> Repair:

@@ -58,7 +58,7 @@ class Rewinding(NamedTuple):
 
 
 class Repair(NamedTuple):
-    """A stream's last repair. The counts are those of `Resend`."""
+    """A stream's last repair. The counts, `held_ms` and `lost_ms` are those of `Resend`."""
 
     cause: str = ""
     noticed_ms: int = 0
@@ -73,6 +73,8 @@ class Repair(NamedTuple):
     withheld_reason: str = ""
     is_released: bool = False
     """Whether an operator has asked for the withheld events, and the stream is not rewound yet."""
+    held_ms: int = 0
+    lost_ms: int = 0
     withheld: tuple[Withheld, ...] = ()
     recovering: tuple[Withheld, ...] = ()
     """Released events that wait. Once they are stored, a further record corrects their loss record."""
@@ -127,6 +129,8 @@ class Repair(NamedTuple):
             withheld=0 if self.is_released else withheld,
             withheld_reason=self.withheld_reason if withheld and not self.is_released else "",
             lost=self.lost,
+            held_ms=self.held_ms,
+            lost_ms=self.lost_ms,
         )
 
 

@@ -173,9 +173,8 @@ def test_a_site_that_was_upgraded_only_after_a_rollback_stays_unknown(world) -> 
     says(world, "old", BEFORE_MS, has_receipts=False)
     says(world, "earlier", BEFORE_MS - 2000, has_receipts=False)
     says(world, "earlier", BEFORE_MS - 1000)
-    says(world, time_ms=BEFORE_MS)
     says(world, "old", NOW_MS - 1000)
-    says(world, counts={"returned": 100})
+    says(world, counts={"returned": 100, "held_ms": BEFORE_MS})
     assert resend_line(world).endswith("100 events came back, unknown for old")
 
 
@@ -185,9 +184,7 @@ def test_a_site_that_has_checked_a_restore_has_not_checked_a_later_rollback(worl
     of_restore = {"returned": 7, "noticed_ms": AFTER_MS}
     says(world, "pump", AFTER_MS, of_restore)
     report(world, last_will("pump"), AFTER_MS + 1000)
-    says(world, time_ms=AFTER_MS if is_rolled_back else RESTORE.from_ms - 1)
-    says(world, counts={"returned": 100})
-    says(world, "pump", AFTER_MS + 500, of_restore, online=False)
+    says(world, counts={"returned": 100, "lost_ms": AFTER_MS + 2000 if is_rolled_back else DURING_MS})
     assert resend_line(world).endswith("unknown for pump" if is_rolled_back else "none is missing")
 
 
@@ -202,9 +199,8 @@ def test_a_backup_after_a_rollback_does_not_vouch_for_a_site_revoked_since_the_s
     revoked_ms = BEFORE_MS + 60_000
     world.ca_folder = CaFolderView(memberships={"pump": Membership(1, (revoked_ms,), revoked_ms)})
     says(world, "pump", BEFORE_MS)
-    says(world, time_ms=BEFORE_MS)
     world.edges.restored([RESTORE])
-    says(world, counts={"returned": 100})
+    says(world, counts={"returned": 100, "held_ms": BEFORE_MS})
     assert resend_line(world).endswith("100 events came back, unknown for pump")
 
 

@@ -125,6 +125,10 @@ class Resend:
     withheld_reason: str = ""
     lost: int = 0
     """The events that the edge no longer has. They are in a loss record."""
+    held_ms: int = 0
+    """The core still had an event that was received at this time or later, so its backup or snapshot is not older."""
+    lost_ms: int = 0
+    """The core had acknowledged such an event, so the loss is not older. Both times are 0 if they are not known."""
 
     @property
     def missing(self) -> int:
@@ -138,13 +142,14 @@ class Resend:
         Raises:
             UplinkMessageError: it is something else.
         """
-        counts = {name: get(fields, name, int, 0) for name in ("returned", "waiting", "withheld", "lost")}
+        names = ("returned", "waiting", "withheld", "lost", "held_ms", "lost_ms")
+        numbers = {name: get(fields, name, int, 0) for name in names}
         return cls(
             stream=get(fields, "stream", str),
             cause=get(fields, "cause", str),
             noticed_ms=get(fields, "noticed_ms", int),
             withheld_reason=get(fields, "withheld_reason", str, ""),
-            **counts,
+            **numbers,
         )
 
 
