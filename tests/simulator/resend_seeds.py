@@ -240,6 +240,8 @@ class Run:
     async def _restore_edge(self, *, with_core):
         """The backup that is restored is the newest, and the log's backlog since then is lost with its disk."""
         file, known = self._edge_backups[-1]
+        if any(stream.repair.withheld for stream in self.site.agent.running.log.stats.streams.values()):
+            self.note("release", "because the edge's backup may have the withheld events in its backlog")
         await self.site.stop(is_crash=True)
         await asyncio.sleep(3)
         self._forgotten |= self._stored.keys() - known
