@@ -61,7 +61,7 @@ WRITE_PIECE_BYTES: Final = 512 * 1024
 JOINED_BYTES_MAX: Final = 64 * 1024
 """Responses up to this size are joined into one write. Joining larger ones costs more than the system calls saved."""
 
-ACLS_WAIT_S: Final = 5.0
+METADATA_WAIT_S: Final = 5.0
 """How long a client waits for a starting node to load the metadata. It is then disconnected, to try another node."""
 
 LOGIN_BYTES_MAX: Final = 16 * 1024
@@ -105,6 +105,8 @@ class Connection(asyncio.BufferedProtocol):
         """The principal to which ACLs apply, or None if the client may do everything."""
         self._rights: Rights | None = None
         """The principal's permissions, set once the node has loaded the ACLs."""
+        self._is_served = False
+        """Whether the client has logged in if it must, and the node has the metadata."""
         self._queue: deque[_Request | ProduceInFlight] = deque()
         self._queued_bytes = 0
         self._unstarted = 0
@@ -283,8 +285,7 @@ class Connection(asyncio.BufferedProtocol):
     def _start_produce(self, frame: memoryview, received_s: float) -> ProduceInFlight | None:
         """Append the records of a Produce request. Return None for another request, or if this one must wait."""
         node = self._context.node
-        knows_rights = not self._must_log_in and (self._principal is None or self._rights is not None)
-        if node is None or not knows_rights or not is_produce(frame):
+        if node is None or not self._is_served or not is_produce(frame):
             return None
         produce = begin_produce(node, frame, received_s, self._rights)
         if not produce.is_answered:
@@ -371,8 +372,10 @@ class Connection(asyncio.BufferedProtocol):
             return buffers
         dispatcher = await asyncio.shield(self._context.dispatcher)
         assert self._context.node is not None
-        if self._principal is not None and self._rights is None:
-            self._rights = (await self._node_with_metadata()).rights_of(self._principal, self._host)
+        if not self._is_served:
+            node = await self._node_with_metadata()
+            self._rights = None if self._principal is None else node.rights_of(self._principal, self._host)
+            self._is_served = True
         if is_produce(frame):
             produce = begin_produce(self._context.node, frame, request.received_s, self._rights)
             if not produce.is_answered:
@@ -414,14 +417,14 @@ class Connection(asyncio.BufferedProtocol):
         return [answer]
 
     async def _node_with_metadata(self) -> Node:
-        """Wait until the node has loaded all users and ACLs, so that it does not refuse an allowed request."""
+        """Wait until the node knows all topics, users and ACLs, so that it does not deny one that exists."""
         node = self._context.node
         assert node is not None
         try:
-            async with asyncio.timeout(ACLS_WAIT_S):
+            async with asyncio.timeout(METADATA_WAIT_S):
                 await node.metadata_caught_up()
         except TimeoutError:
-            raise NodeIsolated(f"node {node.node_id} does not know the ACLs yet") from None
+            raise NodeIsolated(f"node {node.node_id} does not have the metadata yet") from None
         return node
 
     def _count_produced(self, produced: Iterable[ProduceInFlight]) -> None:

@@ -403,7 +403,7 @@ async def test_a_node_that_comes_back_refuses_nothing_that_was_allowed_meanwhile
 async def test_a_node_that_does_not_hear_of_the_acls_turns_clients_away(
     tmp_path: Path, authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection, "ACLS_WAIT_S", 0.2)
+    monkeypatch.setattr(connection, "METADATA_WAIT_S", 0.2)
     node, reader = authority.identity("core"), authority.identity("reader")
     async with running_cluster(tmp_path, **tls_settings(node, "core", "admin")) as nodes:
         for node_id in nodes.addresses:

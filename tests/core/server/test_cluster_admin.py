@@ -15,6 +15,7 @@ import pytest
 from tests.core.server.harness import ClusterNodes, RawClient, batch_of, running_cluster, seconds, values_of
 from tidegate_core.cluster.replication.election.vote_store import VoteJournal
 from tidegate_core.cluster_node import VOTES_NAME
+from tidegate_core.front import connection
 from tidegate_core.log.identity import METADATA_TOPIC_ID
 from tidegate_core.protocol.versions import Api
 from tidegate_wire.kafka.messages import ErrorCode
@@ -569,6 +570,36 @@ async def test_a_node_that_hears_no_controller_turns_clients_away_until_it_hears
             assert await answers(1, api) is None, f"{api.name}: it leads nothing"
         await nodes.start(2)
         assert await eventually(lambda: answers(1, Api.METADATA, topics=[]))
+
+
+@pytest.mark.slow
+async def test_a_starting_node_denies_no_topic_before_it_has_the_metadata(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A consumer ends when it is told that its stream is gone."""
+    monkeypatch.setattr(connection, "METADATA_WAIT_S", 20)
+    async with running_cluster(tmp_path, election_timeout_ms=3000) as nodes, AsyncExitStack() as connections:
+        async with RawClient.connect(nodes.addresses[1]) as client:
+            await client.ask(Api.METADATA, 12, topics=[{"name": "t"}])
+        for node_id in nodes.addresses:
+            await nodes.stop(node_id)
+
+        async def connect() -> RawClient | None:
+            try:
+                return await connections.enter_async_context(RawClient.connect(nodes.addresses[1]))
+            except OSError:
+                return None
+
+        async with asyncio.TaskGroup() as starting:
+            starting.create_task(nodes.start(1))
+            reader, writer = await eventually(connect), await eventually(connect)
+            await asyncio.sleep(0.3)  # until its logs are open, a node answers nobody in any case
+            listed = starting.create_task(reader.ask(Api.METADATA, 12, topics=None))
+            produced = starting.create_task(writer.produce("t", batch_of(b"x")))
+            await asyncio.wait([listed, produced], timeout=0.3)
+            starting.create_task(nodes.start(2))
+        assert [topic.name for topic in listed.result().topics] == ["t"]
+        assert produced.result().error_code in (ErrorCode.none, ErrorCode.not_leader_or_follower)
 
 
 @pytest.mark.slow
