@@ -65,8 +65,11 @@ KILL_PART: Final = 0.4
 
 FIRST_EVENT_TIMEOUT_S: Final = 60.0
 
-DRAIN_TIMEOUT_S: Final = 30.0
-"""After the devices have stopped and no event has arrived for this long, those still missing count as lost."""
+DRAIN_TIMEOUT_S: Final = 60.0
+"""After the devices have stopped and no event has arrived for this long, those still missing count as lost.
+
+A group whose coordinator moves just after a member has left waits 45 s for that member's session to expire.
+"""
 
 _TICK_S: Final = 0.25
 _EDGE_CONFIG: Final = "edge.toml"
