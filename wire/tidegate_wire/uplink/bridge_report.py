@@ -108,6 +108,8 @@ class BridgeReport:
     """The first sites that wait for approval."""
     contested_names: tuple[str, ...] = ()
     """The first names that a new machine keeps asking for, although they belong to a site."""
+    spent_tokens: tuple[Refusal, ...] = ()
+    """The first machines that keep asking to join with a token that is used up or has expired."""
     certificates: tuple[CertificateExpiry, ...] = ()
 
     def is_running(self, age_ms: int) -> bool:
@@ -148,16 +150,17 @@ class BridgeReport:
             warnings=_texts(fields.get("warnings"), WARNINGS_MAX, WARNING_LENGTH_MAX),
             closed_because=text_in(fields, "closed_because", WARNING_LENGTH_MAX),
             refused_edges=number_in(fields, "refused_edges", 0),
-            refusals=_refusals(fields.get("refusals")),
+            refusals=_refusals(fields.get("refusals"), REFUSALS_MAX),
             unreported_sites=_texts(fields.get("unreported_sites"), UNREPORTED_SITES_MAX, NAME_MAX),
             waiting_sites=_texts(fields.get("waiting_sites"), UNREPORTED_SITES_MAX, NAME_MAX),
             contested_names=_texts(fields.get("contested_names"), UNREPORTED_SITES_MAX, NAME_MAX),
+            spent_tokens=_refusals(fields.get("spent_tokens"), UNREPORTED_SITES_MAX),
             certificates=certificates_in(fields.get("certificates")),
         )
 
 
-def _refusals(listed: object) -> tuple[Refusal, ...]:
-    some = listed[:REFUSALS_MAX] if isinstance(listed, list) else []
+def _refusals(listed: object, count_max: int) -> tuple[Refusal, ...]:
+    some = listed[:count_max] if isinstance(listed, list) else []
     return tuple(
         Refusal(text_in(one, "edge"), text_in(one, "reason", WARNING_LENGTH_MAX))
         for one in some
