@@ -142,7 +142,8 @@ def read_trace(path: Path) -> Trace:
     """
     hint = f"name a CSV file of rows `timestamp,value`, for example one of {bundled_traces()[0].parent}"
     try:
-        rows, column = _readings(read_rows(path, bytes_max=TRACE_BYTES_MAX, is_header=_is_header), path)
+        table = read_rows(path, bytes_max=TRACE_BYTES_MAX, is_header=_is_header, only_numbers=True)
+        rows, column = _readings(table, path)
         values = read_numbers(rows, column, source=str(path))
     except ConfigError as error:
         raise TraceError(str(error), hint=hint) from error

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from tidegate_runtime.files import TEXT_BYTES_MAX, read_text
+from tidegate_runtime.files import TEXT_BYTES_MAX, decode_text, read_bytes
 from tidegate_wire.errors import ConfigError
 
 _SEPARATORS: Final = "\t;|,"
@@ -71,17 +71,28 @@ def unmarked(cell: str) -> str:
 
 
 def read_rows(
-    path: Path, *, bytes_max: int = TEXT_BYTES_MAX, is_header: Callable[[Row], bool] = lambda _row: False
+    path: Path,
+    *,
+    bytes_max: int = TEXT_BYTES_MAX,
+    is_header: Callable[[Row], bool] = lambda _row: False,
+    encoding: str = "UTF-8",
+    only_numbers: bool = False,
 ) -> list[Row]:
     """Return all rows of a file, including titles and the header, except empty rows and `#` comments.
 
     The separator is the one that splits a line into a header. Otherwise, it is the one that most lines have alike.
+    The encoding is never guessed: it is `encoding`, unless the file has a byte-order mark or is UTF-16. A caller that
+    uses `only_numbers` needs none, because all of Windows' code pages write numbers alike.
 
     Raises:
-        ConfigError: the file can't be read, or is not valid CSV.
+        ConfigError: the file can't be read, is not in its encoding, or is not valid CSV.
     """
-    lines = io.StringIO(read_text(path, bytes_max=bytes_max, code_page="cp1252")).readlines()
-    lines = ["\n" if line.startswith("# ") else line for line in lines]
+    content = read_bytes(path, bytes_max=bytes_max)
+    if only_numbers:
+        text = decode_text(content, source=str(path), code_page="cp1252")
+    else:
+        text = decode_text(content, source=str(path), encoding=encoding)
+    lines = ["\n" if line.startswith("# ") else line for line in io.StringIO(text)]
     if lines and (told := re.fullmatch(r'"?sep=(.)"?\n', lines[0])):  # Excel's way to declare the separator
         separator, lines[0] = told[1], "\n"
     else:

@@ -29,6 +29,11 @@ def read_text(path: Path, *, bytes_max: int = TEXT_BYTES_MAX, code_page: str | N
     Raises:
         ConfigError: the file can't be read, is too large, or is not text. The message starts with the path.
     """
+    return decode_text(read_bytes(path, bytes_max=bytes_max), source=str(path), code_page=code_page)
+
+
+def read_bytes(path: Path, *, bytes_max: int) -> bytes:
+    """Read a file. Raises `ConfigError` if it can't be read, or is too large."""
     try:
         with path.open("rb") as stream:
             content = stream.read(bytes_max + 1)
@@ -36,27 +41,30 @@ def read_text(path: Path, *, bytes_max: int = TEXT_BYTES_MAX, code_page: str | N
         raise ConfigError(f"{path}: can't be read: {error.strerror}") from error
     if len(content) > bytes_max:
         raise ConfigError(f"{path}: is larger than the limit of {bytes_max} bytes")
-    return decode_text(content, source=str(path), code_page=code_page)
+    return content
 
 
-def decode_text(content: bytes, *, source: str, code_page: str | None = None) -> str:
+def decode_text(content: bytes, *, source: str, code_page: str | None = None, encoding: str | None = None) -> str:
     """Decode UTF-8, UTF-16 or UTF-32, with or without a byte-order mark, and end every line with a line feed.
 
     Other encodings are refused, because a code page can't be detected and a wrong guess would silently change names.
     There are two exceptions: `#` comment lines, and a caller that gives a `code_page` to fall back on.
+    With `encoding`, which a user names with --encoding, all lines must be in it, unless the content declares its own.
 
     Raises:
         ConfigError: the content is not text in such an encoding. The message starts with `source` and the line.
     """
     if content.startswith((b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"{\\rtf")):
         raise ConfigError(f"{source}: is an office document or an archive, not text; save it as plain text or CSV")
-    if encoding := _wide_encoding(content):
+    if wide := _wide_encoding(content):
         try:
-            content = content.decode(encoding).encode()
+            content = content.decode(wide).encode()
         except UnicodeDecodeError as error:
             raise ConfigError(
-                f"{source}: starts as {encoding}, but byte {error.start} is invalid; save it as UTF-8"
+                f"{source}: starts as {wide}, but byte {error.start} is invalid; save it as UTF-8"
             ) from error
+    elif encoding is not None:
+        content = _as_utf8(content, "UTF-8" if content.startswith(codecs.BOM_UTF8) else encoding, source)
     lines = []
     for number, marked in enumerate(content.removesuffix(b"\x1a").splitlines(), 1):  # DOS ends a file with Ctrl-Z
         line = marked.removeprefix(codecs.BOM_UTF8)  # concatenated files have several marks
@@ -71,6 +79,20 @@ def decode_text(content: bytes, *, source: str, code_page: str | None = None) ->
                 ) from error
             lines.append(line.decode(code_page or "cp1252", "replace"))
     return "".join(f"{line}\n" for line in lines)
+
+
+def _as_utf8(content: bytes, encoding: str, source: str) -> bytes:
+    examples = "such as cp1252 for Excel in Western Europe and the Americas, or cp1250 in Central Europe"
+    try:
+        return content.decode(encoding).encode()
+    except UnicodeDecodeError as error:
+        line = len(content[: error.start + 1].splitlines())
+        raise ConfigError(
+            f"{source}:{line}: is not {encoding}, and guessing the encoding could change names and passwords",
+            hint=f'save the file as "CSV UTF-8", or name its encoding with --encoding, {examples}',
+        ) from error
+    except (LookupError, ValueError) as error:
+        raise ConfigError(f"{encoding!r} is not a known text encoding", hint=f"give one {examples}") from error
 
 
 def _wide_encoding(content: bytes) -> str | None:

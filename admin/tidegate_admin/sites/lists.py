@@ -27,11 +27,11 @@ _TITLE_ROWS_MAX: Final = 20
 class _Table:
     """The rows below the header that has one of each group of column names."""
 
-    def __init__(self, file: Path, columns: Sequence[Sequence[str]]) -> None:
+    def __init__(self, file: Path, columns: Sequence[Sequence[str]], encoding: str) -> None:
         def is_header(row: Row) -> bool:
             return all(row.column_of(*names) is not None for names in columns)
 
-        rows = read_rows(file, is_header=is_header)
+        rows = read_rows(file, is_header=is_header, encoding=encoding)
         headers = list(filter(is_header, rows))
         if not headers:
             names = " and ".join(f"`{names[0]}`" for names in columns)
@@ -92,7 +92,9 @@ class ListedSite:
     """An empty cell gives an empty value."""
 
 
-def read_sites(file: Path, check: Callable[[str, Sequence[str]], None]) -> tuple[dict[str, ListedSite], list[Notice]]:
+def read_sites(
+    file: Path, check: Callable[[str, Sequence[str]], None], *, encoding: str = "UTF-8"
+) -> tuple[dict[str, ListedSite], list[Notice]]:
     """Read a list with the column `site`, and optionally `host`. Every other column is a label.
 
     `check(name, hosts)` raises `ConfigError` for a site that can't be added.
@@ -101,7 +103,7 @@ def read_sites(file: Path, check: Callable[[str, Sequence[str]], None]) -> tuple
         ConfigError: the file can't be read, or has mistakes.
     """
     site_columns = (*_SITE_COLUMNS, "name")
-    table, keys = _Table(file, [site_columns]), dict[str, int]()
+    table, keys = _Table(file, [site_columns], encoding), dict[str, int]()
     for column, heading in table.other_columns(site_columns, _HOST_COLUMNS, ("labels",)).items():
         if any(map(str.isalnum, heading)):  # `#` heads the row numbers
             with table.reading(table.header):
@@ -156,6 +158,7 @@ def read_devices(
     *,
     hint: str,
     rights: bool = True,
+    encoding: str = "UTF-8",
 ) -> tuple[dict[tuple[str, str], ListedDevice], list[Notice]]:
     """Read a list with the columns `site` and `device`, and return its rows by site and device.
 
@@ -165,7 +168,8 @@ def read_devices(
     Raises:
         ConfigError: the file can't be read, or has mistakes.
     """
-    table, known = _Table(file, [_SITE_COLUMNS, _DEVICE_COLUMNS]), {site.casefold(): site for site in sites}
+    table = _Table(file, [_SITE_COLUMNS, _DEVICE_COLUMNS], encoding)
+    known = {site.casefold(): site for site in sites}
     groups = (_SITE_COLUMNS, _DEVICE_COLUMNS, ("password",), *((name,) for name in FILTER_COLUMNS))
     used = {table.header.column_of(*names) for names in groups}
     allowing = (table.header.column_of(name) for name in ("publish", "subscribe"))

@@ -47,7 +47,7 @@ def tokens_in(result):
     [
         "site,region,link-type\na,Nord-Süd,lte\nb,west\nc\n",
         "Site (all);;\r\n;;\r\nSite name;Region;Link type\r\n a ;Nord-Süd;lte\r\nb;west;\r\nc;;\r\nTotal;3;\r\n".encode(
-            "cp1252"
+            "utf-8-sig"
         ),
         "#\tRegion\tSITE\tLink_Type\n1\tNord-Süd\ta\tlte\n2\twest\tb\t\n3\t\tc\t\n2\twest\tb\t\n".encode("utf-16"),
         ",site,region,link type\n0,a,Nord-Süd,lte\n1,b,west,\n2,c,,\n",
@@ -96,6 +96,37 @@ def test_a_doubtful_row_of_devices_is_refused(tmp_path, row, reason):
     (file := tmp_path / "devices.csv").write_text(f"site,device,password,publish\na,fan,dry,x\n{row}\n")
     with pytest.raises(ConfigError, match=f":3: .*{reason}"):
         read_devices(file, ["a"], lambda _name, _row: None, hint="")
+
+
+POLISH = "site;device;password;deny\r\na;pump;Zażółć;hala/piec-łukowy/#\r\n"
+
+
+@pytest.mark.parametrize(
+    ("saved_as", "named"),
+    [("cp1250", "windows-1250"), ("cp852", "cp852"), ("utf-8", "UTF-8"), ("utf-8-sig", "cp1250"), ("utf-16", "cp1250")],
+)
+def test_a_password_and_a_denied_topic_keep_their_letters(tmp_path, saved_as, named):
+    (file := tmp_path / "devices.csv").write_bytes(POLISH.encode(saved_as))
+    pump = read_devices(file, ["a"], lambda _name, _row: None, hint="", encoding=named)[0]["a", "pump"]
+    assert (pump.password, pump.filters["deny"]) == ("Zażółć", ("hala/piec-łukowy/#",))
+
+
+@pytest.mark.parametrize(
+    ("content", "named", "reason"),
+    [
+        (POLISH.encode("cp1250"), {}, ":2: is not UTF-8"),
+        (POLISH.encode("utf-8-sig") + "a;fan;łódź;\r\n".encode("cp1250"), {"encoding": "cp1250"}, ":3: is not UTF-8"),
+        ("subscribe,site,device,password\r#,a,pump,łódź\r".encode("cp1250"), {}, ":2: is not UTF-8"),
+        ("site,device,password\na,pump,Ťuk\n".encode("cp1250"), {"encoding": "cp1252"}, ":2: is not cp1252"),
+        (POLISH.encode("cp1250"), {"encoding": "ANSI"}, "'ANSI' is not a known text encoding"),
+        (POLISH.encode("cp1250"), {"encoding": "base64"}, "'base64' is not a known text encoding"),
+    ],
+)
+def test_an_encoding_is_never_guessed(tmp_path, content, named, reason):
+    (file := tmp_path / "devices.csv").write_bytes(content)
+    with pytest.raises(ConfigError, match=reason) as caught:
+        read_devices(file, ["a"], lambda _name, _row: None, hint="", **named)
+    assert "cp1250" in caught.value.hint
 
 
 def test_a_site_does_not_take_the_name_of_a_certificate_with_another_role(pki):
@@ -240,7 +271,7 @@ def test_a_list_of_devices_is_read_as_a_spreadsheet_saves_it_and_whole_or_not_at
     registry.open(join="127.0.0.1:1", uplink="mqtts://127.0.0.1:1")
     registry.token("plant-7", hosts=[], hours=1)
     text = "Geräte, 2026\r\n\r\nRoom;Device ID;SITE\r\n1;boiler;Plant-7\r\n;;\r\n2; 007 ;PLANT-7\r\n"
-    file.write_bytes(f"{text}3;fan;plant-9\r\n4;../fan;plant-7".encode("cp1252"))
+    file.write_bytes(f"{text}3;fan;plant-9\r\n4;../fan;plant-7".encode())
     with pytest.raises(ConfigError, match=r"(?s):7: 'plant-9' is not a known site.*:8: '../fan' can't be"):
         registry.issue_devices(file, days=1, renew=False)
     file.write_bytes(f"{text}Total;2;".encode("utf-16"))
