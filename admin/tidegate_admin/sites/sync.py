@@ -16,7 +16,7 @@ from tidegate_runtime.enrolment import LOST_ROTATION, QUESTION_BYTES_MAX
 from tidegate_runtime.enrolment.signing import Signer, Statement
 from tidegate_runtime.enrolment.site_list import REVOCATIONS, SiteList, SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import token_id
-from tidegate_wire.errors import RefusedError
+from tidegate_wire.errors import RefusedError, UnreachableError
 
 ORDER_S: Final = 3_600
 """How long a signed request stays valid, which is also how far the clocks may differ."""
@@ -173,6 +173,17 @@ class SiteListSync(SiteListReader):
         """Write records to the cluster."""
         for chunk in _chunks([record.encode() for record in records]):
             self.ask("sync", "sync", records=chunk)
+
+    def wait_for_step(self, step: int, pauses_s: Sequence[float]) -> None:
+        """Wait until the bridge that answers has this step of a CA rotation.
+
+        Before a retirement, a bridge accepts the old CA's records, and drops those that the new CA has signed again.
+        """
+        for pause_s in (0.0, *pauses_s):
+            time.sleep(pause_s)
+            if self.ask("list", "list").get("step", 0) >= step:
+                return
+        raise UnreachableError(f"the bridge at {self._bridges.preferred} still trusts the old CA")
 
     def sync(self, *, is_restored: bool = False) -> Difference:
         """Write what the cluster lacks and then a new version, and return what the cluster lacked."""

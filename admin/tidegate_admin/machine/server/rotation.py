@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -57,7 +57,9 @@ class Report:
 class Rotation:
     """Replaces a gateway's CA. Each method may be interrupted and repeated, and raises `TidegateError` or `OSError`."""
 
-    def __init__(self, directory: Path, layout: ServerLayout) -> None:
+    def __init__(self, directory: Path, layout: ServerLayout, on_wait: Callable[[str], object] = lambda _: None) -> None:
+        """`on_wait` gets an instruction for the operator, which a method then waits for."""
+        self._on_wait = on_wait
         self.notices: list[Notice] = []
         """The problems that have not stopped a method."""
         self._directory, self._folder, self._layout = directory, CaFolder(directory), layout
@@ -191,9 +193,11 @@ class Rotation:
 
     def _sync(self, pauses_s: Sequence[float]) -> None:
         try:
-            SiteRegistry(self._directory, pauses_s=pauses_s).sync()
+            registry = SiteRegistry(self._directory, pauses_s=pauses_s)
+            registry.site_list.wait_for_step(len(self._rotation.steps), pauses_s)
+            registry.sync()
         except TidegateError as error:
-            first = "check that the bridge and the core run" if self._is_here() else self._copy_hint
+            first = "restart the bridge and the core, and check that they run" if self._is_here() else self._copy_hint
             raise UnreachableError(
                 f"the old CA is retired in {self._directory}, but the cluster has not followed yet: {error}",
                 hint=f"{first}; then run `tidegate pki rotate --retire` again. Sites keep their events meanwhile",
@@ -234,7 +238,7 @@ class Rotation:
                         raise
                     self._warn(f"tidegate-{component} has not started again: {error}")
         if not bridge.has_systemd:
-            self._warn("systemd is not running, so restart this machine's bridge, core node and sinks yourself")
+            self._on_wait("systemd is not running, so restart this machine's bridge, core node and sinks now")
         replace_file(done, step.signed.encode(), mode=0o644)
         return True
 
