@@ -37,6 +37,7 @@ UNLISTED_HINT: Final = (
     "for each that you have added, run `sudo tidegate site sync --keep SITE`, and for any other "
     "`sudo tidegate site revoke SITE --force`"
 )
+REJECTED_HINT: Final = "if such a machine is yours, give it a new token from `tidegate site token`"
 _DOUBTS_AT_ONCE: Final = 40
 """Their names have to fit in one request to a bridge."""
 _TOKEN_CHARS_MAX: Final = 6_000
@@ -47,8 +48,13 @@ class SiteEntry(NamedTuple):
     """A name in the site list."""
 
     state: str
-    """One of added, waiting, joined, revoked and removed."""
+    """One of added, waiting, rejected, joined, revoked and removed."""
     labels: Labels
+
+
+def describe_rejected(sites: Collection[str]) -> str:
+    """Say why these machines no longer wait for approval."""
+    return f"{some_names(set(sites))} asked to join with a token that is now revoked, and can't be approved"
 
 
 class SiteRegistry:
@@ -162,7 +168,7 @@ class SiteRegistry:
         self._check_site(self._taken_names(), name, hosts)
         self.compare()
         listed = self.site_list.remembered
-        if name not in (*self._inventory.sites(), *listed.waiting(), *listed.revoked.until_s):
+        if name not in (*self._inventory.sites(), *self._applicants(), *listed.revoked.until_s):
             raise ConfigError(
                 f"{name!r} is not a known site{nearest(name, self._inventory.sites())}",
                 hint="`tidegate site list` shows the sites, and `tidegate site add SITE` adds one",
@@ -215,7 +221,7 @@ class SiteRegistry:
             raise ConfigError(f"{name} is a device", hint=f"tidegate site revoke {name}")
         for part in name.split("/", 1):
             check_name(part)
-        if not (force or self._folder.has_record_of(name) or name in self.site_list.remembered.waiting()):
+        if not (force or self._folder.has_record_of(name) or name in self._applicants()):
             raise ConfigError(
                 f"the CA in {self._directory} has no record of {name}",
                 hint="`tidegate site list` shows the sites; write a device as SITE/DEVICE; --force accepts any name",
@@ -255,7 +261,7 @@ class SiteRegistry:
         return {name: SiteEntry(state, sites.get(name, {})) for name, state in states if not labels or name in chosen}
 
     def states(self) -> dict[str, str]:
-        """Return each name's state: added, waiting, joined, revoked or removed.
+        """Return each name's state: added, waiting, rejected, joined, revoked or removed.
 
         Warn if the cluster lacks a record of this folder.
         """
@@ -269,12 +275,13 @@ class SiteRegistry:
         revoked = Revocations()
         revoked.add(listed["revoked"])
         revoked.add(remembered.revoked.until_s)
-        states = dict.fromkeys(self._inventory.sites(), "added")
+        states = dict.fromkeys(remembered.rejected(), "rejected") | dict.fromkeys(self._inventory.sites(), "added")
         states |= dict.fromkeys(remembered.waiting(), "waiting")
         states |= dict.fromkeys(revoked.until_s, "revoked")
         states |= dict.fromkeys([*listed["removed"], *remembered.removed], "removed")
         joins = [*listed["joined"].items(), *remembered.joined.items()]
         states |= {name: "joined" for name, at_s in joins if not revoked.has(name, at_s)}
+        self.note_rejected([name for name, state in states.items() if state == "rejected"])
         names = (name for name in sorted(states) if not name.endswith("/") and not name.startswith(REVOKED_TOKEN))
         return {name: states[name] for name in names}
 
@@ -327,6 +334,11 @@ class SiteRegistry:
         if sites:
             self._warn(f"a restore has lost the join of {some_names(set(sites))}; {UNLISTED_HINT}")
 
+    def note_rejected(self, sites: Collection[str]) -> None:
+        """Add a note if there are any machines whose token was revoked while they waited."""
+        if sites:
+            self.notices.append(Notice("note", f"{describe_rejected(sites)}; {REJECTED_HINT}"))
+
     def rotation_progress(self) -> tuple[int, dict[str, int], list[str]]:
         """Return the bridge's step of a CA rotation, the step that each component has followed, and unlisted sites.
 
@@ -376,6 +388,10 @@ class SiteRegistry:
         if self.site_list.remembered.tokens:
             order = Statement(kind="list", expires_s=int(self._signer.certificate.not_valid_after_utc.timestamp()))
             replace_file(self._folder.list_order, self._signer.state(order).encode(), mode=0o600)
+
+    def _applicants(self) -> set[str]:
+        """Return the names that machines have asked for, and have not got."""
+        return {*self.site_list.remembered.waiting(), *self.site_list.remembered.rejected()}
 
     def _taken_names(self) -> dict[str, str]:
         """Return the names that have a certificate or a token, by their case-folded form."""

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from tidegate_admin.sites.adoption import adopt
 from tidegate_admin.sites.labels import LABELS_MAX, Labels, nearest, parse_labels
-from tidegate_admin.sites.registry import SiteRegistry
+from tidegate_admin.sites.registry import REJECTED_HINT, SiteRegistry, describe_rejected
 from tidegate_admin.sites.sync import BridgeTooOldError, starts_now_s
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.enrolment.tokens import REVOKED_TOKEN, SiteToken, nonce_of, token_id
@@ -71,19 +71,24 @@ class ReusableTokens:
         return sorted((self._entry(one.statement) for one in self._listed.tokens.values()), key=self._made_s)
 
     def revoke(self, given: str) -> TokenEntry:
-        """Revoke a token, given as its id or whole. The sites that have joined with it keep working."""
+        """Revoke a token, given as its id or whole. Its sites keep working, and its waiting machines are rejected."""
         wanted = token_id(SiteToken.parse(given).statement) if "." in given else given.lower()
         if self._find(wanted) is None:
             self._registry.compare()
         if (token := self._find(wanted)) is None:
             raise ConfigError(f"there is no token {wanted[:40]}", hint="`tidegate site token list` shows the ids")
         self._registry.lock_out(REVOKED_TOKEN + wanted, remove=False)
+        self._registry.note_rejected([site for site, one in self._listed.rejected().items() if one == wanted])
         return self._entry(token)
 
     def approve(self, names: Sequence[str] | None) -> list[str]:
         """Admit these waiting machines, or with None all, and return their names."""
         self._registry.compare()
-        waiting = self._listed.waiting()
+        waiting, rejected = self._listed.waiting(), self._listed.rejected()
+        if names is None:
+            self._registry.note_rejected(rejected)
+        elif refused := rejected.keys() & names:
+            raise ConfigError(f"{describe_rejected(refused)}; no machine was approved", hint=REJECTED_HINT)
         for name in names or ():
             if name not in waiting and (name not in self._listed.joined or self._listed.is_revoked(name)):
                 raise ConfigError(
@@ -105,6 +110,7 @@ class ReusableTokens:
 
     def _entry(self, token: Statement) -> TokenEntry:
         used = self._listed.uses[token.nonce]
+        claims = (one for one in self._listed.claims.values() if one.statement.nonce == token.nonce)
         state = "expired" if token.expires_s < time.time() else "used up" if used >= token.uses else "valid"
         return TokenEntry(
             id=token_id(token),
@@ -114,5 +120,5 @@ class ReusableTokens:
             expires_s=token.expires_s,
             approve=token.approve,
             labels=parse_labels(token.labels),
-            sites=sorted(one.site for one in self._listed.claims.values() if one.statement.nonce == token.nonce),
+            sites=sorted(one.site for one in claims if not self._listed.is_rejected(one)),
         )

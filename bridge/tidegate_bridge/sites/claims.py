@@ -62,7 +62,8 @@ def claim(
                 f"this machine was revoked as {earlier.name}",
                 hint=f"give it a fresh image or the token that `tidegate site replace {earlier.name}` prints",
             )
-        return earlier
+        if not listed.is_rejected(earlier):
+            return earlier
     what = f"the token {token_id(token.statement)}"
     if listed.is_token_revoked(token.statement):
         raise RefusedError(f"{what} is revoked", hint=_NEW_TOKEN)

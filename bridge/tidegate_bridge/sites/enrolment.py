@@ -309,7 +309,7 @@ class Sites:
             except NameTakenError as error:
                 self._contested.note(site, time.monotonic())
                 raise RefusedError(str(error), hint=error.hint) from error  # the client would retry any other class
-            if own in listed.claims:
+            if listed.claims.get(own) == record:
                 join = listed.joins.get((record.name, record.statement.starts_s))
                 if join is None or join.key != own:
                     return {"site": record.name, "is_waiting": True}

@@ -37,7 +37,8 @@ Print a reusable token, with which many machines join as new sites. Put it into 
 on the boot partition. Each machine takes its host name as its site's name, and can't take the name of a site that
 exists or was revoked. Keep the token secret. It is printed only once.
 
-Revoking a token stops further machines from joining. The sites that have joined with it keep working.
+Revoking a token stops further machines from joining, also those that wait for approval. The sites that have joined with
+it keep working.
 """
 
 APPROVE_HELP = """\b
@@ -46,7 +47,7 @@ Examples:
   tidegate site approve --all
 
 Admit the machines that have used a token with --approve. `tidegate site list` shows them as waiting. To reject one, run
-`tidegate site revoke`.
+`tidegate site revoke`. A machine can be approved after its token has expired, but not after the token was revoked.
 """
 
 REPLACE_HELP = """\b
@@ -104,7 +105,8 @@ def token(  # one parameter per option
     with _tokens(directory) as tokens:
         if given is not None:
             revoked = tokens.revoke(given)
-            say(f"the token {revoked.id} is revoked; the sites that have joined with it ({revoked.used}) keep working")
+            joined = len(revoked.sites)
+            say(f"the token {revoked.id} is revoked; the sites that have joined with it ({joined}) keep working")
         elif action is Action.LIST:
             _print(tokens.entries(), as_json=as_json)
         else:

@@ -9,6 +9,7 @@ matters. A cluster whose version is older than one that the CA has signed may la
 Machines that choose their own names need four more kinds of statements:
 
     reusable   a token. With a key and a site, the record is a machine's claim. The first claim of a name counts.
+               If the token is revoked before the claim is approved, the name and the key are free for another claim.
     approve    admits the claim of the key in its nonce, if the token requires approval
     reserve    a name that the CA's folder has given out, and that no machine may claim. With the nonce
                `REQUIRES_LOGIN`, the site has device passwords, which an earlier token does not reflect.
@@ -20,7 +21,7 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -109,6 +110,8 @@ class SiteList:
         """By a key's fingerprint, the record with which a reusable token has given that key a site."""
         self.claimed: set[str] = set()
         """The names that have joined, or that wait for approval, case-folded."""
+        self._unapproved: dict[str, SiteRecord] = {}
+        """The claims that have not led to a join, by their site."""
         self._reserved: set[str] = set()
         self._requires_login_s: dict[str, int] = {}
         self._approved: set[tuple[str, str]] = set()
@@ -186,7 +189,7 @@ class SiteList:
 
     def has_name(self, name: str) -> bool:
         """Whether the name, in any letter case, has joined, waits for approval, is reserved or was revoked."""
-        return name.casefold() in self.claimed or name.casefold() in self._reserved
+        return self._is_claimed(name.casefold()) or name.casefold() in self._reserved
 
     def requires_login(self, site: str) -> bool:
         """Whether the site has got a device password, and has not been removed since."""
@@ -203,11 +206,16 @@ class SiteList:
 
     def waiting(self) -> dict[str, str]:
         """Return the sites that wait for approval, each with its key's fingerprint."""
-        return {
-            one.site: key
-            for key, one in self.claims.items()
-            if one.name not in self.joined and one.site not in self.revoked.until_s
-        }
+        return {one.site: str(one.key) for one in self._undecided() if not self.is_rejected(one)}
+
+    def rejected(self) -> dict[str, str]:
+        """Return the sites whose token was revoked while they waited for approval, each with that token's id."""
+        return {one.site: token_id(one.statement) for one in self._undecided() if self.is_rejected(one)}
+
+    def is_rejected(self, claim: SiteRecord) -> bool:
+        """Whether a claim has not been approved, and its token is revoked."""
+        token = claim.statement
+        return token.approve and (claim.site, claim.key) not in self._approved and self.is_token_revoked(token)
 
     def open_replacement(self, site: str, now_s: float) -> SiteRecord | None:
         """Return the record that lets a new machine become this site, if none has done so yet."""
@@ -217,6 +225,13 @@ class SiteList:
         is_used = self.joined.get(opened.name, 0) >= opened.starts_s
         return None if is_used or opened.expires_s < now_s or self.revoked.has(opened.name, opened.starts_s) else record
 
+    def _undecided(self) -> Iterator[SiteRecord]:
+        return (one for site, one in self._unapproved.items() if site not in self.revoked.until_s)
+
+    def _is_claimed(self, site: str) -> bool:
+        holder = self._unapproved.get(site)
+        return site in self.claimed and not (holder and self.is_rejected(holder))
+
     def _join(self, record: SiteRecord) -> None:
         name, starts_s = record.name, record.statement.starts_s
         if record.statement.kind in CLAIMS:
@@ -224,6 +239,8 @@ class SiteList:
         self.joins.setdefault((name, starts_s), record)
         self.joined[name] = max(starts_s, self.joined.get(name, 0))
         self.claimed.add(name.casefold())
+        if (holder := self._unapproved.pop(name.casefold(), None)) and self.is_rejected(holder):
+            self._drop(holder)
         if not self.revoked.has(name, starts_s):
             self.removed.discard(name)
 
@@ -244,19 +261,29 @@ class SiteList:
             self.tokens.setdefault(statement.nonce, record)
         elif statement.kind == "replace":
             if self.keys.setdefault(statement.nonce, key) == key:
+                if key in self.claims and self.is_rejected(self.claims[key]):
+                    self._drop(self.claims[key])
                 self.claims.setdefault(key, record)
                 self._join(record)
         elif self._wins(record, key):
-            self.claims[key] = record
+            for rejected in filter(None, (self.claims.get(key), self._unapproved.get(name))):
+                self._drop(rejected)
+            self.claims[key] = self._unapproved[name] = record
             self.claimed.add(name)
             self.uses[statement.nonce] += 1
             if not statement.approve or (name, key) in self._approved:
                 self._join(record)
 
     def _wins(self, claim: SiteRecord, key: str) -> bool:
-        """Revocations and reservations are for a bridge to check, because copies of the list get them in any order."""
-        is_free = claim.site not in self.claimed and key not in self.claims
+        """A bridge checks whether the claim is revoked or reserved, because copies get those records in any order."""
+        is_free = not self._is_claimed(claim.site) and (key not in self.claims or self.is_rejected(self.claims[key]))
         return is_free and is_claimable(claim.site) and self.uses[claim.statement.nonce] < claim.statement.uses
+
+    def _drop(self, claim: SiteRecord) -> None:
+        self.claims.pop(str(claim.key), None)
+        if self._unapproved.get(claim.site) is claim:
+            del self._unapproved[claim.site]
+            self.claimed.remove(claim.site)
 
     def _revoke(self, name: str, until_s: int) -> None:
         self.revoked.add({name: until_s})
