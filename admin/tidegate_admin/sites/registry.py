@@ -92,14 +92,21 @@ class SiteRegistry:
         return self._add({name: ListedSite(hosts, labels or {})}, [name], hours)[name]
 
     def add_listed(
-        self, file: Path, *, hosts: Sequence[str], hours: float, labels: Mapping[str, str], renew: bool
+        self,
+        file: Path,
+        *,
+        hosts: Sequence[str],
+        hours: float,
+        labels: Mapping[str, str],
+        renew: bool,
+        encoding: str = "UTF-8",
     ) -> dict[str, str | None]:
         """Add the sites of a CSV file, and return their tokens. A mistake adds none.
 
         A site that exists gets its labels, but a token only with `renew`. `labels` win over those in the file.
         """
         known = self._taken_names()
-        rows, notices = read_sites(file, partial(self._check_site, known))
+        rows, notices = read_sites(file, partial(self._check_site, known), encoding=encoding)
         self.notices += notices
         sites = {name: ListedSite([*row.hosts, *hosts], {**row.labels, **labels}) for name, row in rows.items()}
         new = [name for name in sites if renew or name.casefold() not in known]
@@ -370,12 +377,12 @@ class SiteRegistry:
             )
         return difference
 
-    def issue_devices(self, file: Path, *, days: int, renew: bool) -> dict[Path, bool]:
+    def issue_devices(self, file: Path, *, days: int, renew: bool, encoding: str = "UTF-8") -> dict[Path, bool]:
         """Issue certificates for a CSV list of devices, and return whether each one is new. A mistake issues none."""
         issued = {}
         sites = self._inventory.possible_sites()
         devices, _ = read_devices(
-            file, sites, lambda name, _: check_name(name), hint="nothing was issued", rights=False
+            file, sites, lambda name, _: check_name(name), hint="nothing was issued", rights=False, encoding=encoding
         )
         for site, device in devices:
             path = self._folder.device(site, device).certificate
