@@ -239,8 +239,7 @@ class SiteList:
         self.joins.setdefault((name, starts_s), record)
         self.joined[name] = max(starts_s, self.joined.get(name, 0))
         self.claimed.add(name.casefold())
-        if (holder := self._unapproved.pop(name.casefold(), None)) and self.is_rejected(holder):
-            self._drop(holder)
+        self._drop_if_rejected(self._unapproved.pop(name.casefold(), None))
         if not self.revoked.has(name, starts_s):
             self.removed.discard(name)
 
@@ -261,13 +260,12 @@ class SiteList:
             self.tokens.setdefault(statement.nonce, record)
         elif statement.kind == "replace":
             if self.keys.setdefault(statement.nonce, key) == key:
-                if key in self.claims and self.is_rejected(self.claims[key]):
-                    self._drop(self.claims[key])
+                self._drop_if_rejected(self.claims.get(key))
                 self.claims.setdefault(key, record)
                 self._join(record)
         elif self._wins(record, key):
-            for rejected in filter(None, (self.claims.get(key), self._unapproved.get(name))):
-                self._drop(rejected)
+            self._drop_if_rejected(self.claims.get(key))
+            self._drop_if_rejected(self._unapproved.get(name))
             self.claims[key] = self._unapproved[name] = record
             self.claimed.add(name)
             self.uses[statement.nonce] += 1
@@ -279,7 +277,9 @@ class SiteList:
         is_free = not self._is_claimed(claim.site) and (key not in self.claims or self.is_rejected(self.claims[key]))
         return is_free and is_claimable(claim.site) and self.uses[claim.statement.nonce] < claim.statement.uses
 
-    def _drop(self, claim: SiteRecord) -> None:
+    def _drop_if_rejected(self, claim: SiteRecord | None) -> None:
+        if claim is None or not self.is_rejected(claim):
+            return
         self.claims.pop(str(claim.key), None)
         if self._unapproved.get(claim.site) is claim:
             del self._unapproved[claim.site]

@@ -57,7 +57,9 @@ class Report:
 class Rotation:
     """Replaces a gateway's CA. Each method may be interrupted and repeated, and raises `TidegateError` or `OSError`."""
 
-    def __init__(self, directory: Path, layout: ServerLayout, on_wait: Callable[[str], object] = lambda _: None) -> None:
+    def __init__(
+        self, directory: Path, layout: ServerLayout, on_wait: Callable[[str], object] = lambda _: None
+    ) -> None:
         """`on_wait` gets an instruction for the operator, which a method then waits for."""
         self._on_wait = on_wait
         self.notices: list[Notice] = []
