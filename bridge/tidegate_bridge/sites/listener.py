@@ -12,6 +12,7 @@ from typing import Any, Final, cast
 import structlog
 
 from tidegate_bridge.sites import est
+from tidegate_broker.listeners.accepting import listen
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S, QUESTION_BYTES_MAX, WAIT_S
 from tidegate_runtime.tasks import spawn_for_client
@@ -19,8 +20,14 @@ from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
 from tidegate_runtime.tls.identity import ListenerContext
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 
-STRANGERS_MAX: Final = 256
-"""The most connections without a certificate, and the most handshakes. The oldest is closed to make room."""
+STRANGERS_MAX: Final = 3_000
+"""The most connections without a certificate, and the most handshakes.
+
+Connections wait in the kernel's queue while the bridge is busy, so it begins at most some hundred handshakes a second.
+This leaves each of them several seconds. The oldest is closed to make room, so silent connections keep nobody out.
+"""
+WAITING_MAX: Final = 12_000
+"""The most connections in the kernel's queue."""
 REFUSALS_LOGGED_MAX: Final = 20
 """The most refusals that are logged in a minute."""
 
@@ -46,7 +53,7 @@ class JoinListener:
             context, lambda: _Connection(self), handshakes_max=STRANGERS_MAX, on_refused=self.refused
         )
         try:
-            server = await asyncio.get_running_loop().create_server(acceptor, address.host, address.port)
+            server = await listen(acceptor, address, waiting_max=WAITING_MAX, is_tls=True)
         except OSError as error:
             raise ConfigError(f"join_listen = {address}: {error.strerror}", hint="choose another port") from error
         try:
