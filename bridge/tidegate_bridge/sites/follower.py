@@ -21,6 +21,7 @@ import json
 import os
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -47,6 +48,9 @@ from tidegate_wire.uplink.topics import is_edge_id
 
 REMINDER_S: Final = 60.0
 """How often the bridge logs that the list is out of date."""
+
+FIRST_READ_STALL_S: Final = 3.0
+"""A starting bridge stops waiting for the list when the core has sent none of it for this long."""
 
 _BATCH_RECORDS_MAX: Final = 50
 """Every reader fetches the last batch once a second, so batches stay small."""
@@ -77,7 +81,7 @@ class SiteListFollower:
         """
         self.known = StoredSiteList(file)
         """Every record that this bridge has ever read."""
-        self.has_read = False
+        self._was_read = asyncio.Event()
         self.news = asyncio.Event()
         """Set, and then replaced, when a revocation arrives."""
         self._client, self._gate, self._identity, self._forget = client, gate, identity, forget
@@ -91,6 +95,11 @@ class SiteListFollower:
         self._save_failed = False
         REVOKED.add(self.known.revoked.until_s)
         gate.close("the bridge has not read the site list from the core yet")
+
+    @property
+    def has_read(self) -> bool:
+        """Whether the stream has been read to its end once."""
+        return self._was_read.is_set()
 
     @property
     def listed(self) -> SiteList:
@@ -126,6 +135,21 @@ class SiteListFollower:
                 has_failed = True
             await asyncio.sleep(FOLLOW_INTERVAL_S)
 
+    async def wait_for_first_read(self) -> None:
+        """Return when `run` has read the list, or makes no progress. In the second case, the gate stays closed.
+
+        A bridge that listened earlier would do each edge's TLS handshake only to refuse the edge.
+        """
+        offset = None
+        while not self.has_read and offset != (offset := self._register.fetch_offset):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FIRST_READ_STALL_S):
+                    await self._was_read.wait()
+
+    def mark(self, site: str) -> int:
+        """Return a number that grows with each revocation that the site's edge needs. It is the same at all bridges."""
+        return sum(self.known.revoked_at(site).values())
+
     async def read(self) -> None:
         """Read the stream to its end, and open or close the gate.
 
@@ -139,7 +163,7 @@ class SiteListFollower:
                     await self.write(missing)
                     await self._read_to_end()
                 self._handled_version_s = self.listed.version_s
-            self.has_read = True
+            self._was_read.set()
             self._judge()
             await self._save()
 
@@ -164,6 +188,8 @@ class SiteListFollower:
 
     async def note_version(self, signed: object) -> None:
         """Take the version that a client shows. One that the CA has not signed is ignored."""
+        if not signed or (self.known.version is not None and signed == self.known.version.signed):
+            return
         try:
             record = SiteRecord.decode(json.dumps({"statement": signed}), self.authorities())
         except (RefusedError, RecursionError):

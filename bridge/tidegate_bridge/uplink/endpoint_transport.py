@@ -30,7 +30,8 @@ from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
-from tidegate_wire.uplink.topics import FROM_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic, topic
+from tidegate_wire.uplink.certificate_check import OFFER
+from tidegate_wire.uplink.topics import FROM_DIRECT_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic, topic
 
 _SITE_CONNECTIONS_MAX: Final = 8
 """Connections with one certificate name: the uplink, and a few of `doctor`."""
@@ -75,7 +76,7 @@ class EndpointTransport:
                 # Every edge may be half-way through a batch on a slow link.
                 buffered_bytes_max=connections_max * batch_bytes_max,
             ),
-            access=None if tls is None else _EdgeAccess(self._gate, self._refused),
+            access=None if tls is None else _EdgeAccess(self._gate, self._refused, self._offers),
         )
         self._tls = tls
         self._service: UplinkService | None = None
@@ -84,6 +85,10 @@ class EndpointTransport:
     def publish(self, topic: str, payload: bytes) -> None:
         """Send a message to its subscribers. If it is lost, the edge asks again."""
         self._endpoint.publish(topic, payload)
+
+    def publish_reliably(self, topic: str, payload: bytes) -> None:
+        """Send a message with QoS 1, which waits in a queue while a subscriber's socket is full."""
+        self._endpoint.publish(topic, payload, qos=1)
 
     def forget(self, edge: str) -> None:
         """Clear what is retained of an edge."""
@@ -115,6 +120,9 @@ class EndpointTransport:
         if self._service is not None:
             self._service.refusals.refused(edge, CONNECTION, reason, time.monotonic())
 
+    def _offers(self) -> tuple[tuple[str, str], ...]:
+        return (OFFER,) if self._service is not None and self._service.certificate_checks is not None else ()
+
     def _gather_s(self) -> float:
         return min(_GATHER_S_MAX, len(self._endpoint.connected) // 1_000 * _GATHER_S_PER_THOUSAND_EDGES)
 
@@ -126,10 +134,13 @@ class EndpointTransport:
         strangers: dict[str, str] = {}
         for message in messages:
             parsed = parse_topic(message.topic)
-            if parsed is None or parsed[1] not in FROM_EDGE:
+            if parsed is None or parsed[1] not in FROM_DIRECT_EDGE:
                 strangers[message.client_id] = (
                     f"{message.topic!r} is not an uplink topic; connect devices to an edge, not to a bridge"
                 )
+                continue
+            if parsed[1] is UplinkKind.CHECK:
+                service.receive_check(parsed[0], message.payload, self._endpoint.certificate(message.client_id))
                 continue
             if not service.has_room:
                 await service.room()
@@ -141,9 +152,12 @@ class EndpointTransport:
 class _EdgeAccess:
     """The access rules that limit each edge to the name in its certificate."""
 
-    def __init__(self, gate: UplinkGate, refused: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, gate: UplinkGate, refused: Callable[[str, str], None], offers: Callable[[], tuple[tuple[str, str], ...]]
+    ) -> None:
         self._gate = gate
         self._refused = refused
+        self._offers = offers
 
     async def admit(self, login: Login) -> Client:
         certificate, name = login.certificate, login.certificate_name
@@ -161,10 +175,10 @@ class _EdgeAccess:
                 self._refused(name, str(error))
             code = ReasonCode.NOT_AUTHORIZED if type(error) is RefusedError else ReasonCode.SERVER_UNAVAILABLE
             raise ProtocolViolationError(str(error), code) from error
-        return Client(login.client_id, name)
+        return Client(login.client_id, name, self._offers() if is_uplink else ())
 
     def may_publish(self, client: Client, topic: str) -> bool:
-        return _is_of(client, topic, FROM_EDGE)
+        return _is_of(client, topic, FROM_DIRECT_EDGE)
 
     def may_hear(self, client: Client, topic: str) -> bool:
         return _is_of(client, topic, TO_EDGE)

@@ -4,6 +4,7 @@ hello     -> a producer id if one is wanted, the streams -> welcome
 batch     -> checks -> Produce -> ack, with the offset or an error
 status    -> a record in a compacted topic
 poll      -> outcomes into the core -> reply, with commands
+check     -> the site list -> an answer, with the revocations of the edge's devices
 
 A transport asks for `room` before it hands a message to `receive`, and is told by `done` when the message was dealt
 with: for a batch when the core has committed or refused it. Nothing is kept here that edge or core do not have too.
@@ -39,10 +40,12 @@ from tidegate_bridge.status.bridge_directory import BridgeDirectory
 from tidegate_bridge.status.edge_reports import EdgeReports, read_edges_report
 from tidegate_bridge.status.refusals import Refusals
 from tidegate_bridge.status.report_pacing import Report, ReportPacing
+from tidegate_bridge.status.spent_tokens import SpentTokens
 from tidegate_bridge.status.unchecked_reports import without_claims
 from tidegate_bridge.uplink.authorization import Admission
 from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
 from tidegate_bridge.uplink.births import Births
+from tidegate_bridge.uplink.certificate_checks import CertificateChecks
 from tidegate_bridge.uplink.handshake import Handshakes
 from tidegate_bridge.uplink.in_flight_window import InFlightWindow
 from tidegate_bridge.uplink.latest_values import LatestValues
@@ -55,6 +58,7 @@ from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.kafka_client.rights import principal
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_runtime.tasks import closing_timeout, spawn
+from tidegate_runtime.tls.certificates import Certificate
 from tidegate_runtime.tls.identity import certificate_expiries
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
@@ -65,6 +69,7 @@ from tidegate_wire.uplink.bridge_report import (
     BridgeReport,
     Refusal,
 )
+from tidegate_wire.uplink.certificate_check import Check
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, UplinkMessageError, Welcome
@@ -142,6 +147,8 @@ class UplinkService:
     """Returns the sites that wait for approval."""
     contested: Callable[[], Iterable[str]] = tuple
     """Returns the names of sites that a new machine has asked for lately."""
+    certificate_checks: CertificateChecks | None = None
+    """None unless this bridge answers certificate checks on the uplink."""
 
     def __init__(self, settings: BridgeSettings, publish: Publish, *, chance: Chance) -> None:
         self.shut_out: Container[str] = ()
@@ -152,7 +159,7 @@ class UplinkService:
         """Returns the sites that have joined with a token, and are not revoked."""
         self.closed_because: Callable[[], str] = str
         """Returns why no edge can deliver events, or an empty string."""
-        self.refusals = Refusals()
+        self.refusals, self.spent_tokens = Refusals(), SpentTokens()
         self._cleared: set[str] = set()
         """The sites whose report was already cleared.
 
@@ -390,6 +397,14 @@ class UplinkService:
             self._unreadable(edge, kind, error)
         done()
 
+    def receive_check(self, edge: str, payload: bytes, certificate: Certificate | None) -> None:
+        """Take a certificate check, with the certificate that its connection has presented."""
+        if self.certificate_checks is not None and certificate is not None:
+            try:
+                self.certificate_checks.put(edge, certificate, Check.decode(payload))
+            except UplinkMessageError as error:
+                self._unreadable(edge, UplinkKind.CHECK, error)
+
     def _receive_hello(self, edge: str, payload: bytes, peer: str) -> None:
         if len(payload) > HELLO_BYTES_MAX:
             raise UplinkMessageError(f"hello: {len(payload)} bytes; the limit is {HELLO_BYTES_MAX}")
@@ -571,6 +586,7 @@ class UplinkService:
             unreported_sites=tuple(self.unreported_sites()),
             waiting_sites=tuple(islice(self.waiting(), UNREPORTED_SITES_MAX)),
             contested_names=tuple(islice(self.contested(), UNREPORTED_SITES_MAX)),
+            spent_tokens=self.spent_tokens.current(time.monotonic()),
             certificates=certificate_expiries(),
         )
 

@@ -77,7 +77,6 @@ class ServerConnection:
         "_broker",
         "_buffered_bytes",
         "_buffers",
-        "_certificate",
         "_clients",
         "_connect",
         "_context",
@@ -102,6 +101,7 @@ class ServerConnection:
         "_unsent_bytes",
         "_waits_for_intake",
         "_warnings",
+        "certificate",
         "client_id",
         "identity",
         "output",
@@ -142,7 +142,7 @@ class ServerConnection:
         self._deadline_s = now_s + self._limits.connect_timeout_ms / 1000
         """When the current state times out. CONNECTED times out by the keep-alive instead."""
         self._link = link
-        self._certificate = certificate
+        self.certificate = certificate
         self._decoder = Decoder(
             packet_bytes_max=self._limits.packet_bytes_max,
             topics=self._ingress.topics,
@@ -475,9 +475,9 @@ class ServerConnection:
             self._begin(Client(self.client_id, None), now_s)
         else:
             self._pause()
-            name = None if self._certificate is None else self._certificate.name or ""
+            name = None if self.certificate is None else self.certificate.name or ""
             self._clients.judge_login(
-                self, Login(name, self.client_id, packet.username, packet.password, self._certificate)
+                self, Login(name, self.client_id, packet.username, packet.password, self.certificate)
             )
 
     def _begin(self, client: Client, now_s: float) -> None:
@@ -486,7 +486,7 @@ class ServerConnection:
         self.client_id = client_id = client.client_id
         check_will(packet, client_id, self._limits, self._ingress.topics)
         expiry_s = session_expiry_s(packet, self._limits)
-        agreement = agree(packet, client_id, expiry_s, self._limits)
+        agreement = agree(packet, client, expiry_s, self._limits)
         writes = self._journal.writes
         self._clients.make_room(self, now_s)
         will_bytes = 0 if packet.will is None else will_message(client_id, packet.will).content_bytes
@@ -590,7 +590,7 @@ class ServerConnection:
             stats.connections_refused += 1
             reason = error.reason_code if version is _V5 else ConnectReturnCode.for_reason(error.reason_code)
             connack = Connack(reason_code=reason)
-            if version is _V5 and self._certificate is not None:  # an authenticated client may know the cause
+            if version is _V5 and self.certificate is not None:  # an authenticated client may know the cause
                 explained = replace(connack, properties=Properties(reason_string=str(error)[:_REASON_CHARS_MAX]))
                 connack = explained if len(encode(explained, _V5)) <= self.output.packet_bytes_max else connack
             self._say(connack, version)

@@ -34,6 +34,7 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.tasks import closing_timeout, spawn_for_client
 from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
+from tidegate_runtime.tls.certificates import Certificate
 from tidegate_runtime.tls.identity import ServerTls, peer_certificate
 from tidegate_wire.mqtt.errors import MqttError
 from tidegate_wire.mqtt.messages import ReceivedMessage
@@ -188,6 +189,11 @@ class MqttEndpoint:
         """Return the HOST:PORT of a client, or an empty string if it is not connected."""
         connection = self._server.connections.get(client_id)
         return "" if connection is None else connection.peer
+
+    def certificate(self, client_id: str) -> Certificate | None:
+        """Return the TLS certificate of a client, or None if it has none or is not connected."""
+        connection = self._server.connections.get(client_id)
+        return None if connection is None else connection.certificate
 
     def publish(self, topic: str, payload: bytes, *, qos: int = 0, retain: bool = False) -> None:
         """Deliver a message of the host program to subscribers; it is not appended.

@@ -63,7 +63,10 @@ Answered = Callable[[ReasonCode], None]
 
 
 class BrokerUnreachable(Exception):  # noqa: N818  # says what happened
-    """The connection could not be established. The message says why."""
+    """The connection could not be established. The message says why.
+
+    If the cause was a timeout or an error of the socket, that error is the `__cause__`.
+    """
 
 
 class NotUnderstood(BrokerUnreachable):
@@ -143,6 +146,7 @@ class BrokerClient(asyncio.BufferedProtocol):
             await asyncio.wait([self._greeting], timeout=GREETING_TIMEOUT_S)
             if not self._greeting.done():
                 self._fail(f"no answer to {'SUBSCRIBE' if self._has_connack else 'CONNECT'}")
+                raise cast("BrokerUnreachable", self._greeting.result()) from TimeoutError()
             if (failure := self._greeting.result()) is not None:
                 raise failure
         except ConfigError as error:  # files that were changed since the start, and are wrong now

@@ -106,7 +106,7 @@ class Connector:
         except BrokerUnreachable as error:
             if " CA " in str(error):  # the gateway's CA may have been replaced
                 check_soon()
-            raise BrokerUnreachable(str(error) + self._misnamed(error) + self._inspected(error)) from error
+            raise BrokerUnreachable(str(error) + self._misnamed(error) + self._inspected(error)) from error.__cause__
         return self._last
 
     def gave_up_batch(self) -> None:

@@ -25,6 +25,7 @@ from tidegate_edge.uplink.broker_client import (
     BrokerClient,
     BrokerUnreachable,
 )
+from tidegate_edge.uplink.certificate_checks import CertificateChecks
 from tidegate_edge.uplink.checks import Checks, Finding
 from tidegate_edge.uplink.connector import Connector, UplinkOptions
 from tidegate_edge.uplink.drain import DrainEstimate, backlog_bytes
@@ -45,12 +46,14 @@ from tidegate_edge.uplink.outputs import (
     TakeProducer,
 )
 from tidegate_edge.uplink.repairs import Repairs
+from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
 from tidegate_runtime.enrolment.renewal import check_soon
 from tidegate_runtime.tasks import begin, spawn_awaited
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.bridge_list import BridgeList
+from tidegate_wire.uplink.certificate_check import NOTIFICATION, CheckAnswer
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.receipts import CHECK_AGAIN, is_check_request
@@ -106,9 +109,15 @@ class Uplink:
     """Forwards the log's events and the edge's status reports to a bridge, until it is cancelled."""
 
     def __init__(
-        self, event_log: EventLog, status: StatusSource, options: UplinkOptions, commands: CommandReceiver | None = None
+        self,
+        event_log: EventLog,
+        status: StatusSource,
+        options: UplinkOptions,
+        commands: CommandReceiver | None = None,
+        certificate_checks: CertificateChecks | None = None,
     ) -> None:
         self._commands = commands
+        self._certificate_checks = certificate_checks or CertificateChecks(options.edge)
         self._log = event_log
         self._status = status
         self._options = options
@@ -191,7 +200,9 @@ class Uplink:
                     client = await self._connector.open(bridge, self._status.will(self._session).encode())
                 except BrokerUnreachable as error:
                     self.condition.fails("uplink.unreachable", str(error))
+                    self._certificate_checks.failed(error)
                 else:
+                    self._certificate_checks.connected(client, bridge)
                     self._connected_s = time.monotonic()
                     if was_welcomed := await self._serve(client):
                         failures = unsteady if time.monotonic() - self._connected_s < STEADY_S else 0
@@ -218,6 +229,11 @@ class Uplink:
     def hears_no_bridge(self) -> bool:
         """Whether there is a connection, but no bridge answers on it."""
         return self.condition.trouble == NO_BRIDGE
+
+    @property
+    def report_schedule(self) -> ReportSchedule:
+        """The schedule of status reports, which also knows the problems in the latest status."""
+        return self._reporter.schedule
 
     @property
     def batch_bytes_max(self) -> int | None:
@@ -275,6 +291,7 @@ class Uplink:
             self._sending_latest = None
         client.abort()
         self._client = None
+        self._certificate_checks.disconnected()
         if self._commands is not None:
             self._commands.disconnected()
         self._take_inputs(_now_ms())  # answers that came with the end
@@ -300,6 +317,7 @@ class Uplink:
             await self._step(end_ms)
 
     async def _close(self) -> None:
+        self._certificate_checks.disconnected()
         if self._alarm is not None:
             self._alarm.cancel()
         for work in self._works:
@@ -511,7 +529,7 @@ class Uplink:
         self._wake.set()
 
     def _received(self, name: str, payload: bytes) -> None:
-        if len(self._inbox) >= INBOX_MAX:
+        if len(self._inbox) >= INBOX_MAX and payload != NOTIFICATION:  # which is not sent again, and needs no room
             self._lost_messages += 1
             if self._lost_messages == 1:
                 log.warning("uplink.inbox_full", limit=INBOX_MAX)
@@ -527,6 +545,8 @@ class Uplink:
                 self._allow_polls()
             elif name != self._topics[UplinkKind.WELCOME]:
                 log.warning("uplink.unknown_request", topic=name, size_bytes=len(payload))
+            elif (answer := CheckAnswer.decode(payload)) is not None:
+                self._certificate_checks.received(answer)
             elif is_check_request(payload):
                 self._input(self._doubt)
             elif (bridges := BridgeList.decode(payload)) is not None:
@@ -541,6 +561,7 @@ class Uplink:
 
     def _learn(self, bridges: BridgeList) -> None:
         check_soon(bridges.rotation_step)
+        self._certificate_checks.step_announced(bridges.rotation_step)
         self._bridges.replace(bridges)
         self._failover.learn(self._bridges.uplinks)
         self._work(self._bridges.save())

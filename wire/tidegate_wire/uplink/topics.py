@@ -35,9 +35,12 @@ class UplinkKind(StrEnum):
     CONFIG = "config"
     COMMAND = "command"
     POLL = "poll"
+    CHECK = "check"
 
 
 FROM_EDGE: Final = (UplinkKind.HELLO, UplinkKind.BATCH, UplinkKind.STATUS_REPORT, UplinkKind.POLL)
+FROM_DIRECT_EDGE: Final = (*FROM_EDGE, UplinkKind.CHECK)
+"""What an edge may send when no other broker is in between."""
 TO_EDGE: Final = (UplinkKind.WELCOME, UplinkKind.ACK, UplinkKind.CONFIG, UplinkKind.COMMAND)
 
 _KINDS: Final = {kind.value: kind for kind in UplinkKind}
