@@ -34,6 +34,7 @@ from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
+from tidegate_edge.uplink.certificate_checks import CertificateChecks
 from tidegate_edge.uplink.repairs import release_resends
 from tidegate_edge.uplink.uplink import RECONNECT_FIRST_S
 from tidegate_runtime.address import Address
@@ -86,6 +87,7 @@ class Agent:
         self.accounts_state: Callable[[], tuple[str, str]] = lambda: ("", "")
         """Returns `accounts` and `accounts_digest` of the status report."""
         self.upgrade_state: Callable[[], UpgradeReport | None] = lambda: None
+        self.certificate_checks = CertificateChecks(settings.id, settings.uplink, settings.join)
         self.running: Running | None = None
         """The running components, or None until `start` has returned."""
         self._settings = settings
@@ -229,7 +231,7 @@ class Agent:
 
     def _start_uplink(self, endpoint: MqttEndpoint, downlink: Downlink) -> Uplink:
         assert self._log is not None
-        uplink = Uplink(self._log, self._status, self._uplink_options(), downlink)
+        uplink = Uplink(self._log, self._status, self._uplink_options(), downlink, self.certificate_checks)
         self._forwarding = spawn(_unless_log_fails(uplink.run), name="uplink")
         if interval_s := self._settings.sys_interval_s:
             topics = spawn(_unless_log_fails(publish_uplink_topics, endpoint, uplink, self._log, interval_s))

@@ -95,7 +95,7 @@ async def _serve(
         async with supervised(), AsyncExitStack() as stack:
             stack.callback(spawn(keep_returning_freed_memory()).cancel)
             async with _start_timeout(configuration.start_timeout_s):
-                await stack.enter_async_context(credentials_kept(settings))
+                await stack.enter_async_context(credentials_kept(settings, agent.certificate_checks))
                 metrics = observable(EdgeMetrics(agent, settings), settings.metrics_listen)
                 metrics_at = await stack.enter_async_context(metrics)
                 address = await agent.start()
