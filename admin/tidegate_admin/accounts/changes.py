@@ -86,13 +86,16 @@ class AccountEditor:
         for device in missing:
             self._set(device, new if has_certificate else self._with_password(device, new, password))
 
-    def add_listed(self, file: Path, new: Account, *, password: bytes = b"", has_certificate: bool = False) -> None:
+    def add_listed(
+        self, file: Path, new: Account, *, password: bytes = b"", has_certificate: bool = False, encoding: str = "UTF-8"
+    ) -> None:
         """Create or update the accounts of a CSV file. Only a password in the file changes an existing one."""
         rows, notices = read_devices(
             file,
             [*self._sites],
             lambda name, row: CentralUser.of(name, row.applied_to(self._saved(row.site).get(name, new))),
             hint="no account was changed",
+            encoding=encoding,
         )
         self._changes.notices += notices
         unlimited = []

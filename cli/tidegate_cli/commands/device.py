@@ -16,6 +16,7 @@ from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.rollout.outcomes import Status
 from tidegate_admin.sites.selection import select_with_accounts
+from tidegate_cli.commands.csv_options import Encoding
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
@@ -210,6 +211,7 @@ def _add(  # one parameter per option
     name: Annotated[str | None, _NAME] = None,
     *,
     file: Annotated[Path | None, typer.Option("--from", metavar="FILE", help="A CSV file of devices.")] = None,
+    encoding: Encoding = "UTF-8",
     labels: SelectLabels = None,
     everywhere: Everywhere = False,
     password_stdin: PasswordStdin = False,
@@ -239,7 +241,7 @@ def _add(  # one parameter per option
         if file is None:
             editor.add(target, new, password=password, has_certificate=certificate)
         else:
-            editor.add_listed(file, new, password=password, has_certificate=certificate)
+            editor.add_listed(file, new, password=password, has_certificate=certificate, encoding=encoding)
 
     _Job(directory, core, login, channel, wait).change(edit, is_one=file is None and target.is_one)
 

@@ -16,6 +16,7 @@ from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.extras import extra_required
 from tidegate_admin.sites.labels import format_labels, parse_labels
 from tidegate_cli.commands import resends, site_diagnostics, site_labels, site_tokens, site_upgrade
+from tidegate_cli.commands.csv_options import Encoding
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.notices import show_notices
@@ -188,6 +189,7 @@ def _add(  # one parameter per option
     ] = None,
     *,
     file: Annotated[Path | None, typer.Option("--from", metavar="FILE", help="A CSV file of sites.")] = None,
+    encoding: Encoding = "UTF-8",
     labels: Annotated[
         list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="A label for the site; may be repeated.")
     ] = None,
@@ -202,7 +204,9 @@ def _add(  # one parameter per option
     given = parse_labels(labels or ())
     with _registry(directory) as registry:
         if file is not None and name is None:
-            _print_tokens(registry.add_listed(file, hosts=host or (), hours=hours, labels=given, renew=renew))
+            _print_tokens(
+                registry.add_listed(file, hosts=host or (), hours=hours, labels=given, renew=renew, encoding=encoding)
+            )
         elif file is not None or name is None:
             raise ConfigError(
                 "give either the site's name or --from FILE", hint="for example `tidegate site add plant-7`"
@@ -229,12 +233,13 @@ def _print_tokens(tokens: Mapping[str, str | None]) -> None:
 def _devices(
     file: Annotated[Path, typer.Argument(help="The CSV file that lists the devices.", show_default=False)],
     *,
+    encoding: Encoding = "UTF-8",
     days: Annotated[int, typer.Option(min=1, max=36_500, help="How many days the certificates are valid for.")] = 3_650,
     renew: Annotated[bool, typer.Option("--renew", help="Also replace existing certificates.")] = False,
     directory: Path,
 ) -> None:
     with _registry(directory) as registry:
-        issued = registry.issue_devices(file, days=days, renew=renew)
+        issued = registry.issue_devices(file, days=days, renew=renew, encoding=encoding)
     typer.echo("\n".join(map(str, issued)))
     say(f"{sum(issued.values())} of {len(issued)} are new; each .key is in the same folder as its certificate")
 
