@@ -89,7 +89,7 @@ Examples:
   tidegate site list --uplink
   tidegate site list --json --with-labels
 
-List each name with its state (added, waiting for approval, joined, revoked or removed) and its labels. The command also
+List each name with its state (added, waiting for approval, rejected, joined, revoked or removed) and its labels. The command also
 saves new joins in the CA's folder, and warns if the cluster lacks a join or a revocation that the folder has.
 
 With --uplink, each site is also online, silent, offline or unknown, as in `tidegate status`.
