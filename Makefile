@@ -114,6 +114,7 @@ bench: $(VENV)/installed $(if $(filter puback,$(or $(ONLY),puback)),build/nats/n
 # A broken link, or a page that no index lists, fails the build.
 docs: $(VENV)/installed
 	$(BIN)/python -m tidegate.cli.reference docs/reference
+	$(BIN)/python -m tidegate_devtools.alert_rules docs/prometheus/alerts.yml
 	rm -rf build/docs
 	$(BIN)/sphinx-build --quiet --fail-on-warning docs build/docs
 	cp build/docs/README.html build/docs/index.html

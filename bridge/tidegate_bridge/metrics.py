@@ -8,11 +8,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, Protocol
 
-from tidegate_bridge.status.edge_roster import EdgeRoster
+from tidegate_bridge.status.edge_roster import EdgeRoster, EdgeState
 from tidegate_bridge.uplink.service import UplinkService
+from tidegate_runtime.causes import CERTIFICATE_WARNING_MS, causes_in
 from tidegate_runtime.observability.metric import Metric, Readiness, Reading, counter, gauge, histogram
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.card_life import YEAR_S
@@ -23,7 +24,7 @@ EDGES_SHOWN_MAX: Final = 1_000
 """The most edges that get their own time series, 16 each.
 
 The limit exists because edges choose their names. The edges that joined first are shown, so that a series does not come
-and go.
+and go. As many again are shown while they have a problem.
 """
 
 PROBE_TIMEOUT_S: Final = 3.0
@@ -101,9 +102,16 @@ EDGE_UPGRADE_FAILED: Final = gauge(
     "1 if the edge's last upgrade failed or was rolled back, otherwise 0.",
     "edge",
 )
+EDGE_PROBLEM: Final = gauge(
+    "tidegate_bridge_edge_problem",
+    "1 for each problem that the edge's last status report shows. The cause is its `kind` in `tidegate status --json`.",
+    "edge",
+    "cause",
+)
 EDGES_LEFT_OUT: Final = gauge(
     "tidegate_bridge_edges_left_out",
-    f"Edges beyond the first {EDGES_SHOWN_MAX}, of which only the time when they were last online is exported.",
+    "Edges of which only the time when they were last online is exported. All series exist for the first "
+    f"{EDGES_SHOWN_MAX} edges, and for as many more that have a problem.",
 )
 
 EDGE_FIGURES: Final[tuple[tuple[Metric, Callable[[StatusReport], float | None]], ...]] = (
@@ -266,6 +274,7 @@ METRICS: Final = (
     MACHINES_WAITING,
     EDGE_LACKS_ACCOUNTS,
     EDGE_UPGRADE_FAILED,
+    EDGE_PROBLEM,
     EDGE_REMOVED,
     EDGES_LEFT_OUT,
 )
@@ -341,15 +350,19 @@ class BridgeMetrics:
 
 
 def _of_edges(roster: EdgeRoster) -> list[Reading]:
-    shown = dict(islice(roster.edges.items(), EDGES_SHOWN_MAX))
-    now_s = time.time()
+    edges, now_s = roster.edges, time.time()
+    others = islice(edges.items(), EDGES_SHOWN_MAX, None)
+    troubled = (
+        (name, edge) for name, edge in others if _has_problem(edge, now_s, had_accounts=name in roster.had_accounts)
+    )
+    shown = dict(chain(islice(edges.items(), EDGES_SHOWN_MAX), islice(troubled, EDGES_SHOWN_MAX)))
     return [
         EDGES_ONLINE.of(roster.online),
-        EDGES_LEFT_OUT.of(len(roster.edges) - len(shown)),
+        EDGES_LEFT_OUT.of(len(edges) - len(shown)),
         EDGE_REMOVED.by(dict.fromkeys(roster.removed[-EDGES_SHOWN_MAX:], 1)),
         EDGE_ONLINE.by({name: edge.last.online for name, edge in shown.items()}),
         # Every edge gets this one series, because the alert about offline sites rests on it.
-        EDGE_LAST_ONLINE.by(_known({name: edge.last_online_s(now_s) for name, edge in roster.edges.items()})),
+        EDGE_LAST_ONLINE.by(_known({name: edge.last_online_s(now_s) for name, edge in edges.items()})),
         EDGE_BACKLOG_EVENTS.by({name: edge.figures.backlog_events for name, edge in shown.items()}),
         EDGE_BACKLOG_BYTES.by({name: edge.figures.backlog_bytes for name, edge in shown.items()}),
         EDGE_LACKS_ACCOUNTS.by(
@@ -361,12 +374,26 @@ def _of_edges(roster: EdgeRoster) -> list[Reading]:
         EDGE_UPGRADE_FAILED.by(
             {name: bool(edge.figures.upgrade and edge.figures.upgrade.has_failed) for name, edge in shown.items()}
         ),
+        EDGE_PROBLEM.each(
+            [
+                ((name, cause.kind), 1)
+                for name, edge in shown.items()
+                for cause in causes_in(edge.figures, is_online=edge.last.online)
+            ]
+        ),
         EDGE_LOST.by({name: edge.figures.lost_events for name, edge in shown.items()}),
         *(
             metric.by(_known({name: read(edge.figures) for name, edge in shown.items()}))
             for metric, read in EDGE_FIGURES
         ),
     ]
+
+
+def _has_problem(edge: EdgeState, now_s: float, *, had_accounts: bool) -> bool:
+    own = edge.figures
+    expires_soon = own.certificate_ends_ms and own.certificate_ends_ms - 1000 * now_s < CERTIFICATE_WARNING_MS
+    is_unsure = own.lost_events or own.resends or own.checks or own.lacks_accounts(had_accounts=had_accounts)
+    return bool(expires_soon or is_unsure or causes_in(own, is_online=edge.last.online))
 
 
 def _known(values: dict[str, float | None]) -> dict[str, float]:

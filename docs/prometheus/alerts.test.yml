@@ -116,9 +116,9 @@ tests:
     interval: 1m
     input_series:
       - series: 'tidegate_edge_lost_events_total{instance="edge:9101", reason="backlog_full"}'
-        values: 0x5 100x30
+        values: 0x5 100x90
       - series: 'tidegate_edge_lost_events_total{instance="edge:9101", reason="refused"}'
-        values: 0x35
+        values: 0x90
     promql_expr_test:
       - expr: count(ALERTS{alertname="TidegateEventsLost", alertstate="firing"})
         eval_time: 5m
@@ -127,14 +127,14 @@ tests:
         eval_time: 8m
         exp_samples: [{ labels: '{}', value: 1 }]
       - expr: count(ALERTS{alertname="TidegateEventsLost", alertstate="firing"})
-        eval_time: 30m
+        eval_time: 75m
         exp_samples: []
 
   - name: an edge that can not be scraped lost events
     interval: 1m
     input_series:
       - series: 'tidegate_bridge_edge_lost_events_total{instance="bridge:9102", edge="oslo-3"}'
-        values: 7x5 9x30
+        values: 7x5 9x90
     promql_expr_test:
       - expr: count(ALERTS{alertname="TidegateEventsLostFarAway", alertstate="firing"})
         eval_time: 5m
@@ -143,7 +143,7 @@ tests:
         eval_time: 8m
         exp_samples: [{ labels: '{}', value: 1 }]
       - expr: count(ALERTS{alertname="TidegateEventsLostFarAway", alertstate="firing"})
-        eval_time: 30m
+        eval_time: 75m
         exp_samples: []
 
   - name: the core lacks events until a site has resent them
@@ -869,4 +869,17 @@ tests:
         exp_samples: []
       - expr: count(ALERTS{alertname="TidegateGroupLosesEvents", alertstate="firing"})
         eval_time: 15m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
+  - name: a CA has less than a year left
+    interval: 1m
+    input_series:
+      - series: 'tidegate_ca_expiry_timestamp_seconds{name="ca"}'
+        values: 31536300x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateCertificateEndsSoon", alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateCertificateEndsSoon", alertstate="firing"})
+        eval_time: 6m
         exp_samples: [{ labels: '{}', value: 1 }]

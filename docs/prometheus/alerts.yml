@@ -1,3 +1,4 @@
+# Generated from Tidegate's list of causes, which `tidegate status` and `tidegate doctor` use too.
 # Alert rules for a Tidegate gateway. Each description says what the alert means for your events, and what to do first.
 #
 # - The severity is critical if events are being lost or refused, or soon will be. It is warning if they are safe.
@@ -82,14 +83,14 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The uplink of {{ $labels.instance }} has been down for half an hour
+          summary: The uplink of {{ $labels.instance }} has been down for 30 minutes
           description: >-
             The edge is storing events, but can't forward them. First: check that the bridge or broker answers at the
             address in the setting `uplink`. A bridge that can't reach the core does not answer edges, so check the
             bridge's `/readyz` too.
 
       - alert: TidegateEdgeBacklogGrows
-        # The backlog must grow for half an hour while the uplink is up, and be ten minutes old. A short burst does not count.
+        # The backlog must keep growing while the uplink is up, and be old. A short burst does not count.
         expr: >-
           (min_over_time(deriv(tidegate_edge_backlog_bytes[10m])[30m:1m]) > 0
           and tidegate_edge_backlog_oldest_age_seconds > 600
@@ -105,7 +106,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The backlog of {{ or $labels.edge $labels.instance }} has grown for half an hour
+          summary: The backlog of {{ or $labels.edge $labels.instance }} has grown for 30 minutes
           description: >-
             The edge receives events faster than it forwards them, because the link or the core is too slow. First:
             compare `rate(tidegate_edge_freed_events_total[5m])` with `rate(tidegate_edge_stored_events_total[5m])`.
@@ -155,7 +156,7 @@ groups:
 
       - alert: TidegateEventsLost
         expr: >-
-          sum by (instance, reason) (increase(tidegate_edge_lost_events_total[15m])) > 0
+          sum by (instance, reason) (increase(tidegate_edge_lost_events_total[60m])) > 0
         labels:
           severity: critical
         annotations:
@@ -168,7 +169,7 @@ groups:
 
       - alert: TidegateEventsLostFarAway
         expr: >-
-          increase((max by (edge) (tidegate_bridge_edge_lost_events_total))[15m:1m]) > 0
+          increase((max by (edge) (tidegate_bridge_edge_lost_events_total))[60m:1m]) > 0
           unless on (edge) increase(tidegate_edge_lost_events_total[1d]) > 0
         labels:
           severity: critical
@@ -340,7 +341,7 @@ groups:
 
       - alert: TidegateDiskDamage
         expr: >-
-          increase(tidegate_core_scrub_damage_total[1h]) > 0
+          increase(tidegate_core_scrub_damage_total[60m]) > 0
           unless on (instance) tidegate_core_partition_lost_records > 0
         labels:
           severity: warning
@@ -352,7 +353,6 @@ groups:
             disk with `dmesg` and `smartctl`. Replace the disk if this happens again.
 
       - alert: TidegateManyElections
-        # This is more than three elections for each partition in ten minutes. Stopping a node causes one or two.
         expr: >-
           sum(increase(tidegate_core_elections_won_total[10m]))
           > 3 * count(max by (topic, partition) (tidegate_core_partition_leader_epoch))
@@ -390,9 +390,9 @@ groups:
 
       - alert: TidegateDiskNearlyFull
         expr: >-
-          (tidegate_core_disk_free_bytes / tidegate_core_disk_size_bytes < 0.1
-          or tidegate_edge_disk_free_bytes / tidegate_edge_disk_size_bytes < 0.1
-          or on (edge) min by (edge) (tidegate_bridge_edge_disk_free_bytes / tidegate_bridge_edge_disk_size_bytes) < 0.1)
+          (tidegate_core_disk_free_bytes / tidegate_core_disk_size_bytes < 1 - 0.9
+          or tidegate_edge_disk_free_bytes / tidegate_edge_disk_size_bytes < 1 - 0.9
+          or on (edge) min by (edge) (tidegate_bridge_edge_disk_free_bytes / tidegate_bridge_edge_disk_size_bytes) < 1 - 0.9)
           unless on (instance) tidegate_edge_takes_events == 0
           unless on (edge) tidegate_bridge_edge_full_streams > 0
         for: 5m
@@ -435,13 +435,16 @@ groups:
             tidegate_certificate_expiry_timestamp_seconds
             or label_replace(tidegate_bridge_edge_certificate_expiry_timestamp_seconds > 0, "name", "$1", "edge", "(.*)")
           ) - time() < 30 * 86400 >= 7 * 86400
+          or min by (name) (tidegate_ca_expiry_timestamp_seconds)
+          - time() < 365 * 86400 >= 7 * 86400
         labels:
           severity: warning
         annotations:
           summary: The certificate of {{ $labels.name }} expires in {{ $value | humanizeDuration }}
           description: >-
             Sites and servers should have renewed by themselves. First: run `sudo tidegate doctor COMPONENT` on the
-            machine to see why it has not. Renew any other certificate with `tidegate pki issue NAME --renew`.
+            machine to see why it has not. Renew any other certificate with `tidegate pki issue NAME --renew`, and
+            replace a CA with `tidegate pki rotate`.
 
       - alert: TidegateCertificateEnds
         expr: >-
@@ -452,7 +455,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: The certificate of {{ $labels.name }} expires within a week, or has expired
+          summary: The certificate of {{ $labels.name }} expires within 7 days, or has expired
           description: >-
             After it expires, every new connection is rejected, and edges keep their events. First: run
             `sudo tidegate doctor COMPONENT` on the machine today, to see why it has not renewed. If you issued the
@@ -473,7 +476,7 @@ groups:
 
       - alert: TidegateEdgeClockIsOff
         expr: >-
-          min by (edge) (abs(tidegate_bridge_edge_clock_offset_seconds) and tidegate_bridge_edge_online == 1) > 60
+          min by (edge) (abs(tidegate_bridge_edge_clock_offset_seconds) and tidegate_bridge_edge_online == 1) > 10
         for: 30m
         labels:
           severity: warning
@@ -532,8 +535,8 @@ groups:
         annotations:
           summary: New machines can't join without an operator ({{ $labels.reason }})
           description: >-
-            A machine with a reusable token waits for approval, or asks for a name that is taken. First: run
-            `tidegate status`, which lists the names. Then run `tidegate site approve` or `tidegate site replace`.
+            A machine waits for approval, asks for a name that is taken, or has a token that is used up or has expired.
+            First: run `tidegate status`, which lists the names and the command that helps.
 
       - alert: TidegateEdgeUpgradeFailed
         expr: >-
@@ -573,7 +576,7 @@ groups:
 
       - alert: TidegateSinkSetsEventsAside
         expr: >-
-          increase(tidegate_sink_rejected_events_total[1h]) + increase(tidegate_sink_unreadable_events_total[1h]) > 0
+          increase(tidegate_sink_rejected_events_total[60m]) + increase(tidegate_sink_unreadable_events_total[60m]) > 0
         labels:
           severity: warning
         annotations:
@@ -606,3 +609,115 @@ groups:
             Records that the group has not read have used 80 % of their retention time or size, or are already deleted.
             First: raise the retention with `tidegate stream alter`, and let the group catch up. If the group is no
             longer needed, run `tidegate group delete`.
+
+      - alert: TidegateEdgeStorageVolatile
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="in RAM"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Edge {{ $labels.edge }} keeps its event log in RAM, so a reboot or a power cut loses acknowledged events"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            turn the overlay off, or move the edge's data to a data partition; see docs/sites/read-only-root.md.
+
+      - alert: TidegateEdgeBudgetDelaysDevices
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="budget"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} delays PUBACKs to keep its write budget"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            if devices fall behind, raise or remove disk_write_budget_gb_day.
+
+      - alert: TidegateEdgeBatchStuck
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="stuck batch"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} has a batch that does not get through, and the batch's stream waits for it"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            look for uplink.batch_stuck in the edge's log, and for a size limit in a broker or proxy on the uplink.
+
+      - alert: TidegateEdgePossibleDuplicates
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="duplicates"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} has sent events since its start that may be stored twice"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            read the reason in the edge's log. Duplicates have the same `sequence` header.
+
+      - alert: TidegateEdgeEvictsSessions
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="sessions"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} has dropped messages or sessions of offline clients to make room for others"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            give an app that leaves sessions behind a fixed client id or a clean session, or raise queue_total_bytes_max or sessions_max.
+
+      - alert: TidegateEdgeRejectedSettings
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="config"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} has rejected or rolled back its desired configuration"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            run `tidegate config diff`, and correct the configuration.
+
+      - alert: TidegateEdgePolicyUnfit
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="policy"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} has stream settings that do not fit its events"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            compare the stream's settings with the events that `tidegate tail` shows.
+
+      - alert: TidegateEdgeUpgradeWaits
+        expr: >-
+          max by (edge) (tidegate_bridge_edge_problem{cause="upgrade waits"}) == 1
+          unless on (edge) tidegate_bridge_edge_refused == 1
+          unless on () tidegate:cloud_down
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Edge {{ $labels.edge }} can't start its upgrade yet, and keeps trying"
+          description: >-
+            The edge's status report shows this problem, and `tidegate status` gives the details. First:
+            check that the site can reach the repository, or run `tidegate site upgrade --cancel SITE`.

@@ -11,11 +11,15 @@ from dataclasses import replace
 from importlib.metadata import version
 from typing import Final
 
+import structlog
+
 from tidegate_broker import MqttEndpoint
 from tidegate_edge.devices.policy_check import PolicyReport
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.causes import VOLATILE_STORAGE
+from tidegate_runtime.volatile_storage import why_writes_vanish
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.receipts import Resend
@@ -27,6 +31,8 @@ TROUBLE_LENGTH_MAX: Final = 500
 EVICTIONS_REPORTED_S: Final = 3_600
 _ROUNDING_MS: Final = 2
 """A receive time comes from two clocks, and can be this much too early."""
+
+_log = structlog.get_logger()
 
 
 class EdgeStatus:
@@ -56,6 +62,7 @@ class EdgeStatus:
         self.log = log
         """The log that the uplink reads. The agent replaces it when the disk fails."""
         self._card_bytes = settings.card_bytes()
+        self._volatile_storage = _volatile_storage(settings)
         self._endpoint = endpoint
         self._devices = devices
         self._started_ms = _now_ms()
@@ -120,6 +127,7 @@ class EdgeStatus:
             received_events=self._endpoint.stats.messages_received,
             repeats=self._endpoint.stats.duplicates_answered,
             backlog_bytes_max=self._settings.backlog_bytes_max,
+            volatile_storage=self._volatile_storage,
             devices_known=len(self._devices),
             settings_version=self._desired()[0],
             upgrade=self._upgrade(),
@@ -173,6 +181,16 @@ class EdgeStatus:
             )
             for stream in self.log.stats.streams.values()
         )
+
+
+def _volatile_storage(settings: EdgeSettings) -> str:
+    """Log and return why the event log will not survive a reboot. The edge runs anyway, because devices need it."""
+    if settings.allow_volatile_storage or not (reason := why_writes_vanish(settings.data_dir)):
+        return ""
+    _log.error(
+        "edge.storage_volatile", reason=f"the edge {VOLATILE_STORAGE.summary}: {reason}", hint=VOLATILE_STORAGE.remedy
+    )
+    return reason[:TROUBLE_LENGTH_MAX]
 
 
 def _now_ms() -> int:

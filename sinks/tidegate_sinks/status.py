@@ -8,11 +8,12 @@ from dataclasses import replace
 from typing import Final
 
 from tidegate.sink_report import INTERVAL_MS, PROBLEM_LENGTH_MAX, SinkNotice, SinkReport
+from tidegate_runtime.causes import SINK_STUCK_MS
 from tidegate_runtime.tls.identity import certificate_expiries
 
 UNAVAILABLE_S: Final = 5.0
 """A sink is stuck when its destination has refused a batch for this long."""
-UNANSWERED_S: Final = 120.0
+UNANSWERED_S: Final = SINK_STUCK_MS / 1000
 """A sink is also stuck when one write takes this long."""
 
 

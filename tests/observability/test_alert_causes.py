@@ -26,7 +26,7 @@ from tests.admin.state.looking import see, watching
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.e2e.test_fleet import TROUBLES
 from tests.e2e.test_one_image import boot, card, new_token
-from tests.observability.time_lapse import RULES, TIMEOUT_S, Camera
+from tests.observability.time_lapse import TIMEOUT_S, Camera
 from tests.support import site_gateway
 from tests.support.certificates import Authority, tls_options
 from tests.support.clock import JumpingClock
@@ -42,6 +42,7 @@ from tests.support.tmpfs import small_disk
 from tidegate import Gateway
 from tidegate_admin.ca.authority import issue
 from tidegate_admin.state.causes import NEEDED
+from tidegate_devtools.alert_rules import TEMPLATE
 from tidegate_devtools.local import topology
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -90,7 +91,14 @@ class Rig(Camera):
     def edge_arguments(self, port, data_dir, *options):
         eager = ("--presence-interval-s", "0.2", "--reconnect-delay-s-max", "0.2")
         return topology.edge(
-            self.name, f"127.0.0.1:{port}", f"127.0.0.1:{self.link.port}", data_dir, *eager, *ANY_DISK, *options
+            self.name,
+            f"127.0.0.1:{port}",
+            f"127.0.0.1:{self.link.port}",
+            data_dir,
+            *eager,
+            *ANY_DISK,
+            topology.ANY_STORAGE,
+            *options,
         )
 
     def publish(self, events=1, size_bytes=10):
@@ -159,8 +167,11 @@ def rig(tmp_path):
 
 
 def test_every_alert_has_its_cause_here_or_in_the_fleet():
+    """test_causes.py covers the rules that are generated whole."""
     text = Path(__file__).read_text() + json.dumps(TROUBLES).replace("Tidegate", "")
-    assert [name for name in re.findall(r"- alert: Tidegate(\w+)", RULES.read_text()) if f'"{name}"' not in text] == []
+    assert [
+        name for name in re.findall(r"- alert: Tidegate(\w+)", TEMPLATE.read_text()) if f'"{name}"' not in text
+    ] == []
 
 
 def test_a_site_without_link_or_power(site):
@@ -516,7 +527,7 @@ class Operated(Camera):
         token, root = self.do("site", "add", site).split()[-1], self.disk / site
         self.do("edge", "join", token, f"--root={root}", "--set=listen=127.0.0.1:0", "--set=metrics_listen=127.0.0.1:0")
         self.words[site] = ["edge", f"--config={root}/etc/tidegate/edge.toml", f"--data-dir={root}/data", *ANY_DISK]
-        self.words[site] += ["--reconnect-delay-s-max", "0.5", *self.aim("edge", site, edge=site)]
+        self.words[site] += [topology.ANY_STORAGE, "--reconnect-delay-s-max", "0.5", *self.aim("edge", site, edge=site)]
 
     def start(self, name, *words, more=()):
         if words:

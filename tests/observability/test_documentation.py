@@ -17,6 +17,7 @@ import tidegate_edge.metrics
 import tidegate_sinks.metrics
 from tests.observability.conftest import ObservedGateway
 from tests.observability.scrape import ScrapedMetric, metrics_in
+from tidegate_devtools.alert_rules import TEMPLATE
 from tidegate_runtime.observability.metric import Metric
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -145,7 +146,8 @@ def test_every_alert_asks_for_metrics_that_are_there(observed: ObservedGateway) 
 
 
 def test_every_alert_has_a_case_that_fires_and_one_that_does_not() -> None:
-    alerts = re.findall(r"- alert: (\w+)", RULES.read_text(encoding="utf-8"))
+    """test_causes.py has these cases for the rules that are generated whole."""
+    alerts = re.findall(r"- alert: (\w+)", TEMPLATE.read_text(encoding="utf-8"))
     tests = (DOCS / "prometheus" / "alerts.test.yml").read_text(encoding="utf-8")
     checks = re.findall(r'alertname="(\w+)".*\n +eval_time: .*\n +exp_samples: (\[.*\])', tests)
     assert alerts

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 import tempfile
 
-from tidegate_admin.state.edges import NEARLY_FULL
+from tidegate_runtime.causes import DISK_USED_MAX
 
 _MARGIN = 0.02
 """Other tests write and delete files between an edge's report and this check."""
@@ -14,4 +14,4 @@ _MARGIN = 0.02
 def is_machine_disk_nearly_full() -> bool:
     """Whether a test has to tolerate alerts about the disk. Otherwise such an alert is a failure."""
     usage = shutil.disk_usage(tempfile.gettempdir())
-    return 1 - usage.free / usage.total > NEARLY_FULL - _MARGIN
+    return 1 - usage.free / usage.total > DISK_USED_MAX - _MARGIN

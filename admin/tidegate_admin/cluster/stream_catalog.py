@@ -11,8 +11,10 @@ from tidegate.kafka_admin import KafkaAdmin, streams
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate_admin.cluster import stream_changes
-from tidegate_admin.state.model import Alert, Health
+from tidegate_admin.state.finding import Finding
+from tidegate_admin.state.model import Alert
 from tidegate_admin.units import age, number_of
+from tidegate_runtime.causes import STREAM_RETURNED
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.stream_records import (
@@ -132,11 +134,7 @@ def describe_returned(records: Mapping[str, StreamRecord], now_ms: int) -> Retur
                 f"Stream {name} was deleted, and was created again {ago} ago with retention {now} instead of {before}"
             )
             hint = f"Choose its retention with {remedy}."
-            subject, since_ms = f"stream:{name}", record.returned_ms
-            alert = Alert(
-                health=Health.WARNING, subject=subject, kind="returned", text=text, hint=hint, since_ms=since_ms
-            )
-            found.alerts.append(alert)
+            found.alerts.append(Finding(STREAM_RETURNED, f"stream:{name}", text, hint).as_alert(record.returned_ms))
         elif now_ms - record.returned_ms > NOTED_MS:
             continue
         elif record.earlier:

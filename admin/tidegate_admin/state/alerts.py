@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from tidegate_admin.state.causes import CAUSES, has_no_bridge, integrity, of_edge
+from tidegate_admin.state.causes import FINDERS, has_no_bridge, integrity, of_edge
 from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import (
     Alert,
@@ -20,6 +20,7 @@ from tidegate_admin.state.model import (
     worst_edges,
 )
 from tidegate_admin.units import count
+from tidegate_runtime import causes
 
 ALERTS_MAX: Final = 200
 """The most alerts that are listed. The others are only counted."""
@@ -41,20 +42,10 @@ class AlertTracker:
         listed, unlisted = _edges_to_list(snapshot)
         for finding in _findings(snapshot, listed):
             key = (finding.subject, finding.kind)
-            began_ms = self._since.get(key, snapshot.now_ms) if finding.since_ms is None else finding.since_ms
-            since[key] = began_ms
-            alerts.append(
-                Alert(
-                    health=finding.health,
-                    text=finding.text,
-                    subject=finding.subject,
-                    since_ms=began_ms,
-                    kind=finding.kind,
-                    hint=finding.hint,
-                )
-            )
+            alerts.append(finding.as_alert(self._since.get(key, snapshot.now_ms)))
+            since[key] = alerts[-1].since_ms
         self._since = since
-        offline = {alert.subject for alert in alerts if alert.kind == "offline"}
+        offline = {alert.subject for alert in alerts if alert.cause is causes.OFFLINE}
         alerts.sort(
             key=lambda alert: (
                 alert.health is not Health.DOWN,
@@ -98,9 +89,9 @@ def _findings(snapshot: Snapshot, edges: Iterable[EdgeView]) -> Iterator[Finding
     yield from integrity(snapshot)
     if link.state is LinkState.LOST:
         text = link.reason or f"the core at {link.core} can't be reached"
-        yield Finding(Health.DOWN, "core", "unreachable", text, "Run `tidegate doctor`.", link.since_ms)
+        yield Finding(causes.UNREACHABLE, "core", text, "Run `tidegate doctor`.", link.since_ms)
         return  # all other data is stale
     for edge in edges:
         yield from of_edge(edge, snapshot.now_ms, snapshot.ca_folder.revoked_ms.get(edge.name))
-    for cause in CAUSES:
-        yield from cause(snapshot)
+    for find in FINDERS:
+        yield from find(snapshot)

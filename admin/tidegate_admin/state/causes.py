@@ -1,8 +1,6 @@
-"""Lists everything that keeps events from arriving, or soon will. It does no I/O.
+"""Finds in a snapshot the causes that `tidegate_runtime.causes` defines, and words them. It does no I/O.
 
-A cause is a function from a snapshot to findings. To add one, write the function and put it into `CAUSES`. Then give it
-a rule in docs/prometheus/alerts.yml and a row in tests/observability/test_alert_causes.py. The problems in one edge's
-own report are derived in `edges.py`, because the table of edges shows them too.
+The problems in one edge's own report are worded in `edge_problems.py`, because the table of edges shows them too.
 """
 
 from __future__ import annotations
@@ -15,22 +13,15 @@ from typing import Final
 from tidegate import sink_report
 from tidegate_admin.accounts.history import NO_ACCOUNTS
 from tidegate_admin.ca.revocations import REVOCATION_MS
-from tidegate_admin.state.cluster import DISK_NEARLY_FULL
-from tidegate_admin.state.edges import CERTIFICATE_URGENT_MS, CERTIFICATE_WARNING_MS
-from tidegate_admin.state.finding import RECENT_MS, Finding, some
+from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.state.resend_causes import core_losses, open_checks
 from tidegate_admin.state.sink_causes import left_out_streams, sink_notices
 from tidegate_admin.units import age, count, number_of, size, span, when
+from tidegate_runtime import causes
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.upgrade import UpgradeState
-
-CA_WARNING_MS: Final = 365 * 86_400_000
-"""Time enough for seasonal sites, readers and devices to follow a rotation."""
-SINK_SILENT_MS: Final = 4 * sink_report.INTERVAL_MS
-DOUBTFUL_LAG_S: Final = 3_600
-"""From this lag on, it needs attention that a group's retention or a sink's progress is not known."""
 
 NEEDED: Final = {
     Source.STREAMS: "",
@@ -45,6 +36,7 @@ _YEAR_MS: Final = 365 * 86_400_000
 _GRANT: Final = "`tidegate acl add NAME --role monitor` grants the rights."
 _RESTARTS_THE_EDGE: Final = (UpgradeState.INSTALLING, UpgradeState.ON_TRIAL, UpgradeState.ROLLING_BACK)
 _AT_SITE: Final = "At the site, run `sudo tidegate doctor edge`."
+_START_BRIDGE: Final = "On its machine, run `systemctl start tidegate-bridge`."
 _AT_BRIDGE: Final = "On its machine, run `sudo tidegate doctor bridge`."
 
 
@@ -56,13 +48,13 @@ def unreadable_sources(snapshot: Snapshot) -> Iterator[Finding]:
         if freshness is not None and freshness.error and stream not in link.missing_streams:
             text = f"The state of {source.value} is not known: {freshness.error}."
             hint = f"Run `tidegate doctor`. {_GRANT}"
-            yield Finding(Health.WARNING, f"status:{source.value}", "unreadable", text, hint)
+            yield Finding(causes.UNREADABLE, f"status:{source.value}", text, hint)
     if link.cannot_ask and any(edge.quiet for edge in snapshot.edges):
         text = f"Edge status may be hours old, because {link.cannot_ask}"
-        yield Finding(Health.WARNING, "monitor", "unasked", text, _GRANT)
+        yield Finding(causes.UNASKED, "monitor", text, _GRANT)
     for name, skipped in snapshot.skipped_records.items():
         text = f"The monitor skipped {number_of(skipped, 'unreadable records')} in stream {name}."
-        yield Finding(Health.WARNING, f"stream:{name}", "unreadable", text, f"`tidegate tail {name}` shows where.")
+        yield Finding(causes.UNREADABLE, f"stream:{name}", text, f"`tidegate tail {name}` shows where.")
 
 
 # Sites.
@@ -86,13 +78,15 @@ def of_edge(edge: EdgeView, now_ms: int, revoked_ms: int | None = None) -> Itera
         if revoked_ms is not None and (edge.last_online_ms or since_ms) <= revoked_ms + REVOCATION_MS:
             text = f"Edge {edge.name} is revoked, and {text.removeprefix(f'Edge {edge.name} ')}"
             hint = f"Run `tidegate site remove {edge.name}`, or `tidegate site replace {edge.name}` for a new edge."
-        yield Finding(Health.DOWN, subject, "offline", text, hint, since_ms)
+        yield Finding(causes.OFFLINE, subject, text, hint, since_ms)
     elif edge.silent:
         text = f"Edge {edge.name} is silent: {edge.reason}.{_outlook(edge, now_ms)}"
-        yield Finding(Health.WARNING, subject, "silent", text, _AT_SITE, None if edge.quiet else since_ms)
+        yield Finding(causes.SILENT, subject, text, _AT_SITE, None if edge.quiet else since_ms)
     ask = f"Run `tidegate site doctor {edge.name}`." if edge.online and not edge.silent else _AT_SITE
     for trouble in edge.troubles:
-        yield Finding(trouble.health, subject, trouble.kind, f"Edge {edge.name}: {trouble.text}", trouble.hint or ask)
+        yield Finding(
+            trouble.cause, subject, f"Edge {edge.name}: {trouble.text}", trouble.hint or ask, word=trouble.word
+        )
 
 
 def _outlook(edge: EdgeView, now_ms: int) -> str:
@@ -111,18 +105,18 @@ def unreported_sites(snapshot: Snapshot) -> Iterator[Finding]:
     if names := snapshot.unreported_sites:
         text = f"These sites have joined, and have never reported: {some(names)}."
         hint = f"{_AT_SITE} If a site is not needed, run `tidegate site remove {names[0]}`."
-        yield Finding(Health.WARNING, "edge:", "never reported", text, hint)
+        yield Finding(causes.NEVER_REPORTED, "edge:", text, hint)
 
 
 def waiting_machines(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the machines that have a reusable token, and can't join without the operator."""
     if names := snapshot.waiting_sites:
         hint = f"Run `tidegate site approve {names[0]}`, or reject it with `tidegate site revoke {names[0]}`."
-        yield Finding(Health.WARNING, "edge:", "waiting", f"These sites wait for approval: {some(names)}.", hint)
+        yield Finding(causes.AWAITS_APPROVAL, "edge:", f"These sites wait for approval: {some(names)}.", hint)
     if names := snapshot.contested_names:
         text = f"New machines can't join, because these names belong to other sites: {some(names)}."
         hint = f"If it is a replacement, run `tidegate site replace {names[0]}`. Otherwise change its host name."
-        yield Finding(Health.WARNING, "edge:", "name taken", text, hint)
+        yield Finding(causes.NAME_TAKEN, "edge:", text, hint)
 
 
 def unsynced_accounts(snapshot: Snapshot) -> Iterator[Finding]:
@@ -130,41 +124,41 @@ def unsynced_accounts(snapshot: Snapshot) -> Iterator[Finding]:
     folder = snapshot.ca_folder
     if folder.error:
         text = f"The sites can't be compared with the CA's folder: {folder.error}."
-        yield Finding(Health.WARNING, "status:ca", "unreadable", text, "Correct the file, or restore it from a backup.")
-    differing: dict[tuple[Health, str, str, str], list[str]] = {}
+        yield Finding(causes.UNREADABLE, "status:ca", text, "Correct the file, or restore it from a backup.")
+    differing: dict[tuple[causes.Cause, str, str], list[str]] = {}
     for edge in snapshot.edges:
         history, digest = folder.accounts.get(edge.name), edge.accounts_digest
         is_current = edge.online and not (edge.silent or edge.has_trouble("no accounts"))
         if history is None or digest in ("", history.digest) or not is_current:
             continue
         text, advice = "The device accounts of these sites differ from the CA's folder", "Run `tidegate device sync{}`."
-        health, kind = Health.WARNING, "accounts differ"
+        cause = causes.ACCOUNTS_DIFFER
         if digest == NO_ACCOUNTS and not edge.has_accounts:
-            health, kind, text = Health.DOWN, "no accounts", "These sites should have device accounts, and have none"
+            cause, text = causes.NO_ACCOUNTS, "These sites should have device accounts, and have none"
         elif digest not in history.earlier:
-            kind, text = "accounts newer", "These sites may have newer device accounts than this server"
+            cause, text = causes.ACCOUNTS_NEWER, "These sites may have newer device accounts than this server"
             advice = "If the server was restored or rolled back, keep them with `tidegate device adopt{}`."
         elif not history.is_older(digest):
-            kind, advice = "accounts in doubt", "`tidegate device sync --check{}` shows which side is newer."
-        differing.setdefault((health, kind, text, advice), []).append(edge.name)
-    for (health, kind, text, advice), names in differing.items():
+            cause, advice = causes.ACCOUNTS_IN_DOUBT, "`tidegate device sync --check{}` shows which side is newer."
+        differing.setdefault((cause, text, advice), []).append(edge.name)
+    for (cause, text, advice), names in differing.items():
         site = names[0] if len(names) == 1 else ""
-        hint = advice.format(f" {site}" if site else " SITE" * (kind == "accounts newer"))
-        yield Finding(health, f"edge:{site}", kind, f"{text}: {some(names)}.", hint)
+        hint = advice.format(f" {site}" if site else " SITE" * (cause is causes.ACCOUNTS_NEWER))
+        yield Finding(cause, f"edge:{site}", f"{text}: {some(names)}.", hint)
 
 
 def losses(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the events that edges have dropped lately."""
     recent: dict[tuple[str, str], tuple[int, LossView]] = {}
     for loss in snapshot.losses:
-        if not loss.cause and snapshot.now_ms - loss.at_ms < RECENT_MS:
+        if not loss.cause and snapshot.now_ms - loss.at_ms < causes.RECENT_MS:
             known, _ = recent.get((loss.edge, loss.stream), (0, loss))
             recent[loss.edge, loss.stream] = (known + loss.count, loss)
     for (edge, stream), (lost, newest) in recent.items():
         reason = f": {newest.reason}" if newest.reason else ""
         text = f"Edge {edge} lost {number_of(lost, 'events')} of stream {stream} in the last hour{reason}"
         hint = f"`tidegate tail {LOSS_STREAM} --from earliest` shows which."
-        yield Finding(Health.WARNING, f"edge:{edge}", f"losses of {stream}", text, hint, newest.at_ms)
+        yield Finding(causes.LOSSES, f"edge:{edge}", text, hint, newest.at_ms, f"losses of {stream}")
 
 
 def integrity(snapshot: Snapshot) -> Iterator[Finding]:
@@ -174,7 +168,7 @@ def integrity(snapshot: Snapshot) -> Iterator[Finding]:
         if row.health is Health.DOWN and (wrong := [f"{count(number)} {what}" for number, what in found if number]):
             text = f"Events of edge {row.edge} in stream {row.stream}: {', '.join(wrong)}."
             hint = f"Run `tidegate site logs {row.edge}`."
-            yield Finding(Health.DOWN, f"edge:{row.edge}", f"integrity of {row.stream}", text, hint)
+            yield Finding(causes.INTEGRITY, f"edge:{row.edge}", text, hint, word=f"integrity of {row.stream}")
 
 
 # Bridges.
@@ -183,13 +177,14 @@ def integrity(snapshot: Snapshot) -> Iterator[Finding]:
 def gone_bridges(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the bridges that have stopped, or can't reach the core."""
     if has_no_bridge(snapshot) and (unheard := sum(edge.silent for edge in snapshot.edges)):  # one cause, one line
+        since_ms = min(bridge.reported_at_ms for bridge in snapshot.bridges)
         text = f"No bridge is running, so {number_of(unheard, 'edges')} can't deliver events. Start a bridge."
-        yield Finding(Health.DOWN, "bridge:", "none", text, "On its machine, run `systemctl start tidegate-bridge`.")
+        yield Finding(causes.NO_BRIDGE, "bridge:", text, _START_BRIDGE, since_ms)
     for bridge in snapshot.bridges:
         if bridge.health is Health.DOWN:
             text = f"Bridge {bridge.name} has been offline for {age(bridge.reported_at_ms, snapshot.now_ms)}."
             hint = f"{_AT_BRIDGE} If it was removed, run `tidegate bridge forget {quote(bridge.name)}`."
-            yield Finding(Health.WARNING, f"bridge:{bridge.name}", "gone", text, hint, bridge.reported_at_ms)
+            yield Finding(causes.BRIDGE_GONE, f"bridge:{bridge.name}", text, hint, bridge.reported_at_ms)
 
 
 def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
@@ -198,22 +193,22 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
         subject = f"bridge:{bridge.name}"
         if bridge.closed_because:
             text = f"Bridge {bridge.name} refuses every site: {bridge.closed_because}."
-            yield Finding(Health.DOWN, subject, "closed", text, "" if "`" in bridge.closed_because else _AT_BRIDGE)
+            yield Finding(causes.BRIDGE_CLOSED, subject, text, "" if "`" in bridge.closed_because else _AT_BRIDGE)
         elif bridge.is_admission_unknown and not bridge.edges_online and not snapshot.edges:
             text = f"No site is online at bridge {bridge.name}, which is too old to report whether it refuses them."
-            yield Finding(Health.WARNING, subject, "unknown", text, _AT_BRIDGE)
+            yield Finding(causes.UNKNOWN, subject, text, _AT_BRIDGE)
         if refused := bridge.refusals:
             more = f" and {count(bridge.refused_edges - 1)} more" * (bridge.refused_edges > 1)
             text = f"Bridge {bridge.name} refuses edge {refused[0].edge}{more}: {refused[0].reason}."
             hint = "On its machine, `journalctl -u tidegate-bridge` has each refusal."
-            yield Finding(Health.DOWN, subject, "refuses", text, hint)
+            yield Finding(causes.EDGE_REFUSED, subject, text, hint)
 
 
 def bridge_warnings(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the warnings of bridges, which usually all have the same."""
     for text, name in {text: bridge.name for bridge in snapshot.bridges for text in bridge.warnings}.items():
         hint = "" if "`" in text else _AT_BRIDGE
-        yield Finding(Health.WARNING, f"bridge:{name}", "retention", f"Bridge {name}: {text}.", hint)
+        yield Finding(causes.BRIDGE_WARNING, f"bridge:{name}", f"Bridge {name}: {text}.", hint)
 
 
 # The core.
@@ -226,14 +221,14 @@ def streams(snapshot: Snapshot) -> Iterator[Finding]:
         subject, hint = f"stream:{stream.name}", f"Run `tidegate stream describe {stream.name}`."
         if leaderless := [part.partition for part in stream.partitions if part.leader is None]:
             text = f"Stream {stream.name} has no leader for {_partitions(leaderless)}."
-            yield Finding(Health.DOWN, subject, "leaderless", text, hint)
+            yield Finding(causes.LEADERLESS, subject, text, hint)
         led = (part for part in stream.partitions if part.leader is not None)
         if behind := [part.partition for part in led if len(part.in_sync) < len(part.replicas)]:
             text = f"Stream {stream.name} has lagging replicas in {_partitions(behind)}."
-            lagging.append(Finding(Health.WARNING, subject, "behind", text, hint))
+            lagging.append(Finding(causes.REPLICAS_BEHIND, subject, text, hint))
     if len(lagging) > 1:  # one slow node makes every stream lag, and a line for each would hide the other alerts
         text = f"These streams have lagging replicas: {some([one.subject.partition(':')[2] for one in lagging])}."
-        lagging = [Finding(Health.WARNING, "stream:", "behind", text, "Run `tidegate stream describe` to see where.")]
+        lagging = [Finding(causes.REPLICAS_BEHIND, "stream:", text, "Run `tidegate stream describe` to see where.")]
     yield from lagging
 
 
@@ -249,21 +244,25 @@ def nodes(snapshot: Snapshot) -> Iterator[Finding]:
     for node in snapshot.nodes:
         subject = f"node:{node.node_id}"
         for damage in node.damage:
-            health = Health.DOWN if damage.is_loss else Health.WARNING
+            cause = causes.RECORDS_LOST if damage.is_loss else causes.DISK_DAMAGE
             yield Finding(
-                health, subject, str(damage), f"{damage}; see docs/operate/troubleshooting.md", "Run `tidegate doctor`."
+                cause,
+                subject,
+                f"{damage}; see docs/operate/troubleshooting.md",
+                "Run `tidegate doctor`.",
+                word=str(damage),
             )
         if node.health is Health.DOWN and not node.reachable:
             text = f"Node {node.node_id}{node.address and f' at {node.address}'} can't be reached."
             hint = "On its machine, run `systemctl status tidegate-core`, or check the Kafka broker."
-            yield Finding(Health.DOWN, subject, "unreachable", text, hint)
+            yield Finding(causes.UNREACHABLE, subject, text, hint)
         elif (
             (total := node.disk_total_bytes)
             and (free := node.disk_free_bytes) is not None
-            and 1 - free / total > DISK_NEARLY_FULL
+            and causes.is_disk_nearly_full(free, total)
         ):
             text = f"Node {node.node_id}: its disk is {100 * (1 - free / total):.0f} % full, with {size(free)} free."
-            yield Finding(Health.WARNING, subject, "disk", text, "`tidegate stream list` shows the streams' sizes.")
+            yield Finding(causes.DISK_NEARLY_FULL, subject, text, "`tidegate stream list` shows the streams' sizes.")
 
 
 def certificates(snapshot: Snapshot) -> Iterator[Finding]:
@@ -274,7 +273,9 @@ def certificates(snapshot: Snapshot) -> Iterator[Finding]:
     subjects: defaultdict[CertificateExpiry, list[str]] = defaultdict(list)
     for subject, used in users:
         for one in used:
-            if one.expires_ms - snapshot.now_ms < (CA_WARNING_MS if one.is_ca else CERTIFICATE_WARNING_MS):
+            if one.expires_ms - snapshot.now_ms < (
+                causes.CA_WARNING_MS if one.is_ca else causes.CERTIFICATE_WARNING_MS
+            ):
                 subjects[one].append(subject)
     for one, of in subjects.items():
         left_ms, where = one.expires_ms - snapshot.now_ms, some([subject.replace(":", " ", 1) for subject in of])
@@ -285,8 +286,7 @@ def certificates(snapshot: Snapshot) -> Iterator[Finding]:
             hint = "Replace it with `tidegate pki rotate`; see docs/operate/certificates.md."
         elif of[0].startswith("group:"):
             hint = f"Run `tidegate reader add {quote(one.name)}` again, and give the sink the new login."
-        health = Health.DOWN if left_ms < CERTIFICATE_URGENT_MS else Health.WARNING
-        yield Finding(health, of[0], f"expiry of {one.name}", text, hint)
+        yield Finding(causes.expiry_cause(left_ms), of[0], text, hint, word=f"expiry of {one.name}")
 
 
 def unfinished_retirement(snapshot: Snapshot) -> Iterator[Finding]:
@@ -294,7 +294,7 @@ def unfinished_retirement(snapshot: Snapshot) -> Iterator[Finding]:
     if snapshot.ca_folder.is_retiring:
         text = "The retirement of the old CA has not finished, so the gateway may still trust that CA."
         hint = "If it was interrupted, run `sudo tidegate pki rotate --retire` again."
-        yield Finding(Health.WARNING, "status:ca", "retiring", text, hint)
+        yield Finding(causes.RETIREMENT_UNFINISHED, "status:ca", text, hint)
 
 
 # Consumer groups, which include sinks.
@@ -303,6 +303,10 @@ def unfinished_retirement(snapshot: Snapshot) -> Iterator[Finding]:
 def _lag(group: GroupView) -> str:
     events = number_of(group.lag_events or 0, "events")
     return events if group.lag_s is None else f"{events} ({span(group.lag_s)})"
+
+
+def _lags_far(group: GroupView) -> bool:
+    return 1000 * (group.lag_s or 0) > causes.DOUBTFUL_LAG_MS
 
 
 def _if_unused(group: GroupView) -> str:
@@ -320,27 +324,25 @@ def sinks(snapshot: Snapshot) -> Iterator[Finding]:
     for group in snapshot.groups:
         subject, reports = f"group:{group.name}", group.sink_reports
         if not reports:
-            if (group.lag_s or 0) > DOUBTFUL_LAG_S and any(m.client_id == sink_report.CLIENT_ID for m in group.members):
+            if _lags_far(group) and any(m.client_id == sink_report.CLIENT_ID for m in group.members):
                 text = f"The sink of group {group.name} lags by {_lag(group)}, and does not report whether it is stuck."
-                yield Finding(
-                    Health.WARNING, subject, "unknown", text, "On its machine, run `tidegate doctor sink-KIND`."
-                )
+                yield Finding(causes.UNKNOWN, subject, text, "On its machine, run `tidegate doctor sink-KIND`.")
             continue
         sink = f"The {reports[0].sink} sink of group {group.name}"
         hint = f"On its machine, run `journalctl -u {quote(f'tidegate-sink-{reports[0].sink}')}`."
         if _is_stopped_sink(group):
             text = f"{sink} is stopped, or can't start. It lags by {_lag(group)}."
-            yield Finding(Health.DOWN, subject, "sink stopped", text, f"{hint} {_if_unused(group)}")
+            yield Finding(causes.SINK_STOPPED, subject, text, f"{hint} {_if_unused(group)}")
         elif group.members and (stuck := next((one for one in reports if one.stuck_since_ms), None)):
             text = f"{sink} is stuck: {stuck.problem}."
-            yield Finding(Health.DOWN, subject, "sink stuck", text, hint, stuck.stuck_since_ms)
-        elif group.members and group.lag_events and now_ms - reports[0].time_ms > SINK_SILENT_MS:
+            yield Finding(causes.SINK_STUCK, subject, text, hint, stuck.stuck_since_ms)
+        elif group.members and group.lag_events and now_ms - reports[0].time_ms > causes.SINK_STUCK_MS:
             text = f"{sink} has not reported for {age(reports[0].time_ms, now_ms)}, and lags by {_lag(group)}."
-            yield Finding(Health.DOWN, subject, "sink stuck", text, hint)
-        if recent := [one for one in reports if one.set_aside_ms and now_ms - one.set_aside_ms < RECENT_MS]:
+            yield Finding(causes.SINK_STUCK, subject, text, hint)
+        if recent := [one for one in reports if one.set_aside_ms and now_ms - one.set_aside_ms < causes.RECENT_MS]:
             events = number_of(max(one.set_aside for one in recent), "events")
             text = f"{sink} has set {events} aside, the last one {when(recent[0].set_aside_ms or 0, now_ms)}."
-            yield Finding(Health.WARNING, subject, "sink rejects", text, hint)
+            yield Finding(causes.SINK_REJECTS, subject, text, hint)
 
 
 def groups(snapshot: Snapshot) -> Iterator[Finding]:
@@ -349,7 +351,7 @@ def groups(snapshot: Snapshot) -> Iterator[Finding]:
         subject, name = f"group:{group.name}", group.name
         describe = f"Run `tidegate group describe {quote(name)}`."
         if group.health is Health.UNKNOWN and group.state != "Dead":
-            yield Finding(Health.WARNING, subject, "unknown", f"The state of group {name} is not known.", describe)
+            yield Finding(causes.UNKNOWN, subject, f"The state of group {name} is not known.", describe)
         if not group.lag_events:
             continue
         subscribed = {stream for member in group.members for stream, _ in member.partitions}
@@ -361,20 +363,20 @@ def groups(snapshot: Snapshot) -> Iterator[Finding]:
             if expired:
                 text = f"Group {name} has lost {number_of(expired, 'events')} of stream {stream} to retention."
             hint = f"Let it catch up, or raise the retention with `tidegate stream alter {stream}`. {_if_unused(group)}"
-            yield Finding(Health.DOWN, subject, "retention", text, hint)
-        elif (group.lag_s or 0) > DOUBTFUL_LAG_S and any(one.expiring_below is None for one in lagging):
+            yield Finding(causes.GROUP_LOSES_EVENTS, subject, text, hint)
+        elif _lags_far(group) and any(one.expiring_below is None for one in lagging):
             text = f"Group {name} lags by {_lag(group)}, and the retention of its streams is not known."
-            yield Finding(Health.WARNING, subject, "retention unknown", text, _GRANT)
+            yield Finding(causes.UNKNOWN, subject, text, _GRANT, word="retention unknown")
         elif group.state == "Empty" and not _is_stopped_sink(group):
             text = f"Group {name} has no members, and lags by {_lag(group)}."
-            yield Finding(Health.WARNING, subject, "no members", text, f"Start its consumer. {_if_unused(group)}")
+            yield Finding(causes.GROUP_WITHOUT_MEMBERS, subject, text, f"Start its consumer. {_if_unused(group)}")
         elif group.state != "Empty" and group.health is Health.WARNING:
             yield Finding(
-                Health.WARNING, subject, "growing", f"Group {name} lags by {_lag(group)}, and rising.", describe
+                causes.GROUP_FALLS_BEHIND, subject, f"Group {name} lags by {_lag(group)}, and rising.", describe
             )
 
 
-CAUSES: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
+FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     unreadable_sources,
     unreported_sites,
     waiting_machines,
@@ -394,4 +396,4 @@ CAUSES: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     sink_notices,
     groups,
 )
-"""The causes to check while the core answers. `alerts.py` adds `integrity`, and `of_edge` for the worst edges."""
+"""The functions to call while the core answers. `alerts.py` adds `integrity`, and `of_edge` for the worst edges."""

@@ -11,6 +11,7 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin import ClusterInfo, DiskUsage, PartitionInfo, TopicInfo
 from tidegate_admin.state.model import Election, Health, NodeView, PartitionView, StreamView
 from tidegate_admin.state.rates import CounterRate, RateHistory, WatermarkHistory
+from tidegate_runtime.causes import is_disk_nearly_full
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
@@ -305,8 +306,6 @@ def _stream_health(partitions: Iterable[PartitionView]) -> Health:
 
 # The cluster's nodes, from Metadata, from how fast they answer, and from their disks.
 
-DISK_NEARLY_FULL: Final = 0.9
-"""The fill level at which a node's disk counts as nearly full. The rest lasts for days at best."""
 
 NODES_MAX: Final = 1_000
 
@@ -413,5 +412,4 @@ def _node_health(node: _Node, behind: int, total: int | None, free: int | None) 
         return Health.UNKNOWN
     if not node.reachable or any(damage.is_loss for damage in node.damage):
         return Health.DOWN
-    nearly_full = total is not None and free is not None and 1 - free / total > DISK_NEARLY_FULL
-    return Health.WARNING if behind or nearly_full or node.damage else Health.OK
+    return Health.WARNING if behind or is_disk_nearly_full(free, total) or node.damage else Health.OK

@@ -10,30 +10,26 @@ that does not answer its request for reports.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from tidegate.complete_times import CompleteTimes
 from tidegate.lost_periods import LostPeriod, UnknownPeriod
-from tidegate.site_state import SILENT_AFTER_MS, BridgeRecord, SiteRecord, SiteRule, SiteState, Verdict
-from tidegate_admin.card_wear import describe_life, wear_remedy
+from tidegate.site_state import BridgeRecord, SiteRecord, SiteRule, SiteState, Verdict
 from tidegate_admin.state.devices import ReportedDevices
+from tidegate_admin.state.edge_problems import edge_problems
 from tidegate_admin.state.model import (
-    BACKLOG_EVENTS_MIN,
-    SEVERITY,
-    EdgeProblem,
     EdgeStreamView,
     EdgeView,
     Health,
 )
 from tidegate_admin.state.rates import CounterRate
 from tidegate_admin.state.reports import EdgeReport
-from tidegate_admin.units import clock, count, number_of, size, span, when
+from tidegate_runtime.causes import BACKLOG_EVENTS_MIN
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.status_report import StatusReport
-from tidegate_wire.uplink.upgrade import UpgradeState
 
 EDGES_MAX: Final = 20_000
 """Edges beyond this number are not shown."""
@@ -41,33 +37,17 @@ EDGES_MAX: Final = 20_000
 ANSWER_MS_MAX: Final = 15_000
 """The longest time from a request for reports to the first report, through core, bridge and link and back."""
 
-CLOCK_DIFFERENCE_MS: Final = 5_000
-"""Event times further apart than this put events of two edges in the wrong order in any table."""
-
-CERTIFICATE_WARNING_MS: Final = 30 * 86_400_000
-CERTIFICATE_URGENT_MS: Final = 7 * 86_400_000
-
-WEAR_TOLERANCE: Final = 1.25
-"""The tolerance above the write budget, for an older edge that does not report its kind of disk.
-
-An edge that batches commits to keep its budget writes almost exactly that much.
-"""
-
 ESTIMATES_AT_ONCE: Final = 200
 """How many offline edges get a new estimate for one snapshot. After a large outage they take turns."""
 
 EVENT_BYTES_ASSUMED: Final = 200
 """The assumed size of an event on an edge's disk, if the edge has reported no backlog to measure it by."""
 
-_USUAL_INTERVAL_MS: Final = 5_000
 _VIEW_AGE_MS_MAX: Final = 600_000
 """A view is rebuilt after this long, because a certificate can expire without any new report."""
 
 HISTORY_REPORTS: Final = 60
 """How many reports' rates are kept for each edge, which is five minutes."""
-
-NEARLY_FULL: Final = 0.8
-"""The fill level at which a backlog's limit or a disk counts as nearly full."""
 
 _RATE_WINDOW_S: Final = 12.0
 """The period over which rates are computed, which is a little more than two report intervals."""
@@ -271,18 +251,14 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         if not stream.name.startswith(_OWN_PREFIX)
     )
     stored = sum(stream.stored for stream in streams)
-    troubles = list(_certificate_troubles(own, now_ms))
-    if online and not silent:
-        troubles += [*_uplink_troubles(edge.own or edge.newest), *_disk_troubles(edge, own, now_ms)]
-        troubles += _session_troubles(own)
-    elif own.twin_address:  # the two edges keep disconnecting each other, so each is offline half of the time
-        troubles.append(_duplicate_id(own))
-    if own.lacks_accounts(had_accounts=edge.had_accounts):
-        text = "it has lost its device accounts, so " + (
-            "no device can log in." if own.accounts == "damaged" else "its devices' logins and topic ACLs do not apply."
-        )
-        troubles.append(EdgeProblem("no accounts", text, Health.DOWN, f"Run `tidegate device sync {own.edge}`."))
-    troubles.sort(key=lambda trouble: -SEVERITY[trouble.health])
+    drain_s = _drain_s(own.backlog_events, edge.rate_in.per_s, edge.rate_out.per_s)
+    troubles = edge_problems(
+        edge.own or edge.newest,
+        now_ms,
+        is_online=online and not silent,
+        is_draining=drain_s is not None,
+        had_accounts=edge.had_accounts,
+    )
     health = troubles[0].health if troubles else Health.WARNING if silent else Health.OK
     return EdgeView(
         name=newest.edge,
@@ -310,7 +286,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         rate_in_per_s=edge.rate_in.per_s,
         rate_out_per_s=edge.rate_out.per_s,
         history_in=edge.history,
-        drain_estimate_s=_drain_s(own.backlog_events, edge.rate_in.per_s, edge.rate_out.per_s),
+        drain_estimate_s=drain_s,
         stored_events=stored,
         acknowledged_events=stored,
         committed_events=max(0, sum(stream.freed for stream in streams) - own.lost_events),
@@ -377,119 +353,3 @@ def _lasts_s(own: StatusReport, events_per_s: float) -> float | None:
     else:
         bytes_per_s = max(events_per_s * EVENT_BYTES_ASSUMED, (own.link_sent_bytes_day or 0) / 86_400)
     return max(0, min(rooms)) / bytes_per_s
-
-
-# Problems that need an operator.
-
-
-def _certificate_troubles(own: StatusReport, now_ms: int) -> Iterator[EdgeProblem]:
-    ends_ms = own.certificate_ends_ms
-    if ends_ms is not None and ends_ms - now_ms < CERTIFICATE_WARNING_MS:
-        text = f"its certificate {'expires' if ends_ms > now_ms else 'expired'} {when(ends_ms, now_ms)}. Renew it."
-        yield EdgeProblem(
-            "cert expiry", text, Health.DOWN if ends_ms - now_ms < CERTIFICATE_URGENT_MS else Health.WARNING
-        )
-
-
-def _duplicate_id(own: StatusReport) -> EdgeProblem:
-    addresses = " and ".join(sorted(filter(None, (own.address, own.twin_address))))
-    return EdgeProblem("same id", f"two edges use this id ({addresses}). Give one of them another id.", Health.DOWN)
-
-
-def _uplink_troubles(report: EdgeReport) -> Iterator[EdgeProblem]:
-    own = report.status
-    if own.twin_address:
-        yield _duplicate_id(own)
-    if own.hears_bridge is False:
-        yield EdgeProblem(
-            "no bridge",
-            "it is connected, but no bridge answers. Check the broker's ACL and the bridge's log.",
-            Health.DOWN,
-        )
-    if own.stuck_batches:
-        batch = own.stuck_batches[0]
-        others = f", like {len(own.stuck_batches) - 1} of other streams" if own.stuck_batches[1:] else ""
-        yield EdgeProblem(
-            "stuck batch",
-            f"a batch of {batch.stream} ({size(batch.size_bytes)}, from event {batch.first_sequence}) does not get "
-            f"through{others}. The stream waits for it. See uplink.batch_stuck in the edge's log.",
-        )
-    if own.possible_duplicates:
-        text = f"up to {number_of(own.possible_duplicates, 'events')} may be stored twice. Its log has the reason."
-        yield EdgeProblem("duplicates", text)
-    if (upgrade := own.upgrade) and upgrade.has_failed:
-        what = "was rolled back" if upgrade.state == UpgradeState.ROLLED_BACK else "failed"
-        hint = f"Upgrade it again, or dismiss this with `tidegate site upgrade --cancel {own.edge}`."
-        text = f"its upgrade to {upgrade.version} {what}: {upgrade.reason.rstrip('.')}."
-        yield EdgeProblem("rolled back" if what != "failed" else "not upgraded", text, hint=hint)
-    if upgrade and upgrade.state == UpgradeState.WAITING:
-        hint = f"The site keeps trying. To stop it, run `tidegate site upgrade --cancel {own.edge}`."
-        text = f"its upgrade to {upgrade.version} is waiting: {upgrade.reason.rstrip('.')}."
-        yield EdgeProblem("upgrade waits", text, hint=hint)
-    if own.settings_trouble:
-        yield EdgeProblem("config", f"its desired configuration was not applied: {own.settings_trouble}")
-    if own.policy_trouble:
-        yield EdgeProblem("policy", f"its stream settings do not fit its events: {own.policy_trouble}")
-    ahead_ms = own.clock_offset_ms
-    if ahead_ms is None:  # an older edge; a bridge that starts finds retained reports, as old as their interval
-        ahead_ms = own.time_ms - report.written_ms if report.is_full else 0
-        ahead_ms = ahead_ms if ahead_ms > 0 else min(0, ahead_ms + (own.interval_ms or SILENT_AFTER_MS))
-    if abs(ahead_ms) > CLOCK_DIFFERENCE_MS:
-        by = span(abs(ahead_ms) / 1000)
-        side = f"{by} ahead of" if ahead_ms > 0 else f"at least {by} behind"
-        yield EdgeProblem("clock", f"its clock is {side} the bridge's.")
-
-
-def _session_troubles(own: StatusReport) -> Iterator[EdgeProblem]:
-    dropped = ((own.evicted_messages, "queued messages"), (own.evicted_sessions, "sessions"))
-    if what := " and ".join(number_of(number, noun) for number, noun in dropped if number):
-        hint = (
-            f"`tidegate site logs {own.edge}` names the clients. Give an app that leaves sessions behind a fixed "
-            "client id or a clean session, or raise queue_total_bytes_max or sessions_max."
-        )
-        yield EdgeProblem("sessions", f"it has dropped {what} of offline clients to make room for others.", hint=hint)
-
-
-def _disk_troubles(edge: _Edge, own: StatusReport, now_ms: int) -> Iterator[EdgeProblem]:
-    if own.disk_trouble:
-        disk = "SD card" if own.card_bytes else "SD card or disk"
-        text = f"its {disk} has failed, so it acknowledges no events: {own.disk_trouble}."
-        hint = (
-            "The edge resumes if the disk does, and loses QoS 0 events until then. `dmesg` there has the cause. "
-            f"Before you replace the {disk}, let the backlog drain, and save the rest with `tidegate edge backup`."
-        )
-        yield EdgeProblem("disk failed", text, Health.DOWN, hint)
-        return
-    if own.refused_streams:
-        streams = ", ".join(own.refused_streams)
-        yield EdgeProblem("full", f"it has no room for events of {streams}, and does not acknowledge them.")
-    limit = own.backlog_bytes_max
-    if limit and own.backlog_bytes > NEARLY_FULL * limit:
-        share = 100 * own.backlog_bytes // limit
-        yield EdgeProblem(
-            "near full", f"its backlog is at {share} % of the limit ({size(own.backlog_bytes)} of {size(limit)})."
-        )
-    oldest_ms = own.oldest_event_time_ms
-    lingers = own.linger_ms and oldest_ms is not None and own.time_ms - oldest_ms <= own.linger_ms + _USUAL_INTERVAL_MS
-    drains = _drain_s(own.backlog_events, edge.rate_in.per_s, edge.rate_out.per_s) is not None
-    resent_events = sum(one.waiting for one in own.resends)  # they have an alert of their own
-    if own.backlog_events - resent_events >= BACKLOG_EVENTS_MIN and not drains and not lingers:
-        oldest = "" if oldest_ms is None else f" The oldest is from {clock(oldest_ms, now_ms)} UTC."
-        yield EdgeProblem("backlog", f"its backlog of {count(own.backlog_events)} events is not draining.{oldest}")
-    if own.disk_total_bytes and own.disk_free_bytes is not None:
-        used = 1 - own.disk_free_bytes / own.disk_total_bytes
-        if used > NEARLY_FULL:
-            yield EdgeProblem("disk", f"its disk is {100 * used:.0f} % full, with {size(own.disk_free_bytes)} free.")
-    written, budget = own.disk_written_bytes_day, own.disk_write_budget_bytes_day
-    if own.budget_delay_ms:
-        text = f"its write budget delays devices by up to {own.budget_delay_ms:,} ms for each PUBACK."
-        yield EdgeProblem("budget", text, hint="If devices fall behind, raise or remove disk_write_budget_gb_day.")
-    if own.wears_card_fast and own.card_bytes:
-        life = describe_life(own.card_life_years or 0)
-        text = f"it writes {size(written)} a day, which wears out its SD card of {size(own.card_bytes)} in {life}."
-        remedy = wear_remedy(own.card_bytes, budget_gb_day=(budget or 0) / 1e9)
-        yield EdgeProblem("card wear", text, hint=f"To spare it, {remedy}.")
-    elif own.card_bytes is None and written and budget and own.is_wear_known and written > WEAR_TOLERANCE * budget:
-        yield EdgeProblem(
-            "card wear", f"it writes {size(written)} a day to its SD card, over the budget of {size(budget)}."
-        )

@@ -19,6 +19,7 @@ from tidegate.sink_report import SinkReport
 from tidegate.site_state import SiteState
 from tidegate_admin.accounts.history import AccountHistory
 from tidegate_admin.ca.revocations import Membership
+from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause, Severity
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.uplink.bridge_report import Refusal
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
@@ -41,8 +42,11 @@ SEVERITY: Final = {Health.OK: 0, Health.UNKNOWN: 1, Health.WARNING: 2, Health.DO
 
 WORST_EDGES: Final = 10
 """How many edges the overview lists."""
-BACKLOG_EVENTS_MIN: Final = 1_000
-"""A smaller backlog comes and goes with every batch."""
+
+
+def health_of(cause: Cause) -> Health:
+    """Return how a cause's severity is shown."""
+    return Health.WARNING if cause.severity is Severity.WARNING else Health.DOWN
 
 
 class LinkState(StrEnum):
@@ -130,12 +134,22 @@ class EdgeStreamView:
 class EdgeProblem(NamedTuple):
     """Describes a problem in an edge's status report that needs an operator."""
 
-    kind: str
-    """A word or two, for a table."""
+    cause: Cause
     text: str
-    health: Health = Health.WARNING
     hint: str = ""
     """The command that helps, if it is not the site's doctor."""
+    word: str = ""
+    """The kind, if it is more exact than the cause's."""
+
+    @property
+    def kind(self) -> str:
+        """A word or two, for a table."""
+        return self.word or self.cause.kind
+
+    @property
+    def health(self) -> Health:
+        """The cause's severity."""
+        return health_of(self.cause)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -446,6 +460,7 @@ class Alert:
     """Tells the alerts of one subject apart."""
     hint: str = ""
     """The command that helps, in a sentence. It is empty if `text` has the command."""
+    cause: Cause | None = None
 
     @property
     def line(self) -> str:
@@ -625,6 +640,10 @@ class Snapshot:
     """The sites that wait for approval."""
     contested_names: tuple[str, ...] = ()
     """The names of sites that a new machine keeps asking for."""
+    spent_tokens: tuple[Refusal, ...] = ()
+    """The machines that keep asking to join with a token that is used up or has expired."""
+    left_out: Mapping[Source, int] = field(default_factory=dict)
+    """How many edges or groups, at least, are beyond the limit of what is tracked."""
     ca_folder: CaFolderView = field(default_factory=CaFolderView)
     bridges: tuple[BridgeView, ...] = ()
     streams: tuple[StreamView, ...] = ()

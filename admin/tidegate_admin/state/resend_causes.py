@@ -8,14 +8,13 @@ from itertools import islice
 from typing import Final
 
 from tidegate.lost_periods import UnknownPeriod
-from tidegate_admin.state.finding import RECENT_MS, Finding, some
-from tidegate_admin.state.model import Health, RepairView, Snapshot
+from tidegate_admin.state.finding import Finding, some
+from tidegate_admin.state.model import RepairView, Snapshot
 from tidegate_admin.state.resends import missing_text, period_text
 from tidegate_admin.units import count, number_of, when
+from tidegate_runtime import causes
 from tidegate_wire.uplink.receipts import Check
 
-PENDING_MS: Final = 60_000
-"""A check is part of every handshake. It needs attention if it takes longer than this."""
 _REASONS_MAX: Final = 3
 
 
@@ -30,16 +29,16 @@ def core_losses(snapshot: Snapshot) -> Iterator[Finding]:
             f"So far {count(repair.returned)} came back, and {count(repair.waiting)} are waiting."
         )
         hint = "This ends by itself while the sites are online. `tidegate status` shows the progress."
-        yield Finding(Health.WARNING, _subject(names), "resending", text, hint)
+        yield Finding(causes.RESENDING, _subject(names), text, hint)
     yield from withheld_events(repair)
     gone = [one for one in repair.missing if not one.count or one.count > one.kept]
-    if recent := [one for one in gone if snapshot.now_ms - one.at_ms < RECENT_MS]:
+    if recent := [one for one in gone if snapshot.now_ms - one.at_ms < causes.RECENT_MS]:
         text = f"The core has lost events that no site has any more: {missing_text(recent[0])}"
         if len(recent) > 1:
             total = number_of(sum(one.count - min(one.kept, one.count) for one in recent), "events")
             text += f", and {number_of(len(recent) - 1, 'more ranges')}, with {total} in all"
         subject, hint = _subject(sorted({one.edge for one in recent})), "`tidegate status --all` lists them."
-        yield Finding(Health.WARNING, subject, "lost in the core", f"{text}.", hint, recent[-1].at_ms)
+        yield Finding(causes.LOST_IN_CORE, subject, f"{text}.", hint, recent[-1].at_ms)
 
 
 def unknown_sites(repair: RepairView, now_ms: int) -> Iterator[Finding]:
@@ -50,7 +49,7 @@ def unknown_sites(repair: RepairView, now_ms: int) -> Iterator[Finding]:
             f"{some(names)}. Their events since the backup ({when(repair.restore.from_ms, now_ms)}) may be missing."
         )
         hint = f"A site resends when it reconnects. If it is gone for good, run `tidegate site remove {names[0]}`."
-        yield Finding(Health.WARNING, _subject(names), "not checked", text, hint, repair.restore.to_ms)
+        yield Finding(causes.NOT_CHECKED, _subject(names), text, hint, repair.restore.to_ms)
     by_doubt: defaultdict[str, list[UnknownPeriod]] = defaultdict(list)
     for one in repair.unchecked:
         by_doubt[one.doubt].append(one)
@@ -61,7 +60,7 @@ def unknown_sites(repair: RepairView, now_ms: int) -> Iterator[Finding]:
             f"{period_text(lost.from_ms, lost.to_ms)}: the edge {doubt}."
         )
         hint = "This warning ends a day after the restore; see also a sink's readings_gaps."
-        yield Finding(Health.WARNING, _subject(sites), f"unknown loss: {doubt}", text, hint, lost.to_ms)
+        yield Finding(causes.UNKNOWN_LOSS, _subject(sites), text, hint, lost.to_ms, f"unknown loss: {doubt}")
 
 
 def withheld_events(repair: RepairView) -> Iterator[Finding]:
@@ -75,7 +74,7 @@ def withheld_events(repair: RepairView) -> Iterator[Finding]:
         )
         sites = " ".join(names) if len(names) <= 3 else "--all"
         hint = f"To get them back, run `tidegate site resend {sites}` before the sites delete them."
-        yield Finding(Health.WARNING, _subject(names), "withheld", text, hint)
+        yield Finding(causes.WITHHELD, _subject(names), text, hint)
 
 
 def open_checks(snapshot: Snapshot) -> Iterator[Finding]:
@@ -87,7 +86,7 @@ def open_checks(snapshot: Snapshot) -> Iterator[Finding]:
             continue
         if any(check != Check.PENDING for check in edge.checks.values()):
             by_trouble[edge.check_trouble[:500].removesuffix(".")].append(edge.name)
-        elif snapshot.now_ms - edge.checking_since_ms > PENDING_MS:
+        elif snapshot.now_ms - edge.checking_since_ms > causes.CHECK_PENDING_MS:
             slow.append(edge.name)
     for index, (trouble, names) in enumerate(islice(by_trouble.items(), _REASONS_MAX)):
         text = (
@@ -95,11 +94,12 @@ def open_checks(snapshot: Snapshot) -> Iterator[Finding]:
             f"so no later time is called complete{trouble and f': {trouble}'}."
         )
         hint = "" if "`" in trouble else "On the bridge's machine, run `sudo tidegate doctor bridge`."
-        yield Finding(Health.WARNING, _subject(names), "check unknown" + f" {index + 1}" * bool(index), text, hint)
+        word = f"{causes.CHECK_UNKNOWN.kind} {index + 1}" if index else ""
+        yield Finding(causes.CHECK_UNKNOWN, _subject(names), text, hint, word=word)
     if slow:
         text = f"These sites send nothing until the core has confirmed that it has their earlier events: {some(slow)}."
         hint = f"Run `tidegate doctor` and `tidegate site logs {slow[0]}`."
-        yield Finding(Health.WARNING, _subject(slow), "check pending", text, hint)
+        yield Finding(causes.CHECK_PENDING, _subject(slow), text, hint)
 
 
 def _subject(sites: Sequence[str]) -> str:

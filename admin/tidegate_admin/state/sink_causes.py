@@ -13,6 +13,7 @@ from tidegate.sink_report import SinkNotice
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import GroupView, Health, Snapshot
 from tidegate_admin.units import number_of
+from tidegate_runtime import causes
 
 _KINDS: Final = ("postgres", "parquet", "mqtt")
 """The kinds of sink, in the order in which they are proposed for a stream."""
@@ -81,7 +82,7 @@ def left_out_streams(snapshot: Snapshot) -> Iterator[Finding]:
         hint += " That extends the rights of a service's own reader. Any other login needs Read on the streams."
     else:
         hint += f" If you start the sink by hand, give it `{' '.join(f'--stream {quote(one)}' for one in wanted)}`."
-    yield Finding(Health.WARNING, f"group:{group.name}", "sink leaves out streams", text, hint)
+    yield Finding(causes.STREAMS_LEFT_OUT, f"group:{group.name}", text, hint)
 
 
 def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
@@ -95,12 +96,16 @@ def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
         for key, notice in notices.items():
             kind = " ".join(filter(None, ("sink notice", *key)))
             yield Finding(
-                Health.WARNING, subject, kind, f"{sink} {_headline(notice)}: {notice.detail}", _next_step(notice)
+                causes.SINK_NOTICE,
+                subject,
+                f"{sink} {_headline(notice)}: {notice.detail}",
+                _next_step(notice),
+                word=kind,
             )
         if more := max(report.more_notices for report in current):
             text = f"{sink} has {number_of(more, 'more notices')}."
             hint = "The view readings_problems, which is named after the sink's table, lists all sites and topics."
-            yield Finding(Health.WARNING, subject, "sink notices", text, hint if reports[0].sink == "postgres" else "")
+            yield Finding(causes.SINK_NOTICE, subject, text, hint if reports[0].sink == "postgres" else "")
 
 
 def _headline(notice: SinkNotice) -> str:

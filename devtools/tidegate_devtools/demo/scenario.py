@@ -337,7 +337,7 @@ class Scenario:
 
     def _edge(self, name: str, listen: str) -> ComponentProcess:
         assert self._uplink is not None
-        options = (*topology.EAGER_UPLINK, "--config", str(self._directory / _EDGE_CONFIG))
+        options = (*topology.EAGER_UPLINK, topology.ANY_STORAGE, "--config", str(self._directory / _EDGE_CONFIG))
         arguments = topology.edge(name, listen, self._uplink, self._directory / name, *options)
         return ComponentProcess(arguments, self._directory, name=name)
 

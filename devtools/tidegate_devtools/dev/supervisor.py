@@ -82,7 +82,7 @@ class Parts:
         def edge(name: str, edge_id: str, port: int, uplink: Uplink) -> ComponentProcess:
             arguments = topology.edge(edge_id, f"127.0.0.1:{port}", f"127.0.0.1:{uplink.port}", data_dir.path / name)
             arguments += ["--default-stream", placement.names.stream, *topology.EAGER_UPLINK, *_ALL_PARTITIONS]
-            return ComponentProcess(arguments, logs, name=name)
+            return ComponentProcess([*arguments, topology.ANY_STORAGE], logs, name=name)
 
         broker, broker_at = broker_process(logs) if options.via_broker else (None, None)
         sites = zip((EDGE, SECOND_EDGE), placement.names.edges, (ports.mqtt, ports.second_mqtt), uplinks, strict=True)

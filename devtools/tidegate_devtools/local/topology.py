@@ -16,6 +16,8 @@ STREAM: Final = "events"
 NODES: Final = 3
 """The number of core nodes: the smallest cluster that survives the loss of one."""
 
+ANY_STORAGE: Final = "--allow-volatile-storage"
+"""For an edge with throwaway data, because /tmp is in RAM on many systems."""
 EAGER_UPLINK: Final = ("--reconnect-delay-s-max", "1")
 """Makes an edge reconnect within a second. The default suits ten thousand edges, but is slow to watch."""
 

@@ -42,6 +42,10 @@ class LogSettings(BaseModel):
         ge=0,
         description="With less free disk space than this, the event log counts as full",
     )
+    allow_volatile_storage: bool = Field(
+        default=False,
+        description="Report no problem if data_dir is in RAM, where a reboot loses acknowledged events. For tests",
+    )
     commit_interval_ms: int = Field(
         default=0,
         ge=0,

@@ -9,7 +9,8 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from tidegate_wire.uplink.event import LOSS_STREAM
+from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause, causes_in
+from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
 LOOK_INTERVAL_S: Final = 5.0
@@ -25,11 +26,8 @@ QUIET_INTERVAL_S: Final = 6 * 3_600.0
 TRAFFIC_SHARE: Final = 0.05
 """The share that reports may take of the bytes that are sent anyway, and of a saturated link."""
 
-BACKLOG_EVENTS_MIN: Final = 1_000
-"""A smaller backlog is just events in flight, and causes no report."""
 FILL_STEP: Final = 0.02
 """The change in the fill level of the disk, or of the backlog's limit, that causes a report."""
-CLOCK_STEP_MS: Final = 10_000
 
 
 class ReportSchedule:
@@ -47,6 +45,8 @@ class ReportSchedule:
         self._last_bytes = 0
         self._traffic_bytes = 0
         self._looks = 0
+        self.problems: list[Cause] = []
+        """The causes in the latest status that was checked, whether or not it was sent."""
 
     def begin(self) -> None:
         """Start over, because the bridge may know nothing of this edge."""
@@ -77,6 +77,7 @@ class ReportSchedule:
     def is_due(self, now_s: float, report: StatusReport, traffic_bytes: int, slow_bytes_per_s: float | None) -> bool:
         """Whether this report should be sent. The uplink has sent `traffic_bytes` since it started."""
         self._looks += 1
+        self.problems = causes_in(report)
         last, age_s = self._last, now_s - self._last_s
         if last is None or _state(last) != _state(report):
             return True
@@ -131,14 +132,12 @@ def _has_moved(last: StatusReport, now: StatusReport) -> bool:
         last.lost_events != now.lost_events
         or last.resends != now.resends
         or last.refused_streams != now.refused_streams
-        or last.budget_delay_ms != now.budget_delay_ms
-        or bool(last.evicted_messages or last.evicted_sessions) != bool(now.evicted_messages or now.evicted_sessions)
-        or last.wears_card_fast != now.wears_card_fast
+        or causes_in(last) != causes_in(now)
         or more > max(BACKLOG_EVENTS_MIN, 2 * fewer)
         or _is_behind(last) != _is_behind(now)
         or _differ(last.backlog_bytes, now.backlog_bytes, FILL_STEP * (now.backlog_bytes_max or math.inf))
         or _differ(last.disk_free_bytes, now.disk_free_bytes, FILL_STEP * (now.disk_total_bytes or math.inf))
-        or _differ(last.clock_offset_ms, now.clock_offset_ms, CLOCK_STEP_MS)
+        or _differ(last.clock_offset_ms, now.clock_offset_ms, CLOCK_OFFSET_MS_MAX)
     )
 
 

@@ -27,7 +27,7 @@ from prometheus_client.utils import floatToGoString
 from tidegate_runtime.address import Address
 from tidegate_runtime.observability.http import HttpLimits, HttpServer, Request, Response
 from tidegate_runtime.observability.metric import Distribution, Kind, Metric, Observed, Reading, gauge
-from tidegate_runtime.tls.identity import certificates_in_use
+from tidegate_runtime.tls.identity import certificate_expiries, certificates_in_use
 
 BUILD_INFO: Final = gauge(
     "tidegate_build_info", "Always 1; the labels say which component and version is running.", "part", "version"
@@ -41,6 +41,7 @@ CERTIFICATE_EXPIRY: Final = gauge(
     "file",
     "name",
 )
+CA_EXPIRY: Final = gauge("tidegate_ca_expiry_timestamp_seconds", "When a trusted CA expires (Unix time).", "name")
 
 _RUNNING: Final = version("tidegate")
 """The running version: this module is imported when the component starts."""
@@ -95,6 +96,7 @@ def _of_process(part: str) -> list[Reading]:
         BUILD_INFO.each([((part, _RUNNING), 1.0)]),
         RESTART_PENDING.by({installed: float(installed != _RUNNING)}),
         CERTIFICATE_EXPIRY.each(ends),
+        CA_EXPIRY.by({one.name: one.expires_ms / 1000 for one in certificate_expiries() if one.is_ca}),
     ]
 
 

@@ -103,7 +103,8 @@ def test_the_mount_of_a_path_is_the_longest_and_the_last(path: str, kind: str) -
     ],
 )
 def test_file_systems_that_do_not_keep_what_they_are_given_are_warned_of(kind: str, verdict: Verdict) -> None:
-    finding = judge_file_system(data_dir(mount=mount(kind)))
+    volatile = "/data is a RAM file system (tmpfs)" if kind == "tmpfs" else None
+    finding = judge_file_system(replace(data_dir(mount=mount(kind)), volatile=volatile))
     assert finding is not None
     assert finding.verdict is verdict
     assert_helps(finding)

@@ -93,7 +93,8 @@ def test_an_edge_in_trouble_is_told_with_its_numbers(world: FeedState, fields: d
     report(world, status_report("oslo-3", **fields), NOW_MS)
     alert = _only(world)
     assert said in alert.text
-    assert (alert.subject, alert.health) == ("edge:oslo-3", Health.WARNING)
+    is_critical = alert.kind in ("near full", "disk")
+    assert (alert.subject, alert.health) == ("edge:oslo-3", Health.DOWN if is_critical else Health.WARNING)
 
 
 def test_a_partition_without_a_leader_and_replicas_behind_are_told(world: FeedState) -> None:

@@ -10,6 +10,7 @@ from textual.content import Content
 from tidegate_admin import units
 from tidegate_admin.state.model import EdgeView, Health, Snapshot, Source
 from tidegate_admin.state.upgrades import upgrade_progress
+from tidegate_runtime.causes import is_disk_nearly_full
 from tidegate_tui.export import edge_command
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.screens.edge_detail import EdgeDetailScreen
@@ -38,8 +39,6 @@ _COLUMNS: Final = (
     Column(name="link_bytes_day", title="Uplink/day", width=9, right=True, rank=6, descending=True),
     Column(name="disk_written_bytes_day", title="Writes/day", width=9, right=True, rank=6, descending=True),
 )
-_DISK_LOW: Final = 0.1
-"""Part of the disk below which its free space is drawn as a warning."""
 
 
 class EdgesScreen(TableScreen):
@@ -179,7 +178,7 @@ def _devices(seen: _RowData) -> Cell:
 
 def _disk(seen: _RowData) -> Cell:
     free_bytes, total_bytes = seen.edge.disk_free_bytes, seen.edge.disk_total_bytes
-    low = bool(total_bytes) and (free_bytes or 0) < _DISK_LOW * (total_bytes or 0)
+    low = is_disk_nearly_full(free_bytes, total_bytes)
     return Cell(units.size(free_bytes), free_bytes, Tone.WARNING if low else Tone.PLAIN)
 
 

@@ -8,8 +8,6 @@ ERASE_CYCLES: Final = 1_000
 WRITE_AMPLIFICATION: Final = 4
 """An assumption for consumer SD cards, whose makers publish neither figure. A 32 GB card then lasts for 8 TB."""
 
-CARD_YEARS_MIN: Final = 3
-"""A card with a shorter life wears too fast."""
 WEAR_KNOWN_AFTER_MS: Final = 3_600_000
 """What an edge writes to its disk in its first minutes says little about a whole day."""
 YEAR_S: Final = 365 * 86_400

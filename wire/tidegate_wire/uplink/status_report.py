@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Final, Self
 
-from tidegate_wire.uplink.card_life import CARD_YEARS_MIN, WEAR_KNOWN_AFTER_MS, card_life_years
+from tidegate_wire.uplink.card_life import WEAR_KNOWN_AFTER_MS, card_life_years
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.upgrade import UpgradeReport
@@ -34,7 +34,7 @@ DEVICES_MAX: Final = 200
 
 _LEFT_OUT_IF_EMPTY: Final = (
     *("policy_trouble", "policy_note", "refused_streams"),
-    *("budget_delay_ms", "disk_trouble", "evicted_messages", "evicted_sessions"),
+    *("budget_delay_ms", "disk_trouble", "volatile_storage", "evicted_messages", "evicted_sessions"),
     *("checks", "check_trouble", "resends"),
 )
 
@@ -138,6 +138,8 @@ class StatusReport:
     """The size of the SD card or eMMC that holds the event log, or 0 for another kind of disk."""
     disk_trouble: str = ""
     """How its disk has failed. It then acknowledges no event."""
+    volatile_storage: str = ""
+    """Why its event log will be gone after the next boot."""
     evicted_messages: int = 0
     evicted_sessions: int = 0
     """What offline sessions have lost to make room for other clients. Both are 0 after an hour without such a loss."""
@@ -188,11 +190,6 @@ class StatusReport:
     def is_wear_known(self) -> bool:
         """Whether the edge has run long enough for its rate of writes to stand for a day."""
         return self.time_ms - (self.started_ms or 0) >= WEAR_KNOWN_AFTER_MS
-
-    @property
-    def wears_card_fast(self) -> bool:
-        """Whether the edge is known to wear out an SD card early."""
-        return self.is_wear_known and (self.card_life_years or CARD_YEARS_MIN) < CARD_YEARS_MIN
 
     def lacks_accounts(self, *, had_accounts: bool) -> bool:
         """Return whether the edge should have device accounts, and has none."""
@@ -258,6 +255,7 @@ class StatusReport:
             budget_delay_ms=get(fields, "budget_delay_ms", int, 0),
             card_bytes=get_optional(fields, "card_bytes", int),
             disk_trouble=get(fields, "disk_trouble", str, ""),
+            volatile_storage=get(fields, "volatile_storage", str, ""),
             evicted_messages=get(fields, "evicted_messages", int, 0),
             evicted_sessions=get(fields, "evicted_sessions", int, 0),
             certificate_ends_ms=get_optional(fields, "certificate_ends_ms", int),

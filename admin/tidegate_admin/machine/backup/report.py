@@ -9,8 +9,10 @@ from typing import Final
 
 from tidegate_admin.contexts.store import Context, ContextFile
 from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, Problem, ca_digest
-from tidegate_admin.state.model import Alert, Health
+from tidegate_admin.state.finding import Finding
+from tidegate_admin.state.model import Alert
 from tidegate_admin.units import age
+from tidegate_runtime.causes import BACKUP
 
 OVERDUE_MS: Final = 2 * 86_400_000
 """A daily backup is overdue when it has missed a night."""
@@ -40,7 +42,7 @@ class BackupReport:
         """Report what is wrong with the backups, and with the changes that are kept with them."""
         found = [(kind, f"{_capital(text)}.", f"{_capital(hint)}.") for kind, text, hint in self.problems]
         return [
-            Alert(health=Health.WARNING, subject="backup", kind=kind, text=text, hint=hint, since_ms=now_ms)
+            Finding(BACKUP, "backup", text, hint, word=kind).as_alert(now_ms)
             for kind, text, hint in (*self._backup_problems(now_ms), *found)
         ]
 

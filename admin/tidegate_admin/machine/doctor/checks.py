@@ -48,6 +48,7 @@ from tidegate_admin.machine.doctor.start import (
 )
 from tidegate_admin.machine.doctor.tls import judge_exposure, judge_identity
 from tidegate_runtime.address import Address, AddressError, MqttUrl
+from tidegate_runtime.causes import VOLATILE_STORAGE
 from tidegate_runtime.enrolment import ask
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.proxy import ProxyUrl
@@ -359,7 +360,10 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
     if listen is not None and measure_port("metrics_listen", listen).error == errno.EADDRINUSE:
         running = measure_running(listen)
     if running is not None:
-        found = list(judge_running(running, component=plan.component or "", uplink_answers=uplink_answers))
+        checked = () if plan.data_dir is None else (VOLATILE_STORAGE,)
+        found = list(
+            judge_running(running, component=plan.component or "", uplink_answers=uplink_answers, checked=checked)
+        )
     elif plan.component == "edge":
         found = [skipped("link", "daily traffic is reported only by a running edge that has metrics_listen")]
     if plan.component == "edge" and plan.data_dir is not None:

@@ -14,6 +14,8 @@ from typing import Final
 
 from tidegate_admin.machine.doctor.findings import Finding, failed, ok, warning
 from tidegate_admin.units import size
+from tidegate_runtime.causes import VOLATILE_STORAGE, is_disk_nearly_full
+from tidegate_runtime.volatile_storage import why_writes_vanish
 
 RAM_KINDS: Final = frozenset({"tmpfs", "ramfs", "devtmpfs"})
 NETWORK_KINDS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p", "fuse.glusterfs", "ceph"})
@@ -45,6 +47,8 @@ class DataDir:
     free_bytes: int
     total_bytes: int
     mount: Mount | None
+    volatile: str | None = None
+    """Why its files will be gone after the next boot."""
 
 
 def measure_data_dir(path: Path) -> DataDir:
@@ -63,6 +67,7 @@ def measure_data_dir(path: Path) -> DataDir:
         free_bytes=disk.f_bavail * disk.f_frsize,
         total_bytes=disk.f_blocks * disk.f_frsize,
         mount=mount,
+        volatile=why_writes_vanish(path),
     )
 
 
@@ -138,7 +143,7 @@ def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | 
             f"--backlog-bytes-max {max(found.free_bytes - free_bytes_min, 0) // 1_048_576 * 1_048_576}, or free up"
             " space",
         )
-    if found.free_bytes < FREE_BYTES_FEW:
+    if found.free_bytes < FREE_BYTES_FEW or is_disk_nearly_full(found.free_bytes, found.total_bytes):
         return warning("disk space", words, f"free up space: du -xh {_quoted(found)} | sort -h | tail")
     return ok("disk space", words)
 
@@ -149,10 +154,9 @@ def judge_file_system(found: DataDir) -> Finding | None:
         return None
     words = f"{found.mount.kind} at {found.mount.mount_point}"
     elsewhere = "choose a directory on a local disk with --data-dir"
-    if found.mount.kind in RAM_KINDS:
-        return warning(
-            "file system", f"{words} is a RAM file system: a power cut loses every acknowledged event", elsewhere
-        )
+    if found.volatile:
+        remedy = VOLATILE_STORAGE.remedy if found.mount.kind == "overlay" else elsewhere
+        return warning("file system", f"{found.volatile}: a power cut loses every acknowledged event", remedy)
     if found.mount.kind in NETWORK_KINDS:
         return warning(
             "file system", f"{words} is a network file system: its locks and syncs are unreliable", elsewhere

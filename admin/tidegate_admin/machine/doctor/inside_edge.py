@@ -13,16 +13,20 @@ from tidegate_admin.machine.doctor.tls import judge_exposure
 from tidegate_admin.units import size
 from tidegate_edge.diagnostics.doctor import EdgeState
 from tidegate_edge.former_defaults import read_kept_defaults
+from tidegate_runtime.causes import POLICY_UNFIT, SETTINGS_REJECTED, VOLATILE_STORAGE
 from tidegate_runtime.observability.endpoint import render
 from tidegate_wire.errors import TidegateError
 
-_POLICY_REMEDY: Final = "compare the stream's settings with the events that `tidegate tail` shows"
+_CHECKED: Final = (POLICY_UNFIT, SETTINGS_REJECTED, VOLATILE_STORAGE)
 
 
 def run_checks(state: EdgeState) -> list[dict[str, Any]]:
     """Return the findings as JSON objects. Ports and the uplink are not tried, because the edge is using them."""
     plan = make_plan("edge", state.settings.model_dump(mode="json") | (read_kept_defaults(state.settings) or {}))
-    findings = [_settings(state), *(warning("stream policy", text, _POLICY_REMEDY) for text in state.policy.troubles)]
+    findings = [
+        _settings(state),
+        *(warning("stream policy", text, POLICY_UNFIT.remedy) for text in state.policy.troubles),
+    ]
     findings += [ok("stream policy", text) for text in state.policy.notes]
     for check in checks(replace(plan, listens={}, mqtt={}), asks_running=False):
         try:
@@ -49,7 +53,7 @@ def _running(state: EdgeState) -> Iterator[Finding]:
     metrics = render("edge", state.readings, "").body.decode()
     running = Running(missing=list(state.readiness.missing), details=details, metrics=metrics)
     logs = f"tidegate site logs {settings.id}"
-    yield from judge_running(running, component="edge", uplink_answers=True, log=logs)
+    yield from judge_running(running, component="edge", uplink_answers=True, log=logs, checked=_CHECKED)
     backlog = f"{details['backlog_events']:,} events wait, in {size(details['backlog_bytes'])}"
     if details["lost_events"]:
         lost = f"{backlog}; {details['lost_events']:,} events were lost since the event log was created"

@@ -6,7 +6,7 @@ import asyncio
 import json
 import re
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
@@ -15,11 +15,11 @@ from typing import Any, Final
 from tidegate_admin.card_wear import describe_life, wear_remedy
 from tidegate_admin.machine.doctor.findings import EXIT_UNREACHABLE, Finding, failed, ok, skipped, warning
 from tidegate_admin.machine.doctor.mqtt import TIMEOUT_S, MqttAnswer, measure_mqtt
+from tidegate_runtime import causes
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_wire.errors import UnreachableError
-from tidegate_wire.uplink.card_life import CARD_YEARS_MIN, card_life_years
+from tidegate_wire.uplink.card_life import card_life_years
 
-CLOCK_OFFSET_S_MAX: Final = 60
 FIRST_EVENT_TOPIC: Final = "edge/joined"
 _FIRST_EVENT_S: Final = 90
 _ANSWER_BYTES_MAX: Final = 32 * 1024 * 1024
@@ -53,10 +53,13 @@ def measure_running(listen: Address) -> Running | None:
         return None
 
 
-def judge_running(running: Running, *, component: str, uplink_answers: bool, log: str = "") -> Iterator[Finding]:
+def judge_running(
+    running: Running, *, component: str, uplink_answers: bool, log: str = "", checked: Collection[causes.Cause] = ()
+) -> Iterator[Finding]:
     """Report what only the running component knows. Uplink trouble is left out if doctor has already reported it.
 
-    `log` is the command that shows the component's log, if that is not journalctl.
+    `log` is the command that shows the component's log, if that is not journalctl. `checked` has the causes that
+    another check has covered in more detail.
     """
     check, details, log = f"running {component}", running.details, log or f"journalctl -u tidegate-{component} -n 20"
     if not running.missing:
@@ -76,9 +79,13 @@ def judge_running(running: Running, *, component: str, uplink_answers: bool, log
         )
     elif uplink_answers and (trouble := details.get("uplink_trouble")):
         yield failed("running uplink", trouble, log, EXIT_UNREACHABLE)
-    if (offset_s := abs(details.get("clock_offset_ms") or 0) / 1000) > CLOCK_OFFSET_S_MAX:
-        found = f"the clock is {offset_s / 60:,.0f} minutes off the bridge's, and so are the event times"
+    if causes.is_clock_off(offset_ms := abs(details.get("clock_offset_ms") or 0)):
+        offset = f"{offset_ms / 60_000:,.0f} minutes" if offset_ms >= 120_000 else f"{offset_ms / 1000:.0f} seconds"
+        found = f"the clock is {offset} off the bridge's, and so are the event times"
         yield warning("clock offset", found, "run `sudo timedatectl set-ntp true` here, or on the bridge's machine")
+    for cause in causes.CAUSES:
+        if cause.summary and cause.kind in details.get("problems", ()) and cause not in checked:
+            yield warning(cause.kind, f"the edge {cause.summary}", cause.remedy)
     if details.get("link_sent_bytes_day") is not None:
         sent, received = (details[f"link_{way}_bytes_day"] / 1e6 for way in ("sent", "received"))
         yield ok("link", f"{sent:,.2f} MB sent and {received:,.2f} MB received a day")
@@ -97,7 +104,7 @@ def judge_card(running: Running | None, *, budget_gb_day: float, card_bytes: int
         source = "written" if measured else "at most, by its budget"
         found = f"{rate / 1e9:.2f} GB a day {source}: a new SD card of {card_bytes / 1e9:.0f} GB lasts {life}"
         remedy = wear_remedy(card_bytes, budget_gb_day=budget_gb_day)
-        yield ok("card", found) if years >= CARD_YEARS_MIN else warning("card", found, remedy)
+        yield warning("card", found, remedy) if causes.is_card_short_lived(rate, card_bytes) else ok("card", found)
 
 
 def send_first_event(settings: Mapping[str, Any]) -> str:

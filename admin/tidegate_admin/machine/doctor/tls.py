@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import ipaddress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
 from tidegate_runtime.address import Address
+from tidegate_runtime.causes import CA_WARNING_MS, CERTIFICATE_WARNING_MS
 from tidegate_runtime.tls.identity import TlsIdentity, expiring_ca
 from tidegate_wire.errors import ConfigError
-
-ENDS_SOON_DAYS: Final = 30
-"""Time enough to renew a certificate by hand."""
-CA_ENDS_SOON_DAYS: Final = 365
-"""Time enough for seasonal sites, readers and devices to follow a rotation."""
 
 _ROTATE: Final = "replace the CA with `tidegate pki rotate` on the first server; see docs/operate/certificates.md"
 _RENEW: Final = "run `tidegate pki issue NAME --dir DIR --renew` on the machine with the CA, and copy the files here"
@@ -55,10 +51,11 @@ def judge_identity(identity: TlsIdentity, *, renews_itself: bool = False) -> Fin
         return failed(check, f"the CA {ca.name} expired on {ca.ends:%Y-%m-%d}", _ROTATE, EXIT_SETTINGS)
     if days < 0:
         return failed(check, f"it expired on {ends:%Y-%m-%d}", renew, EXIT_SETTINGS)
+    expires_soon = ends - now < timedelta(milliseconds=CERTIFICATE_WARNING_MS)
     # No certificate outlasts its CA, so renewing one that expires with it would not help.
-    if (ca.ends - now).days < CA_ENDS_SOON_DAYS and (days >= ENDS_SOON_DAYS or ends >= ca.ends):
+    if ca.ends - now < timedelta(milliseconds=CA_WARNING_MS) and (not expires_soon or ends >= ca.ends):
         return warning(check, f"valid for {days:.0f} days; the CA {ca.name} expires on {ca.ends:%Y-%m-%d}", _ROTATE)
-    if days < ENDS_SOON_DAYS:
+    if expires_soon:
         return warning(check, f"it expires in {days:.0f} days", renew)
     return ok(check, f"valid for {days:.0f} days")
 

@@ -108,9 +108,10 @@ def diagnose(core: str, *, answers: bool) -> IntegrityError | None:
 
 def cluster_alerts(core: str, now_ms: int) -> list[Alert]:
     """Return the diagnosis of a cluster that answers, for `tidegate status`."""
-    from tidegate_admin.state.model import Alert, Health
+    from tidegate_admin.state.finding import Finding
+    from tidegate_runtime.causes import CLUSTER_LOST
 
     if (error := diagnose(core, answers=True)) is None:
         return []
     text, hint = (f"{one[:1].upper()}{one[1:]}" for one in (str(error), f"{error.hint}."))
-    return [Alert(health=Health.DOWN, subject="cluster", kind="lost", text=text, hint=hint, since_ms=now_ms)]
+    return [Finding(CLUSTER_LOST, "cluster", text, hint).as_alert(now_ms)]
