@@ -12,6 +12,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
+from paho.mqtt import publish
 
 from tests.cli.commands.tidegate import in_process
 from tests.support.certificates import tls_options
@@ -19,12 +20,14 @@ from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 from tests.support.server import Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard, wait_for
+from tests.support.tmpfs import small_disk
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.machine.first_boot import join_at_boot
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.configuration.desired import Stored
+from tidegate_edge.event_log.backup import back_up
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import new_key, pem
@@ -34,6 +37,7 @@ from tidegate_wire.errors import RefusedError
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 SETTINGS = "listen=127.0.0.1:0\nmetrics_listen = '127.0.0.1:0'\ndisk-free-bytes-min=0\nretain_available=true\n"
+DATA = "var/lib/tidegate/edge"
 BRIDGES = ("bridge-1", "bridge-2")
 
 
@@ -73,7 +77,7 @@ def needs_attention(gateway, words):
 def card(root, token, host, serial=""):
     """A fresh card, whose token file was saved on Windows."""
     for folder in ("boot/firmware", "etc", "sys/firmware/devicetree/base"):
-        (root / folder).mkdir(parents=True)
+        (root / folder).mkdir(parents=True, exist_ok=True)
     (root / "boot/firmware/tidegate-token.txt").write_text(f"{token}\n{SETTINGS}", "utf-8-sig", newline="\r\n")
     (root / "etc/hostname").write_text(f"{host}\n")
     (root / "sys/firmware/devicetree/base/serial-number").write_text(f"{serial}\0")
@@ -180,6 +184,151 @@ def test_an_interrupted_join_is_completed_at_the_next_boot(gateway, tmp_path, mo
     (root / "etc/hostname").write_text("renamed")
     assert (boot(root), token_entry(gateway)["used"], boot(root)) == (name, 1, None)
     assert is_admitted(gateway, root)
+
+
+def save(root, token, host=None, serial=None):
+    """Save a token on a card that has booted before, and perhaps give it another host name or board."""
+    (root / "boot/firmware/tidegate-token").write_text(token)
+    for name, text in (("etc/hostname", host), ("sys/firmware/devicetree/base/serial-number", serial)):
+        if text is not None:
+            (root / name).write_text(text)
+    return root
+
+
+def copy_of(root, target):
+    shutil.copytree(root, target, symlinks=True)
+    settings = target / "etc/tidegate/edge.toml"
+    settings.write_text(settings.read_text().replace(str(root), str(target)))
+    return target
+
+
+def settings_of(root):
+    return tomllib.loads((root / "etc/tidegate/edge.toml").read_text())
+
+
+def key_of(root):
+    return (root / DATA / "tls/site.key").read_bytes()
+
+
+@pytest.fixture(scope="module")
+def used_card(gateway, tmp_path_factory):
+    """The card of the site `first`, with an account, a desired configuration and events."""
+    root = card(tmp_path_factory.mktemp("first"), f"{new_token(gateway)} --set default_stream=first", "first", "a1")
+    assert boot(root) == "first"
+    edge = run_edge(gateway, root)
+    publish.single(
+        "sensors/pump", "1", 1, hostname="127.0.0.1", port=Address.parse(edge.wait_ready(PATIENCE_S)["listen"]).port
+    )
+    operate(gateway, "device", "add", "first/pump", with_core=True)
+    (fleet := root / "fleet.toml").write_text("[sites.first.devices.pump]\nspeed = 3\n")
+    operate(gateway, "config", "apply", str(fleet), "--site", "first", with_core=True)
+    edge.kill()
+    return root
+
+
+@pytest.mark.parametrize(
+    "machine",
+    [
+        ("renamed-copy", True, "renamed-copy", "b2"),
+        ("copy-without-serial", True, "copy-without-serial", ""),
+        ("raspberrypi-c9", True, "raspberrypi", "c9"),
+        ("one-time-copy", False, None, "d4"),
+        ("moved-pi", False, "moved-pi", None),
+    ],
+)
+def test_a_copied_card_becomes_a_new_site(gateway, used_card, tmp_path, machine):
+    name, is_reusable, host, serial = machine
+    token = new_token(gateway) if is_reusable else operate(gateway, "site", "add", name).stdout
+    copy = save(copy_of(used_card, tmp_path / "copy"), token, host, serial)
+    assert boot(copy) == name
+    (aside,) = (copy / DATA).glob("copied-from-first-*")
+    assert str(aside) in (copy / "boot/firmware/tidegate-join.log").read_text()
+    assert set((copy / DATA).iterdir()) == {aside, copy / DATA / "tls"}, "all that an edge writes is put aside"
+    kept, original = (back_up(one, tmp_path / f"{one.name}.db") for one in (aside, used_card / DATA))
+    assert (kept.edge, kept.events) == ("first", original.events)
+    assert not [file for file in copy.rglob("*") if file.is_file() and key_of(used_card) in file.read_bytes()]
+    assert (settings_of(copy)["id"], "default_stream" in settings_of(copy)) == (name, False)
+    assert is_admitted(gateway, copy)
+    assert is_admitted(gateway, used_card)
+    assert boot(save(copy, token)) == name
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "edge.put_aside",
+        "copied_card.shutil.rmtree",
+        "edge.replace_file",
+        "edge.Notice",
+        "installation.Installation.install",
+    ],
+)
+def test_a_power_cut_does_not_mix_a_copy_with_the_first_site(gateway, used_card, tmp_path, monkeypatch, step):
+    def cut_power(*_, **__):
+        raise SystemExit
+
+    name = f"copy-{len(step)}"
+    copy = save(copy_of(used_card, tmp_path / "copy"), new_token(gateway, "--uses", "1"), name, "")
+    with monkeypatch.context() as patch:
+        patch.setattr(f"tidegate_admin.machine.{step}", cut_power)
+        with pytest.raises(SystemExit):
+            boot(copy)
+    assert (boot(copy), settings_of(copy)["id"], is_admitted(gateway, copy)) == (name, name, True)
+    assert [file.parent.name[:17] for file in (copy / DATA).rglob("event-log.db")] == ["copied-from-first"]
+
+
+def test_a_card_stays_its_site_unless_it_is_certainly_a_copy(gateway, used_card, tmp_path):
+    root, token = copy_of(used_card, tmp_path / "card"), new_token(gateway)
+    assert boot(save(root, f"{token} --set metered=true")) == "first"
+    assert (settings_of(root)["metered"], token_entry(gateway)["used"]) == (True, 0)
+    assert "is the edge first, not mixed-up" in boot(save(root, operate(gateway, "site", "add", "mixed-up").stdout))
+    assert "to stay first, delete the token file" in boot(save(root, token, host="new-name"))
+    assert "site replace first" in boot(save(root, token, host="first", serial="e5"))
+    (root / DATA / "tls/machine.json").unlink()  # as on a card that has joined with an earlier version
+    assert "to stay first, delete the token file" in boot(save(root, token, host="new-name"))
+    assert boot(save(root, token, host="first")) == "first"
+    assert (key_of(root), (root / DATA / "event-log.db").exists()) == (key_of(used_card), True)
+
+
+def test_a_copy_that_is_refused_keeps_all_its_files(gateway, used_card, tmp_path):
+    copy = save(copy_of(used_card, tmp_path / "copy"), new_token(gateway), "refused-copy", "f6")
+    operate(gateway, "site", "token", "revoke", token_entry(gateway)["id"])
+    assert "is revoked" in boot(copy)
+    assert {one.name for one in (copy / DATA).iterdir()} == {one.name for one in (used_card / DATA).iterdir()}
+    assert (key_of(copy), settings_of(copy)["id"]) == (key_of(used_card), "first")
+
+
+@pytest.mark.parametrize("is_reusable", [True, False])
+def test_a_copy_replaces_its_own_site_with_the_data_and_a_new_key(gateway, tmp_path, is_reusable):
+    used = operate(gateway, "site", "add", site := f"spare-{is_reusable:d}").stdout
+    old = card(tmp_path / "old", used, site, "a1")
+    boot(old)
+    (old / DATA / "event-log.db").write_text("the backlog")
+    spare = copy_of(old, tmp_path / "spare")
+    assert f"a copy of the SD card of {site}" in boot(save(spare, used, serial="b2"))
+    one_time = gateway.registry.open_replacement(site, hosts=[], hours=1)
+    assert boot(save(spare, new_token(gateway) if is_reusable else one_time)) == site
+    assert (spare / DATA / "event-log.db").read_text() == "the backlog"
+    assert key_of(spare) != key_of(old)
+    assert is_admitted(gateway, spare)
+
+
+@pytest.mark.parametrize("in_ram", ["card", "card/etc", "card/var", "data"])
+def test_no_token_is_used_where_the_next_boot_would_lose_the_data(gateway, tmp_path, in_ram):
+    token = f"{new_token(gateway)} --set data_dir={tmp_path}/data"
+    with small_disk(tmp_path, 1 << 20) as ram:
+        (tmp_path / in_ram).parent.mkdir(exist_ok=True)
+        (tmp_path / in_ram).symlink_to(ram.path)
+        root = card(tmp_path / "card", token, "in-ram")
+        assert "at the next boot, because" in boot(root)
+        assert (root / "boot/firmware/tidegate-token.txt").read_text("utf-8-sig").startswith(token)
+    assert token_entry(gateway)["used"] == 0
+
+
+def test_a_root_in_a_temporary_folder_may_be_in_ram(gateway, tmp_path, monkeypatch):
+    with small_disk(tmp_path, 1 << 20) as ram:
+        monkeypatch.setattr("tempfile.tempdir", str(ram.path))
+        assert boot(card(ram.path / "trial", new_token(gateway), "trial")) == "trial"
 
 
 @pytest.mark.peer("faketime")

@@ -4,24 +4,28 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from tidegate_admin.machine import systemd
+from tidegate_admin.machine.copied_card import NEXT_TLS, Owner, Step, next_step, put_aside
 from tidegate_admin.machine.doctor.checks import check_server, make_plan, proxy_in
 from tidegate_admin.machine.doctor.findings import Verdict
 from tidegate_admin.machine.identity import serial_number, site_name
-from tidegate_admin.machine.installation import Installation
-from tidegate_admin.machine.preflight import check_ports, check_resolves
+from tidegate_admin.machine.installation import Installation, holds_password
+from tidegate_admin.machine.preflight import check_durable, check_ports, check_resolves
 from tidegate_admin.notices import Notice
 from tidegate_admin.settings.loading import read_toml
-from tidegate_admin.sites.enrolment import enrol, has_used, site_settings
+from tidegate_admin.sites.enrolment import digest, enrol, site_settings
 from tidegate_edge.configuration.accounts import FILE_NAMES as ACCOUNT_FILES
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.enrolment.tokens import SiteToken
+from tidegate_runtime.files import replace_file
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import ConfigError
 
@@ -31,35 +35,73 @@ _CLOCK_ERROR_S_MAX: Final = 1_800
 """Certificates are backdated by an hour, so a smaller error does no harm."""
 
 
-def join_site(installation: Installation, token: str, given: Mapping[str, str], *, is_at_boot: bool = False) -> str:
+def join_site(
+    installation: Installation,
+    token: str,
+    given: Mapping[str, str],
+    *,
+    is_at_boot: bool = False,
+    notify: Callable[[Notice], None] = lambda _notice: None,
+) -> str:
     """Get the site's certificate, write the edge's settings and unit, and return the site's name.
 
-    The settings, the host names and the ports are checked before the token is used. The service is not started.
-    A machine that is a site already does not use a reusable token. At boot, a wrong clock is set to the bridge's.
+    The settings, the disk, the host names and the ports are checked before the token is used. The service is not
+    started. A machine that is a site already does not use a reusable token, but a copy of its SD card becomes a new
+    site. At boot, a wrong clock is set to the bridge's.
 
     Raises:
         TidegateError, OSError: the site has not joined; this may be repeated with the same token.
     """
-    parsed, files, defaults = SiteToken.parse(token), installation.state / "tls", {"metrics_listen": _METRICS_LISTEN}
-    if (site := site_of(installation)) and (parsed.secret or (is_at_boot and has_used(token, files))):
-        installation.install(installation.settings_with(given, defaults))
+    site, tls, defaults = site_of(installation), installation.state / "tls", {"metrics_listen": _METRICS_LISTEN}
+    step = next_step(installation, site, token, is_at_boot=is_at_boot)
+    if site and step is Step.NOTHING:
+        text = installation.settings_with(given, defaults)
+        check_durable(installation, text)
+        installation.install(text)
         return site
-    own = site_settings(token, installation.on_machine(files))
-    own["id"] = own["id"] or site_name(installation.root, by_serial=parsed.statement.by_serial)
-    text = installation.settings_with({**given, **own}, defaults)
-    settings = dict(installation.parse(text))
+    own = site_settings(token, installation.on_machine(tls))
+    own["id"] = own["id"] or site_name(installation.root, by_serial=SiteToken.parse(token).statement.by_serial)
+    before = dict(installation.settings()) if step is Step.JOIN_AS_COPY else {}
+    if before and before["default_stream"] == before["id"]:  # the first site's readers must not get this site's events
+        given = {"default_stream": "", **given}
+    text = installation.settings_with({**given, **own, "id": before.get("id", own["id"])}, defaults)
+    settings = dict(installation.parse(with_values(text, {"id": own["id"]})))
+    check_durable(installation, text)
     proxy = proxy_in(settings)
     for address in () if proxy else (Address.parse(own["join"]), MqttUrl.parse(own["uplink"]).address):
         check_resolves(address.host)
     if not installation.is_image:
         check_ports(installation, text)
+    installation.link_state_to_its_disk()
+    files = installation.state / NEXT_TLS if before else tls
     joined = enrol(token, files, proxy, site=own["id"], serial=serial_number(installation.root))
+    replace(Owner.this_machine(installation.root), token=digest(token) if is_at_boot else "").write(files)
+    text = with_values(text, {"id": joined.site})
     if is_at_boot and joined.time_s and installation.root == Path("/"):
         _correct_clock(joined.time_s)
+    if before and before["id"] != joined.site:
+        notify(_leave_site(installation, before["id"], text))
     if joined.requires_login:
         _require_login(installation.from_here(settings["data_dir"]))
-    installation.install(with_values(text, {"id": joined.site}))
+    if before:
+        files.rename(tls)
+    installation.install(text)
     return joined.site
+
+
+def stop_edge(installation: Installation) -> None:
+    """Stop the service until it is started again, or until the next boot."""
+    if installation.has_systemd and installation.unit.exists():
+        systemd.systemctl("stop", installation.unit.name)
+
+
+def _leave_site(installation: Installation, site: str, settings_text: str) -> Notice:
+    stop_edge(installation)
+    aside = installation.on_machine(put_aside(installation, site))
+    if holds_password(settings_text):
+        installation.config.chmod(0o600)
+    replace_file(installation.config, settings_text.encode(), mode=0o600)
+    return Notice("note", f"this SD card was copied from {site}, whose events are kept in {aside} and are not sent")
 
 
 def site_of(installation: Installation) -> str | None:

@@ -15,11 +15,14 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_admin.machine import systemd
-from tidegate_admin.machine.edge import join_site, site_of
+from tidegate_admin.machine.copied_card import Step, next_step, note_token_deleted
+from tidegate_admin.machine.edge import join_site, site_of, stop_edge
 from tidegate_admin.machine.installation import Installation, holds_password, shipped
+from tidegate_admin.machine.token_file import parse_token_file
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.enrolment import ApprovalPendingError, site_settings
 from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 
@@ -33,7 +36,6 @@ _FILE_BYTES_MAX: Final = 64 * 1024
 _PAUSE_S_MAX: Final = 50.0
 _REFUSED_PAUSE_S_MAX: Final = 300.0
 """Each attempt costs about 20 kB, and a refused machine may go on for months."""
-_SETTING: Final = re.compile(r"""\s*([\w-]+)\s*=\s*(["']?)(.*?)\2\s*""")
 
 
 def is_reusable(token: str) -> bool:
@@ -74,10 +76,12 @@ def join_at_boot(
 
     The token file and the host name are read for each attempt, so they can be corrected meanwhile.
     """
-    pause_s, reported = 1.0, ""
+    pause_s, reported, is_stopped, notices = 1.0, "", False, list[Notice]()
     while files := _token_files(installation.root):
         try:
-            site = _join_with(installation, files[0])
+            is_stopped |= _stop_edge_of_copy(installation, files[0])
+            announce_ready(None)  # the edge's start at boot waits for this
+            site = _join_with(installation, files[0], notices.append)
             if installation.has_systemd:
                 installation.start()
         except (TidegateError, OSError) as error:
@@ -89,21 +93,32 @@ def join_at_boot(
             pause_s = min(1.5 * pause_s, _REFUSED_PAUSE_S_MAX if is_final else _PAUSE_S_MAX)
             sleep(pause_s * random.uniform(0.5, 1.0))
             continue
-        _report(files[0], f"this machine has joined as {site}")
-        for file in reversed(files):  # after a power cut, the one that was used is still the first
-            try:
-                _erase(file)
-            except OSError as error:
-                notify(Notice("warning", f"the token in {file} can't be deleted: {error.strerror}"))
+        for notice in notices:
+            notify(notice)
+        _report(files[0], "\n".join([f"this machine has joined as {site}", *(notice.text for notice in notices)]))
+        _delete_tokens(installation, files, notify)
         return site
+    announce_ready(None)
+    if is_stopped and installation.has_systemd:  # somebody has deleted the token, so the machine stays what it was
+        installation.start()
     return None
 
 
-def _join_with(installation: Installation, file: Path) -> str:
+def _stop_edge_of_copy(installation: Installation, file: Path) -> bool:
+    """Until a copy has joined, its edge would send and store events in the first site's name."""
+    with suppress(TidegateError, OSError):  # the attempt to join reports it
+        token, _ = read_token_file(file)
+        if next_step(installation, site_of(installation), token, is_at_boot=True) is Step.JOIN_AS_COPY:
+            stop_edge(installation)
+            return True
+    return False
+
+
+def _join_with(installation: Installation, file: Path, notify: Callable[[Notice], None]) -> str:
     """A mistake in one of the token file's settings is reported for that file, which is the one on the card."""
     token, given = read_token_file(file)
     try:
-        return join_site(installation, token, given, is_at_boot=True)
+        return join_site(installation, token, given, is_at_boot=True, notify=notify)
     except ConfigError as error:
         found = re.fullmatch(rf"(?s){re.escape(str(installation.config))}:\d+: ((\w+).*)", str(error))
         if found and found[2] in given:
@@ -112,21 +127,18 @@ def _join_with(installation: Installation, file: Path) -> str:
 
 
 def read_token_file(file: Path) -> tuple[str, dict[str, str]]:
-    """Return the token, and the settings on the other lines. The token's line may be a whole `edge join` command.
+    """Return the token and the settings. Raises `ConfigError` if the file is not text, or has a mistake."""
+    return parse_token_file(read_text(file, bytes_max=_FILE_BYTES_MAX), str(file))
 
-    Raises:
-        ConfigError: the file is not text, or has no token.
-    """
-    words, settings = [], {}
-    for line in read_text(file, bytes_max=_FILE_BYTES_MAX).splitlines():
-        if setting := _SETTING.fullmatch(line):
-            settings[setting[1].replace("-", "_")] = setting[3]
-        elif not line.lstrip().startswith("#"):
-            words += [word.strip("\"'") for word in line.split()]
-    # An editor or an email program may have wrapped the token.
-    if not (token := "".join(words[words.index("join") + 1 :] if "join" in words else words)):
-        raise ConfigError(f"{file} has no token", hint="paste the output of `tidegate site token` into it")
-    return token, settings
+
+def _delete_tokens(installation: Installation, files: list[Path], notify: Callable[[Notice], None]) -> None:
+    for file in reversed(files):  # after a power cut, the one that was used is still the first
+        try:
+            _erase(file)
+        except OSError as error:
+            notify(Notice("warning", f"the token in {file} can't be deleted: {error.strerror}"))
+    if not any(map(Path.exists, files)):
+        note_token_deleted(installation.state / "tls")
 
 
 def _token_files(root: Path) -> list[Path]:

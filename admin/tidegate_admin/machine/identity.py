@@ -45,14 +45,19 @@ def serial_number(root: Path) -> str:
     return ""
 
 
+def host_name(root: Path) -> str:
+    """Return the host name without its domain, in the characters that a site's name may have."""
+    host = (socket.gethostname().lower() if root == Path("/") else _text(root / "etc/hostname")).partition(".")[0]
+    return "-".join(re.findall(r"[a-z0-9_]+", host)).lstrip("_-")
+
+
 def site_name(root: Path, *, by_serial: bool) -> str:
     """Return the host name. The serial number is appended on request, and to an image's default host name.
 
     Raises:
         ConfigError: the machine has no serial number that could tell it from the other copies of its image.
     """
-    host = (socket.gethostname().lower() if root == Path("/") else _text(root / "etc/hostname")).partition(".")[0]
-    host = "-".join(re.findall(r"[a-z0-9_]+", host)).lstrip("_-")
+    host = host_name(root)
     if not by_serial and host not in _DEFAULT_HOST_NAMES:
         return host[:_NAME_CHARS_MAX]
     serial = serial_number(root) or _text(root / "etc/machine-id")[:12]

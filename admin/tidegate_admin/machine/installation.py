@@ -126,6 +126,23 @@ class Installation:
         return self.root / "var/lib/tidegate" / self.component
 
     @property
+    def private_state(self) -> Path:
+        """Where systemd keeps the data directory of a service with DynamicUser. It makes `state` a link to this."""
+        return self.root / "var/lib/private/tidegate" / self.component
+
+    def link_state_to_its_disk(self) -> None:
+        """Create a missing data directory in its final place, if a disk is mounted there.
+
+        At the first start, systemd moves a directory from `state` to `private_state`, but not to another file system.
+        """
+        places = (self.private_state, *self.private_state.parents[:2])
+        if not os.path.lexists(self.state) and (self.private_state.exists() or any(map(Path.is_mount, places))):
+            self.state.parent.mkdir(parents=True, exist_ok=True)
+            self.private_state.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.private_state.parents[1].chmod(0o700)  # systemd insists on that
+            self.state.symlink_to(os.path.relpath(self.private_state, self.state.parent))
+
+    @property
     def renewed(self) -> Path:
         """Where a node or bridge keeps its self-renewing certificate.
 
@@ -170,7 +187,8 @@ class Installation:
             if values.get("id", before.values.get("id")) != before.values.get("id", values.get("id")):
                 raise ConfigError(
                     f"this machine is the edge {before.values['id']}, not {values['id']}",
-                    hint=f"once its backlog is sent, move {self.config} and {self.state} away",
+                    hint="to make it that site, wait until its backlog is sent, change its host name, and "
+                    "join with that site's token",
                 )
             defaults = {key: value for key, value in defaults.items() if key not in before.values}
             removable |= before.values.keys()

@@ -1,4 +1,4 @@
-"""Checks host names and ports before an installation changes anything."""
+"""Checks host names, ports and disks before an installation changes anything."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import ipaddress
 import re
 import select
 import socket
+import tempfile
 from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Final
 
 from tidegate_admin.machine.doctor.checks import make_plan
@@ -16,10 +18,12 @@ from tidegate_admin.machine.doctor.ports import PortState, measure_port
 from tidegate_admin.machine.installation import Installation
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import host_name
+from tidegate_runtime.volatile_storage import why_writes_vanish
 from tidegate_wire.errors import ConfigError, RefusedError
 
 UNCHANGED: Final = "nothing was changed"
 _PROBE_TIMEOUT_S: Final = 5.0
+_TEMPORARY: Final = ("/tmp", "/var/tmp", "/dev/shm")
 
 
 def check_resolves(host: str) -> list[str]:
@@ -80,6 +84,33 @@ def _arrives_here(address: Address) -> bool:
     with listener, suppress(OSError), socket.create_connection((address.host, address.port), _PROBE_TIMEOUT_S):
         return bool(select.select([listener], [], [], _PROBE_TIMEOUT_S)[0])
     return False
+
+
+def check_durable(installation: Installation, settings_text: str) -> None:
+    """Check that the settings, the unit, the key and the data outlast the next boot.
+
+    A root in a folder for temporary files passes, even if that folder is in RAM. No machine boots from there.
+
+    Raises:
+        RefusedError: one of them is in RAM.
+    """
+    temporary = (Path(one).resolve() for one in (tempfile.gettempdir(), *_TEMPORARY))
+    scratch = {why_writes_vanish(one) for one in temporary if one in installation.root.resolve().parents}
+    data_dir = installation.from_here(dict(installation.parse(settings_text))["data_dir"])
+    state = installation.state if installation.state.exists() else installation.private_state
+    places = {
+        "its settings": installation.config,
+        "its service": installation.unit,
+        "its key and every event that it has not forwarded": state,
+        "every event that it has not forwarded": state if data_dir == installation.state else data_dir,
+    }
+    for what, path in places.items():
+        if (reason := why_writes_vanish(path)) and reason not in scratch:
+            raise RefusedError(
+                f"the edge would lose {what} at the next boot, because {reason}; {UNCHANGED}",
+                hint="switch the overlay off (on a Raspberry Pi, in raspi-config) or mount a disk there, reboot, and"
+                " join with the same token; for a read-only root, see docs/sites/read-only-root.md",
+            )
 
 
 def listen_addresses(installation: Installation, settings_text: str) -> Mapping[str, Address]:

@@ -53,9 +53,14 @@ def has_used(token: str, directory: Path) -> bool:
     return False
 
 
+def digest(text: str) -> str:
+    """Return a short hash that identifies a serial number or a token without revealing it."""
+    return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
 def _pending_key(token: SiteToken, directory: Path, serial: str) -> Path:
     """A machine keeps its key from one reusable token to the next, and a copy of its disk does not use that key."""
-    owner = hashlib.sha256(serial.encode()).hexdigest()[:16] if token.secret else token.statement.nonce
+    owner = digest(serial) if token.secret else token.statement.nonce
     return directory / f"token-{owner}.key"
 
 

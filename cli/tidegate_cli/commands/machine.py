@@ -24,6 +24,7 @@ from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
     from tidegate_admin.machine.installation import Installation
+    from tidegate_admin.notices import Notice
 
 INSTALL_HELP = """\b
 Examples:
@@ -56,7 +57,7 @@ key, has a bridge sign its certificate, writes the settings, runs `doctor`, inst
 first event. If it fails, you can run it again with the same token.
 
 With --root, prepare a mounted SD card or image instead. There, and in a chroot, a reusable token is only stored, and
-each copy of the image joins at its first boot. A one-time token is used at once, and that card must not be copied.
+each copy of the image joins at its first boot. A one-time token is used at once, so a copy needs a token of its own.
 """
 
 BACKUP_HELP = """\b
@@ -160,10 +161,11 @@ def join(
             raise USAGE_ERROR("--first-boot takes the token and the settings from the file tidegate-token")
         _join_at_boot(replace(installation, is_image=False))
         return
-    token, given = read_token(token, token_file), parse_settings(values) | _proxy_setting(proxy, proxy_file)
+    token, given = _token_and_settings(token, token_file)
+    given |= parse_settings(values) | _proxy_setting(proxy, proxy_file)
     if not installation.has_systemd and _prepare_image(installation, token, given):
         return
-    site = join_site(installation, token, given)
+    site = join_site(installation, token, given, notify=_show)
     say(f"{site} has joined; its settings are in {installation.config}")
     if exit_code := examine(ComponentName.EDGE, installation.config, {}, asks_running=False):
         say("hint: fix what failed, then run the same command again")
@@ -172,10 +174,14 @@ def join(
         say(send_first_event(dict(installation.settings())))
 
 
+def _show(notice: Notice) -> None:
+    show_notices([notice])
+
+
 def _join_at_boot(installation: Installation) -> None:
     from tidegate_admin.machine.first_boot import join_at_boot
 
-    site = join_at_boot(installation, lambda notice: show_notices([notice]))
+    site = join_at_boot(installation, _show)
     say(f"{site} has joined; its settings are in {installation.config}" if site else "there is no token file")
 
 
@@ -190,7 +196,7 @@ def _prepare_image(installation: Installation, token: str, given: dict[str, str]
         if image.root == SYSTEM:
             say("if this machine never runs systemd, join now with: tidegate edge join --first-boot")
     elif installation.is_image:
-        say(f"{join_site(image, token, given)} has joined; its edge starts when {image.root} boots")
+        say(f"{join_site(image, token, given, notify=_show)} has joined; its edge starts when {image.root} boots")
     else:
         return False
     if not image.from_here(image.program).exists():
@@ -282,18 +288,32 @@ def read_token(argument: str | None, file: Path | None) -> str:
     Raises:
         ConfigError: there is not exactly one token.
     """
-    if (argument is None) == (file is None):
-        raise USAGE_ERROR("give either the token, or --token-file FILE")
-    if argument not in (None, "-"):
-        return str(argument)
-    if file is None or str(file) == "-":
-        source, text = "stdin", decode_text(sys.stdin.buffer.read(_TOKEN_BYTES_MAX), source="stdin")
-    else:
-        source, text = str(file), read_text(file, bytes_max=_TOKEN_BYTES_MAX)
+    text, source = _token_text(argument, file)
+    if not source:
+        return text
     lines = [words for line in text.splitlines() if (words := line.split())]
     if len(lines) != 1:
         raise ConfigError(f"{source} has {len(lines)} lines", hint="it needs one line, which ends with the token")
     return lines[0][-1]
+
+
+def _token_and_settings(argument: str | None, file: Path | None) -> tuple[str, dict[str, str]]:
+    """A site's token file is read as at the first boot, so it may have settings too."""
+    from tidegate_admin.machine.token_file import parse_token_file
+
+    text, source = _token_text(argument, file)
+    return parse_token_file(text, source) if source else (text, {})
+
+
+def _token_text(argument: str | None, file: Path | None) -> tuple[str, str]:
+    """Return the text and the name of its source, which is empty for the argument."""
+    if (argument is None) == (file is None):
+        raise USAGE_ERROR("give either the token, or --token-file FILE")
+    if argument not in (None, "-"):
+        return str(argument), ""
+    if file is None or str(file) == "-":
+        return decode_text(sys.stdin.buffer.read(_TOKEN_BYTES_MAX), source="stdin"), "stdin"
+    return read_text(file, bytes_max=_TOKEN_BYTES_MAX), str(file)
 
 
 def _proxy_setting(url: str | None, file: Path | None) -> dict[str, str]:

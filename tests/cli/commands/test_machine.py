@@ -136,7 +136,7 @@ def test_import_prints_settings_and_names_what_it_leaves_out(tmp_path):
 def test_a_token_can_come_from_a_file_or_from_stdin(tmp_path, monkeypatch, command):
     received = []
 
-    def refuse(*arguments):
+    def refuse(*arguments, **_):
         received.extend(one for one in arguments if isinstance(one, str))
         raise RefusedError("enough")
 
