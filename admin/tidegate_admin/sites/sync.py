@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
 
@@ -116,13 +117,24 @@ class SiteListReader:
                 raise BridgeTooOldError("the bridges can't sync the site list", hint="upgrade a bridge") from error
             for value in [*page["records"], *filter(None, [page["version"]])]:
                 record = SiteRecord.decode(value, None)
-                listed.add(record)
+                if not self._is_superseded(record):
+                    listed.add(record)
                 if self.remembered.lacks(record):
                     self._learn(value)
             offset += len(page["records"])
             if not page["records"] or offset >= page["count"]:
                 missing = self.remembered.missing_from(listed)
                 return Difference(missing=missing, closed_because=page["closed"], unreadable=page["unreadable"])
+
+    def _is_superseded(self, record: SiteRecord) -> bool:
+        """Whether a retired CA has signed the record. A bridge lists it until that bridge learns of the retirement."""
+        if not self.remembered.has_other_signature(record):
+            return False
+        try:
+            Statement.verified(record.signed, self._authorities)
+        except RefusedError:
+            return True
+        return False
 
     def _learn(self, value: str) -> None:
         """A bridge is not trusted to say who is revoked, so the folder takes only what this CA has signed."""
@@ -174,16 +186,18 @@ class SiteListSync(SiteListReader):
         for chunk in _chunks([record.encode() for record in records]):
             self.ask("sync", "sync", records=chunk)
 
-    def wait_for_step(self, step: int, pauses_s: Sequence[float]) -> None:
-        """Wait until the bridge that answers has this step of a CA rotation.
+    def wait_for_retirement(self, step: int, pauses_s: Sequence[float]) -> None:
+        """Wait until the bridge that answers takes the records that a new CA has signed again.
 
-        Before a retirement, a bridge accepts the old CA's records, and drops those that the new CA has signed again.
+        A bridge of an earlier version drops them until it has this step of the rotation.
         """
         for pause_s in (0.0, *pauses_s):
             time.sleep(pause_s)
-            if self.ask("list", "list").get("step", 0) >= step:
-                return
-        raise UnreachableError(f"the bridge at {self._bridges.preferred} still trusts the old CA")
+            with suppress(RefusedError):  # after a theft, the bridge does not know the new CA until it is restarted
+                listed = self.ask("list", "list")
+                if listed.get("takes_new_signatures") or listed.get("step", 0) >= step:
+                    return
+        raise UnreachableError(f"the bridge at {self._bridges.preferred} has not learned of the retirement")
 
     def sync(self, *, is_restored: bool = False) -> Difference:
         """Write what the cluster lacks and then a new version, and return what the cluster lacked."""

@@ -216,7 +216,8 @@ class Sites:
                 known = self._list.known
                 listed = {"joined": known.joined, "revoked": REVOKED.until_s, "removed": sorted(known.removed)}
                 unlisted = self._unlisted_sites(question.get("certificates_of"))
-                return {**listed, **unlisted, "step": self._step, "steps": self._progress.steps, "has_tokens": True}
+                rotation = {"step": self._step, "steps": self._progress.steps, "takes_new_signatures": True}
+                return {**listed, **unlisted, **rotation, "has_tokens": True}
             case "records", "list":
                 await self._list.note_version(question.get("version"))
                 return self._page(question.get("offset"))
@@ -266,8 +267,9 @@ class Sites:
     async def _sync(self, values: object) -> Answer:
         if not isinstance(values, list):
             raise RefusedError("records must be a list")
-        authorities = self._list.authorities()
-        records = list(filter(self._list.listed.lacks, (SiteRecord.decode(str(one), authorities) for one in values)))
+        authorities, listed = self._list.authorities(), self._list.listed
+        offered = (SiteRecord.decode(str(one), authorities) for one in values)
+        records = [one for one in offered if listed.lacks(one) or listed.has_other_signature(one)]
         await self._list.write(records)
         await self._list.read()
         for site in self._list.known.removed.intersection(record.statement.name for record in records):

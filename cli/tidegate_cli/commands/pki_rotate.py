@@ -73,7 +73,7 @@ def rotate(
 
     if status + retire + stolen > 1:
         raise ConfigError("--status, --retire and --stolen exclude each other", hint="give one of them")
-    rotation = Rotation(directory, ServerLayout(root.absolute()), on_wait=say)
+    rotation = Rotation(directory, ServerLayout(root.absolute()), on_instruction=say)
     try:
         if stolen:
             confirm(_STOLEN_COSTS, "Replace the CA now?", yes=yes)

@@ -98,3 +98,5 @@ class Register:
             until_s, name = self.listed.revoked.until_s, record.statement.name
             self._revoked.add({one: until_s[one] for one in (name, f"{name}/") if one in until_s})
             self._on_record(record)
+        else:
+            self.listed.replace_signature(record)

@@ -155,12 +155,18 @@ class SiteList:
                 self.removed.add(name)
         return True
 
+    def has_other_signature(self, record: SiteRecord) -> bool:
+        """Whether the list has this record with another signature, as after a new CA has signed it again."""
+        before = self.records.get(record.identity)
+        return before not in (None, record.encode()) and json.loads(str(before)).get("key") == record.key
+
     def replace_signature(self, record: SiteRecord) -> bool:
         """Take a record that a new CA has signed again in place of the old one, and return whether it differed."""
-        before = self.records.get(record.identity)
-        if before in (None, record.encode()) or json.loads(str(before)).get("key") != record.key:
+        if not self.has_other_signature(record):
             return False
         self.records[record.identity] = record.encode()
+        if record.statement.kind == "reusable" and record.key is None:  # each claim copies this signature
+            self.tokens[record.statement.nonce] = record
         return True
 
     def add_unverified(self, values: Iterable[bytes | str]) -> int:

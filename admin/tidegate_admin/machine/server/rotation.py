@@ -58,10 +58,10 @@ class Rotation:
     """Replaces a gateway's CA. Each method may be interrupted and repeated, and raises `TidegateError` or `OSError`."""
 
     def __init__(
-        self, directory: Path, layout: ServerLayout, on_wait: Callable[[str], object] = lambda _: None
+        self, directory: Path, layout: ServerLayout, on_instruction: Callable[[str], object] = lambda _: None
     ) -> None:
-        """`on_wait` gets an instruction for the operator, which a method then waits for."""
-        self._on_wait = on_wait
+        """`on_instruction` gets a text that the operator has to see at once, because a method may wait for it."""
+        self._on_instruction = on_instruction
         self.notices: list[Notice] = []
         """The problems that have not stopped a method."""
         self._directory, self._folder, self._layout = directory, CaFolder(directory), layout
@@ -196,7 +196,7 @@ class Rotation:
     def _sync(self, pauses_s: Sequence[float]) -> None:
         try:
             registry = SiteRegistry(self._directory, pauses_s=pauses_s)
-            registry.site_list.wait_for_step(len(self._rotation.steps), pauses_s)
+            registry.site_list.wait_for_retirement(len(self._rotation.steps), pauses_s)
             registry.sync()
         except TidegateError as error:
             first = "restart the bridge and the core, and check that they run" if self._is_here() else self._copy_hint
@@ -240,7 +240,7 @@ class Rotation:
                         raise
                     self._warn(f"tidegate-{component} has not started again: {error}")
         if not bridge.has_systemd:
-            self._on_wait("systemd is not running, so restart this machine's bridge, core node and sinks now")
+            self._on_instruction("systemd is not running, so restart this machine's bridge, core node and sinks now")
         replace_file(done, step.signed.encode(), mode=0o644)
         return True
 
