@@ -16,8 +16,9 @@ from cryptography.x509.oid import NameOID
 
 from tidegate_admin.ca.folder import CaFolder, KeyPair, is_ca_name
 from tidegate_runtime.enrolment.signing import SITE_CA_NAME, PublicKey, Signer, hosts_of, new_key, pem, read_pem
+from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.files import replace_file
-from tidegate_runtime.tls.certificates import CA_NAME, ROLES, SUCCESSOR, Certificate, pem_block, pem_blocks
+from tidegate_runtime.tls.certificates import CA_NAME, ROLES, SUCCESSOR, Certificate, Revocations, pem_block, pem_blocks
 from tidegate_runtime.tls.rotations import read_steps
 from tidegate_wire.errors import ConfigError
 
@@ -92,7 +93,7 @@ def issue(
         name: The certificate's name. For an edge, it must be the edge's id.
         hosts: The DNS names and IP addresses that clients connect to; none for a client certificate.
         days: How long it is valid, unless the CA expires first.
-        starts: The start of its validity; now by default.
+        starts: The start of its validity. By default that is now, or `earliest_start` if sites may verify it.
         renew: Replace the existing files. `hosts` and `role` default to those of the old certificate.
         role: Its role on the core. A node's or bridge's file also holds its future renewals, encrypted.
 
@@ -115,9 +116,30 @@ def issue(
         raise ConfigError("a node's certificate needs a host, or clients can't verify the node", hint="give --host")
     if not is_server(hosts, role):
         authority = _for_clients(authority, directory)
-    key, starts = new_key(), starts or datetime.now(UTC)
-    content = certify(authority, directory, name, key.public_key(), hosts=hosts, days=days, starts=starts, role=role)
+    key, counted_from = new_key(), starts or datetime.now(UTC)
+    if starts is None and hosts and role in (None, "bridge"):
+        starts = earliest_start(authority, StoredSiteList(CaFolder(directory).site_list).revoked, name) + CLOCK_SLACK
+    content = certify(
+        authority,
+        directory,
+        name,
+        key.public_key(),
+        hosts=hosts,
+        days=days,
+        starts=starts or counted_from,
+        role=role,
+        counted_from=counted_from,
+    )
     return _write(files, content, key, renew=renew)
+
+
+def earliest_start(authority: Signer, revoked: Revocations, name: str) -> datetime:
+    """Return the start time for a certificate that a site verifies, because a site's clock may be months slow.
+
+    That is the start of the CA. A revocation covers the earlier start times, so the certificate starts after it.
+    """
+    starts_s = max(authority.certificate.not_valid_before_utc.timestamp(), revoked.latest_s(name) + 1)
+    return min(datetime.fromtimestamp(starts_s, UTC), datetime.now(UTC) - CLOCK_SLACK)
 
 
 def is_server(hosts: Sequence[str], role: str | None) -> bool:
@@ -210,10 +232,16 @@ def has_node(directory: Path) -> bool:
     return "node" in map(folder.role_of, folder.issued_names())
 
 
-def issue_for_device(authority: Signer, directory: Path, site: str, device: str, *, days: float) -> None:
-    """Write a new key and certificate for a site's device. Raises `OSError` if the folder can't be written."""
-    folder, key, now = CaFolder(directory), new_key(), datetime.now(UTC)
-    starts, ends = now - CLOCK_SLACK, now + timedelta(days=days)
+def issue_for_device(
+    authority: Signer, directory: Path, site: str, device: str, *, days: float, revoked: Revocations | None = None
+) -> None:
+    """Write a new key and certificate for a site's device. Raises `OSError` if the folder can't be written.
+
+    `revoked` are the revocations in the folder, which a caller with many devices reads once.
+    """
+    folder, key = CaFolder(directory), new_key()
+    starts = earliest_start(authority, revoked or StoredSiteList(folder.site_list).revoked, f"{site}/{device}")
+    ends = datetime.now(UTC) + timedelta(days=days)
     signer = _for_clients(authority, directory)
     certificate = signer.certify(device, key.public_key(), starts=starts, ends=ends, device_of=site)
     folder.add_site(site)

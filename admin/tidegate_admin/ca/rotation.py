@@ -82,12 +82,16 @@ class FolderRotation:
             pki.read_authority(self._directory)
 
     def begin(self) -> None:
-        """Create a new CA and site CA, and have the old CA sign the step that introduces them."""
+        """Create a new CA and site CA, and have the old CA sign the step that introduces them.
+
+        They start when the first CA did, so that a site with a slow clock accepts them too.
+        """
         old, now = pki.read_authority(self._directory), datetime.now(UTC)
         old_sites = Signer.read_all(pki.site_authority(self._directory))[0]
         number, ends = len(self.steps) + 1, now + timedelta(days=pki.AUTHORITY_DAYS)
+        first = x509.load_der_x509_certificate(self.steps[0].old.main) if self.steps else old.certificate
         new, new_sites = (
-            Signer.new(f"{name} {number // 2 + 2}", starts=now - pki.CLOCK_SLACK, ends=ends)
+            Signer.new(f"{name} {number // 2 + 2}", starts=min(first.not_valid_before_utc, now), ends=ends)
             for name in (CA_NAME, SITE_CA_NAME)
         )
         replace_file(self._folder.next_ca, _with_keys([new, new_sites]), mode=0o600)

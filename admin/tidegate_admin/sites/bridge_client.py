@@ -18,8 +18,9 @@ from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, to_der
 from tidegate_runtime.enrolment.site_list import SERVERS
 from tidegate_runtime.proxy import ProxyUrl
-from tidegate_runtime.tls.identity import NO_CHECK_TIME, unverified_context
+from tidegate_runtime.tls.identity import unverified_context
 from tidegate_runtime.tls.rotations import Step, trusted_after
+from tidegate_runtime.tls.slow_clock import NO_CHECK_TIME
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 PAUSES_S: Final = (0.5, 1.0, 2.0, 4.0, 8.0)

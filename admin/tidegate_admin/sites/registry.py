@@ -379,7 +379,7 @@ class SiteRegistry:
 
     def issue_devices(self, file: Path, *, days: int, renew: bool, encoding: str = "UTF-8") -> dict[Path, bool]:
         """Issue certificates for a CSV list of devices, and return whether each one is new. A mistake issues none."""
-        issued = {}
+        issued, revoked = {}, StoredSiteList(self._folder.site_list).revoked
         sites = self._inventory.possible_sites()
         devices, _ = read_devices(
             file, sites, lambda name, _: check_name(name), hint="nothing was issued", rights=False, encoding=encoding
@@ -388,7 +388,7 @@ class SiteRegistry:
             path = self._folder.device(site, device).certificate
             issued[path] = renew or not path.exists()
             if issued[path]:
-                issue_for_device(self._signer, self._directory, site, device, days=days)
+                issue_for_device(self._signer, self._directory, site, device, days=days, revoked=revoked)
         return issued
 
     def _save_list_order(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
@@ -138,8 +139,11 @@ class Revocations:
 
     def has(self, name: str | None, starts_s: float) -> bool:
         """Whether a certificate with this name and start time is revoked. An entry `SITE/` covers a site's devices."""
-        names = () if name is None else (name, "".join(name.partition("/")[:2]))
-        return any(one in self.until_s and starts_s <= self.until_s[one] for one in names)
+        return name is not None and starts_s <= self.latest_s(name)
+
+    def latest_s(self, name: str) -> float:
+        """Return the latest start time that is revoked for this name, or minus infinity."""
+        return max(self.until_s.get(one, -math.inf) for one in (name, "".join(name.partition("/")[:2])))
 
     def add(self, until_s: Mapping[str, int]) -> bool:
         """Merge in revocations, and return whether anything changed."""

@@ -6,7 +6,8 @@ passwords, only the listener presents a certificate: `TlsCertificate` is such a 
 
 A certificate that has expired or is not yet valid does not prevent start-up. A machine without a real-time clock boots
 with a time in the past, and an edge must accept events meanwhile. The peer rejects the certificate until the time is
-right; `TlsIdentity.validity` shows this in advance.
+right; `TlsIdentity.validity` shows this in advance. An edge itself accepts its gateway's servers however slow its clock
+is, as `slow_clock` explains.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.files import file_stamp
 from tidegate_runtime.tls.certificates import REVOKED, Certificate, Serial, pem_blocks, revoked_serials, subject_and_key
 from tidegate_runtime.tls.rotations import Step, read_steps, retired_issuers, steps_file, trusted_after
+from tidegate_runtime.tls.slow_clock import NO_CHECK_TIME, ignore_start_times
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
@@ -35,8 +37,6 @@ _PEM_ENCRYPTED: Final = b"ENCRYPTED"
 
 _HANDSHAKE_RECORD: Final = 22
 _CERTIFICATE_MESSAGE: Final = 11
-NO_CHECK_TIME: Final = 0x200000
-"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which ssl has no name."""
 
 _UNKNOWN_ISSUER: Final = frozenset({18, 19, 20, 21})
 """OpenSSL's codes for a certificate that does not chain to a trusted CA."""
@@ -126,6 +126,9 @@ class TlsIdentity:
         context = _harden(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
         _present(context, self.certificate, self.key)
         _trust(context, self.authorities, self.steps())
+        with suppress(ConfigError):  # OpenSSL reads more forms than this code does
+            if read_certificate(self.certificate).role == "edge":
+                ignore_start_times(context)
         return context
 
     def steps(self) -> Sequence[Step]:
@@ -160,6 +163,7 @@ class TlsTrust:
 
     authorities: Path | None = None
     steps: Sequence[Step] = ()
+    """The steps of a component that fetches its certificate from a new CA. Its clock may be slow."""
 
     def client_context(self) -> ssl.SSLContext:
         """As `TlsIdentity.client_context`."""
@@ -168,6 +172,8 @@ class TlsTrust:
             context.load_default_certs()
         else:
             _trust(context, self.authorities, self.steps)
+            if self.steps:
+                ignore_start_times(context)
         return context
 
 

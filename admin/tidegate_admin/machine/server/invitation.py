@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final, Literal
 
-from tidegate_admin.ca.authority import read_authority
+from tidegate_admin.ca.authority import earliest_start, read_authority
 from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.ca.folder import CaFolder, Invitation
 from tidegate_admin.machine.preflight import check_resolves
@@ -16,6 +16,7 @@ from tidegate_admin.machine.server.token import ServerToken
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_admin.sites.sync import ORDER_S, starts_now_s
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name
+from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.tls.identity import TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError
 
@@ -48,10 +49,12 @@ def invite(directory: Path, role: Literal["node", "bridge"], hosts: Sequence[str
             hint="grow that cluster with its own tools; `tidegate server add bridge` adds a bridge",
         )
     taken = [f"core-{node}" for node in gateway["nodes"]] if role == "node" else ["bridge-1"]
+    name = _choose_name(directory, "core" if role == "node" else "bridge", hosts[0], taken)
+    earliest = earliest_start(authority, StoredSiteList(CaFolder(directory).site_list).revoked, name)
     statement = Statement(
         kind=role,
-        name=_choose_name(directory, "core" if role == "node" else "bridge", hosts[0], taken),
-        starts_s=starts_now_s(),
+        name=name,
+        starts_s=int(earliest.timestamp()) if role == "bridge" else starts_now_s(),  # sites verify only bridges
         expires_s=int(time.time() + hours * 3_600),
         hosts=[str(host_name(host).value) for host in hosts],
         join=str(bridges.preferred),

@@ -77,6 +77,7 @@ class ServerSigner:
             days=CERTIFICATE_DAYS,
             starts=starts,
             role=statement.kind,
+            counted_from=datetime.now(UTC),
         )
         replace_file(CaFolder(self._directory).issued(statement.name).certificate, certificate, mode=0o644)
         with suppress(ConfigError):  # the commands still work through the addresses that they had
