@@ -10,6 +10,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
 
+from tidegate_bridge.status.spent_tokens import TokenSpentError
 from tidegate_runtime.enrolment.site_list import SiteList, SiteRecord
 from tidegate_runtime.enrolment.tokens import is_claimable, nonce_of, token_id
 from tidegate_wire.errors import RefusedError
@@ -69,7 +70,7 @@ def claim(
         raise RefusedError(f"{what} is revoked", hint=_NEW_TOKEN)
     if token.statement.expires_s < now_s:
         expired = datetime.fromtimestamp(token.statement.expires_s, UTC)
-        raise RefusedError(f"{what} expired at {expired:%Y-%m-%d %H:%M} UTC", hint=_NEW_TOKEN)
+        raise TokenSpentError(f"{what} expired at {expired:%Y-%m-%d %H:%M} UTC", hint=_NEW_TOKEN)
     if replacement := listed.open_replacement(site, now_s):
         return replacement._replace(key=key)
     if not is_claimable(site):
@@ -81,7 +82,7 @@ def claim(
             "otherwise give this machine another host name",
         )
     if listed.uses[token.statement.nonce] >= token.statement.uses:
-        raise RefusedError(f"{what} is used up: {token.statement.uses:,} machines have used it", hint=_NEW_TOKEN)
+        raise TokenSpentError(f"{what} is used up: {token.statement.uses:,} machines have used it", hint=_NEW_TOKEN)
     return token._replace(key=key, site=site)
 
 

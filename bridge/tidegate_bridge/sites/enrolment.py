@@ -8,6 +8,7 @@ CA's certificate admits sites and follows revocations like any other, and leaves
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -27,6 +28,7 @@ from tidegate_bridge.sites.claims import ContestedNames, NameTakenError, claim, 
 from tidegate_bridge.sites.follower import SiteListFollower, default_copy_file
 from tidegate_bridge.sites.listener import Answer, JoinListener
 from tidegate_bridge.sites.servers import Servers
+from tidegate_bridge.status.spent_tokens import TokenSpentError
 from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address
@@ -53,6 +55,7 @@ from tidegate_runtime.tls.certificates import REVOKED, Certificate, pem_blocks
 from tidegate_runtime.tls.identity import ListenerContext, trusted_in
 from tidegate_runtime.tls.rotations import last_number
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+from tidegate_wire.uplink.certificate_check import Check, CheckAnswer
 
 LATE_MAX: Final = timedelta(days=365)
 """How long after expiry a certificate can be renewed. That covers a seasonal site, but not long-abandoned hardware."""
@@ -69,7 +72,7 @@ _log = structlog.get_logger()
 
 
 class Sites:
-    """Answers the requests at `join_listen`."""
+    """Answers the requests at `join_listen`, and the routine checks on uplinks."""
 
     def __init__(self, settings: BridgeSettings, service: UplinkService, gate: UplinkGate) -> None:
         """`gate` stays closed until the site list has been read.
@@ -97,6 +100,7 @@ class Sites:
         )
         self._settings, self._gate = settings, gate
         self._lifetime = timedelta(days=settings.site_certificate_days)
+        self._again_s = min(self._lifetime.total_seconds() / 6, CHECK_INTERVAL_S)
         self._issuer = Certificate.decode(to_der(site_ca)).serial.issuer
         file = settings.site_list_file or default_copy_file(identity.certificate)
         self._list = SiteListFollower(service.client, gate, identity=identity, file=file, forget=service.forget)
@@ -104,7 +108,7 @@ class Sites:
         service.directory.rotation_step = lambda: self._step
         service.shut_out = self._list.known.removed
         service.joined, self._has_reported = self._joined_sites, service.has_reported
-        self._contested = ContestedNames()
+        self._contested, self._spent_tokens = ContestedNames(), service.spent_tokens
         self._unlisted: dict[str, Certificate] = {}
         """The sites that have connected with a certificate whose join the list lacks, as after a restore."""
         service.waiting = lambda: self._list.listed.waiting()  # noqa: PLW0108 # a restore replaces `listed`
@@ -113,6 +117,16 @@ class Sites:
         self._servers = Servers(settings, service.client, self._list)
         self.listener = JoinListener(self._answer)
         self.guest = self.listener.as_guest(self._context)
+
+    @property
+    def site_list(self) -> SiteListFollower:
+        """The bridge's copy of the site list."""
+        return self._list
+
+    @property
+    def can_sign(self) -> bool:
+        """Whether this bridge has the site CA's key."""
+        return self._own_file is not None
 
     @property
     def _step(self) -> int:
@@ -142,6 +156,7 @@ class Sites:
                 await self._follow_own_file()
             stack.callback(spawn(self._list.run(), name="sites").cancel)
             stack.callback(spawn(keep_renewed(self._identity, ask, is_server=not self._own_file)).cancel)
+            await self._list.wait_for_first_read()
             listen = self._settings.join_listen
             yield listen and await stack.enter_async_context(self.listener.open(Address.parse(listen), self._context))
 
@@ -289,6 +304,8 @@ class Sites:
         if first is None:
             raise UnreachableError("the core has not returned the record that was just written")
         if first != fingerprint(key):
+            if token.kind == "join":
+                self._spent_tokens.note(token.name, "another machine has used its token", time.monotonic())
             raise RefusedError(
                 f"another machine has joined as {token.name} with this token",
                 hint=f"if that machine is not yours, run `tidegate site revoke {token.name}`; {_NEW_TOKEN}",
@@ -311,6 +328,10 @@ class Sites:
             except NameTakenError as error:
                 self._contested.note(site, time.monotonic())
                 raise RefusedError(str(error), hint=error.hint) from error  # the client would retry any other class
+            except TokenSpentError as error:
+                self._spent_tokens.note(site, str(error), time.monotonic())
+                raise RefusedError(str(error), hint=error.hint) from error
+            self._spent_tokens.settle(site)
             if listed.claims.get(own) == record:
                 join = listed.joins.get((record.name, record.statement.starts_s))
                 if join is None or join.key != own:
@@ -322,6 +343,7 @@ class Sites:
     def _admit(self, site: str, token: Statement, key: PublicKey) -> Answer:
         _log.info("site_joined", site=site)
         self._contested.settle(site)
+        self._spent_tokens.settle(site)
         starts = datetime.fromtimestamp(token.starts_s, UTC)
         return {
             "site": site,
@@ -386,17 +408,39 @@ class Sites:
         await self._check_listed(shown)
         if "successor" in question:
             return self._succession(der, str(question["successor"]))
-        again_s = min(self._lifetime.total_seconds() / 6, CHECK_INTERVAL_S)
         answer = self._news_for(shown, seen) | self._renewal(shown, x509.load_der_x509_certificate(der))
         with suppress(TimeoutError):
-            async with asyncio.timeout(min(again_s, WAIT_S)):
+            async with asyncio.timeout(min(self._again_s, WAIT_S)):
                 while wait and not answer:
                     await self._list.news.wait()
                     answer = self._news_for(shown, seen)
+        if version := self._version_for(question.get("version")):
+            answer["version"] = version
+        return answer | {"again_s": 0 if wait else self._again_s}
+
+    async def check_on_uplink(self, shown: Certificate, check: Check) -> CheckAnswer:
+        """Answer a routine check. A renewal, and an edge's progress in a rotation, are left to the join port.
+
+        Raises:
+            TidegateError: the certificate is refused, or the site list is out of date.
+        """
+        await self._list.note_version(check.version)
+        await self._check_listed(shown)
+        news = self._news_for(shown, check.seen)
+        is_in_sync = check.step == self._step == self._progress.steps.get(shown.full_name or "", 0)
+        is_due = self._renewing_signer(shown, x509.load_der_x509_certificate(shown.der)) is not None
+        return CheckAnswer(
+            token=check.token,
+            use_join_port=is_due or not is_in_sync,
+            again_s=math.ceil(self._again_s),
+            version=self._version_for(check.version),
+            **news,
+        )
+
+    def _version_for(self, shown: object) -> str | None:
+        """Return the signed version of the site list, if the client keeps one and has another."""
         version = self._list.known.version
-        if version is not None and question.get("version") not in (None, version.signed):
-            answer["version"] = version.signed
-        return answer | {"again_s": 0 if wait else again_s}
+        return None if version is None or shown in (None, version.signed) else version.signed
 
     async def _ask_self(self, question: Mapping[str, Any]) -> Answer:
         """Answer this bridge's own renewal request.
@@ -429,28 +473,33 @@ class Sites:
         if datetime.now(UTC) - shown.ends > LATE_MAX + self._overdue:
             raise RefusedError(f"the certificate of {shown.name} expired more than a year ago", hint=hint)
 
-    def _news_for(self, shown: Certificate, seen: object) -> dict[str, object]:
+    def _news_for(self, shown: Certificate, seen: object) -> dict[str, Any]:
         self._check_not_revoked(shown)
-        revoked = self._list.known.revoked_at(shown.name or "")
-        mark = sum(revoked.values())  # it grows with every revocation, and is the same at every bridge
-        return {} if seen in (None, mark) else {"revoked": revoked, "seen": mark}
+        mark = self._list.mark(shown.name or "")
+        return {} if seen in (None, mark) else {"revoked": self._list.known.revoked_at(shown.name or ""), "seen": mark}
 
     def _renewal(self, shown: Certificate, certificate: x509.Certificate) -> dict[str, object]:
         """Renew a certificate.
 
         It keeps its key, so that only one file changes, and its start time, which revocation uses.
         """
-        if self._own_file is None or (signer := _issuer_among(self._own_file.sites, certificate)) is None:
+        if (signer := self._renewing_signer(shown, certificate)) is None:
             return {}
+        name, key = shown.name or "", cast("PublicKey", certificate.public_key())
+        _log.info("site_certificate_renewed", site=name)
+        return {"certificate": self._certify(signer, name, key, shown.starts, hosts_of(certificate))}
+
+    def _renewing_signer(self, shown: Certificate, certificate: x509.Certificate) -> Signer | None:
+        """Return the CA that renews a certificate, or None if no renewal is due."""
+        if self._own_file is None or (signer := _issuer_among(self._own_file.sites, certificate)) is None:
+            return None
         name, hosts, newest = shown.name or "", hosts_of(certificate), self._own_file.sites[0]
         key = cast("PublicKey", certificate.public_key())
         # Devices verify a certificate that has hosts, so it stays with the old CA until that is retired.
         if signer is not newest and not hosts and self._has_followed(name) and self._join_of(shown, key):
-            signer = newest
-        elif shown.ends >= min(datetime.now(UTC) + self._lifetime * 2 / 3, signer.certificate.not_valid_after_utc):
-            return {}
-        _log.info("site_certificate_renewed", site=name)
-        return {"certificate": self._certify(signer, name, key, shown.starts, hosts)}
+            return newest
+        is_due = shown.ends < min(datetime.now(UTC) + self._lifetime * 2 / 3, signer.certificate.not_valid_after_utc)
+        return signer if is_due else None
 
     def _has_followed(self, site: str) -> bool:
         return self._progress.steps.get(site) == self._step
