@@ -356,6 +356,26 @@ def test_a_site_waits_for_approval(gateway, tmp_path):
     assert Inventory(gateway.pki).sites()["good"] == {"batch": "2"}
 
 
+def test_a_revoked_token_admits_no_waiting_machine_and_frees_its_name(gateway, tmp_path):
+    leaked = new_token(gateway, "--approve", "--label", "batch=3")
+    early, ours, stray = (card(tmp_path / name, leaked, name) for name in ("early", "ours", "stray"))
+    assert all("waits for approval" in boot(one) for one in (early, ours, stray))
+    operate(gateway, "site", "approve", "early")
+    assert "ours, stray asked to join" in operate(gateway, "site", "token", "revoke", leaked).stderr
+    assert [states(gateway)[name] for name in ("early", "ours", "stray")] == ["joined", "rejected", "rejected"]
+    assert "token that is now revoked" in operate(gateway, "site", "approve", "stray", exit_code=2).stderr
+    assert "token that is now revoked" in operate(gateway, "site", "approve", "--all").stderr
+    assert (boot(early), "is revoked" in boot(ours), token_entry(gateway)["sites"]) == ("early", True, ["early"])
+
+    token = new_token(gateway, "--approve", "--label", "batch=4")
+    (ours / "boot/firmware/tidegate-token.txt").write_text(f"{token}\n{SETTINGS}")
+    namesake = card(tmp_path / "namesake", token, "stray")
+    assert all("waits for approval" in boot(one) for one in (ours, namesake))
+    operate(gateway, "site", "approve", "--all")
+    assert (boot(ours), boot(namesake), "is revoked" in boot(stray)) == ("ours", "stray", True)
+    assert [Inventory(gateway.pki).sites()[name] for name in ("ours", "stray")] == [{"batch": "4"}] * 2
+
+
 def test_a_fresh_card_gets_everything_back_and_the_old_one_stays_out(gateway, tmp_path, monkeypatch):
     token = new_token(gateway, "--uses", "1", "--label", "link=lte")
     old, new = card(tmp_path / "old", token, "mill"), card(tmp_path / "new", token, "mill")
