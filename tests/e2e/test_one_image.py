@@ -322,7 +322,9 @@ def test_no_token_is_used_where_the_next_boot_would_lose_the_data(gateway, tmp_p
         root = card(tmp_path / "card", token, "in-ram")
         assert "at the next boot, because" in boot(root)
         assert (root / "boot/firmware/tidegate-token.txt").read_text("utf-8-sig").startswith(token)
-    assert token_entry(gateway)["used"] == 0
+        assert token_entry(gateway)["used"] == 0
+        if in_ram == "data":
+            assert boot(save(root, f"{token} --set allow_volatile_storage=true\n{SETTINGS}")) == "in-ram"
 
 
 def test_a_root_in_a_temporary_folder_may_be_in_ram(gateway, tmp_path, monkeypatch):

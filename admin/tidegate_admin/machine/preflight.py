@@ -87,16 +87,19 @@ def _arrives_here(address: Address) -> bool:
 
 
 def check_durable(installation: Installation, settings_text: str) -> None:
-    """Check that the settings, the unit, the key and the data outlast the next boot.
+    """Check that the settings, the unit, the key and the data outlast the next boot, unless the settings waive that.
 
     A root in a folder for temporary files passes, even if that folder is in RAM. No machine boots from there.
 
     Raises:
         RefusedError: one of them is in RAM.
     """
+    settings = dict(installation.parse(settings_text))
+    if settings["allow_volatile_storage"]:
+        return
     temporary = (Path(one).resolve() for one in (tempfile.gettempdir(), *_TEMPORARY))
     scratch = {why_writes_vanish(one) for one in temporary if one in installation.root.resolve().parents}
-    data_dir = installation.from_here(dict(installation.parse(settings_text))["data_dir"])
+    data_dir = installation.from_here(settings["data_dir"])
     state = installation.state if installation.state.exists() else installation.private_state
     places = {
         "its settings": installation.config,
