@@ -91,7 +91,8 @@ EDGE_UNREPORTED: Final = gauge(
 )
 MACHINES_WAITING: Final = gauge(
     "tidegate_bridge_machines_waiting",
-    "New machines that wait for the operator, because they need `approval` or their `name` is taken.",
+    "New machines that wait for the operator, because they need `approval`, their `name` is taken, or their `token` "
+    "is used up or has expired.",
     "reason",
 )
 EDGE_LACKS_ACCOUNTS: Final = gauge(
@@ -321,7 +322,13 @@ class BridgeMetrics:
             ADMITS_EDGES.of(not service.closed_because()),
             EDGE_REFUSED.by(dict.fromkeys(islice(service.refused_edges(), EDGES_SHOWN_MAX), 1)),
             EDGE_UNREPORTED.by(dict.fromkeys(service.unreported_sites(), 1)),
-            MACHINES_WAITING.by({"approval": len([*service.waiting()]), "name": len([*service.contested()])}),
+            MACHINES_WAITING.by(
+                {
+                    "approval": len([*service.waiting()]),
+                    "name": len([*service.contested()]),
+                    "token": len(service.spent_tokens.current(time.monotonic())),
+                }
+            ),
             *_of_edges(service.roster),
         ]
 

@@ -75,11 +75,12 @@ def _summary(snapshot: Snapshot, cluster: str) -> list[tuple[str, str]]:
     about = "about " * any(edge.estimated_backlog_events for edge in edges)
     lag = number_of(sum(group.lag_events or 0 for group in groups), "events")
     are_online = [edge.state is SiteState.ONLINE for edge in edges] + [False] * len(snapshot.unreported_sites)
+    are_up = [bridge.health is not Health.DOWN for bridge in snapshot.bridges]
     waiting = f", {len(snapshot.waiting_sites):,} waiting for approval" * bool(snapshot.waiting_sites)
     disks = ", disks not known" * bool(snapshot.freshness[Source.DISKS].error)
     return [
         ("nodes", f"{_share([node.reachable for node in snapshot.nodes])} up, {cluster}{disks}"),
-        known(Source.BRIDGES, f"{_share([bridge.health is not Health.DOWN for bridge in snapshot.bridges])} up"),
+        known(Source.BRIDGES, f"{_share(are_up)} up" if are_up else "none has reported"),
         known(Source.EDGES, f"{_share(are_online)} online{waiting}, backlog {about}{backlog}"),
         *[("upgrade", printable(progress)) for progress in [upgrade_progress(edges)] if progress],
         *[("resend", progress_text(repair, snapshot.now_ms)) for repair in [snapshot.repair] if repair],

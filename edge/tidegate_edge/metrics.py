@@ -299,4 +299,5 @@ def uplink_details(uplink: Uplink) -> dict[str, object]:
         "twin_address": condition.twin_address,
         "uplink_trouble": condition.trouble,
         "uplink_up": uplink.is_up,
+        "problems": [one.kind for one in uplink.report_schedule.problems if uplink.is_up or one.lasts_offline],
     }

@@ -11,6 +11,7 @@ from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 from typing import Final
 
+from tidegate_wire.uplink.bridge_report import INTERVAL_MS
 from tidegate_wire.uplink.card_life import card_life_years
 from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX
 from tidegate_wire.uplink.status_report import StatusReport
@@ -79,6 +80,8 @@ RECENT_MS: Final = 60 * _MINUTE_MS
 """For how long a loss, disk damage, or an event that a sink has set aside stays an alert."""
 CHECK_PENDING_MS: Final = _MINUTE_MS
 """A check of receipts is part of every handshake. It needs attention if it takes longer than this."""
+FIRST_BRIDGE_REPORT_MS: Final = INTERVAL_MS + 2_000
+"""How long a reader waits for the first report of a bridge that may have just started."""
 SINK_STUCK_MS: Final = 2 * _MINUTE_MS
 """For how long a sink may neither finish a batch nor report."""
 DOUBTFUL_LAG_MS: Final = 60 * _MINUTE_MS

@@ -131,7 +131,7 @@ class SiteRule:
             return self._by_own_bridge(site, site.writer, is_fresh=is_fresh)
         if (
             is_fresh
-            or not self._bridges
+            or not self._are_bridges_known
             or (self._first_start_ms is not None and site.written_ms >= self._first_start_ms)
         ):
             return _ONLINE

@@ -78,6 +78,12 @@ def test_the_state_of_a_site(sites, bridges, state):
     assert judged(sites, bridges)["plant"].state == state
 
 
+def test_a_site_is_not_online_where_no_bridge_has_reported():
+    reports = LastReports()
+    reports.add_edge(OLD)
+    assert reports.sites(1000 * NOW_S)["plant"].state == "silent"
+
+
 def test_a_last_will_and_a_foreign_record_keep_what_the_site_last_reported():
     records = [site(software="tidegate-edge 9"), site(5, online=False, time_ms=0), record("plant", b"[]", 1)]
     found = judged(records, [bridge()])["plant"]

@@ -49,6 +49,11 @@ def unreadable_sources(snapshot: Snapshot) -> Iterator[Finding]:
             text = f"The state of {source.value} is not known: {freshness.error}."
             hint = f"Run `tidegate doctor`. {_GRANT}"
             yield Finding(causes.UNREADABLE, f"status:{source.value}", text, hint)
+    for source, number in snapshot.left_out.items():
+        if number:
+            text = f"The state of at least {number_of(number, source.value)} is not known, because there are too many."
+            hint = f"Remove the {source.value} that are no longer used, or divide them among several clusters."
+            yield Finding(causes.BEYOND_LIMIT, f"status:{source.value}", text, hint)
     if link.cannot_ask and any(edge.quiet for edge in snapshot.edges):
         text = f"Edge status may be hours old, because {link.cannot_ask}"
         yield Finding(causes.UNASKED, "monitor", text, _GRANT)
@@ -61,7 +66,9 @@ def unreadable_sources(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def has_no_bridge(snapshot: Snapshot) -> bool:
-    """Return whether bridges are known, and none of them runs."""
+    """Return whether it is known that no bridge runs."""
+    if snapshot.lacks_bridge:
+        return snapshot.now_ms - snapshot.link.since_ms > causes.FIRST_BRIDGE_REPORT_MS
     return bool(snapshot.bridges) and all(bridge.health is Health.DOWN for bridge in snapshot.bridges)
 
 
@@ -109,7 +116,7 @@ def unreported_sites(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def waiting_machines(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the machines that have a reusable token, and can't join without the operator."""
+    """Report the machines that can't join without the operator."""
     if names := snapshot.waiting_sites:
         hint = f"Run `tidegate site approve {names[0]}`, or reject it with `tidegate site revoke {names[0]}`."
         yield Finding(causes.AWAITS_APPROVAL, "edge:", f"These sites wait for approval: {some(names)}.", hint)
@@ -117,6 +124,13 @@ def waiting_machines(snapshot: Snapshot) -> Iterator[Finding]:
         text = f"New machines can't join, because these names belong to other sites: {some(names)}."
         hint = f"If it is a replacement, run `tidegate site replace {names[0]}`. Otherwise change its host name."
         yield Finding(causes.NAME_TAKEN, "edge:", text, hint)
+    by_reason: defaultdict[str, list[str]] = defaultdict(list)
+    for refusal in snapshot.spent_tokens:
+        by_reason[refusal.reason].append(refusal.edge)
+    for reason, machines in by_reason.items():
+        text = f"New machines can't join as {some(machines)}, because {reason}."
+        hint = "Make a new token with `tidegate site token` or `tidegate site add`, and put it on each machine."
+        yield Finding(causes.TOKEN_SPENT, f"edge:{machines[0]}", text, hint)
 
 
 def unsynced_accounts(snapshot: Snapshot) -> Iterator[Finding]:
@@ -176,7 +190,10 @@ def integrity(snapshot: Snapshot) -> Iterator[Finding]:
 
 def gone_bridges(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the bridges that have stopped, or can't reach the core."""
-    if has_no_bridge(snapshot) and (unheard := sum(edge.silent for edge in snapshot.edges)):  # one cause, one line
+    if has_no_bridge(snapshot) and not snapshot.bridges:
+        text = "No bridge has reported yet, so no site can deliver events."
+        yield Finding(causes.NO_BRIDGE, "bridge:", text, "On the server, run `sudo tidegate doctor bridge`.")
+    elif has_no_bridge(snapshot) and (unheard := sum(edge.silent for edge in snapshot.edges)):  # one cause, one line
         since_ms = min(bridge.reported_at_ms for bridge in snapshot.bridges)
         text = f"No bridge is running, so {number_of(unheard, 'edges')} can't deliver events. Start a bridge."
         yield Finding(causes.NO_BRIDGE, "bridge:", text, _START_BRIDGE, since_ms)

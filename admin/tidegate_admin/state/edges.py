@@ -31,14 +31,14 @@ from tidegate_runtime.causes import BACKLOG_EVENTS_MIN
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.status_report import StatusReport
 
-EDGES_MAX: Final = 20_000
-"""Edges beyond this number are not shown."""
+EDGES_MAX: Final = 50_000
+"""Edges beyond this number are only counted, and that needs attention."""
 
 ANSWER_MS_MAX: Final = 15_000
 """The longest time from a request for reports to the first report, through core, bridge and link and back."""
 
 ESTIMATES_AT_ONCE: Final = 200
-"""How many offline edges get a new estimate for one snapshot. After a large outage they take turns."""
+"""How many offline edges get a new estimate for one snapshot of the monitor. After a large outage they take turns."""
 
 EVENT_BYTES_ASSUMED: Final = 200
 """The assumed size of an event on an edge's disk, if the edge has reported no backlog to measure it by."""
@@ -95,7 +95,10 @@ class NoticedLoss(NamedTuple):
 class EdgeTracker:
     """Keeps the last status report of every edge, and derives rates, problems and estimates from the reports."""
 
-    def __init__(self) -> None:
+    def __init__(self, estimates_at_once: int = ESTIMATES_AT_ONCE) -> None:
+        self._estimates_at_once = estimates_at_once
+        self.left_out: set[str] = set()
+        """The edges beyond `EDGES_MAX`, up to as many again."""
         self.asked_since_ms: dict[str, int] = {}
         """The edges that are being asked for frequent reports, each with the time at which that began."""
         self.removed: dict[str, None] = {}
@@ -115,8 +118,13 @@ class EdgeTracker:
         name, online = report.status.edge, report.status.online
         edge = self._edges.get(name)
         if edge is None:
-            if len(self._edges) >= EDGES_MAX or (name in self.removed and not online):
+            if name in self.removed and not online:
                 return
+            if len(self._edges) >= EDGES_MAX:
+                if len(self.left_out) < EDGES_MAX:
+                    self.left_out.add(name)
+                return
+            self.left_out.discard(name)
             self.removed.pop(name, None)
             edge = self._edges[name] = _Edge(newest=report)
         self._changed = True
@@ -143,6 +151,7 @@ class EdgeTracker:
         if len(self.removed) >= EDGES_MAX:
             del self.removed[next(iter(self.removed))]
         self.removed[name] = None
+        self.left_out.discard(name)
         self._edges.pop(name, None)
         self._complete.remove(name, at_ms)
         self._changed = True
@@ -198,7 +207,7 @@ class EdgeTracker:
                 edge.estimated_ms, self._changed = 0, True
             if verdict.state is not SiteState.ONLINE:
                 unheard.append(edge)
-        for edge in heapq.nsmallest(ESTIMATES_AT_ONCE, unheard, key=attrgetter("estimated_ms")):
+        for edge in heapq.nsmallest(self._estimates_at_once, unheard, key=attrgetter("estimated_ms")):
             before = edge.view
             edge.view, edge.estimated_ms = _estimated(edge, now_ms), now_ms
             self._changed |= edge.view is not before

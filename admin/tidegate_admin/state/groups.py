@@ -64,12 +64,15 @@ class GroupTracker:
         self._views: tuple[GroupView, ...] | None = None
         self._views_ms = 0
         self._expiring_below: Mapping[StreamPartition, int] = {}
+        self.left_out = 0
+        """How many groups are beyond `GROUPS_MAX`."""
         self.growing: frozenset[str] = frozenset()
         """Groups whose lag grew steadily for half a minute."""
 
     def take_list(self, listings: Iterable[GroupListing]) -> dict[str, int]:
         """Record the list of groups, and return those to query, with their coordinators."""
-        consumers = (listing for listing in listings if listing.protocol_type in ("consumer", ""))
+        consumers = [listing for listing in listings if listing.protocol_type in ("consumer", "")]
+        self.left_out = max(0, len(consumers) - GROUPS_MAX)
         chosen = {listing.name: listing for listing in sorted(consumers, key=lambda listing: listing.name)[:GROUPS_MAX]}
         for name in self._groups.keys() - chosen.keys():
             del self._groups[name]

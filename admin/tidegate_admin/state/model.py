@@ -642,6 +642,8 @@ class Snapshot:
     """The names of sites that a new machine keeps asking for."""
     spent_tokens: tuple[Refusal, ...] = ()
     """The machines that keep asking to join with a token that is used up or has expired."""
+    lacks_bridge: bool = False
+    """Whether it is known that no bridge has reported, although the cluster needs one."""
     left_out: Mapping[Source, int] = field(default_factory=dict)
     """How many edges or groups, at least, are beyond the limit of what is tracked."""
     ca_folder: CaFolderView = field(default_factory=CaFolderView)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
-from collections import deque
+from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -13,17 +15,19 @@ from tidegate.errors import TidegateError, UnreachableError
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.state.ca_folder import CaFolderReader
-from tidegate_admin.state.edges import ESTIMATES_AT_ONCE
-from tidegate_admin.state.model import Snapshot, Source
+from tidegate_admin.state.edges import EDGES_MAX
+from tidegate_admin.state.model import CaFolderView, Snapshot, Source
 from tidegate_admin.state.poller import Poller, wall_ms
-from tidegate_admin.state.readers import KEPT_OF_A_KEY, KEYS_MAX
+from tidegate_admin.state.readers import CatchUp
 from tidegate_admin.state.tracker import LOSSES_MAX, FeedState
+from tidegate_runtime.causes import FIRST_BRIDGE_REPORT_MS
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM
 
 IDLE_S: Final = 10.0
 """How long a stream of status reports may deliver nothing before it counts as unreadable."""
 
+_BRIDGE_POLL_S: Final = 0.5
 _SOURCES: Final = {EDGES_STREAM: Source.EDGES, BRIDGES_STREAM: Source.BRIDGES, LOSS_STREAM: Source.LOSSES}
 
 
@@ -42,16 +46,33 @@ async def take_snapshot(
     except UnreachableError as error:
         error.hint = f"{error.hint} (`tidegate doctor` checks each address)" if error.hint else "run `tidegate doctor`"
         raise
-    state = FeedState(core, wall_ms())
-    if ca_dir is not None:
-        state.ca_folder = await asyncio.to_thread(CaFolderReader(ca_dir).read)
+    folder = CaFolderView() if ca_dir is None else await asyncio.to_thread(CaFolderReader(ca_dir).read)
+    state, now_ms = await _read_all(admin, core, login, folder)
+    if state.lacks_bridge(now_ms):
+        await _wait_for_bridge(admin, state, login)
+        since_ms = state.link.since_ms
+        state, now_ms = await _read_all(admin, core, login, folder)
+        state.link = replace(state.link, since_ms=since_ms)
+    return state.snapshot(now_ms, time.monotonic())
+
+
+async def _read_all(admin: KafkaAdmin, core: str, login: Login | None, folder: CaFolderView) -> tuple[FeedState, int]:
+    """Return what was read, and the time at which to judge it."""
+    state = FeedState(core, wall_ms(), estimates_at_once=EDGES_MAX)
+    state.ca_folder = folder
     await Poller(admin, state, lambda: None, tuple).poll_once()
     now_ms = wall_ms()  # before the reports are read, so that a long read makes none of them look overdue
     await asyncio.gather(*(_read_reports(stream, state, login) for stream in _SOURCES))
-    bridges = state.bridge_records()
-    for _ in range(len(state.edges.views(now_ms, bridges)) // ESTIMATES_AT_ONCE):  # each call estimates some
-        state.edges.views(now_ms, bridges)
-    return state.snapshot(now_ms, time.monotonic())
+    return state, now_ms
+
+
+async def _wait_for_bridge(admin: KafkaAdmin, state: FeedState, login: Login | None) -> None:
+    """Give a bridge that has just started the time for its first report."""
+    poller = Poller(admin, state, lambda: None, tuple)
+    while state.lacks_bridge(wall_ms()) and 0 <= wall_ms() - state.link.since_ms <= FIRST_BRIDGE_REPORT_MS:
+        await asyncio.sleep(_BRIDGE_POLL_S)
+        await poller.poll_once()
+        await _read_reports(BRIDGES_STREAM, state, login)
 
 
 async def _read_reports(stream: str, state: FeedState, login: Login | None) -> None:
@@ -60,8 +81,7 @@ async def _read_reports(stream: str, state: FeedState, login: Login | None) -> N
         state.failed(source, f"no ACL allows this client to read {stream}")
     elif state.streams.has(stream):
         try:
-            for event in await _newest(stream, state, login):
-                state.take_report(stream, event.device, event.payload, event.event_time_ms, headers=event.headers)
+            await _take_newest(stream, state, login)
             state.fresh(source, wall_ms())
         except TimeoutError:
             state.failed(source, f"{stream} delivered nothing for {IDLE_S:.0f} s")
@@ -69,22 +89,23 @@ async def _read_reports(stream: str, state: FeedState, login: Login | None) -> N
             state.failed(source, str(error))
 
 
-async def _newest(stream: str, state: FeedState, login: Login | None) -> list[Event]:
-    """Return the last loss records, or the last few status reports of each key, in the order of their offsets."""
+async def _take_newest(stream: str, state: FeedState, login: Login | None) -> None:
+    """Pass the last loss records, or the last few status reports of each key, to the state."""
+
+    def take(events: Iterable[Event]) -> None:
+        for event in events:
+            state.take_report(stream, event.device, event.payload, event.event_time_ms, headers=event.headers)
+
     is_losses = stream == LOSS_STREAM
     known = state.streams.beginnings(stream, latest=False)
     starts = {index: state.streams.last_events(StreamPartition(stream, index), LOSSES_MAX) for index in known}
-    kept: dict[str, deque[Event]] = {}
+    catch_up = CatchUp(0 if is_losses else sys.maxsize)
     consumer = Consumer(
         stream, core=state.link.core, start=starts if is_losses else "earliest", until_end=True, login=login
     )
     async with consumer, asyncio.timeout(IDLE_S) as idle:
         async for events in consumer.batches():
+            idle.reschedule(None)  # decoding all that was held back may take long
+            take(passed for event in events for passed in catch_up.take(event))
             idle.reschedule(asyncio.get_running_loop().time() + IDLE_S)
-            for event in events:
-                key = "" if is_losses else event.device
-                if key not in kept and len(kept) < KEYS_MAX:
-                    kept[key] = deque(maxlen=LOSSES_MAX if is_losses else KEPT_OF_A_KEY)
-                if key in kept:
-                    kept[key].append(event)
-    return sorted((event for some in kept.values() for event in some), key=lambda event: event.offset)
+    take(catch_up.finish())

@@ -13,6 +13,7 @@ from tidegate.errors import TidegateError, UnknownStreamError
 from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ConsumerLimits, Start
 from tidegate_admin.state.cluster import StreamTracker
+from tidegate_admin.state.edges import EDGES_MAX
 from tidegate_admin.state.model import Source
 from tidegate_admin.state.tracker import FeedState
 from tidegate_runtime.kafka_client.login import Login
@@ -22,7 +23,7 @@ from tidegate_runtime.kafka_client.login import Login
 KEPT_OF_A_KEY: Final = 3
 """The records kept for each key: two for a rate, and the last will after them."""
 
-KEYS_MAX: Final = 20_000
+KEYS_MAX: Final = EDGES_MAX
 KEPT_BYTES_MAX: Final = 128 * 1024 * 1024
 """Beyond either limit, every record is passed on as it is read."""
 
@@ -51,6 +52,10 @@ class CatchUp:
         kept.append(event)
         if event.offset + 1 < self._end and len(self._kept) <= KEYS_MAX and self._kept_bytes <= KEPT_BYTES_MAX:
             return []
+        return self.finish()
+
+    def finish(self) -> list[Event]:
+        """Return the records that were held back, in offset order. Later ones are passed on as they are read."""
         self._done = True
         found = sorted((event for kept in self._kept.values() for event in kept), key=lambda event: event.offset)
         self._kept = {}

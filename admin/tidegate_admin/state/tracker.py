@@ -12,7 +12,7 @@ from tidegate.site_state import BridgeRecord, unreported_sites
 from tidegate_admin.state.alerts import AlertTracker
 from tidegate_admin.state.cluster import NodeTracker, StreamTracker
 from tidegate_admin.state.commands import CommandTracker
-from tidegate_admin.state.edges import EdgeTracker
+from tidegate_admin.state.edges import ESTIMATES_AT_ONCE, EdgeTracker
 from tidegate_admin.state.groups import GroupTracker
 from tidegate_admin.state.hops import HopTracker
 from tidegate_admin.state.integrity import AuditResult
@@ -49,7 +49,7 @@ STALE_AFTER_MS: Final = {Source.GROUPS: 15_000, Source.DISKS: 30_000}
 class FeedState:
     """Passes what was read to the trackers, and combines their views into a snapshot."""
 
-    def __init__(self, core: str, now_ms: int) -> None:
+    def __init__(self, core: str, now_ms: int, *, estimates_at_once: int = ESTIMATES_AT_ONCE) -> None:
         self.link = Link(core=core, since_ms=now_ms, missing_streams=())
         self.hidden_streams: frozenset[str] = frozenset()
         """The gateway's own streams that exist or may exist, but that no ACL lets the monitor see."""
@@ -57,7 +57,7 @@ class FeedState:
         self.user_streams: frozenset[str] = frozenset()
         self.nodes = NodeTracker()
         self.groups = GroupTracker(self.streams)
-        self.edges = EdgeTracker()
+        self.edges = EdgeTracker(estimates_at_once)
         self.bridges = BridgeTracker()
         self.commands = CommandTracker()
         self.losses: deque[LossView] = deque(maxlen=LOSSES_MAX)
@@ -69,7 +69,7 @@ class FeedState:
         self._alerts = AlertTracker()
         self._rows: tuple[IntegrityRow, ...] = ()
         self._rows_by_key: dict[tuple[str, str], tuple[object, IntegrityRow]] = {}
-        self._rows_of: tuple[object, object] | None = None
+        self._rows_of: tuple[object, object, object] | None = None
         self._losses_view: tuple[LossView, ...] | None = None
         self._repair_view: RepairView | None = None
         self._repair_of: tuple[object, object, object] = (None, None, None)
@@ -149,7 +149,15 @@ class FeedState:
     def bridge_records(self) -> dict[str, BridgeRecord] | None:
         """Return the last record of each bridge, or None if they could not be read."""
         records, freshness = self.bridges.records(), self._freshness[Source.BRIDGES]
-        return records if records or freshness.read_at_ms is not None else None
+        is_known = freshness.read_at_ms is not None or BRIDGES_STREAM in self.link.missing_streams
+        return records if records or is_known else None
+
+    def lacks_bridge(self, now_ms: int) -> bool:
+        """Return whether no bridge has reported. A cluster that only other producers use needs none."""
+        if self.bridge_records() is None or self.bridges.views(now_ms):
+            return False
+        is_gateway = EDGES_STREAM not in self.link.missing_streams or bool(self.ca_folder.memberships)
+        return is_gateway or not any(one.events and not one.internal for one in self.streams.views())
 
     def snapshot(self, now_ms: int, now_s: float) -> Snapshot:
         """Everything at this moment; `now_s` is monotonic."""
@@ -165,6 +173,9 @@ class FeedState:
             unreported_sites=tuple(unreported),
             waiting_sites=tuple(sorted({name for one in running for name in one.waiting_sites})),
             contested_names=tuple(sorted({name for one in running for name in one.contested_names})),
+            spent_tokens=tuple({one.edge: one for report in running for one in report.spent_tokens}.values()),
+            left_out={Source.EDGES: len(self.edges.left_out), Source.GROUPS: self.groups.left_out},
+            lacks_bridge=self.lacks_bridge(now_ms),
             ca_folder=self.ca_folder,
             complete_up_to_ms=self.edges.complete_up_to_ms(),
             bridges=self.bridges.views(now_ms),
@@ -206,10 +217,11 @@ class FeedState:
     def _integrity(self, views: Sequence[EdgeView]) -> tuple[IntegrityRow, ...]:
         """Combine what edges report about their streams with what was read back."""
         edges = self.edges.stream_views()
-        if self._rows_of is not None and self._rows_of[0] is self.audited and self._rows_of[1] is edges:
+        unheard, before = {view.name for view in views if view.silent or not view.online}, self._rows_of
+        if before is not None and before[0] is self.audited and before[1] is edges and before[2] == unheard:
             return self._rows
         audited = {(found.edge, found.stream): found for found in self.audited if found.edge not in self.edges.removed}
-        awaited = {view.name for view in views if view.quiet and view.name in self.edges.asked_since_ms}
+        awaited = {view.name for view in views if view.quiet and view.name in self.edges.asked_since_ms} | unheard
         rows: dict[tuple[str, str], tuple[object, IntegrityRow]] = {}
         for key in sorted(edges.keys() | audited.keys()):
             said, found, is_awaited = inputs = edges.get(key), audited.get(key), key[0] in awaited
@@ -218,7 +230,7 @@ class FeedState:
                 known = inputs, _row(*key, said, found, is_awaited=is_awaited)
             rows[key] = known
         self._rows_by_key, self._rows = rows, tuple(row for _, row in rows.values())
-        self._rows_of = (self.audited, edges)
+        self._rows_of = (self.audited, edges, unheard)
         return self._rows
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from typing import Final
 
-from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause, causes_in
+from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause, causes_in, has_overdue_events
 from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -79,7 +79,7 @@ class ReportSchedule:
         self._looks += 1
         self.problems = causes_in(report)
         last, age_s = self._last, now_s - self._last_s
-        if last is None or _state(last) != _state(report):
+        if last is None or _state(last) != _state(report) or _has_recovered(last, report):
             return True
         if age_s + self.look_interval_s / 2 >= self.interval_s(now_s, self._last_bytes, slow_bytes_per_s):
             return True
@@ -119,6 +119,18 @@ def _state(report: StatusReport) -> tuple[object, ...]:
         # A loss record holds back the complete time until a report shows that it has been delivered.
         [one.freed for one in report.streams if report.resends and one.name == LOSS_STREAM],
     )
+
+
+def _has_recovered(last: StatusReport, now: StatusReport) -> bool:
+    """Whether the last report shows a backlog or a problem that has ended.
+
+    That is reported at once. It costs at most one more report for each one that the usual intervals allow.
+    """
+    return (_has_backlog(last) and not _has_backlog(now)) or not set(causes_in(last)) <= set(causes_in(now))
+
+
+def _has_backlog(report: StatusReport) -> bool:
+    return has_overdue_events(report) or (report.backlog_events >= BACKLOG_EVENTS_MIN and not report.linger_ms)
 
 
 def _counts(report: StatusReport) -> tuple[object, ...]:

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from tests.admin.state.states import NOW_MS, STREAM, last_will, status_report
 from tidegate.site_state import SILENT_AFTER_MS
-from tidegate_admin.state.edges import EDGES_MAX, EdgeTracker
+from tidegate_admin.state import edges
+from tidegate_admin.state.edges import EdgeTracker
 from tidegate_admin.state.model import EdgeView, Health
 from tidegate_admin.state.reports import (
     BRIDGES_MAX,
@@ -19,6 +20,7 @@ from tidegate_admin.state.reports import (
     decode_edge,
     decode_loss,
 )
+from tidegate_bridge.status import edge_roster
 from tidegate_wire.uplink.bridge_report import BridgeReport
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -150,11 +152,13 @@ def test_views_of_edges_without_news_are_the_same_objects() -> None:
 
 
 @pytest.mark.slow
-def test_edges_and_bridges_are_only_so_many() -> None:
+def test_edges_and_bridges_are_only_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert edges.EDGES_MAX > edge_roster.EDGES_MAX, "every edge that a bridge remembers is shown"
+    monkeypatch.setattr(edges, "EDGES_MAX", 500)
     book, bridges = EdgeTracker(), BridgeTracker()
-    for number in range(EDGES_MAX + 5):
+    for number in range(505):
         _add(book, last_will(f"edge-{number}"))
-    assert len(book.views(NOW_MS)) == EDGES_MAX
+    assert (len(book.views(NOW_MS)), len(book.left_out)) == (500, 5)
     for number in range(BRIDGES_MAX + 5):
         report = BridgeReport.decode(f"bridge-{number}", b'{"events": 1}', NOW_MS + number)
         assert report is not None

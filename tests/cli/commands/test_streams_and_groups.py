@@ -11,6 +11,7 @@ import pytest
 from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
 from tests.cli.commands.tidegate import in_process
 from tests.support.machine_disk import is_machine_disk_nearly_full
+from tidegate_wire.uplink.bridge_report import BridgeReport
 from tidegate_wire.uplink.status_report import StatusReport
 
 pytestmark = pytest.mark.slow
@@ -59,13 +60,17 @@ def test_bad_input_is_refused_in_words(core, words):
 
 def test_status_fits_one_screen_and_names_what_needs_attention(core):
     operator = Operator(core.address)
+    producer, now_ms = core.producer(), int(time.time() * 1000)
+    operator.run("stream create tidegate.bridges --set cleanup.policy=compact")
+    bridge = BridgeReport(bridge="b", online=True, time_ms=now_ms, interval_ms=3_600_000, through_broker=True)
+    producer.produce("tidegate.bridges", key="b", value=bridge.encode())
+    assert producer.flush(20) == 0
     tolerated = {"disk"} if is_machine_disk_nearly_full() else set()
     if tolerated:
         assert {one["kind"] for one in operator.json("status")["attention"]} <= tolerated
     else:
         assert operator.run("status --check").stdout.endswith("Nothing needs attention.\n")
     operator.run("stream create tidegate.edges --set cleanup.policy=compact")
-    producer, now_ms = core.producer(), int(time.time() * 1000)
     for number in range(500):
         name = f"plant-{number}"
         report = StatusReport(

@@ -12,7 +12,7 @@ from textual.widgets import Static
 
 from tidegate.damage import Damage
 from tidegate_admin import units
-from tidegate_admin.state.model import SEVERITY, Freshness, Health, IntegrityRow, LossView, Snapshot, Source
+from tidegate_admin.state.model import SEVERITY, Alert, Freshness, Health, IntegrityRow, LossView, Snapshot, Source
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.events.filter import quoted
 from tidegate_tui.export import Export, losses_command
@@ -42,12 +42,22 @@ class Verdict:
 
 
 def verdict(
-    rows: Sequence[IntegrityRow], losses: Sequence[LossView], *, stale: bool, damage: Sequence[Damage] = ()
+    rows: Sequence[IntegrityRow],
+    losses: Sequence[LossView],
+    *,
+    stale: bool,
+    damage: Sequence[Damage] = (),
+    alerts: Sequence[Alert] = (),
 ) -> Verdict:
-    """Sum up the table. With `stale` figures, the verdict is never good."""
+    """Sum up the table. With `stale` figures, or an alert whose cause may hide a loss, the verdict is never good."""
     if harmful := [str(damaged) for damaged in damage if damaged.is_loss]:
         text = "Records were lost to disk damage in the core. See docs/operate/troubleshooting.md"
         return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
+    doubts = [safe_text(alert.text, 300) for alert in alerts if alert.cause and alert.cause.hides_loss]
+    if doubts and not _what_is_wrong(rows):
+        text = "It is not known whether every acknowledged event is accounted for"
+        more = [f"The overview has {len(doubts) - 2:,} more such alerts."] if len(doubts) > 2 else []
+        return Verdict(health=Health.WARNING, text=text, details=(*doubts[:2], *more, *(_sums(rows) if rows else ())))
     if not rows:
         return Verdict(
             health=Health.UNKNOWN,
@@ -252,7 +262,7 @@ class IntegrityScreen(MonitorScreen):
         heard = [snapshot.freshness.get(source, Freshness()) for source in (Source.EDGES, Source.AUDIT)]
         stale = any(freshness.is_stale(now_ms) for freshness in heard)
         damage = [damaged for node in snapshot.nodes for damaged in node.damage]
-        found = verdict(snapshot.integrity, snapshot.losses, stale=stale, damage=damage)
+        found = verdict(snapshot.integrity, snapshot.losses, stale=stale, damage=damage, alerts=snapshot.alerts)
         sign = self.context.symbols.healths[found.health]
         said = Content.assemble(
             (f"{sign} {found.text}", tone_style(health_tone(found.health)) + " bold"),
