@@ -2,7 +2,8 @@
 
 Each run starts all edges within five seconds, measures a steady period, kills the bridge with SIGKILL, and measures
 another period with a monitor open. After the kill, each edge's handshake carries a receipt, which the new bridge checks
-in the core. At the end, the run checks that every acknowledged event is in the stream once, in order.
+in the core. With TLS, each edge also checks its certificate, and is served only when that check is done.
+At the end, the run checks that every acknowledged event is in the stream once, in order.
 `python -m bench.fleet --edges 1000 --on tls` runs one variant.
 """
 
@@ -16,14 +17,19 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from ipaddress import IPv4Address
 from pathlib import Path
 
-from bench.fleet.edge import BATCH_EVENTS, Edge, Tally
+from bench.fleet.certificate_checks import CertificateChecks, Habits
+from bench.fleet.edge import BATCH_EVENTS, FEATURES_OF_0_3_0, Edge
 from bench.fleet.gateway import START_S_MAX, VARIANTS, FleetGateway
+from bench.fleet.link import Route
 from bench.fleet.loop import Loop
+from bench.fleet.tally import Tally
 from bench.parts import cpu_seconds, resident_mib
 from bench.report import Measurement, Skipped
+from tidegate_wire.uplink.messages import Feature
 
 SIZES = (1_000, 10_000)
 SECONDS = 20.0
@@ -49,18 +55,33 @@ def run(directory: Path) -> list[Measurement]:
 
 
 def measure(
-    directory: Path, variant: str, size: int, seconds: float = SECONDS, *, with_monitor: bool = True
+    directory: Path,
+    variant: str,
+    size: int,
+    seconds: float = SECONDS,
+    *,
+    with_monitor: bool = True,
+    older_edges: bool = False,
+    device_certificates: bool = False,
 ) -> Iterator[Measurement]:
-    """Run one variant, and yield each row as soon as it is known."""
-    _allow_files(size + _SPARE_FILES)
+    """Run one variant, and yield each row as soon as it is known.
+
+    `older_edges` behave like those of version 0.3.0. With `device_certificates`, the edges wait for revocations.
+    """
+    _allow_files((2 * size if older_edges and device_certificates else size) + _SPARE_FILES)
     directory.mkdir(parents=True)
     names = [f"site-{number:05}" for number in range(size)]
     with ExitStack() as stack:
-        fleet = _Fleet(f"{size:,} edges, {VARIANTS[variant]}", FleetGateway(variant, names, directory, stack), names)
+        gateway = FleetGateway(variant, names, directory, stack)
+        habits = None
+        if gateway.anonymous is not None:
+            habits = Habits(not older_edges, device_certificates, gateway.version, gateway.anonymous)
+        features = FEATURES_OF_0_3_0 if older_edges else tuple(Feature)
+        fleet = _Fleet(f"{size:,} edges, {VARIANTS[variant]}", gateway, names, habits, features)
         stack.callback(fleet.close)
-        yield fleet.cold_start()
+        yield from fleet.cold_start()
         yield from fleet.steady(seconds)
-        yield fleet.kill_bridge()
+        yield from fleet.kill_bridge()
         if with_monitor:
             yield from fleet.monitored(seconds)
         yield fleet.verify()
@@ -76,20 +97,17 @@ def _allow_files(count: int) -> None:
 class _Fleet:
     """The edges of one run, and the steps of that run."""
 
-    def __init__(self, title: str, gateway: FleetGateway, names: list[str]) -> None:
-        self._title, self._gateway = title, gateway
+    def __init__(
+        self, title: str, gateway: FleetGateway, names: list[str], habits: Habits | None, features: tuple[str, ...]
+    ) -> None:
+        self._title, self._gateway, self._has_tls = title, gateway, habits is not None
         self._loop, self._tally = Loop(), Tally()
-        self._edges = [
-            Edge(
-                name,
-                self._loop,
-                self._tally,
-                source=str(_FIRST_SOURCE + number),
-                port=gateway.port,
-                tls=gateway.contexts.get(name),
-            )
-            for number, name in enumerate(names)
-        ]
+        self._edges: list[Edge] = []
+        for number, name in enumerate(names):
+            route = Route(str(_FIRST_SOURCE + number), gateway.port, gateway.contexts.get(name), self._tally.handshakes)
+            join_port = replace(route, port=gateway.join_port)
+            checks = None if habits is None else CertificateChecks(name, self._loop, self._tally, join_port, habits)
+            self._edges.append(Edge(name, self._loop, self._tally, route, checks=checks, features=features))
         gc.disable()  # A full collection would stop all edges, and count as the gateway's latency.
 
     def close(self) -> None:
@@ -98,17 +116,18 @@ class _Fleet:
         self._loop.close()
         gc.enable()
 
-    def cold_start(self) -> Measurement:
+    def cold_start(self) -> list[Measurement]:
         began_s, cpu_s = time.monotonic(), self._cpu_seconds()
         for edge in self._edges:
             self._loop.at(began_s + random.uniform(0, START_SPREAD_S), edge.start)
         return self._all_served("after a cold start", began_s, cpu_s, f"they start within {START_SPREAD_S:.0f} s")
 
-    def kill_bridge(self) -> Measurement:
+    def kill_bridge(self) -> list[Measurement]:
         began_s, cpu_s = time.monotonic(), self._cpu_seconds() | {"bridge": 0.0}
         self._gateway.bridge.kill()
         self._tally.served.clear()
         self._tally.checked.clear()
+        self._tally.handshakes.clear()
         with ThreadPoolExecutor(1) as pool:
             ready = pool.submit(self._gateway.start_bridge().wait_ready, START_S_MAX)
             self._loop.run_until(ready.done, START_S_MAX)
@@ -136,6 +155,8 @@ class _Fleet:
             rows.append(self._row(f"{subject}, CPU", 100 * share, "% of a core"))
             if name != "load":
                 rows.append(self._row(f"{subject}, memory", resident_mib(pid), "MiB RSS"))
+        grown_mib = resident_mib(self._gateway.pids["bridge"]) - self._gateway.empty_bridge_mib
+        rows.append(self._row(f"bridge{condition}, memory for each edge", 1024 * grown_mib / len(self._edges), "KiB"))
         return rows
 
     def monitored(self, seconds: float) -> list[Measurement]:
@@ -158,14 +179,19 @@ class _Fleet:
             "acknowledged and found in the stream", batches, "batches", "none lost, duplicated or reordered"
         )
 
-    def _all_served(self, when: str, began_s: float, before_s: dict[str, float], note: str) -> Measurement:
-        served, size = self._tally.served, len(self._edges)
-        if not self._loop.run_until(lambda: len(served) == size, SERVED_S_MAX):
-            note = f"NOT REACHED: only {len(served):,} were served"
+    def _all_served(self, when: str, began_s: float, before_s: dict[str, float], note: str) -> list[Measurement]:
+        tally, size = self._tally, len(self._edges)
+        certified = tally.certified if self._has_tls else tally.served
+        if not self._loop.run_until(lambda: len(tally.served) == len(certified) == size, SERVED_S_MAX):
+            note = f"NOT REACHED: only {len(tally.served & certified):,} were served"
         taken = ", ".join(f"{name} {spent - before_s[name]:.1f} s" for name, spent in self._cpu_seconds().items())
-        checked = f"{len(self._tally.checked):,} receipts confirmed"
+        checked = f"{len(tally.checked):,} receipts confirmed"
         note = "; ".join([note, checked, f"CPU: {taken}", *self._setbacks()])
-        return self._row(f"all served {when}", time.monotonic() - began_s, "s", note)
+        rows = [self._row(f"all served {when}", time.monotonic() - began_s, "s", note)]
+        if self._has_tls:
+            note = f"{tally.handshakes[self._gateway.join_port]:,} of them at the join port"
+            rows.append(self._row(f"TLS handshakes begun {when}", tally.handshakes.total(), "handshakes", note))
+        return rows
 
     def _setbacks(self) -> list[str]:
         return [f"{times:,} x {what}" for what, times in self._tally.setbacks.most_common() if times]

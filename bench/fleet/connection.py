@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import socket
-import ssl
 import time
 from collections.abc import Sequence
-from functools import partial
 from typing import Protocol
 
+from bench.fleet.link import Link, Route
 from bench.fleet.loop import Loop
 from tidegate_edge.uplink.broker_client import (
     GREETING_TIMEOUT_S,
@@ -30,9 +28,7 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
 )
 from tidegate_wire.mqtt.states import ClientConnection
-
-_READ_BYTES = 16_384
-_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+from tidegate_wire.uplink.certificate_check import OFFER
 
 
 class Owner(Protocol):
@@ -44,30 +40,27 @@ class Owner(Protocol):
     def lost(self, reason: str) -> None: ...
 
 
-class Connection:
-    """Connects, subscribes, and then publishes with QoS 1. `stage` says what it is waiting for."""
+class Connection(Link):
+    """Connects, subscribes, and then publishes with QoS 1."""
 
-    def __init__(
-        self, loop: Loop, owner: Owner, connect: Connect, filters: Sequence[str], tls: ssl.SSLContext | None
-    ) -> None:
-        self._loop, self._owner, self._filters, self._tls = loop, owner, filters, tls
+    def __init__(self, loop: Loop, route: Route, owner: Owner, connect: Connect, filters: Sequence[str]) -> None:
+        super().__init__(loop, route, owner.lost)
+        self._owner, self._filters = owner, filters
         self._version = connect.version
         self._mqtt = ClientConnection(connect, packet_bytes_max=INBOUND_BYTES_MAX)
-        self._socket = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-        self._unsent = b""
         self._packet_id = 1
         self._unconfirmed = 0
         self._still_since_s = 0.0
-        self.is_closed = False
-        self.stage = "TCP"
+        self._open(CONNECT_TIMEOUT_S, HANDSHAKE_TIMEOUT_S)
 
-    def open(self, source: str, port: int) -> None:
-        """Connect from the loopback address `source`."""
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket.bind((source, 0))
-        self._socket.connect_ex(("127.0.0.1", port))
-        self._loop.watch(self._socket.fileno(), self._ready)
-        self._limit(CONNECT_TIMEOUT_S, "TCP")
+    @property
+    def offers_checks(self) -> bool:
+        """Whether the bridge answers certificate checks on this connection."""
+        return OFFER in self._mqtt.granted.user_properties
+
+    def close(self) -> None:
+        self._mqtt.close()
+        super().close()
 
     def publish(self, topic: str, payload: bytes, *, retain: bool = False) -> int:
         """Return the packet id, with which the owner gets the PUBACK."""
@@ -77,26 +70,6 @@ class Connection:
         self._unconfirmed += 1
         self._send(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._packet_id))
         return self._packet_id
-
-    def fail(self, reason: str) -> None:
-        """Close the connection, and tell the owner."""
-        if not self.is_closed:
-            self.close()
-            self._owner.lost(reason)
-
-    def close(self) -> None:
-        if not self.is_closed:
-            self.is_closed = True
-            self._mqtt.close()
-            self._loop.forget(self._socket.fileno())
-            self._socket.close()
-
-    def _limit(self, timeout_s: float, *stages: str) -> None:
-        self._loop.at(time.monotonic() + timeout_s, partial(self._time_out, stages))
-
-    def _time_out(self, stages: tuple[str, ...]) -> None:
-        if self.stage in stages:
-            self.fail("timed out")
 
     def _check_liveness(self) -> None:
         if self.is_closed:
@@ -108,40 +81,14 @@ class Connection:
         else:
             self._loop.at(since_s + GIVE_UP_S, self._check_liveness)
 
-    def _ready(self) -> None:
-        try:
-            if self.stage in ("TCP", "TLS"):
-                self._greet()
-            self._flush()
-            self._read()
-        except _WOULD_BLOCK:
-            pass
-        except OSError as error:
-            self.fail(type(error).__name__)
-
-    def _greet(self) -> None:
-        if self.stage == "TCP":
-            if code := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                raise OSError(code, "the connection failed")
-            if self._tls is not None:
-                self._wrap(self._tls)
-        if isinstance(self._socket, ssl.SSLSocket):
-            self._socket.do_handshake()
-        self.stage, self._unsent = "CONNACK", self._mqtt.greeting
+    def _begin(self) -> None:
+        self.stage = "CONNACK"
+        self._write(self._mqtt.greeting)
         self._limit(GREETING_TIMEOUT_S, "CONNACK", "SUBACK")
 
-    def _wrap(self, tls: ssl.SSLContext) -> None:
-        self._socket.getpeername()  # Raises if the connection was reset, which would make the wrapper close the socket.
-        self._socket = tls.wrap_socket(self._socket, do_handshake_on_connect=False)
-        self.stage = "TLS"
-        self._limit(HANDSHAKE_TIMEOUT_S, "TLS")
-
-    def _read(self) -> None:
-        while not self.is_closed:
-            if not (data := self._socket.recv(_READ_BYTES)):
-                self.fail("closed")
-            for packet in self._mqtt.receive(data):
-                self._handle(packet)
+    def _received(self, data: bytes) -> None:
+        for packet in self._mqtt.receive(data):
+            self._handle(packet)
 
     def _handle(self, packet: Packet) -> None:
         if isinstance(packet, Puback):
@@ -165,12 +112,4 @@ class Connection:
             self.fail(f"{type(packet).__name__.upper()} {getattr(packet, 'reason_code', '')!r}")
 
     def _send(self, packet: Packet) -> None:
-        self._unsent += encode(packet, self._version)
-        self._flush()
-
-    def _flush(self) -> None:
-        try:
-            while self._unsent:
-                self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        except OSError:  # The loop reports when the socket has room again, or has failed.
-            pass
+        self._write(encode(packet, self._version))

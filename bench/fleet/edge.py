@@ -10,14 +10,15 @@ import json
 import math
 import random
 import secrets
-import ssl
 import time
-from collections import Counter, deque
-from dataclasses import dataclass, field
+from collections import deque
 from functools import partial
 
+from bench.fleet.certificate_checks import CertificateChecks
 from bench.fleet.connection import Connection
+from bench.fleet.link import Route
 from bench.fleet.loop import Loop
+from bench.fleet.tally import Tally
 from tidegate_devtools.local.topology import STREAM
 from tidegate_edge.uplink.broker_client import GREETING_TIMEOUT_S
 from tidegate_edge.uplink.link import RetransmissionTimeout
@@ -30,6 +31,7 @@ from tidegate_edge.uplink.window import Handshake
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
 from tidegate_wire.records import Compression, RecordBatchBuilder, encode_headers, encode_record_body
+from tidegate_wire.uplink.certificate_check import CheckAnswer
 from tidegate_wire.uplink.event import (
     HEADER_EDGE,
     HEADER_RECEIVED,
@@ -47,6 +49,7 @@ from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
 BATCH_INTERVAL_S = 10.0
 BATCH_EVENTS = 10
 DEVICES = 20
+FEATURES_OF_0_3_0 = ("probe", "watch", "roll-call", "commands", "partition-window", "latest", "bridges")
 
 _STREAMS = (STREAM, LOSS_STREAM)
 _KEEPALIVE_S = UplinkSettings.model_fields["keepalive_s"].default
@@ -69,32 +72,24 @@ _REPORT = json.loads(
 """The fields that all status reports share. Encoding each report from its class would take ten times as long."""
 
 
-@dataclass(slots=True)
-class Tally:
-    """What all edges have seen."""
-
-    served: set[str] = field(default_factory=set)
-    """The edges whose handshake was answered, and whose waiting batches were acknowledged after that."""
-    watched: set[str] = field(default_factory=set)
-    checked: set[str] = field(default_factory=set)
-    """The edges whose receipt a bridge has confirmed."""
-    latencies_s: list[float] = field(default_factory=list)
-    """For each batch, the time from when it was due until its acknowledgement."""
-    setbacks: Counter[str] = field(default_factory=Counter)
-    """Counts failed connections, repeated handshakes, retransmissions and errors."""
-
-
 class Edge:
     """Sends a batch at a fixed interval. Those that had to wait are sent as one, as a real edge does."""
 
     def __init__(
-        self, name: str, loop: Loop, tally: Tally, *, source: str, port: int, tls: ssl.SSLContext | None
+        self,
+        name: str,
+        loop: Loop,
+        tally: Tally,
+        route: Route,
+        *,
+        checks: CertificateChecks | None,
+        features: tuple[str, ...],
     ) -> None:
         self.name = name
         self.acknowledged_events = 0
         self.due_s: deque[float] = deque()
         """When each unacknowledged batch was due."""
-        self._source, self._port, self._tls, self._loop, self._tally = source, port, tls, loop, tally
+        self._route, self._loop, self._tally, self._checks, self._features = route, loop, tally, checks, features
         self._topics = {kind: topic(name, kind) for kind in UplinkKind}
         self._instance = secrets.token_hex(8)
         self._started_ms = _wall_ms()
@@ -123,8 +118,12 @@ class Edge:
         self._plan_batch(time.monotonic() + random.uniform(0, BATCH_INTERVAL_S))
         self._loop.at(time.monotonic() + LOOK_INTERVAL_S, self._report)  # once the devices are back
         self._connect()
+        if self._checks is not None:
+            self._checks.start()
 
     def close(self) -> None:
+        if self._checks is not None:
+            self._checks.close()
         if self._connection is not None:
             self._connection.close()
 
@@ -140,14 +139,15 @@ class Edge:
             keep_alive_s=_KEEPALIVE_S,
             will=Will(topic=self._topics[UplinkKind.STATUS_REPORT], payload=will, qos=1, retain=True),
         )
-        self._connection = Connection(self._loop, self, connect, [self._topics[kind] for kind in TO_EDGE], self._tls)
-        self._connection.open(self._source, self._port)
+        self._connection = Connection(self._loop, self._route, self, connect, [self._topics[kind] for kind in TO_EDGE])
 
     def subscribed(self) -> None:
         self._began_s, self._handshake = time.monotonic(), Handshake(self._session)
         self._connects += 1
         self._retries = 0
         self._send_hello(self._connection)
+        if self._checks is not None and self._connection is not None:
+            self._checks.connected(self._connection)
 
     def lost(self, reason: str) -> None:
         assert self._connection is not None
@@ -160,6 +160,8 @@ class Edge:
             self._is_v5_ignored = now_s - self._began_s >= GREETING_TIMEOUT_S
             self._connect(ProtocolVersion.V311)
             return
+        if self._checks is not None:
+            self._checks.lost(stage, reason)
         if self._is_welcomed:
             self._failures = self._unsteady if now_s - self._began_s < STEADY_S else 0
             self._unsteady, self._is_welcomed = self._failures + 1, False
@@ -183,9 +185,9 @@ class Edge:
                 session=output.session,
                 streams=_STREAMS,
                 wants_producer_id=output.wants_producer_id,
-                features=tuple(Feature),
+                features=self._features,
                 instance=self._instance,
-                address=self._source,
+                address=self._route.source,
                 logs=dict.fromkeys(_STREAMS, log) if output.wants_producer_id else {},
                 cluster=self._cluster,
                 receipts=self._receipts(),
@@ -215,6 +217,8 @@ class Edge:
         elif topic == self._topics[UplinkKind.WELCOME]:
             if b'"producer_epoch"' in payload:
                 self._welcomed(Welcome.decode(payload))
+            elif self._checks is not None and (answer := CheckAnswer.decode(payload)) is not None:
+                self._checks.answered(answer)
             elif is_check_request(payload):
                 if self._is_welcomed:
                     self._check_again()
@@ -348,7 +352,7 @@ class Edge:
             "interval_ms": round(1000 * (LOOK_INTERVAL_S if is_watched else QUIET_INTERVAL_S)),
             "watched": is_watched,
             "connects": self._connects,
-            "address": self._source,
+            "address": self._route.source,
             "has_receipts": self._has_receipts,
             "backlog_events": waiting,
             "received_events": self.acknowledged_events + waiting,

@@ -17,6 +17,8 @@ from tests.support.ports import free_ports
 from tests.support.processes import Process, TidegatePart, wait_until
 
 from bench.apache_kafka import SERVER_OPTIONS, require_java
+from bench.fleet.key_exchange import only_x25519
+from bench.parts import resident_mib
 from tidegate_admin.ca.authority import read_authority
 from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_bridge.settings import BridgeSettings
@@ -25,6 +27,7 @@ from tidegate_devtools.local.processes import TIDEGATE
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.enrolment.signing import Signer, Statement, fingerprint, new_key, pem
 from tidegate_runtime.enrolment.site_list import SiteRecord
+from tidegate_runtime.tls.identity import unverified_context
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_SEQUENCE
 
 VARIANTS = {"core": "built-in core", "kafka": "Apache Kafka", "tls": "built-in core, TLS"}
@@ -36,25 +39,30 @@ class FleetGateway:
 
     def __init__(self, variant: str, sites: Sequence[str], directory: Path, stack: ExitStack) -> None:
         self._directory, self._stack = directory, stack
-        self.port, core_port, join_port = free_ports(3)
+        self.port, core_port, self.join_port = free_ports(3)
         self.core = f"127.0.0.1:{core_port}"
         self.contexts: dict[str, ssl.SSLContext] = {}
         """Each site's TLS context. The sites don't verify the bridge, because that is work for their own machines."""
+        self.anonymous: ssl.SSLContext | None = None
+        self.version = ""
+        """The signed version of the site list."""
         self.pids: dict[str, int] = {}
         self._client: dict[str, str | int] = {"log_level": 0}
         self._login: list[str] = []
-        self._bridge_options: list[str] = []
+        self._bridge_options = ["--advertise", f"127.0.0.1:{self.port}"]
         if len(sites) > BridgeSettings.model_fields["connections_max"].default:
             self._bridge_options += ["--connections-max", str(len(sites))]
-        core_options = self._secure(f"127.0.0.1:{join_port}") if variant == "tls" else []
+        core_options = self._secure(f"127.0.0.1:{self.join_port}") if variant == "tls" else []
         if variant == "kafka":
             self._start_kafka()
         else:
             self._start("core", topology.core_node(1, self.core, directory / "core", *core_options)).wait_ready()
         self._client["bootstrap.servers"] = self.core
         self.start_bridge().wait_ready(START_S_MAX)
+        self.empty_bridge_mib = resident_mib(self.bridge.pid)
         if variant == "tls":
-            self._enrol(sites)
+            with only_x25519(directory):
+                self._enrol(sites)
 
     def start_bridge(self) -> TidegatePart:
         self.bridge = self._start("bridge", topology.bridge(f"127.0.0.1:{self.port}", self.core, *self._bridge_options))
@@ -139,13 +147,16 @@ class FleetGateway:
             ends = starts + timedelta(days=365)
             certificate = site_signer.certify(site, key.public_key(), starts=starts, ends=ends, role="edge")
             file.write_bytes(pem(certificate) + pem(key))
-            context = self.contexts[site] = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-            context.load_cert_chain(file)
+            self.contexts[site] = unverified_context()
+            self.contexts[site].load_cert_chain(file)
+        self.anonymous = unverified_context()
+        version = Statement(kind="version", starts_s=starts_s, expires_s=1)
+        self.version = signer.state(version)
+        producer.produce(SITES_STREAM, SiteRecord(version, self.version).encode(), "", partition=0)
         assert not producer.flush(START_S_MAX)
         copy = self._directory / "site-list.jsonl"
         wait_until(
-            lambda: copy.exists() and copy.read_bytes().count(b"\n") >= len(sites),
+            lambda: copy.exists() and copy.read_bytes().count(b"\n") > len(sites),
             START_S_MAX,
             "the bridge has read the site list",
         )
