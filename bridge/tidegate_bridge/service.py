@@ -17,15 +17,17 @@ from tidegate_bridge.metrics import BridgeMetrics
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.admission import EdgeRoles, UplinkGate
 from tidegate_bridge.uplink.broker_transport import BrokerTransport
+from tidegate_bridge.uplink.certificate_checks import CertificateChecks
 from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.gc_pacing import paced_collections
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
-from tidegate_runtime.tasks import spawn_awaited, supervised
+from tidegate_runtime.tasks import spawn, spawn_awaited, supervised
 from tidegate_runtime.tls.acceptor import Guest
 from tidegate_runtime.tls.identity import read_certificate
+from tidegate_wire.uplink.topics import UplinkKind, topic
 
 if TYPE_CHECKING:
     from tidegate_bridge.sites.enrolment import Sites
@@ -72,6 +74,7 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
         service,
         observable(BridgeMetrics(service, transport), settings.metrics_listen) as metrics_at,
         _sites(settings, service, transport.forget, gate) as (sites, further),
+        _certificate_checks(sites, service, transport),
     ):
         if identity is not None:
             uses_roles = read_certificate(identity.certificate).role is not None
@@ -144,6 +147,33 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
             with contextlib.suppress(asyncio.CancelledError):
                 await running
             _log.info("bridge_stopped", **service.stats.to_log())
+
+
+@contextlib.asynccontextmanager
+async def _certificate_checks(
+    sites: Sites | None, service: UplinkService, transport: EndpointTransport
+) -> AsyncIterator[None]:
+    """Answer certificate checks on the uplink, if this bridge signs certificates and so knows when one is due."""
+    if sites is None or not sites.can_sign:
+        yield
+        return
+    checks = service.certificate_checks = CertificateChecks(
+        sites.check_on_uplink,
+        sites.site_list.mark,
+        lambda edge, payload: transport.publish_reliably(topic(edge, UplinkKind.WELCOME), payload),
+    )
+
+    async def notify() -> None:
+        while True:
+            await sites.site_list.news.wait()
+            checks.notify()
+
+    notifying = spawn(notify())
+    try:
+        yield
+    finally:
+        notifying.cancel()
+        checks.close()
 
 
 @contextlib.asynccontextmanager
