@@ -247,3 +247,17 @@ async def test_a_revocation_list_ends_the_session_that_it_names_and_no_other(aut
         assert listener.refused == ["its certificate is revoked (it names 'oslo-3')"] * 2
         writer.write(b"2")
         assert await reader.readexactly(1) == b"2"
+
+
+async def test_a_client_that_gave_up_in_the_queue_costs_no_handshake(authority):
+    sent = ssl.MemoryBIO()
+    tls = authority.identity("oslo-3").client_context().wrap_bio(ssl.MemoryBIO(), sent, server_hostname="localhost")
+    with pytest.raises(ssl.SSLWantReadError):
+        tls.do_handshake()
+    async with listening(authority.identity("server")) as listener:
+        with socket.create_connection(("127.0.0.1", listener.port)) as client:
+            client.sendall(sent.read())
+            client.shutdown(socket.SHUT_WR)
+            client.setblocking(False)
+            assert await asyncio.get_running_loop().sock_recv(client, 1) == b""
+        assert listener.refused == ["it disconnected while it waited for its turn"]

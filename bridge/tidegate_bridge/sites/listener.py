@@ -26,8 +26,6 @@ STRANGERS_MAX: Final = 3_000
 Connections wait in the kernel's queue while the bridge is busy, so it begins at most some hundred handshakes a second.
 This leaves each of them several seconds. The oldest is closed to make room, so silent connections keep nobody out.
 """
-WAITING_MAX: Final = 12_000
-"""The most connections in the kernel's queue."""
 REFUSALS_LOGGED_MAX: Final = 20
 """The most refusals that are logged in a minute."""
 
@@ -53,7 +51,7 @@ class JoinListener:
             context, lambda: _Connection(self), handshakes_max=STRANGERS_MAX, on_refused=self.refused
         )
         try:
-            server = await listen(acceptor, address, waiting_max=WAITING_MAX, is_tls=True)
+            server = await listen(acceptor, address, waiting_max=STRANGERS_MAX, is_tls=True)
         except OSError as error:
             raise ConfigError(f"join_listen = {address}: {error.strerror}", hint="choose another port") from error
         try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import ssl
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple, cast
@@ -24,6 +25,9 @@ REVIEW_INTERVAL_S: Final = 1.0
 """How often to check open connections for revoked certificates. Each check is a `stat` of three files."""
 
 _NAME_LENGTH_MAX: Final = 64
+_HANDSHAKE_RECORD: Final = 22
+_CLOSE_WAIT: Final = b"\x08"
+"""The first byte of Linux's `tcp_info` once the peer has closed its end."""
 _BUFFER_BYTES: Final = 65_536
 """The size of one read or write. OpenSSL keeps a buffer this large for any connection that has once filled it."""
 
@@ -164,7 +168,11 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         if self._is_refused and self._objection is None:  # keep reading, so that a reset does not discard the alert
             return
-        self._has_spoken = True
+        is_first, self._has_spoken = not self._has_spoken, True
+        if is_first and self._acceptor._landing[0] == _HANDSHAKE_RECORD and self._has_peer_closed():
+            self._refuse("it disconnected while it waited for its turn")
+            self._socket.abort()
+            return
         self._incoming.write(self._acceptor._landing[:nbytes])
         if self._inside is None and self._objection is None:
             self._shake_hands()
@@ -194,6 +202,13 @@ class _TlsConnection(asyncio.Transport, asyncio.BufferedProtocol):
             self._inside.connection_lost(exc)
 
     # The handshake
+
+    def _has_peer_closed(self) -> bool:
+        """Whether the peer gave up in the kernel's queue. Its handshake would only delay those that still wait."""
+        connected = self._socket.get_extra_info("socket")
+        if connected is None or not hasattr(socket, "TCP_INFO"):
+            return False
+        return bool(connected.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) == _CLOSE_WAIT)
 
     def _shake_hands(self) -> None:
         guest = self._acceptor._guest
