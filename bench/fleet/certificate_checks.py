@@ -23,7 +23,7 @@ from bench.fleet.tally import Tally
 from tidegate_edge.uplink.certificate_checks import UPLINK_WAIT_S
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S
 from tidegate_runtime.enrolment.renewal import RETRY_S_MAX
-from tidegate_wire.uplink.certificate_check import Check, CheckAnswer
+from tidegate_wire.uplink.certificate_check import OFFER, Check, CheckAnswer
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
 
@@ -100,7 +100,7 @@ class CertificateChecks:
             self._request.close()
 
     def connected(self, uplink: Connection) -> None:
-        self._is_expected = self._habits.uses_uplink and uplink.offers_checks
+        self._is_expected = self._habits.uses_uplink and OFFER in uplink.offers
         self._uplink = uplink if self._is_expected else None
         if self._state == "waiting" or (self._state == "polling" and self._uplink is not None):
             self.close()

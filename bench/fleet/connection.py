@@ -28,7 +28,6 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
 )
 from tidegate_wire.mqtt.states import ClientConnection
-from tidegate_wire.uplink.certificate_check import OFFER
 
 
 class Owner(Protocol):
@@ -54,9 +53,9 @@ class Connection(Link):
         self._open(CONNECT_TIMEOUT_S, HANDSHAKE_TIMEOUT_S)
 
     @property
-    def offers_checks(self) -> bool:
-        """Whether the bridge answers certificate checks on this connection."""
-        return OFFER in self._mqtt.granted.user_properties
+    def offers(self) -> tuple[tuple[str, str], ...]:
+        """The user properties of the bridge's CONNACK."""
+        return self._mqtt.granted.user_properties
 
     def close(self) -> None:
         self._mqtt.close()

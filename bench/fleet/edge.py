@@ -40,7 +40,7 @@ from tidegate_wire.uplink.event import (
     LOSS_STREAM,
     partition_for,
 )
-from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, Welcome
+from tidegate_wire.uplink.messages import DIRECT, Ack, Batch, Feature, Hello, Welcome
 from tidegate_wire.uplink.receipts import CHECK_AGAIN, Receipt, Sample, StreamReceipts, is_check_request
 from tidegate_wire.uplink.resumption import OPEN_END, Epoch, StreamLog
 from tidegate_wire.uplink.status_report import Call, DeviceStatus, StatusReport
@@ -142,11 +142,13 @@ class Edge:
         self._connection = Connection(self._loop, self._route, self, connect, [self._topics[kind] for kind in TO_EDGE])
 
     def subscribed(self) -> None:
-        self._began_s, self._handshake = time.monotonic(), Handshake(self._session)
+        assert self._connection is not None
+        is_direct = DIRECT in self._connection.offers and self._features != FEATURES_OF_0_3_0
+        self._began_s, self._handshake = time.monotonic(), Handshake(self._session, is_direct=is_direct)
         self._connects += 1
         self._retries = 0
         self._send_hello(self._connection)
-        if self._checks is not None and self._connection is not None:
+        if self._checks is not None:
             self._checks.connected(self._connection)
 
     def lost(self, reason: str) -> None:
@@ -193,7 +195,7 @@ class Edge:
                 receipts=self._receipts(),
             )
             connection.publish(self._topics[UplinkKind.HELLO], hello.encode())
-            self._tally.setbacks["handshake repeated"] += is_repeated
+            self._tally.setbacks["uplink handshake repeated"] += is_repeated
         assert self._handshake.deadline_ms is not None
         self._loop.at(self._handshake.deadline_ms / 1000, partial(self._send_hello, connection))
 

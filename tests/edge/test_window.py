@@ -24,7 +24,7 @@ from tidegate_edge.uplink.outputs import (
     TakeProducer,
 )
 from tidegate_edge.uplink.sender import RETRY_MS
-from tidegate_edge.uplink.window import HELLO_TIMEOUT_MS, HELLO_TRIES_MAX, RECHECK_MS, UNANSWERED_MS, Window
+from tidegate_edge.uplink.window import HELLO_TIMEOUT_MS, HELLO_TRIES_MAX, RECHECK_MS, UNANSWERED_MS, Handshake, Window
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import Ack, AckError, StreamInfo, Welcome
@@ -672,3 +672,9 @@ def test_a_stream_has_no_more_unsettled_batches_than_the_cluster_recognises_afte
     first, outputs = script.cut(script.rows(100_000)[0], left=100_000)
     outputs += script.ack(first)  # It is stored, but after a power cut the edge would send it again.
     assert any(isinstance(output, BuildBatchSet) for output in outputs) == (batches_max > 1)
+
+
+def test_a_hello_on_a_direct_connection_is_repeated_later() -> None:
+    handshake, streams = Handshake("session", is_direct=True), frozenset({"events"})
+    sent_s = [now_s for now_s in range(30) if handshake.next_output(1000 * now_s, streams)]
+    assert sent_s == [0, 8, 16, 24]

@@ -31,6 +31,7 @@ from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.uplink.certificate_check import OFFER
+from tidegate_wire.uplink.messages import DIRECT
 from tidegate_wire.uplink.topics import FROM_DIRECT_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic, topic
 
 _SITE_CONNECTIONS_MAX: Final = 8
@@ -121,7 +122,8 @@ class EndpointTransport:
             self._service.refusals.refused(edge, CONNECTION, reason, time.monotonic())
 
     def _offers(self) -> tuple[tuple[str, str], ...]:
-        return (OFFER,) if self._service is not None and self._service.certificate_checks is not None else ()
+        answers_checks = self._service is not None and self._service.certificate_checks is not None
+        return (DIRECT, OFFER) if answers_checks else (DIRECT,)
 
     def _gather_s(self) -> float:
         return min(_GATHER_S_MAX, len(self._endpoint.connected) // 1_000 * _GATHER_S_PER_THOUSAND_EDGES)

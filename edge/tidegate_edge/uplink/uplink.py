@@ -55,7 +55,7 @@ from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.bridge_list import BridgeList
 from tidegate_wire.uplink.certificate_check import NOTIFICATION, CheckAnswer
 from tidegate_wire.uplink.latest import LATEST_PREFIX
-from tidegate_wire.uplink.messages import Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
+from tidegate_wire.uplink.messages import DIRECT, Ack, Batch, Feature, Hello, UplinkMessageError, Welcome
 from tidegate_wire.uplink.receipts import CHECK_AGAIN, is_check_request
 from tidegate_wire.uplink.status_report import Call
 from tidegate_wire.uplink.topics import ROLL_CALL, UplinkKind, topic
@@ -280,7 +280,7 @@ class Uplink:
         self.condition.connects += 1
         self.condition.trouble = "connected, and waiting for a bridge to answer the handshake"
         limit = self._broker_limit(client)
-        self._window.connected(_now_ms(), self._session, limit)
+        self._window.connected(_now_ms(), self._session, limit, is_direct=DIRECT in client.mqtt.granted.user_properties)
         self._checks.doubt()
         reporting = self._work(self._reporter.run(client, self._session, None if limit is None else limit.size_bytes))
         while self._connection_lost is None:

@@ -39,6 +39,8 @@ from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import Ack, Welcome
 
 HELLO_TIMEOUT_MS: Final = 2_000.0
+DIRECT_HELLO_TIMEOUT_MS: Final = 8_000.0
+"""The shortest timeout if no other broker can lose the `Hello`. A duplicate would only add to a busy bridge's work."""
 HELLO_TRIES_MAX: Final = 5
 """After this many unanswered `Hello` messages, the edge reconnects. The timeout doubles with each."""
 
@@ -67,13 +69,14 @@ class Handshake:
     `session` is a random token that identifies the connection.
     """
 
-    def __init__(self, session: str) -> None:
+    def __init__(self, session: str, *, is_direct: bool = False) -> None:
         self.pending: SendHello | None = None
         """The `Hello` that has no answer yet."""
         self.deadline_ms: float | None = 0.0
         """When to send the next `Hello`."""
         self.sent_ms = 0.0
         self._session = session
+        self._timeout_ms_min = DIRECT_HELLO_TIMEOUT_MS if is_direct else 0.0
         self._count = 0
         self._tries = 0
 
@@ -84,7 +87,7 @@ class Handshake:
             return None
         if self._tries >= HELLO_TRIES_MAX:
             return Reconnect(reason=f"no bridge answered {HELLO_TRIES_MAX} handshake requests")
-        self.deadline_ms = now_ms + HELLO_TIMEOUT_MS * 2**self._tries
+        self.deadline_ms = now_ms + max(HELLO_TIMEOUT_MS * 2**self._tries, self._timeout_ms_min)
         self.sent_ms = now_ms
         self._count += 1
         self._tries += 1
@@ -164,9 +167,11 @@ class Window:
 
     # Inputs ---------------------------------------------------------------------------------------------------------
 
-    def connected(self, now_ms: float, session: str, limit: SizeLimit | None = None) -> None:
+    def connected(
+        self, now_ms: float, session: str, limit: SizeLimit | None = None, *, is_direct: bool = False
+    ) -> None:
         """Note that the broker has accepted the subscriptions. `session` is a random token for this connection."""
-        self._greeting = Handshake(session)
+        self._greeting = Handshake(session, is_direct=is_direct)
         self._broker_limit = limit
         self._sender.connected(now_ms)
         self._now_ms = now_ms

@@ -18,10 +18,14 @@ from tidegate_wire.uplink.resumption import Behind, StreamLog, read_behind, read
 
 PROTOCOL_VERSION: Final = 1
 
+DIRECT: Final = ("tidegate", "bridge")
+"""A user property in the CONNACK of a bridge with TLS. It shows that no other broker is in between."""
+
 DUPLICATE_ID_MS: Final = 300_000
 """A duplicate edge id is reported for this long after the two edges last disconnected each other."""
 
 __all__ = [
+    "DIRECT",
     "DUPLICATE_ID_MS",
     "Ack",
     "AckError",
