@@ -10,7 +10,7 @@ from tests.support.certificates import Authority
 from tidegate_runtime.enrolment.renewal import check_soon, keep_renewed
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Signer, Statement, to_der
-from tidegate_runtime.tls.rotations import steps_file, trusted_after
+from tidegate_runtime.tls.rotations import ABANDONED, offered_steps, steps_file, trusted_after
 
 
 class Generation:
@@ -23,9 +23,9 @@ class Generation:
         self.at_edge = self.ders[::2]
 
 
-def step(number, old, new, signer):
+def step(number, old, new, signer, name=""):
     old, new = ([base64.b64encode(der).decode() for der in ders] for ders in (old, new))
-    return signer.state(Statement(kind="rotate", expires_s=1, step=number, old=old, new=new))
+    return signer.state(Statement(kind="rotate", name=name, expires_s=1, step=number, old=old, new=new))
 
 
 A, B, C, OTHER = map(Generation, (1, 2, 3, 9))
@@ -34,6 +34,12 @@ STEPS = [
     step(2, A.ders, B.ders, B.main),
     step(3, B.ders, C.ders, B.main),
     step(4, B.ders, C.ders, C.main),
+]
+WITH_ABANDONED = [
+    STEPS[0],
+    step(2, B.ders, A.ders, A.main, ABANDONED),
+    step(3, A.ders, C.ders, A.main),
+    step(4, A.ders, C.ders, C.main),
 ]
 
 
@@ -45,6 +51,30 @@ def test_an_edge_follows_any_number_of_steps_at_once_and_never_gains_the_site_ca
 
 def test_an_edge_that_joined_after_a_rotation_follows_the_next():
     assert trusted_after(B.at_edge, extended([], B.at_edge, STEPS)) == C.at_edge
+
+
+@pytest.mark.parametrize("followed", [0, 1, 2])
+@pytest.mark.parametrize(("count", "trusted"), [(2, [A, B]), (3, [A, B, C]), (4, [C])])
+def test_an_abandoned_ca_is_trusted_until_the_next_retirement(followed, count, trusted):
+    offered = offered_steps(extended([], A.ders, WITH_ABANDONED[:count]))
+    steps = extended(extended([], A.at_edge, WITH_ABANDONED[:followed]), A.at_edge, offered)
+    assert len(offered) == steps[-1].number == count
+    assert set(trusted_after(A.at_edge, steps)) == {der for one in trusted for der in one.at_edge}
+
+
+def test_only_the_old_cas_key_abandons_and_only_before_the_retirement():
+    overlap, retired = (extended([], A.at_edge, STEPS[:count]) for count in (1, 2))
+    forged = [step(2, B.ders, A.ders, signer, ABANDONED) for signer in (B.main, A.sites, OTHER.main)]
+    forged += [step(2, B.ders, OTHER.ders, signer, ABANDONED) for signer in (A.main, OTHER.main)]
+    assert extended(overlap, A.at_edge, [*forged, step(2, B.ders, A.ders, A.main)]) == overlap
+    late = [step(number, B.ders, A.ders, A.main, ABANDONED) for number in (2, 3, 4)]
+    assert extended(retired, A.at_edge, late) == retired
+
+
+def test_an_abandoned_cas_key_adds_no_step():
+    known = extended([], A.at_edge, WITH_ABANDONED[:2])
+    offered = [STEPS[1], STEPS[2], step(3, A.ders, C.ders, B.main)]
+    assert extended(known, A.at_edge, offered) == known
 
 
 def test_other_cas_are_left_alone():

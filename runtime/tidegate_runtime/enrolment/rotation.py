@@ -1,7 +1,8 @@
 """Verifies the steps of CA rotations. No I/O.
 
-The old CA signs the step that introduces its successor, and the successor signs the step that retires it. So only the
-newest CA's key can add a step, and a step can travel over any connection.
+The old CA signs the step that introduces its successor, and the successor signs the step that retires it. Until then,
+the old CA may sign a step that abandons the successor. So a retired CA's key can add no step, and a step can travel
+over any connection.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def extended(known: Sequence[Step], configured: Sequence[bytes], offered: Iterab
     for signed in offered:
         with suppress(ValueError, RefusedError, x509.InvalidVersion):
             step = Step.unverified(str(signed))
-            signer = step.new.main if step.retires else step.old.main
+            signer = step.signing.main
             if _follows(step, steps[-1]) if steps else _is_main_ca(signer, configured):
                 Statement.verified(step.signed, [x509.load_der_x509_certificate(signer)])
                 steps.append(step)
@@ -36,6 +37,8 @@ def extended(known: Sequence[Step], configured: Sequence[bytes], offered: Iterab
 def _follows(step: Step, last: Step) -> bool:
     if step.number != last.number + 1:
         return False
+    if step.abandons:
+        return (step.old, step.new) == (last.new, last.old)
     return (step.old, step.new) == (last.old, last.new) if step.retires else step.old == last.new
 
 

@@ -395,7 +395,7 @@ def expiring_ca(authorities: Path, steps: Sequence[Step]) -> Certificate:
         ConfigError, ValueError: the file can't be read.
     """
     trusted = trusted_in(authorities, steps)
-    old = [der for der in trusted if steps and der in steps[-1].old]
+    old = [der for der in trusted if steps and not steps[-1].retires and der in steps[-1].signing]
     return max(map(Certificate.decode, old or trusted), key=lambda one: one.ends)
 
 
