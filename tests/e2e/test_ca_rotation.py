@@ -1,4 +1,4 @@
-"""Tests `tidegate pki rotate` and expired certificates with real services: two rotations, a restore, and years off."""
+"""Tests `tidegate pki rotate` and expired certificates with real services: rotations, restores and wrong clocks."""
 
 import asyncio
 import json
@@ -218,6 +218,115 @@ def test_a_site_of_an_earlier_version_works_in_the_overlap_and_returns_when_it_i
     assert "ca_rotation_learned" not in log_of(site, "edge")
     systemctl(site, "restart", "edge")
     story.wait_for_each_reading_once()
+
+
+@pytest.mark.long
+def test_a_rotation_whose_key_is_lost_is_abandoned_and_another_follows(story):
+    server, online, offline = story.server, story.site("online"), story.site("offline")
+    story.est("simpleenroll", token=server.token("online/pump").partition(":")[2])
+    story.rotate()
+    story.wait_for_dependents("online/pump")
+    wait_for_issuer("sites 2", online, offline)
+    assert story.est("simplereenroll") == "devices 2"
+    systemctl(offline, "stop", "edge")
+    (story.pki / "next-authority.pem").unlink()
+    assert "--abandon" in server.run("pki", "rotate", "--retire", "--yes").stderr
+
+    assert story.rotate("--abandon", "--yes")["state"] == "none"
+    story.send(online)
+    story.wait_for_each_reading_once()  # the operator's certificate is from the abandoned CA
+    wait_for_issuer("sites", online)
+    assert story.est("simplereenroll") == "devices"
+
+    story.rotate()
+    assert "offline followed the abandoned rotation" in server.must("pki", "rotate", "--status").stderr
+    assert story.rotate("--retire", "--yes")["ca"] == "Tidegate authority 3"
+    systemctl(offline, "start", "edge")
+    for site in (online, offline):
+        story.send(site)
+    story.wait_for_each_reading_once()
+    wait_for_issuer("sites 3", online, offline)
+
+
+def wait_for_issuer(name, *sites):
+    wait_until(lambda: {issuer_of(site_certificate(one)) for one in sites} == {name}, PATIENCE_S, f"{name} has signed")
+
+
+@pytest.fixture
+def released(story):
+    """The variables with which a service runs version 0.3.0."""
+    (source := story.directory / "source").mkdir()
+    return {"PYTHONPATH": unpack("518f5a8", source)}
+
+
+@pytest.mark.long
+def test_released_sites_outlast_an_abandoned_rotation_and_hold_up_the_next_retirement(story, released):
+    server, followed, absent = story.server, story.site("followed"), story.site("absent")
+    systemctl(followed, "restart", "edge", env=released)
+    systemctl(absent, "stop", "edge")
+    story.rotate()
+    wait_for_issuer("sites 2", followed)
+    (story.pki / "next-authority.pem").write_bytes(b"")
+    story.rotate("--abandon", "--yes")
+    systemctl(absent, "start", "edge", env=released)
+    story.rotate()
+    for site in (followed, absent):
+        story.send(site)
+    story.wait_for_each_reading_once()
+    story.wait_for_dependents("followed")
+    is_stuck = "the version of followed can't follow"
+    wait_until(lambda: is_stuck in server.must("pki", "rotate", "--status").stderr, PATIENCE_S, is_stuck)
+    assert is_stuck in server.run("pki", "rotate", "--retire", "--yes").stderr
+    assert story.rotate("--status")["state"] == "overlap"
+
+    systemctl(followed, "restart", "edge")
+    story.wait_for_dependents()
+    story.rotate("--retire", "--yes")
+    for site in (followed, absent):
+        story.send(site)
+    story.wait_for_each_reading_once()
+    wait_for_issuer("sites 3", followed, absent)
+
+
+@pytest.mark.long
+@pytest.mark.peer("faketime")
+def test_sites_with_slow_clocks_outlast_rotations_and_renewals(story, released):
+    server, old, new = story.server, story.site("old"), story.site("new")
+    clock, bridge = JumpingClock(story.directory / "clock"), server.root / "var/lib/tidegate/bridge-tls/certificate.crt"
+    first_end = read_certificate(bridge).ends
+    clock.jump(200 * 86_400)  # for the server only, whose commands from now on run in processes of their own
+    server.env |= clock.env | {"PYTHONPATH": ""}
+    systemctl(server, "restart", "core", "bridge")
+    systemctl(old, "restart", "edge", env=released)
+    systemctl(new, "restart", "edge")
+
+    def have_renewed():
+        files = (bridge, site_certificate(old), site_certificate(new))
+        return all((read_certificate(file).ends - first_end).days > 100 for file in files)
+
+    def answer(*sites):
+        for name in sites:
+            wait_until(lambda name=name: not server.run("site", "logs", name).returncode, PATIENCE_S, name)
+
+    def give_the_bridge_a_new_key():
+        server.must("pki", "issue", "bridge-1", "--renew")
+        for file in story.pki.glob("bridge-1.*"):
+            shutil.copy(file, server.etc / "tls")
+        server.must("bridge", "install")
+
+    wait_until(have_renewed, PATIENCE_S, "the bridge and the sites have renewed their certificates")
+    story.rotate()
+    story.rotate("--retire", "--yes")
+    answer("old", "new")
+    story.rotate("--stolen", "--yes")
+    give_the_bridge_a_new_key()
+    answer("old", "new")
+    assert "not yet valid" not in log_of(old, "edge")
+
+    server.run("site", "revoke", "bridge-1")  # now its certificate can't start early
+    give_the_bridge_a_new_key()
+    answer("new")
+    wait_until(lambda: "not yet valid" in log_of(old, "edge"), PATIENCE_S, "version 0.3.0 checks the start time")
 
 
 @pytest.mark.peer("faketime")

@@ -15,11 +15,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from tidegate_admin.ca.folder import CaFolder, KeyPair, is_ca_name
-from tidegate_runtime.enrolment.signing import SITE_CA_NAME, PublicKey, Signer, hosts_of, new_key, pem, read_pem
+from tidegate_runtime.enrolment.signing import SITE_CA_NAME, PublicKey, Signer, hosts_of, new_key, pem, read_pem, to_der
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import CA_NAME, ROLES, SUCCESSOR, Certificate, Revocations, pem_block, pem_blocks
-from tidegate_runtime.tls.rotations import read_steps
+from tidegate_runtime.tls.rotations import Step, read_steps
 from tidegate_wire.errors import ConfigError
 
 AUTHORITY_DAYS: Final = 3_650
@@ -151,7 +151,21 @@ def _for_clients(authority: Signer, directory: Path) -> Signer:
     """During a rotation, a client's certificate comes from the new CA, so that it survives the retirement."""
     folder = CaFolder(directory)
     steps = read_steps(folder.rotations)
-    return Signer.read(folder.next_ca, folder.next_ca) if steps and not steps[-1].retires else authority
+    return read_next_authorities(folder, steps[-1])[0] if steps and steps[-1].introduces else authority
+
+
+def read_next_authorities(folder: CaFolder, step: Step) -> list[Signer]:
+    """Load the new CA and site CA of a rotation. Raises `ConfigError` if their file is missing, damaged or another."""
+    try:
+        signers = Signer.read_all(folder.next_ca)
+        if [to_der(one.certificate) for one in signers] != list(step.new[:2]):
+            raise ConfigError(f"{folder.next_ca} is not from this rotation")  # noqa: TRY301 # for the same hint
+    except ConfigError as error:
+        hint = "mount its drive, or copy the file back"
+        if step.introduces:
+            hint += "; if it is lost, run `tidegate pki rotate --abandon`"
+        raise ConfigError(f"the new CA's key is needed, but {error}", hint=hint) from error
+    return signers
 
 
 def renewal_days(before: CertificateFacts) -> int:

@@ -1,4 +1,4 @@
-"""Takes the CA's folder through the two steps of a rotation.
+"""Takes the CA's folder through the two steps of a rotation. The second one retires or abandons.
 
 A step counts from the moment that it is in the file of steps. Every other file follows from that file and from the new
 keys, so `update_files` completes whatever an interrupted command has left undone.
@@ -30,8 +30,16 @@ from tidegate_runtime.enrolment.site_list import SERVERS, SiteRecord, StoredSite
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import CA_NAME, ROTATION_STEP, SERVER_CERTIFICATE, pem_block
 from tidegate_runtime.tls.identity import read_certificate
-from tidegate_runtime.tls.rotations import Authorities, Step, encode_steps, read_steps, trusted_after
-from tidegate_wire.errors import ConfigError, RefusedError
+from tidegate_runtime.tls.rotations import (
+    ABANDONED,
+    Authorities,
+    Step,
+    encode_steps,
+    read_steps,
+    replacements,
+    trusted_after,
+)
+from tidegate_wire.errors import RefusedError
 
 _STOLEN = "stolen"
 
@@ -61,9 +69,9 @@ class FolderRotation:
     @property
     def state(self) -> State:
         """Where the newest rotation stands."""
-        if not (steps := self.steps):
+        if not (steps := self.steps) or steps[-1].abandons:
             return State.NONE
-        if not steps[-1].retires:
+        if steps[-1].introduces:
             return State.OVERLAP
         file = self._folder.next_ca
         return State.RETIRING if file.exists() and to_der(read_pem(file)[0]) == steps[-1].new.main else State.NONE
@@ -103,25 +111,39 @@ class FolderRotation:
         last = self.steps[-1]
         self._add_step(self._new_signers()[0], last.old, last.new, _STOLEN * is_stolen)
 
+    def abandon(self) -> None:
+        """Have the old CA sign the step that gives up the new one. That needs no new key."""
+        last = self.steps[-1]
+        self._add_step(pki.read_authority(self._directory), last.new, last.old, ABANDONED)
+
+    def check_new_key(self) -> None:
+        """Check that the new CA's key is there, and belongs to this rotation."""
+        if not self.has_new_key:
+            pki.read_next_authorities(self._folder, self.steps[-1])
+
     def finish(self) -> None:
         """Record that the cluster has followed the retirement."""
         self._folder.next_ca.unlink()
 
     def update_files(self) -> None:
         """Bring the folder in line with the newest step."""
-        folder, step, (new, new_sites) = self._folder, self.steps[-1], self._new_signers()
-        held = [] if step.retires else Signer.read_all(folder.site_ca.key)
-        sites = [new_sites, *(one for one in held if to_der(one.certificate) == step.old.sites)]
+        folder, (*_, (step, replaced)) = self._folder, replacements(self.steps)
+        if step.abandons:
+            folder.next_ca.unlink(missing_ok=True)
+        new, *held = [pki.read_authority(self._directory)] if step.abandons else self._new_signers()
+        held += [] if step.retires else Signer.read_all(folder.site_ca.key)
+        by_certificate = {to_der(one.certificate): one for one in held}
+        sites = [by_certificate[one.sites] for one in (step.new, *replaced) if one.sites in by_certificate]
         self._write_site_ca(sites)  # the renewals of new certificates are sealed with it
         if step.retires:
             self._carry_over(new)
             replace_file(folder.ca.key.resolve(), pem(new.key), mode=0o600)
-        trusted = trusted_after(map(to_der, read_pem(folder.ca.certificate)), [step])
-        signing = step.new.main if step.retires else step.old.main
-        trusted.sort(key=lambda one: one != signing)  # the first certificate is that of the key
+        trusted = trusted_after(map(to_der, read_pem(folder.ca.certificate)), self.steps)
+        trusted.sort(key=lambda one: one != step.signing.main)  # the first certificate is that of the key
         bundle = b"".join(pem_block(one, "CERTIFICATE") for one in trusted)
         replace_file(folder.ca.certificate, bundle, mode=0o644)
-        self._reissue(new, step)
+        if not step.abandons:  # the abandoned CA's certificates stay valid
+            self._reissue(new, step, replaced)
         self._write_site_ca(sites)
         self._write_handout(bundle)
 
@@ -136,15 +158,7 @@ class FolderRotation:
         if not file.exists() and self.has_new_key:  # the retirement has deleted the file, but both keys still exist
             new = Signer(x509.load_der_x509_certificate(self.steps[-1].new.main), read_key(self._folder.ca.key))
             replace_file(file, _with_keys([new, Signer.read_all(self._folder.site_ca.key)[0]]), mode=0o600)
-        if not file.exists():
-            raise ConfigError(
-                f"this command needs the new CA's key, and {file} is not there",
-                hint="if you moved the CA's key off this machine, mount its drive or copy both files back",
-            )
-        signers = Signer.read_all(file)
-        if [to_der(one.certificate) for one in signers] != list(self.steps[-1].new[:2]):
-            raise ConfigError(f"{file} is not from this rotation", hint="restore the CA's folder from one backup")
-        return signers
+        return pki.read_next_authorities(self._folder, self.steps[-1])
 
     def _add_step(self, signer: Signer, old: Authorities, new: Authorities, reason: str = "") -> None:
         before, after = ([base64.b64encode(der).decode() for der in one] for one in (old, new))
@@ -163,13 +177,14 @@ class FolderRotation:
                 listed.replace_signature(record._replace(signed=new.state(record.statement)))
         listed.save()
 
-    def _reissue(self, new: Signer, step: Step) -> None:
+    def _reissue(self, new: Signer, step: Step, replaced: Sequence[Authorities]) -> None:
         """Clients get their new certificates at once. Servers keep theirs for as long as a client may lack the CA."""
-        old, is_stolen = x509.load_der_x509_certificate(step.old.main), Statement.unverified(step.signed).name
+        olds = [x509.load_der_x509_certificate(one.main) for one in replaced]
+        is_stolen = Statement.unverified(step.signed).name == _STOLEN
         for name in self.valid_names():
             files = self._folder.issued(name)
             facts, certificate = pki.read_certificates(files.certificate)[0], read_pem(files.certificate)[0]
-            if not has_issued(old, certificate):
+            if not any(has_issued(old, certificate) for old in olds):
                 continue
             if is_stolen and files.key.exists():
                 pki.issue(self._directory, name, days=pki.renewal_days(facts), renew=True)

@@ -351,7 +351,6 @@ class SiteRegistry:
 
         Those have connected with a certificate whose join the site list lacks.
         """
-        self.compare()
         listed = self.site_list.ask("list", "list")
         return listed.get("step", 0), listed.get("steps", {}), listed.get("unlisted", [])
 

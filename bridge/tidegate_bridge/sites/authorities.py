@@ -11,6 +11,7 @@ from cryptography import x509
 
 from tidegate_runtime.enrolment.signing import Signer
 from tidegate_runtime.tls.certificates import ROTATION_STEP, SERVER_CERTIFICATE, pem_blocks
+from tidegate_runtime.tls.rotations import Step
 from tidegate_wire.errors import ConfigError
 
 _log = structlog.get_logger()
@@ -20,10 +21,10 @@ class SiteAuthorityFile(NamedTuple):
     """What `tidegate site init` and `tidegate pki rotate` put into the file `site_authority`."""
 
     sites: list[Signer]
-    """The site CA. During a rotation, the new one and then the old one."""
+    """The site CA. During a rotation, the new one and then the old one. Abandoned ones come last."""
     devices: list[Signer]
     """The device CA of each. Edges trust it instead of the site CA, so a site's certificate opens no other site."""
-    steps: list[str]
+    steps: list[Step]
     server_certificates: list[bytes]
     """The certificate files of nodes and bridges, which fetch them when the old CA is retired."""
 
@@ -32,10 +33,15 @@ class SiteAuthorityFile(NamedTuple):
         """Read the file. Raises `ConfigError` if it has no key, or is damaged."""
         sites, content = Signer.read_all(file), file.read_bytes()
         try:
-            steps = [block.decode() for block in pem_blocks(content, ROTATION_STEP)]
+            steps = [Step.unverified(block.decode()) for block in pem_blocks(content, ROTATION_STEP)]
             return cls(sites, [one.for_devices() for one in sites], steps, pem_blocks(content, SERVER_CERTIFICATE))
         except ValueError as error:
             raise ConfigError(f"site_authority: {file} is damaged: {error}", hint="copy it again") from error
+
+    @property
+    def established(self) -> int:
+        """The index of the site CA and device CA that everybody trusts. During a rotation, those are the old ones."""
+        return min(len(self.steps) % 2, len(self.sites) - 1)
 
     def server_certificate(self, old: x509.Certificate) -> bytes | None:
         """Return the certificate file for the name and key of a node's or bridge's earlier certificate."""

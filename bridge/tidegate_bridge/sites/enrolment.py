@@ -53,7 +53,7 @@ from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.acceptor import REVIEW_INTERVAL_S
 from tidegate_runtime.tls.certificates import REVOKED, Certificate, pem_blocks
 from tidegate_runtime.tls.identity import ListenerContext, trusted_in
-from tidegate_runtime.tls.rotations import last_number
+from tidegate_runtime.tls.rotations import STUCK, is_abandoned, last_number, offered_steps
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.certificate_check import Check, CheckAnswer
 
@@ -105,6 +105,9 @@ class Sites:
         file = settings.site_list_file or default_copy_file(identity.certificate)
         self._list = SiteListFollower(service.client, gate, identity=identity, file=file, forget=service.forget)
         self._progress = Progress(file.with_suffix(".rotation"))
+        self._told: dict[str, int] = {}
+        """The components that have reported another step than the bridge's, with the step that they were told."""
+        self._lacks_retirement = False
         service.directory.rotation_step = lambda: self._step
         service.shut_out = self._list.known.removed
         service.joined, self._has_reported = self._joined_sites, service.has_reported
@@ -232,6 +235,7 @@ class Sites:
                 listed = {"joined": known.joined, "revoked": REVOKED.until_s, "removed": sorted(known.removed)}
                 unlisted = self._unlisted_sites(question.get("certificates_of"))
                 rotation = {"step": self._step, "steps": self._progress.steps, "takes_new_signatures": True}
+                rotation["lacks_retirement"] = self._lacks_retirement
                 return {**listed, **unlisted, **rotation, "has_tokens": True}
             case "records", "list":
                 await self._list.note_version(question.get("version"))
@@ -345,9 +349,10 @@ class Sites:
         self._contested.settle(site)
         self._spent_tokens.settle(site)
         starts = datetime.fromtimestamp(token.starts_s, UTC)
+        signers = self._signers()
         return {
             "site": site,
-            "certificate": self._certify(self._signers().sites[-1], site, key, starts, token.hosts),
+            "certificate": self._certify(signers.sites[signers.established], site, key, starts, token.hosts),
             "devices": self._device_cas(),
             "requires_login": token.nonce.endswith(REQUIRES_LOGIN) or self._list.listed.requires_login(site),
             "time_s": time.time(),
@@ -380,7 +385,7 @@ class Sites:
     def _certify_device(self, site: str, device: str, key: PublicKey, starts: datetime) -> Answer:
         """During a rotation, the new device CA signs only once the device's edge trusts it."""
         is_ready = self._has_followed(site)
-        signer = self._signers().devices[0 if is_ready else -1]
+        signer = self._signers().devices[0 if is_ready else self._signers().established]
         made = signer.certify(device, key, starts=starts, ends=signer.certificate.not_valid_after_utc, device_of=site)
         self._progress.note(f"{site}/{device}", self._step if is_ready else 0)
         return {"certificate": pem(made).decode()}
@@ -401,9 +406,7 @@ class Sites:
         if not self._list.has_read:
             await self._list.read()
         self._check_not_revoked(shown)
-        step = question.get("step")
-        self._progress.note(shown.full_name or "", self._step if step == self._step else 0)
-        wait = wait and step in (None, self._step)
+        must_learn = self._note_step(shown.full_name or "", question.get("step"))
         await self._list.note_version(question.get("version"))
         await self._check_listed(shown)
         if "successor" in question:
@@ -411,12 +414,28 @@ class Sites:
         answer = self._news_for(shown, seen) | self._renewal(shown, x509.load_der_x509_certificate(der))
         with suppress(TimeoutError):
             async with asyncio.timeout(min(self._again_s, WAIT_S)):
-                while wait and not answer:
+                while wait and not must_learn and not answer:
                     await self._list.news.wait()
                     answer = self._news_for(shown, seen)
         if version := self._version_for(question.get("version")):
             answer["version"] = version
-        return answer | {"again_s": 0 if wait else self._again_s}
+        return answer | {"again_s": 0 if wait or must_learn else self._again_s}
+
+    def _note_step(self, name: str, step: object) -> bool:
+        """Record a component's step of a rotation, and return whether the bridge's step is news to it.
+
+        A component that does not follow is told only once, so that it can go on waiting for revocations.
+        """
+        if step in (None, self._step):
+            self._told.pop(name, None)
+            self._progress.note(name, 0 if step is None else self._step)
+            return False
+        is_news, self._told[name] = self._told.get(name) != self._step, self._step
+        if not is_abandoned(step, self._identity.steps()):
+            self._progress.note(name, 0)
+        elif not is_news:
+            self._progress.note(name, STUCK)
+        return is_news
 
     async def check_on_uplink(self, shown: Certificate, check: Check) -> CheckAnswer:
         """Answer a routine check. A renewal, and an edge's progress in a rotation, are left to the join port.
@@ -457,10 +476,7 @@ class Sites:
         """Answer the renewal request of a node or a bridge."""
         self._check_not_revoked(Certificate.decode(der))
         signers, current = self._signers().sites, x509.load_der_x509_certificate(der)
-        try:
-            successor, due_s = signers[0].unseal(sealed, of=current)
-        except RefusedError:  # during a rotation, it may be sealed for the old site CA
-            successor, due_s = signers[-1].unseal(sealed, of=current)
+        successor, due_s = _unsealed(signers, sealed, current)
         if (left_s := due_s - time.time()) > 0:
             return {"again_s": min(left_s, CHECK_INTERVAL_S)}
         return {"certificate": pem(successor).decode(), "again_s": 0}
@@ -513,11 +529,12 @@ class Sites:
         """Return the signed steps. A client that has the next one proves that this gateway was restored."""
         known = self._identity.steps()
         if self._own_file is None:
-            return {"steps": [step.signed for step in known]}
+            return {"steps": offered_steps(known)}
         own = [step for step in known if step.number <= len(self._own_file.steps)]
-        if len(extended(own, trusted_in(self._identity.authorities, ()), [shown_step])) > len(own):
+        if lost := extended(own, trusted_in(self._identity.authorities, ()), [shown_step])[len(own) :]:
+            self._lacks_retirement |= lost[0].retires
             self._list.note_lost_rotation()
-        return {"steps": self._own_file.steps}
+        return {"steps": offered_steps(self._own_file.steps)}
 
     def _reissue(self, text: str) -> Answer:
         """Replace a certificate of a retired CA. Anybody may ask, because only the same key is certified."""
@@ -530,7 +547,7 @@ class Sites:
         if content := signers.server_certificate(old):
             self._check_not_revoked(Certificate.decode(pem_blocks(content)[0]))
             return {"certificate": content.decode()}
-        retired = [x509.load_der_x509_certificate(step.old.sites) for step in steps if step.retires]
+        retired = [x509.load_der_x509_certificate(step.old.sites) for step in steps if not step.introduces]
         if not any(has_issued(one, old) for one in retired):
             raise RefusedError(
                 f"the CA of {shown.name} is retired, and the bridge has no new certificate for its key",
@@ -541,11 +558,20 @@ class Sites:
         if (token := self._join_of(shown, key)) is None:
             raise RefusedError(f"the site list has no join of {shown.name} with this key", hint=_NEW_TOKEN)
         _log.info("site_certificate_renewed", site=token.name)
-        return {"certificate": self._certify(signers.sites[-1], token.name, key, shown.starts, token.hosts)}
+        signer = signers.sites[signers.established]
+        return {"certificate": self._certify(signer, token.name, key, shown.starts, token.hosts)}
 
     def _certify(self, signer: Signer, name: str, key: PublicKey, starts: datetime, hosts: Sequence[str]) -> str:
         ends = datetime.now(UTC) + self._lifetime
         return pem(signer.certify(name, key, starts=starts, ends=ends, hosts=hosts, role="edge")).decode()
+
+
+def _unsealed(signers: Sequence[Signer], sealed: str, current: x509.Certificate) -> tuple[x509.Certificate, int]:
+    """Decrypt a renewal, which may be sealed for an old or an abandoned site CA."""
+    for signer in signers[1:]:
+        with suppress(RefusedError):
+            return signer.unseal(sealed, of=current)
+    return signers[0].unseal(sealed, of=current)
 
 
 def _issuer_among(signers: Sequence[Signer], certificate: x509.Certificate) -> Signer | None:

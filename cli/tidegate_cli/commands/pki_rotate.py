@@ -27,11 +27,12 @@ Examples:
   sudo tidegate pki rotate
   sudo tidegate pki rotate --status
   sudo tidegate pki rotate --retire
+  sudo tidegate pki rotate --abandon
   sudo tidegate pki rotate --stolen
 
 Add a new CA and site CA beside the old ones, and list who still depends on the old CA. Nodes, bridges and sites follow
 by themselves. Both CAs are trusted until you confirm --retire. Run it on the first server, whose services it restarts.
-You can interrupt and repeat it at any point.
+You can interrupt and repeat it at any point. If the new CA's key is lost, --abandon lets you begin again.
 """
 
 _REMEDIES: Final = {
@@ -53,6 +54,11 @@ _STOLEN_COSTS: Final = (
     "- A site that the thief reaches first can be made to trust the thief's CA. It then needs a new token.",
     "- What the thief has already done stays. Check `tidegate site list`, `acl list` and `user list` afterwards.",
 )
+_ABANDON_COSTS: Final = (
+    "This gives up the new CA, deletes its key if that is still here, and restarts this server's bridge and sinks.",
+    "Nobody is locked out, because that CA stays trusted until you retire the old CA in another rotation.",
+    "Sites and servers that run version 0.3.0 have to be upgraded before that retirement.",
+)
 _NAMES_SHOWN_MAX: Final = 20
 
 
@@ -62,6 +68,7 @@ def rotate(
     directory: Path,
     status: Annotated[bool, typer.Option("--status", help="Only show who depends on the old CA.")] = False,
     retire: Annotated[bool, typer.Option("--retire", help="Stop trusting the old CA, after confirmation.")] = False,
+    abandon: Annotated[bool, typer.Option("--abandon", help="Give up the new CA, after confirmation.")] = False,
     stolen: Annotated[bool, typer.Option("--stolen", help="Replace and retire the CA at once.")] = False,
     yes: Yes = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object, with every name.")] = False,
@@ -71,21 +78,26 @@ def rotate(
     from tidegate_admin.machine.server.layout import ServerLayout  # noqa: PLC0415 # `--help` must not load cryptography
     from tidegate_admin.machine.server.rotation import Rotation  # noqa: PLC0415 # as above
 
-    if status + retire + stolen > 1:
-        raise ConfigError("--status, --retire and --stolen exclude each other", hint="give one of them")
+    if status + retire + abandon + stolen > 1:
+        raise ConfigError("--status, --retire, --abandon and --stolen exclude each other", hint="give one of them")
     rotation = Rotation(directory, ServerLayout(root.absolute()), on_instruction=say)
     try:
         if stolen:
             confirm(_STOLEN_COSTS, "Replace the CA now?", yes=yes)
             rotation.retire(is_stolen=True)
+        elif abandon:
+            rotation.check_can_abandon()
+            confirm(_ABANDON_COSTS, "Abandon the rotation?", yes=yes)
+            rotation.abandon()
+            say("The rotation is abandoned. Begin another with `tidegate pki rotate`.")
         elif retire or (rotation.state == "retiring" and not status):
             _retire(rotation, directory, yes=yes)
         elif not status:
             _print(rotation.introduce(), directory, as_json=as_json)
             say(f"The new CA's key is in {CaFolder(directory).next_ca}.")
-            say("Back up that file now. Without it, you can neither finish this rotation nor begin another.")
+            say("Back up that file now. Without it, you have to abandon this rotation and begin again.")
             return
-        if not status:
+        if not status and not abandon:
             say("The old CA is retired.")
             say(f"{CaFolder(directory).ca.key} is a new key, so replace the copies that you keep elsewhere.")
             say(f"The files for readers are in {CaFolder(directory).handout}.")

@@ -3,6 +3,9 @@
 import itertools
 import shutil
 import time
+from contextlib import suppress
+from datetime import datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,6 +18,8 @@ from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Statement, read_key, read_pem
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.tls.certificates import Certificate
+from tidegate_wire.errors import ConfigError, RefusedError
 
 
 @pytest.fixture
@@ -97,3 +102,57 @@ def test_a_rotation_that_is_interrupted_at_any_write_is_completed_by_repeating_i
         assert (pki.read_authority(copy).certificate, issuers(copy)) == (new, [" 2", " 2", ""])
         assert SiteRecord.decode(revocation, [new]).statement.name == "gone"
     assert failing > 20
+
+
+def test_a_new_ca_starts_when_the_first_did(directory, monkeypatch):
+    first, rotation = read_pem(CaFolder(directory).ca.certificate)[0], module.FolderRotation(directory)
+    monkeypatch.setattr(module, "datetime", SimpleNamespace(now=lambda zone: datetime.now(zone) + timedelta(days=99)))
+    rotation.begin()
+    assert {Certificate.decode(der).starts for der in rotation.steps[0].new} == {first.not_valid_before_utc}
+
+
+@pytest.mark.slow
+def test_a_rotation_can_be_abandoned_wherever_it_was_interrupted(directory, tmp_path, monkeypatch):
+    def write(*arguments, **options):
+        if next(writes) == failing:
+            raise KeyboardInterrupt
+        replace_file(*arguments, **options)
+
+    for patched in (module, pki):
+        monkeypatch.setattr(patched, "replace_file", write)
+    for failing in itertools.count(2):  # the second write begins the rotation
+        copy, writes = shutil.copytree(directory, tmp_path / str(failing)), itertools.count()
+        with suppress(KeyboardInterrupt):
+            rotation_of(copy).introduce()
+        CaFolder(copy).next_ca.unlink()
+        with suppress(KeyboardInterrupt):
+            rotation_of(copy).abandon()
+        if next(writes) <= failing:
+            break
+        rotation_of(copy).abandon()
+        assert pki.issue(copy, "bert", days=1)
+        rotation_of(copy).introduce()
+        rotation_of(copy).retire()
+        assert issuers(copy) == [" 3", " 3", ""]
+        for trusted in (CaFolder(copy).ca, CaFolder(copy).site_ca):
+            assert [one.name[-1] for one in pki.read_certificates(trusted.certificate)] == ["3"]
+    assert failing > 12
+
+
+@pytest.mark.slow
+def test_a_theft_replaces_the_ca_also_if_the_new_key_is_lost(directory):
+    rotation_of(directory).introduce()
+    CaFolder(directory).next_ca.unlink()
+    rotation_of(directory).retire(is_stolen=True)
+    assert issuers(directory) == [" 3", " 3", ""]
+    assert len(read_pem(CaFolder(directory).ca.certificate)) == 1
+
+
+def test_only_the_overlap_can_be_abandoned(directory):
+    with pytest.raises(ConfigError, match="no rotation is under way"):
+        rotation_of(directory).abandon()
+    rotation = module.FolderRotation(directory)
+    rotation.begin()
+    rotation.retire(is_stolen=False)
+    with pytest.raises(RefusedError, match="retired already"):
+        rotation_of(directory).abandon()

@@ -154,7 +154,8 @@ def _check_ca(layout: ServerLayout, entries: Sequence[Entry]) -> None:
     folder, steps = CaFolder(layout.pki), _rotation_steps(layout)
     contents = {layout.root / one.name: one.content for one in entries}
     trusted = pem_blocks(contents.get(folder.ca.certificate) or b"")
-    if any(step.old.main in trusted for step in steps) and steps[-1].new.main not in trusted:
+    newest = [step.old.main if step.abandons else step.new.main for step in steps[-1:]]
+    if any(step.old.main in trusted for step in steps) and newest[0] not in trusted:
         raise RefusedError(
             "the backup is from before this gateway's CA was replaced, so a restore would trust the old CA again "
             f"and lock out every site that has the new one; {UNCHANGED}",
@@ -190,7 +191,7 @@ def _restore_files(
     if lost := unpacking.lost_revocations(layout, later):
         text = f"a CA that this backup lacks has revoked {', '.join(sorted(lost))}; they can connect until you run "
         notices.append(Notice("warning", text + "`sudo tidegate site revoke NAME` for each"))
-    if (steps := _rotation_steps(layout)) and not steps[-1].retires:
+    if (steps := _rotation_steps(layout)) and steps[-1].introduces:
         text = "a CA rotation was under way, so both CAs are trusted; if you had retired the old "
         notices.append(Notice("warning", text + "one, run `sudo tidegate pki rotate --retire` again"))
     return notices

@@ -25,13 +25,15 @@ from tidegate_runtime.enrolment.tokens import REVOKED_TOKEN, token_id
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import Certificate, pem_block, pem_blocks
 from tidegate_runtime.tls.identity import read_certificate
-from tidegate_wire.errors import RefusedError, TidegateError, UnreachableError
+from tidegate_runtime.tls.rotations import STUCK, is_abandoned
+from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
 REPORTS_S: Final = 12.0
 """How long a new rotation waits for the nodes, bridges and sites that are online."""
 _RESTART_PAUSES_S: Final = (1.0,) * 10 + (4.0,) * 20
 """After a retirement, the nodes have to fetch their certificates and elect leaders before a bridge can answer."""
 _CA_FILE_BYTES_MAX: Final = 64 * 1024
+_STUCK_HINT: Final = "upgrade them first, a site with `tidegate site upgrade`, or revoke them"
 
 Kind = Literal["node", "bridge", "site", "device", "listed device", "reader", "operator", "certificate"]
 """A bridge sees the progress of the first four. The others get their files by hand."""
@@ -76,7 +78,7 @@ class Rotation:
     @property
     def has_retired(self) -> bool:
         """Whether the newest rotation is complete."""
-        return self.state is State.NONE and bool(self._rotation.steps)
+        return self.state is State.NONE and any(step.retires for step in self._rotation.steps[-1:])
 
     def introduce(self) -> Report:
         """Add a new CA beside the old one, unless that has been done, and report who has followed."""
@@ -101,6 +103,10 @@ class Rotation:
         with Inventory(self._directory).locked():
             if self.state is not State.RETIRING:
                 self._learn_joins(is_stolen=is_stolen)
+            if self.state is State.OVERLAP and is_stolen and self._problem_with_new_key():
+                self._rotation.abandon()
+                self._rotation.update_files()
+                self._warn("the new CA's key is lost, so its rotation is abandoned, and that CA is retired too")
             if self.state is State.OVERLAP:
                 self._rotation.update_files()
                 self._rotation.retire(is_stolen=False)
@@ -115,6 +121,46 @@ class Rotation:
                 self._sync(_RESTART_PAUSES_S if is_here else PAUSES_S)
             self._rotation.finish()
 
+    def check_can_abandon(self) -> None:
+        """Check that a rotation is in its overlap, or that the newest one was abandoned, which may be repeated."""
+        if self.state is State.RETIRING or self._rotation.has_new_key:
+            hint = "finish the rotation with `tidegate pki rotate --retire`"
+            raise RefusedError("the old CA is retired already, so nothing was abandoned", hint=hint)
+        if self.state is State.NONE and not any(step.abandons for step in self._rotation.steps[-1:]):
+            raise ConfigError(
+                "no rotation is under way, so nothing was abandoned", hint="`tidegate pki rotate` begins one"
+            )
+
+    def abandon(self) -> None:
+        """Give up the new CA. It stays trusted until the next retirement, so that nobody is locked out."""
+        with Inventory(self._directory).locked():
+            self.check_can_abandon()
+            if self.state is State.OVERLAP:
+                if self._has_lost_retirement():
+                    raise RefusedError(
+                        "the old CA was retired after the backup that this server is from, and sites no longer trust "
+                        "it; nothing was abandoned",
+                        hint="restore a newer backup, or get the new CA's key and run `tidegate pki rotate --retire`",
+                    )
+                self._rotation.abandon()
+            self._rotation.update_files()
+            if not self._install() and self._folder.bridge_addresses.exists():
+                self._on_instruction(self._copy_hint)
+
+    def _has_lost_retirement(self) -> bool:
+        """Whether a component has shown the bridge a retirement. Without a bridge, a rotation can be abandoned too."""
+        with suppress(TidegateError):
+            site_list = SiteRegistry(self._directory, pauses_s=PAUSES_S[:2]).site_list
+            return bool(site_list.ask("list", "list").get("lacks_retirement"))
+        return False
+
+    def _problem_with_new_key(self) -> ConfigError | None:
+        try:
+            self._rotation.check_new_key()
+        except ConfigError as error:
+            return error
+        return None
+
     def report(self) -> Report:
         """Return the state, and during the overlap who depends on the old CA. If no bridge answers, all are listed."""
         ca = read_certificate(self._folder.ca.certificate)
@@ -123,17 +169,33 @@ class Rotation:
         step, followed, unlisted = len(self._rotation.steps), dict[str, int](), list[str]()
         if self._folder.bridge_addresses.exists():
             try:
-                bridge_step, followed, unlisted = SiteRegistry(self._directory).rotation_progress()
+                (registry := SiteRegistry(self._directory)).compare()
+                bridge_step, followed, unlisted = registry.rotation_progress()
                 if bridge_step != step:
                     self._warn(f"the bridge does not have the new CA yet; {self._copy_hint}")
             except TidegateError as error:
                 self._warn(f"everybody is listed, and recent joins may be missing, because of this: {error}")
         if unlisted:
             self._warn(f"{_locks_out(unlisted)}; {UNLISTED_HINT}")
+        if problem := self._problem_with_new_key():
+            self._warn(f"{problem}; {problem.hint}")
+        if stuck := self._at_steps(followed, lambda one: one == STUCK):
+            self._warn(f"{_are_stuck(stuck)}; {_STUCK_HINT}")
+        if silent := self._at_steps(followed, lambda one: is_abandoned(one, self._rotation.steps)):
+            self._warn(
+                f"{some_names(silent)} followed the abandoned rotation, and have not reported since; retiring the old "
+                "CA locks out those that run version 0.3.0"
+            )
         dependents = {*self._dependents({name for name in followed if followed[name] == step})}
         in_doubt = joins_in_doubt(self._folder, StoredSiteList(self._folder.site_list))
         dependents |= {Dependent("site", name) for name in (*unlisted, *in_doubt)}
         return Report(self.state, ca, sorted(dependents))
+
+    def _at_steps(self, followed: Mapping[str, int], is_wanted: Callable[[int], bool]) -> set[str]:
+        """Return the nodes, bridges and sites that are at such a step, and are not revoked."""
+        listed = StoredSiteList(self._folder.site_list)
+        names = (name for name, step in followed.items() if is_wanted(step) and "/" not in name)
+        return {name for name in names if not listed.is_revoked(name)}
 
     def _dependents(self, followed: set[str]) -> Iterator[Dependent]:
         folder, listed = self._folder, StoredSiteList(self._folder.site_list)
@@ -161,13 +223,15 @@ class Rotation:
             try:
                 registry = SiteRegistry(self._directory, pauses_s=PAUSES_S[:2])
                 records += registry.cluster_records()
-                unlisted = registry.unlisted()
+                _, followed, unlisted = registry.rotation_progress()
             except TidegateError as error:
                 if not records:
                     self._warn(f"a site whose join this folder has not recorded needs a new token, because: {error}")
             else:
                 if unlisted and not is_stolen:
                     raise RefusedError(f"{_locks_out(unlisted)}; nothing was retired", hint=UNLISTED_HINT)
+                if not is_stolen and (stuck := self._at_steps(followed, lambda one: one == STUCK)):
+                    raise RefusedError(f"{_are_stuck(stuck)}; nothing was retired", hint=_STUCK_HINT)
         for value in records:
             with suppress(RefusedError):
                 record = SiteRecord.decode(value, authorities)
@@ -279,6 +343,10 @@ class Rotation:
     def _warn(self, text: str) -> None:
         if (notice := Notice("warning", " ".join(text.split()))) not in self.notices:
             self.notices.append(notice)
+
+
+def _are_stuck(names: set[str]) -> str:
+    return f"the version of {some_names(names)} can't follow a rotation after an abandoned one"
 
 
 def _locks_out(sites: list[str]) -> str:
