@@ -17,6 +17,7 @@ from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.ca.lost_joins import Token, joins_in_doubt, note_token, recovered_join
+from tidegate_admin.ca.rotation import FolderRotation, State
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.adoption import unreserved_names
 from tidegate_admin.sites.bridge_client import PAUSES_S, BridgeClient, join_address
@@ -365,6 +366,8 @@ class SiteRegistry:
 
         With `is_restored`, the folder itself may be out of date, and the bridges watch for evidence of that.
         """
+        if self._folder.next_ca.exists() and (rotation := FolderRotation(self._directory)).state is State.RETIRING:
+            self.site_list.wait_for_retirement(len(rotation.steps), self._pauses_s)
         remembered = self.site_list.remembered
         for name in unreserved_names(self._directory, remembered):
             self.site_list.record(Statement(kind="reserve", name=name, expires_s=1))

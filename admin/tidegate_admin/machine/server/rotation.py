@@ -259,9 +259,7 @@ class Rotation:
 
     def _sync(self, pauses_s: Sequence[float]) -> None:
         try:
-            registry = SiteRegistry(self._directory, pauses_s=pauses_s)
-            registry.site_list.wait_for_retirement(len(self._rotation.steps), pauses_s)
-            registry.sync()
+            SiteRegistry(self._directory, pauses_s=pauses_s).sync()
         except TidegateError as error:
             first = "restart the bridge and the core, and check that they run" if self._is_here() else self._copy_hint
             raise UnreachableError(
