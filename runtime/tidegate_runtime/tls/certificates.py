@@ -12,6 +12,7 @@ import math
 import re
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
+from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -72,6 +73,7 @@ class Certificate(NamedTuple):
         return dict(_names(self.serial.issuer)).get(_COMMON_NAME, "")
 
     @classmethod
+    @lru_cache(maxsize=32)  # the steps of one TLS handshake share the result
     def decode(cls, der: bytes) -> Certificate:
         """Parse a certificate from DER.
 
