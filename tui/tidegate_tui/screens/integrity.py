@@ -55,7 +55,7 @@ def verdict(
         return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
     doubts = [safe_text(alert.text, 300) for alert in alerts if alert.cause and alert.cause.hides_loss]
     if doubts and not _what_is_wrong(rows):
-        text = "It is not known whether every acknowledged event is accounted for"
+        text = "Not confirmed: some acknowledged events may not have arrived"
         more = [f"The overview has {len(doubts) - 2:,} more such alerts."] if len(doubts) > 2 else []
         return Verdict(health=Health.WARNING, text=text, details=(*doubts[:2], *more, *(_sums(rows) if rows else ())))
     if not rows:
