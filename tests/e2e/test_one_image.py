@@ -213,7 +213,9 @@ def key_of(root):
 @pytest.fixture(scope="module")
 def used_card(gateway, tmp_path_factory):
     """The card of the site `first`, with an account, a desired configuration and events."""
-    root = card(tmp_path_factory.mktemp("first"), f"{new_token(gateway)} --set default_stream=first", "first", "a1")
+    token = new_token(gateway)
+    root = card(tmp_path_factory.mktemp("first"), f"{token} --set default_stream=first", "first", "a1")
+    (root / "first.token").write_text(token)
     assert boot(root) == "first"
     edge = run_edge(gateway, root)
     publish.single(
@@ -232,6 +234,7 @@ def used_card(gateway, tmp_path_factory):
         ("renamed-copy", True, "renamed-copy", "b2"),
         ("copy-without-serial", True, "copy-without-serial", ""),
         ("raspberrypi-c9", True, "raspberrypi", "c9"),
+        ("cloned-vm", True, "cloned-vm", None),
         ("one-time-copy", False, None, "d4"),
         ("moved-pi", False, "moved-pi", None),
     ],
@@ -282,7 +285,7 @@ def test_a_card_stays_its_site_unless_it_is_certainly_a_copy(gateway, used_card,
     assert boot(save(root, f"{token} --set metered=true")) == "first"
     assert (settings_of(root)["metered"], token_entry(gateway)["used"]) == (True, 0)
     assert "is the edge first, not mixed-up" in boot(save(root, operate(gateway, "site", "add", "mixed-up").stdout))
-    assert "to stay first, delete the token file" in boot(save(root, token, host="new-name"))
+    assert "to stay first, delete the token file" in boot(save(root, (root / "first.token").read_text(), "new-name"))
     assert "site replace first" in boot(save(root, token, host="first", serial="e5"))
     (root / DATA / "tls/machine.json").unlink()  # as on a card that has joined with an earlier version
     assert "to stay first, delete the token file" in boot(save(root, token, host="new-name"))

@@ -40,7 +40,9 @@ class Owner:
     host: str | None = None
     """None if an earlier version has joined."""
     token: str = ""
-    """The digest of the token that it has joined with at boot, until the token's file is deleted."""
+    """The digest of the token that it has joined with."""
+    has_token_file: bool = False
+    """Whether it has joined at boot, and the token's file is not deleted yet."""
 
     @classmethod
     def this_machine(cls, root: Path) -> Self:
@@ -52,7 +54,7 @@ class Owner:
         """Return the stored owner, with defaults for what is unknown."""
         with suppress(OSError, ValueError, LookupError, TypeError):
             stored = json.loads((tls / _FILE_NAME).read_bytes())
-            return cls(stored["serial"], stored["host"], stored["token"])
+            return cls(stored["serial"], stored["host"], stored["token"], stored["has_token_file"])
         return cls()
 
     def write(self, tls: Path) -> None:
@@ -66,8 +68,8 @@ class Owner:
 
 def note_token_deleted(tls: Path) -> None:
     """Record that the join is complete. A token that appears later was saved on purpose."""
-    if (owner := Owner.read(tls)).token:
-        replace(owner, token="").write(tls)
+    if (owner := Owner.read(tls)).has_token_file:
+        replace(owner, has_token_file=False).write(tls)
 
 
 class Step(Enum):
@@ -94,7 +96,7 @@ def next_step(installation: Installation, site: str | None, token: str, *, is_at
         return Step.JOIN
     owner, machine = Owner.read(tls), Owner.this_machine(installation.root)
     is_same_board = owner.has_board_of(machine)
-    is_leftover = owner.token == digest(token)
+    is_leftover = owner.has_token_file and owner.token == digest(token)
     is_renamed = owner.host not in (None, machine.host) and not is_leftover
     is_copy = is_renamed if is_same_board is None else not is_same_board
     if parsed.secret:
@@ -102,6 +104,8 @@ def next_step(installation: Installation, site: str | None, token: str, *, is_at
             return Step.NOTHING
         if site_name(installation.root, by_serial=parsed.statement.by_serial) == site.casefold():
             return Step.JOIN if is_same_board is False else Step.NOTHING  # after `site replace`, the bridge agrees
+        # Clones of a virtual machine may share a serial number. A new name and a new token together leave no doubt.
+        is_copy |= is_at_boot and is_renamed and owner.token != digest(token)
         if is_at_boot and not is_copy:
             raise RefusedError(
                 f"it has the key of {site}, and may be that site's own machine under another host name",

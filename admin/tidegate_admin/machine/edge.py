@@ -75,7 +75,7 @@ def join_site(
     installation.link_state_to_its_disk()
     files = installation.state / NEXT_TLS if before else tls
     joined = enrol(token, files, proxy, site=own["id"], serial=serial_number(installation.root))
-    replace(Owner.this_machine(installation.root), token=digest(token) if is_at_boot else "").write(files)
+    replace(Owner.this_machine(installation.root), token=digest(token), has_token_file=is_at_boot).write(files)
     text = with_values(text, {"id": joined.site})
     if is_at_boot and joined.time_s and installation.root == Path("/"):
         _correct_clock(joined.time_s)
