@@ -1,6 +1,7 @@
 """Tests how a bridge reads the site list from a core, and when it admits edges."""
 
 import asyncio
+import socket
 from contextlib import aclosing
 from random import Random
 
@@ -60,10 +61,20 @@ async def test_a_version_from_after_the_backup_shows_that_a_revocation_may_be_lo
 async def test_the_wait_for_the_first_read_ends_with_an_open_gate_only_if_the_core_answers(
     stage, tmp_path, monkeypatch, has_core
 ):
-    monkeypatch.setattr(module, "FIRST_READ_STALL_S", 60 if has_core else 0.1)
+    monkeypatch.setattr(module, "FIRST_READ_STALL_S", 3_600)
     core = await stage.core() if has_core else Address("127.0.0.1", free_port())
     async with aclosing(Bridge(tmp_path, core)) as bridge, asyncio.TaskGroup() as tasks:
         following = tasks.create_task(bridge.list.run())
         await bridge.list.wait_for_first_read()
         following.cancel()
     assert bridge.gate.opened.is_set() == has_core
+
+
+async def test_a_core_that_answers_nothing_does_not_keep_a_bridge_from_starting(tmp_path, monkeypatch):
+    monkeypatch.setattr(module, "FIRST_READ_STALL_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        async with aclosing(Bridge(tmp_path, Address(*frozen.getsockname()))) as bridge, asyncio.TaskGroup() as tasks:
+            following = tasks.create_task(bridge.list.run())
+            await asyncio.wait_for(bridge.list.wait_for_first_read(), 10)
+            following.cancel()
+    assert bridge.gate.closed_because

@@ -49,8 +49,10 @@ from tidegate_wire.uplink.topics import is_edge_id
 REMINDER_S: Final = 60.0
 """How often the bridge logs that the list is out of date."""
 
-FIRST_READ_STALL_S: Final = 3.0
+FIRST_READ_STALL_S: Final = 10.0
 """A starting bridge stops waiting for the list when the core has sent none of it for this long."""
+FIRST_READ_FAILURES_MAX: Final = 3
+"""It also stops after this many failures, because the core may need the bridge to renew its certificate."""
 
 _BATCH_RECORDS_MAX: Final = 50
 """Every reader fetches the last batch once a second, so batches stay small."""
@@ -81,7 +83,8 @@ class SiteListFollower:
         """
         self.known = StoredSiteList(file)
         """Every record that this bridge has ever read."""
-        self._was_read = asyncio.Event()
+        self.has_read = False
+        self._ends_first_wait = asyncio.Event()
         self.news = asyncio.Event()
         """Set, and then replaced, when a revocation arrives."""
         self._client, self._gate, self._identity, self._forget = client, gate, identity, forget
@@ -95,11 +98,6 @@ class SiteListFollower:
         self._save_failed = False
         REVOKED.add(self.known.revoked.until_s)
         gate.close("the bridge has not read the site list from the core yet")
-
-    @property
-    def has_read(self) -> bool:
-        """Whether the stream has been read to its end once."""
-        return self._was_read.is_set()
 
     @property
     def listed(self) -> SiteList:
@@ -124,27 +122,29 @@ class SiteListFollower:
 
     async def run(self) -> None:
         """Follow the stream until cancelled."""
-        has_failed = False
+        failures = 0
         while True:
             try:
                 await self.read()
-                has_failed = False
+                failures = 0
             except TidegateError as error:
-                if not has_failed:
+                if not failures:
                     _log.warning("sites_not_read", reason=str(error), lets_edges_in=not self._gate.closed_because)
-                has_failed = True
+                failures += 1
+                if failures == FIRST_READ_FAILURES_MAX:
+                    self._ends_first_wait.set()
             await asyncio.sleep(FOLLOW_INTERVAL_S)
 
     async def wait_for_first_read(self) -> None:
-        """Return when `run` has read the list, or makes no progress. In the second case, the gate stays closed.
+        """Return when `run` has read the list, or can't. In the second case, the gate stays closed.
 
         A bridge that listened earlier would do each edge's TLS handshake only to refuse the edge.
         """
         offset = None
-        while not self.has_read and offset != (offset := self._register.fetch_offset):
+        while not self._ends_first_wait.is_set() and offset != (offset := self._register.fetch_offset):
             with suppress(TimeoutError):
                 async with asyncio.timeout(FIRST_READ_STALL_S):
-                    await self._was_read.wait()
+                    await self._ends_first_wait.wait()
 
     def mark(self, site: str) -> int:
         """Return a number that grows with each revocation that the site's edge needs. It is the same at all bridges."""
@@ -163,7 +163,8 @@ class SiteListFollower:
                     await self.write(missing)
                     await self._read_to_end()
                 self._handled_version_s = self.listed.version_s
-            self._was_read.set()
+            self.has_read = True
+            self._ends_first_wait.set()
             self._judge()
             await self._save()
 
