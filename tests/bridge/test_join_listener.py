@@ -5,13 +5,16 @@ import json
 import socket
 import ssl
 from contextlib import ExitStack, asynccontextmanager, closing
+from functools import partial
 
 import pytest
 
 from tests.support.certificates import Authority
+from tests.support.proxies import tinyproxy
 from tidegate_bridge.sites import listener
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import ask
+from tidegate_runtime.proxy import ProxyUrl
 from tidegate_runtime.tls.identity import ListenerContext, unverified_context
 
 pytestmark = pytest.mark.slow
@@ -20,6 +23,8 @@ pytestmark = pytest.mark.slow
 @asynccontextmanager
 async def join_port(directory):
     async def answer(question, _shown):
+        if question.get("wait"):
+            await asyncio.Event().wait()
         return {"asked": question["ask"]}
 
     own = Authority(directory).identity("bridge")
@@ -28,7 +33,9 @@ async def join_port(directory):
         yield Address.parse(address)
 
 
-async def test_no_handshake_is_cut_off_while_hundreds_wait_for_their_sites(tmp_path):
+async def test_no_handshake_is_cut_off_while_hundreds_wait_for_their_sites(tmp_path, monkeypatch):
+    patient = partial(listener.TlsAcceptor, handshake_timeout_s=600)  # only the limit on their number is tested
+    monkeypatch.setattr(listener, "TlsAcceptor", patient)
     count, context = 300, unverified_context()
     context.set_ecdh_curve("prime256v1")  # the cheapest that every Python can select
     all_half_done = asyncio.Barrier(count)
@@ -68,3 +75,11 @@ async def test_silent_connections_keep_no_site_out(tmp_path, monkeypatch):
                 await asyncio.get_running_loop().sock_connect(silent, (address.host, address.port))
             async with asyncio.timeout(10):  # before the silent ones time out
                 assert await ask(address, unverified_context(), {"ask": "status"}) == {"asked": "status"}
+
+
+@pytest.mark.peer("tinyproxy")
+async def test_a_long_poll_that_a_proxy_closes_as_idle_does_not_fail(tmp_path):
+    async with join_port(tmp_path / "pki") as address:
+        with tinyproxy(tmp_path, f"ConnectPort {address.port}", "Timeout 3") as proxy:
+            question, url = {"ask": "check", "wait": True}, ProxyUrl.parse(f"http://{proxy}")
+            assert await ask(address, unverified_context(), question, url) == {"asked": "check", "again_s": 1}
