@@ -2,7 +2,7 @@
 
 A component asks a bridge at start-up and then once a day. The bridge decides when a renewal is due, because its clock
 is more reliable. If devices authenticate with certificates, the edge long-polls instead, so that revocations arrive
-immediately.
+immediately. An edge's `Ask` sends routine checks over its uplink where it can.
 
 A site's next certificate is signed by the bridge. The renewals for nodes and bridges are signed together with their
 first certificate, and stored after it in the same file, encrypted ("sealed"). The bridge decrypts the next one when it
