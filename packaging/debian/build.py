@@ -18,7 +18,7 @@ from importlib.metadata import Distribution
 from pathlib import Path
 from typing import Final
 
-from deb import CHECKOUT, DEBIAN, EXTRAS, MACHINES, BuildError, Target, add_script, pack, uv, write
+from deb import CHECKOUT, DEBIAN, EXTRAS, MACHINES, SCRIPTS, BuildError, Target, add_script, pack, uv, write
 from dependencies import Dependencies, build_dependencies, licence_of
 from repository import export_key, publish
 
@@ -66,6 +66,8 @@ def build_package(target: Target, wheel: Path, dependencies: Dependencies, outpu
         (wants / join).symlink_to(f"../{join}")
         for script in ("postinst", "prerm", "postrm"):
             add_script(tree, script, script)
+        if target.role == "edge":
+            write(home / "bin/pin", (SCRIPTS / "pin").read_text(encoding="utf-8"), 0o755)
         others = ", ".join(f"tidegate-{role}" for role in EXTRAS if role != target.role)
         fields = {
             "Package": target.package,

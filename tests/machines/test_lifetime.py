@@ -147,6 +147,7 @@ def started(machine, unit):
 def test_an_upgrade_downloads_no_libraries_and_restarts_the_services_that_ran(lab, pump, packages):
     server, before = lab["server"], versions(lab)["node"]
     packages.build("edge", "server", version="99.0")
+    lab["plant-1"].run("cd /etc/apt/sources.list.d && sudo mv tidegate.list by-hand.list")  # the site opts out
     printed = follow(lab, "operate/upgrade", "2. Upgrade the servers", on="plant-1", replacing={"-server": "-edge"})
     assert "restarting tidegate-edge" in printed
     assert "-deps-" not in printed
