@@ -18,7 +18,7 @@ from tests.machines.lab import DEBIAN, TEST_ADDRESS, Lab
 from tests.machines.roots import CHECKOUT, run
 from tests.support.peers import require_peer
 
-_KEY: Final = "packages@example.com"
+KEY: Final = "packages@example.com"
 _PUBLISH: Final = """
 import pathlib, sys, deb, repository
 folder, debian, file, key = sys.argv[1:]
@@ -35,6 +35,11 @@ CANNOT_CONNECT: Final[Fault] = (
     "tidegate_edge/uplink/connector.py",
     "async def _fail(*_):\n    raise BrokerUnreachable('this version cannot connect')\nConnector.open = _fail\n",
 )
+ACCEPTS_NOTHING: Final[Fault] = (
+    "tidegate_edge/devices/access.py",
+    "DeviceAccess.may_publish = lambda self, client, topic: self._allows(client, Right.WRTIE, topic)\n",
+)
+STORES_NOTHING: Final[Fault] = ("tidegate_edge/devices/router.py", "Router._find = lambda *_: None\n")
 
 
 class Packages:
@@ -50,19 +55,20 @@ class Packages:
     def __enter__(self) -> Packages:
         require_peer("apt-ftparchive")
         self._keyring = tempfile.TemporaryDirectory()  # the path of the agent's socket must be short
-        options = ("--homedir", self._keyring.name, "--batch", "--passphrase=", "--quick-generate-key")
-        run(require_peer("gpg"), *options, _KEY, "ed25519", "sign", "never")
+        self.keyring = self._keyring.name
+        options = ("--homedir", self.keyring, "--batch", "--passphrase=", "--quick-generate-key")
+        run(require_peer("gpg"), *options, KEY, "ed25519", "sign", "never")
         return self
 
     def __exit__(self, *_: object) -> None:
-        subprocess.run(["gpgconf", "--homedir", self._keyring.name, "--kill", "all"], check=False)
+        subprocess.run(["gpgconf", "--homedir", self.keyring, "--kill", "all"], check=False)
         self._keyring.cleanup()
 
     def build(self, *roles: str, version: str = "", architecture: str = "") -> None:
         """Build `edge` or `server`, and add them to the repository. `version` replaces that of the commit."""
         targets = [f"{role}:{DEBIAN}:{architecture or self.architecture}" for role in roles]
-        environment = ("env", f"GNUPGHOME={self._keyring.name}", f"TIDEGATE_BUILD_VERSION={version}")
-        options = ("--fast", f"--dist={self.dist}", f"--signing-key={_KEY}")
+        environment = ("env", f"GNUPGHOME={self.keyring}", f"TIDEGATE_BUILD_VERSION={version}")
+        options = ("--fast", f"--dist={self.dist}", f"--signing-key={KEY}")
         run(*environment, sys.executable, CHECKOUT / "packaging/debian/build.py", *options, *targets)
 
     def publish_edge(self, version: str, fault: Fault | None = None, *, new_libraries: bool = False) -> None:
@@ -93,8 +99,8 @@ class Packages:
     def _publish(self, tree: Path, name: str) -> None:
         (tree / "DEBIAN/md5sums").unlink()
         run("dpkg-deb", "--root-owner-group", "-Zzstd", "-z1", "--build", tree, package := tree.with_name(name))
-        environment = ("env", f"GNUPGHOME={self._keyring.name}", f"PYTHONPATH={CHECKOUT}/packaging/debian")
-        run(*environment, sys.executable, "-c", _PUBLISH, self.repository, DEBIAN, package, _KEY)
+        environment = ("env", f"GNUPGHOME={self.keyring}", f"PYTHONPATH={CHECKOUT}/packaging/debian")
+        run(*environment, sys.executable, "-c", _PUBLISH, self.repository, DEBIAN, package, KEY)
 
     def files(self, role: str, architecture: str = "") -> list[Path]:
         """The package that was built last, and that of its dependencies."""

@@ -15,7 +15,7 @@ from tests.support.peers import require_peer
 CHECKOUT: Final = Path(__file__).parents[2]
 CACHE: Final = (CHECKOUT / "build").resolve() / "machines"
 
-_CODENAMES: Final = {12: "bookworm", 13: "trixie"}
+CODENAMES: Final = {12: "bookworm", 13: "trixie"}
 _UNUSED: Final = ("/usr/share/man/*", "/usr/share/locale/*", "/usr/lib/postgresql/*/lib/bitcode/*")
 
 
@@ -47,11 +47,13 @@ def bootable_root(debian: int) -> Path:
         debian,
         "--variant=apt",
         "--include=systemd,systemd-sysv,dbus,sudo,python3,ca-certificates,mosquitto-clients,postgresql",
+        "--include=libfaketime,unattended-upgrades",
         "--dpkgopt=force-unsafe-io",
         *(f"--dpkgopt=path-exclude={pattern}" for pattern in _UNUSED),
         # On the machines, dpkg flushes its files as it does everywhere, and apt has no source that is out of reach.
         '--customize-hook=rm -f "$1"/etc/dpkg/dpkg.cfg.d/99mmdebstrap "$1"/etc/apt/sources.list',
         '--customize-hook=chroot "$1" systemctl disable postgresql apt-daily.timer apt-daily-upgrade.timer',
+        '--customize-hook=chroot "$1" systemctl disable unattended-upgrades',
         '--customize-hook=chroot "$1" useradd --create-home --shell /bin/bash alice',
         '--customize-hook=echo "alice ALL=(ALL:ALL) NOPASSWD: ALL" >"$1"/etc/sudoers.d/alice',
     )
@@ -66,7 +68,7 @@ def foreign_root(debian: int, architecture: str, packages: list[str]) -> Path:
 def _root(debian: int, *options: str) -> Path:
     def build(folder: Path) -> None:
         command = [require_peer("mmdebstrap"), '--aptopt=Acquire::Languages "none"', *options]
-        run("unshare", "--mount", *command, _CODENAMES[debian], folder, *_mirror())
+        run("unshare", "--mount", *command, CODENAMES[debian], folder, *_mirror())
 
     return cached(f"debian-{debian}", options, build)
 

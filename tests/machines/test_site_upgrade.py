@@ -11,12 +11,13 @@ from tests.machines.gateway import (
     secure_gateway,
     three_machines,
 )
-from tests.machines.lab import PATIENCE_S
-from tests.machines.packages import CRASHES
+from tests.machines.lab import DEBIAN, PATIENCE_S
+from tests.machines.packages import ACCEPTS_NOTHING, CRASHES, STORES_NOTHING
 from tests.machines.readings import assert_table_is_complete
 from tests.machines.upgrades import (
     assert_is_whole,
     shorten_trial,
+    slow_clock,
     start_upgrade,
     wait_for_phase,
     wait_until_half_unpacked,
@@ -29,6 +30,7 @@ FAULTS = {
     "RuntimeError: this version crashes": CRASHES,
     "it hung": ("tidegate_edge/service.py", "import time\ntime.sleep(3600)\n"),
     "it could not be installed": ("tidegate_edge/settings.py", "this is not Python\n"),
+    "failed on a device's reading": ACCEPTS_NOTHING,
     "writes its event log in format 99": ("tidegate_edge/event_log/schema.py", "SCHEMA_VERSION = 99\n"),
 }
 HOLD_DPKG_LOCK = (
@@ -92,6 +94,30 @@ def test_a_broken_version_is_rolled_back(lab, pump, packages, words):
     assert re.match(f"rolled back: .*{words}", upgrade(lab, version))
     assert_is_whole(lab["plant-1"], before)
     assert_table_is_complete(lab, pump)
+
+
+def test_apt_upgrade_does_not_install_a_version_that_was_rolled_back(lab, pump, packages):
+    plant, before = lab["plant-1"], installed(lab)
+    packages.publish_edge("3.7", CRASHES)
+    assert upgrade(lab, "3.7").startswith("rolled back: ")
+    plant.run("sudo apt update && sudo apt upgrade -y")
+    assert_is_whole(plant, before)
+    assert_table_is_complete(lab, pump)
+
+
+@pytest.mark.skipif(DEBIAN < 13, reason="earlier releases ignore a signature's date, and lack modernize-sources")
+def test_a_site_with_modernized_sources_waits_for_its_slow_clock(lab, pump, packages):
+    plant, drop_in = lab["plant-1"], "/run/systemd/system/tidegate-upgrade.service.d"
+    plant.run("sudo apt modernize-sources && test ! -e /etc/apt/sources.list.d/tidegate.list")
+    plant.path(drop_in).mkdir()
+    plant.path(f"{drop_in}/clock.conf").write_text(f"[Service]\nEnvironment={slow_clock('-20m')}\n")
+    plant.run("sudo systemctl daemon-reload")
+    packages.publish_edge("3.8")
+    rollout = start_upgrade(lab, "3.8 plant-1")
+    wait_for_status(lab, "clock is behind: at")
+    plant.run(f"sudo rm -r {drop_in} && sudo systemctl daemon-reload")
+    assert rollout.result() == {"plant-1": "upgraded"}
+    assert_is_whole(plant, "3.8")
 
 
 def test_an_upgrade_waits_for_another_package_manager_and_survives_power_cuts(lab, pump, packages):
@@ -164,3 +190,11 @@ def test_an_operator_can_go_back_to_the_minimum_and_restart_the_site(lab, pump):
     assert "plant-1: restarted" in lab["server"].run("sudo tidegate site restart --all")
     assert_is_whole(lab["plant-1"], "1.0.0")
     assert_table_is_complete(lab, pump)
+
+
+def test_a_version_that_acknowledges_readings_and_stores_none_is_rolled_back(lab, pump, packages):
+    """This version loses readings, so the test comes last."""
+    before = installed(lab)
+    packages.publish_edge("8.0", STORES_NOTHING)
+    assert re.match("rolled back: .*it stored no readings.*flowed again", upgrade(lab, "8.0"))
+    assert_is_whole(lab["plant-1"], before)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import platform
 import time
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -13,6 +14,12 @@ from tests.machines.readings import Pump
 from tests.support.processes import wait_until
 
 TRIAL_S = 90
+
+
+def slow_clock(offset: str) -> str:
+    """The environment in which a program's clock is wrong. With shared memory, libfaketime hangs apt's methods."""
+    library = f"/usr/lib/{platform.machine()}-linux-gnu/faketime/libfaketime.so.1"
+    return f"LD_PRELOAD={library} FAKETIME={offset} FAKETIME_DISABLE_SHM=1 DONT_FAKE_MONOTONIC=1 NO_FAKE_STAT=1"
 
 
 def shorten_trial(machine: Machine) -> None:

@@ -48,12 +48,13 @@ TRIAL_STARTS_MAX: Final = 3
 """One reboot during a trial may be a power cut. This many suggest that the new version causes them."""
 
 _UNIT: Final = "tidegate-edge.service"
-_CODE: Final = Path("/usr/lib/tidegate")
+CODE: Final = Path("/usr/lib/tidegate")
 _PREVIOUS: Final = HOME / "previous.deb"
 _TREE: Final = HOME / "previous"
 _RESERVE: Final = HOME / "reserve"
 """Holds the space for a rollback, in case the disk fills up during the trial."""
 _LISTS: Final = HOME / "lists"
+_SOURCE_LINKS: Final = HOME / "sources"
 _ARCHIVES: Final = HOME / "cache/archives"
 _SPARE_BYTES: Final = 32 * 1024 * 1024
 _COMMAND_S_MAX: Final = 900
@@ -65,15 +66,20 @@ _REQUEST: Final = re.compile(
     rb"(download|install|keep|cancel) ([0-9][0-9a-z.+]{0,63})(?: ([1-9][0-9]{0,12}))?(?: (http://\S+))?\n"
 )
 _PROXY: Final = re.compile(r"(?a)http://([\w.~%-]+(:[\w.~%-]*)?@)?([\w.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
-_PERMANENT: Final = re.compile(r"NO_PUBKEY|BADSIG|Missing key|not signed|free space|No space|broken packages")
+_PERMANENT: Final = re.compile(
+    r"NO_PUBKEY|BADSIG|Missing key|manipulated|(not|no longer) signed|free space|No space|broken packages"
+)
+_TOO_EARLY: Final = re.compile(r"--not-after date|not live until|not yet valid|not valid yet", re.IGNORECASE)
+_OTHER_CONTENT: Final = re.compile(r"NOSPLIT|NODATA|unexpected size|Hash Sum mismatch")
+_HTTP_ERROR: Final = re.compile(r"Failed to fetch \S+ +[3-5]\d\d\b[^;\[]*")
 _EXPLAINED: Final = {
-    "EXPKEYSIG|Expired on": f"the repository's key has expired; at the site, renew the key file that {SOURCES} names",
+    "EXPKEYSIG|Expired on": "the repository's key has expired; at the site, renew the key file of its apt source",
     "Held packages were changed": f"the package is on hold; at the site, run `sudo apt-mark unhold {PACKAGE}`",
 }
 _APT_OPTIONS: Final = {
     # With a source list and folders of its own, apt fetches only Tidegate's index, and needs none of its locks.
-    "Dir::Etc::SourceList": SOURCES,
-    "Dir::Etc::SourceParts": "-",
+    "Dir::Etc::SourceList": "/dev/null",
+    "Dir::Etc::SourceParts": _SOURCE_LINKS,
     "Dir::State::Lists": _LISTS,
     "Dir::Cache": HOME / "cache",
     "Dir::Cache::Archives": _ARCHIVES,
@@ -115,7 +121,7 @@ class State:
     version: str = ""
     reason: str = ""
     cause: str = ""
-    """`interrupted` or `timeout`, if a rollback may not be the new version's fault."""
+    """`interrupted` or `timeout`, if a rollback may not be the new version's fault. `clock`, if a download waits."""
     trial_s: int = TRIAL_S
     trial_starts: int = 0
 
@@ -206,10 +212,12 @@ class Installer:
             except (StepError, OSError) as error:
                 if self.state.is_open:
                     raise  # systemd starts the installer again
-                is_temporary = isinstance(error, StepError) and error.is_temporary
+                failure = error if isinstance(error, StepError) else StepError(str(error))
                 _remove(_RESERVE, _PREVIOUS, _TREE)
                 is_pending = Request.read(REQUEST) == request
-                self._enter(Phase.WAITING if is_temporary else Phase.FAILED, reason=str(error))
+                self._enter(
+                    Phase.WAITING if failure.is_temporary else Phase.FAILED, reason=str(error), cause=failure.cause
+                )
                 if is_pending:
                     _remove(REQUEST)
 
@@ -235,8 +243,7 @@ class Installer:
         minimum = str(_settings(SETTINGS).get("version_min") or _installed("Version").rpartition("-")[0])
         if subprocess.call(["dpkg", "--compare-versions", _upstream(request.version), "ge", _upstream(minimum)]):
             raise StepError(f"it is below the site's minimum version {minimum}, which is set in {SETTINGS}")
-        if not SOURCES.exists():
-            raise StepError(f"the site has no {SOURCES}")
+        _link_sources()
         cap = request.bytes_per_s_max
         options = [f"-oAcquire::http::Dl-Limit={min(max(1, cap // 1024), 2**20)}"] if cap else []
         if proxy := _proxy_variables(request.proxy):
@@ -323,7 +330,7 @@ class Installer:
         self._enter(Phase.UPGRADED)
         _remove(_PREVIOUS)
         with suppress(StepError, OSError):  # this copy stays unless the new version's installer runs
-            _run(_CODE / "bin/python", "-I", "-m", "tidegate_admin.machine.remote_upgrades")
+            _run(CODE / "bin/python", "-I", "-m", "tidegate_admin.machine.remote_upgrades")
 
     def _roll_back(self, reason: str, cause: str = "") -> None:
         _remove(_RESERVE)
@@ -331,7 +338,7 @@ class Installer:
         _run("dpkg", "--unpack", _PREVIOUS)
         # dpkg does not know the files of an interrupted installation, and Python would find them.
         listed = set(_run("dpkg-query", "--listfiles", PACKAGE).splitlines())
-        _remove(*(path for path in list(_CODE.rglob("*")) if str(path) not in listed))
+        _remove(*(path for path in list(CODE.rglob("*")) if str(path) not in listed))
         with suppress(StepError):  # the files are back, even if the package's script fails
             _run("dpkg", "--configure", PACKAGE)
         _sync()
@@ -339,6 +346,20 @@ class Installer:
         _clean_up()
         self._enter(Phase.ROLLED_BACK)
         _remove(_PREVIOUS)
+
+
+def sources() -> list[Path]:
+    """Return the files that name Tidegate's repository, in either of apt's formats."""
+    return [file for file in (SOURCES, SOURCES.with_suffix(".sources")) if file.exists()]
+
+
+def _link_sources() -> None:
+    if not (files := sources()):
+        raise StepError(f"the site has neither {SOURCES} nor {SOURCES.stem}.sources")
+    _remove(_SOURCE_LINKS)
+    _SOURCE_LINKS.mkdir()
+    for file in files:
+        (_SOURCE_LINKS / file.name).symlink_to(file)
 
 
 def _save_previous() -> None:
@@ -351,7 +372,7 @@ def _save_previous() -> None:
     previous_bytes = 2 * 1024 * int(_installed("Installed-Size"))
     new_kib = sum(int(_run("dpkg-deb", "--field", deb, "Installed-Size")) for deb in _ARCHIVES.glob("*.deb"))
     needed_bytes = 2 * previous_bytes + 2 * 1024 * new_kib + _SPARE_BYTES
-    if (free_bytes := min(shutil.disk_usage(place).free for place in (HOME, _CODE))) < needed_bytes:
+    if (free_bytes := min(shutil.disk_usage(place).free for place in (HOME, CODE))) < needed_bytes:
         raise StepError(f"the disk has {free_bytes // 10**6} MB free, and the upgrade needs {needed_bytes // 10**6} MB")
     _remove(tree := _TREE)
     (tree / "DEBIAN").mkdir(parents=True)
@@ -379,7 +400,7 @@ def _clean_up() -> None:
     with suppress(StepError):
         for name in _libraries(_run("dpkg-query", "--show", f"{PACKAGE}-deps-*")) - used:
             _run("dpkg", "--purge", "--force-remove-reinstreq", name)
-            _remove(_CODE.with_name(name))
+            _remove(CODE.with_name(name))
         _run("apt-mark", "auto", *used)
 
 
@@ -418,7 +439,19 @@ def _proxy_variables(url: str) -> dict[str, str]:
 
 
 def _download_error(text: str) -> StepError:
-    """Classify apt's errors, and put the causes that need a login at the site into plain words."""
+    """Classify apt's errors, and put their causes into plain words.
+
+    apt calls a repository "not signed" whenever it could not verify the index, so the other causes come first.
+    """
+    if _TOO_EARLY.search(text):
+        clock = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime())
+        reason = f"the site's clock is behind: at {clock}, the repository's signature or certificate is not valid yet"
+        return StepError(reason, is_temporary=True, cause="clock")
+    if _OTHER_CONTENT.search(text):
+        reason = "the repository's address serves other content, such as a maintenance page or a network's login page"
+        return StepError(f"{reason}: {text.partition(';')[0]}", is_temporary=True)
+    if status := _HTTP_ERROR.search(text):
+        return StepError(status[0], is_temporary=True)
     for pattern, reason in _EXPLAINED.items():
         if re.search(pattern, text):
             return StepError(reason)
@@ -511,7 +544,7 @@ def _remove(*paths: Path) -> None:
 
 def _sync() -> None:
     """Flush the installer's state, the package, its unit, and the removal of a request."""
-    _run("sync", "--file-system", *filter(Path.exists, (HOME, _CODE, SETTINGS.parent, REQUEST.parent)))
+    _run("sync", "--file-system", *filter(Path.exists, (HOME, CODE, SETTINGS.parent, REQUEST.parent)))
 
 
 if __name__ == "__main__":
