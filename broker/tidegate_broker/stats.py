@@ -29,6 +29,8 @@ class EndpointStats:
     """Messages and wills on a topic that their client may not publish on."""
     protocol_errors: int = 0
     """Connections closed because of what their client sent."""
+    internal_errors: int = 0
+    """Messages on which a bug in the broker or its host raised an exception. Each closed its connection."""
     keep_alive_timeouts: int = 0
     connect_timeouts: int = 0
     takeovers: int = 0

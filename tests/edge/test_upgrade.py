@@ -4,13 +4,16 @@ import json
 import os
 from dataclasses import asdict, replace
 from itertools import product
+from operator import add
 from unittest.mock import Mock
 
 import pytest
 
 from tidegate_edge.upgrade import formats, installer
+from tidegate_edge.upgrade.flow import SAMPLES_MAX, Flow, Readings
 from tidegate_edge.upgrade.installer import Phase, Request, State, known_fields
 from tidegate_edge.upgrade.progress import INSTALLS_MAX, RETRIES_MAX, EdgeHealth, Progress, Record
+from tidegate_edge.upgrade.remote import FILE_NAME, RemoteUpgrades
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.upgrade import UpgradeRequest
@@ -24,6 +27,9 @@ class Site:
     def __init__(self):
         self.now_s, self.installer = 0, State()
         self.progress = Progress("1", {"event log": 4}, Record())
+        self.sensors = lambda _now_s: Readings()
+        """Returns the readings of one second."""
+        self.readings = Readings()
         self.ask("2")
 
     def ask(self, version, rollout="a"):
@@ -33,9 +39,19 @@ class Site:
         """Return the first step that the edge asks for within that time."""
         for _ in range(0, seconds, step_s):
             self.now_s += step_s
+            self.readings = Readings(*map(add, self.readings, self.sensors(self.now_s)))
+            health = replace(health, readings=self.readings)
             if step := self.progress.step(self.now_s, self.installer, health, is_pending=False):
                 return step
         return ""
+
+    def live(self, seconds, sensors):
+        """Let sensors publish for a time before the upgrade. The edge then counts readings every 10 s."""
+        self.sensors = sensors
+        for self.now_s in range(self.now_s + 1, self.now_s + seconds + 1):  # noqa: B020
+            self.readings = Readings(*map(add, self.readings, sensors(self.now_s)))
+            if self.now_s % 10 == 0:
+                self.progress.flow.note(self.now_s, self.readings)
 
     def enter(self, phase, runs="", **fields):
         self.installer = State(phase=phase, version="2", **fields)
@@ -94,6 +110,110 @@ def test_what_was_missing_before_is_not_held_against_a_version(site):
     health = EdgeHealth(faults=("it can't read the device accounts",))
     site.begin_trial(health)
     assert site.run(61, health) == "keep"
+
+
+def every(period_s, count=1, **stages):
+    """Sensors that publish `count` readings in each period. `stages` has the counts that differ."""
+    return lambda now_s: Readings(*[count] * 4)._replace(**stages) if now_s % period_s == 0 else Readings()
+
+
+SILENT = every(1, 0)
+
+
+@pytest.mark.parametrize(
+    ("before", "on_trial", "words"),
+    [
+        (every(1, 10), SILENT, "it accepted no readings, compared with 100 or more every 12 s before"),
+        (every(300), SILENT, "it accepted no readings"),
+        (every(1, 10), every(1, 4), "it accepted too few readings"),
+        (every(1), every(1, stored=0), "it stored no readings"),
+        (every(1), every(1, acknowledged=0), "it acknowledged no readings"),
+        (every(1), every(1, delivered=0), "it delivered no readings"),
+        (every(1), lambda now_s: Readings(*[1000 * (now_s < 1830)] * 4), "it accepted no readings"),
+    ],
+)
+def test_a_version_on_which_readings_do_not_flow_as_before_is_rolled_back(site, before, on_trial, words):
+    site.live(1800, before)
+    site.begin_trial()
+    site.sensors = on_trial
+    assert (site.run(600), site.report.state) == ("", "on trial")
+    assert words in site.report.reason
+    site.sensors = before
+    site.enter(Phase.ROLLED_BACK, runs="1", cause="timeout", reason="too late")
+    assert (site.run(600), site.report.state) == ("", "rolled back")
+    assert words in site.report.reason
+    assert "readings flowed again on 1" in site.report.reason
+
+
+@pytest.mark.parametrize("uptime_s", [20, 905, 3595, 3605, 20_000])
+@pytest.mark.parametrize(
+    ("sensors", "within_s"),
+    [
+        (SILENT, 61),
+        (every(1, 10), 61),
+        (every(1, acknowledged=0), 61),  # QoS 0
+        (every(3600), 61),
+        (every(900, 5000), 61),
+        (every(300, 40), 400),
+        (lambda now_s: Readings(1, 1, 1, 240 * (now_s % 240 == 0)), 400),  # batches that linger
+    ],
+)
+def test_a_good_version_passes_with_fast_slow_or_no_sensors(site, sensors, within_s, uptime_s):
+    site.live(uptime_s, sensors)
+    site.begin_trial()
+    assert site.run(within_s) == "keep"
+
+
+def test_a_backlog_that_drained_before_the_upgrade_is_not_expected_again(site):
+    site.live(100, every(1, delivered=5000))
+    site.begin_trial()
+    site.sensors = every(1)
+    assert site.run(61) == "keep"
+
+
+def test_a_longer_trial_covers_slower_sensors(site):
+    site.live(13_000, every(3600))
+    site.begin_trial()
+    site.sensors = SILENT
+    site.enter(Phase.TRIAL, trial_s=7200)
+    assert site.run(100) == ""
+
+
+def test_sensors_that_stop_during_the_trial_are_not_blamed_on_the_version(site):
+    site.live(100, every(1))
+    site.begin_trial()
+    site.sensors = SILENT
+    assert site.run(600) == ""
+    site.enter(Phase.ROLLED_BACK, runs="1", cause="timeout", reason="too late")
+    assert site.run(601) == ""
+    assert "the devices may have changed" in site.report.reason
+    site.begin_trial()
+    assert site.run(61) == "keep"
+
+
+@pytest.mark.parametrize("what", ["logins", "readings"])
+@pytest.mark.parametrize(("before", "step"), [("refused none", ""), ("refused too", "keep"), ("is 0.3.0", "keep")])
+def test_a_version_may_refuse_only_what_was_refused_before(site, what, before, step):
+    site.begin_trial(replace(WELL, refused={what: int(before == "refused too")}))
+    if before == "is 0.3.0":
+        stored = asdict(site.progress.record)
+        del stored["flow"], stored["never_refused"]
+        site.progress.record = Record(**stored)
+    assert [site.run(10, replace(WELL, refused={what: count})) for count in range(1, 30)][-1] == step
+
+
+@pytest.mark.parametrize(("what", "step"), [("logins", "keep"), ("readings", "")])
+def test_one_refused_reading_fails_a_trial_but_one_mistyped_password_does_not(site, what, step):
+    site.begin_trial()
+    assert site.run(600, replace(WELL, refused={what: 1})) == step
+
+
+def test_the_history_of_readings_is_bounded():
+    flow = Flow()
+    for now_s in range(0, 300_000, 100):
+        flow.note(now_s, Readings(now_s))
+    assert len(flow._samples) <= SAMPLES_MAX
+    assert flow.baseline()["accepted"]["40000"] == pytest.approx(40_000, rel=0.12)
 
 
 def test_an_outage_during_the_trial_is_not_blamed_on_the_version(site):
@@ -178,6 +298,13 @@ def test_a_download_is_repeated_ever_more_slowly_and_not_for_ever(site):
     assert (site.report.state, site.report.reason[-3:]) == ("failed", "503")
 
 
+def test_a_download_waits_for_a_slow_clock_however_long_it_takes(site):
+    assert site.run(1) == "download"
+    site.enter(Phase.WAITING, reason="the site's clock is behind", cause="clock")
+    assert {site.run(8000, step_s=2000) for _ in range(2 * RETRIES_MAX)} == {"download"}
+    assert site.run(3000, step_s=1000) == ""
+
+
 @pytest.mark.parametrize("version", ["latest", "-oX=1", "1 2", "1/stable", "1*", "1\n", "1" * 65])
 def test_a_request_is_a_version_and_nothing_else(version, tmp_path):
     with pytest.raises(UplinkMessageError):
@@ -212,7 +339,7 @@ def test_a_download_is_not_repeated_if_only_a_login_at_the_site_helps(text, word
 @pytest.mark.peer("dpkg")
 @pytest.mark.parametrize("proxy", ["", "http://ann:secret@proxy:3128"])
 def test_the_proxy_of_the_edge_replaces_the_default_proxy_of_apt(proxy, tmp_path, monkeypatch):
-    for name in ("STATE", "REQUEST", "SETTINGS", "SOURCES", "_LISTS", "_ARCHIVES"):
+    for name in ("STATE", "REQUEST", "SETTINGS", "SOURCES", "_SOURCE_LINKS", "_LISTS", "_ARCHIVES"):
         monkeypatch.setattr(installer, name, tmp_path / name)
     installer.SETTINGS.write_text('version_min = "1"')
     installer.SOURCES.touch()
@@ -243,6 +370,17 @@ def test_a_version_on_trial_may_not_write_a_newer_format():
     for name, written in formats.WRITES_ON_TRIAL.items():
         with pytest.raises(RefusedError, match=name):
             formats.check_rollback_is_safe(formats.READS | {name: written - 1})
+
+
+def test_an_edge_on_trial_checks_the_formats_before_it_starts(tmp_path, monkeypatch):
+    monkeypatch.setattr(installer, "STATE", tmp_path / "state.json")
+    monkeypatch.setenv("STATE_DIRECTORY", str(installer.REQUEST.parent))
+    (tmp_path / FILE_NAME).write_text(json.dumps({"formats": {"event log": 1}}))
+    installer.STATE.write_text(json.dumps({"phase": Phase.UPGRADED}))
+    RemoteUpgrades(Mock(data_dir=tmp_path), Mock(), Mock())
+    installer.STATE.write_text(json.dumps({"phase": Phase.TRIAL}))
+    with pytest.raises(RefusedError, match="a rollback would not be safe"):
+        RemoteUpgrades(Mock(data_dir=tmp_path), Mock(), Mock())
 
 
 def test_the_last_release_reads_what_this_version_writes_on_trial():

@@ -23,7 +23,7 @@ _SETTINGS: Final = """\
 # The lowest version that the server may ask for.
 version_min = "{version}"
 
-# A new version that has not accepted devices and reached the core after this many seconds is rolled back.
+# A new version that has not delivered readings as before after this many seconds is rolled back.
 trial_s = {trial_s}
 """
 

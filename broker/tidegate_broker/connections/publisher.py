@@ -30,7 +30,7 @@ from tidegate_broker.sessions.session import Qos2, Session
 from tidegate_broker.storage.journal import FORBIDDEN, Loss, Row
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
-from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
+from tidegate_wire.mqtt.errors import MqttError, ProtocolViolationError, ReasonCode
 from tidegate_wire.mqtt.messages import ReceivedMessage
 from tidegate_wire.mqtt.packets import Oversized, ProtocolVersion, Puback, Pubcomp, Publish, Pubrec
 from tidegate_wire.mqtt.properties import PacketType
@@ -146,6 +146,10 @@ class Publisher:
                     self._sift(message, is_event, now_s)
                 else:
                     self._take(message, size, is_event, False, now_s)
+        except Exception as error:
+            if not isinstance(error, MqttError):
+                self._stats.internal_errors += 1
+            raise
         finally:
             if self._undelivered or self._answers:
                 self._end_run(now_s)

@@ -6,9 +6,11 @@ The edge knows what the operator wants and whether the uplink works. The install
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from tidegate_edge.upgrade.flow import Baseline, Flow, Readings
 from tidegate_edge.upgrade.installer import Phase, State
 from tidegate_wire.uplink.upgrade import UpgradeReport, UpgradeRequest, UpgradeState
 
@@ -25,8 +27,12 @@ INSTALLS_MAX: Final = 3
 ROOM_BYTES: Final = 250_000_000
 """An upgrade with new libraries takes up to this much disk space while it runs."""
 RETRIES_MAX: Final = 100
+"""Attempts that fail because the clock is behind don't count. They succeed once it has reached the signature's date."""
 RETRY_FIRST_S: Final = 10.0
 RETRY_MAX_S: Final = 3_600.0
+
+_IS_RETRIED: Final = {"logins": True, "readings": False}
+"""What an edge may refuse. A device retries its login, so a refusal that does not recur was a mistyped password."""
 
 _REPORTED: Final[dict[str, UpgradeState]] = {
     Phase.INSTALLING: UpgradeState.INSTALLING,
@@ -57,11 +63,14 @@ class Record:
     had_devices: bool = False
     faults: list[str] = field(default_factory=list)
     formats: dict[str, int] = field(default_factory=dict)
-    """These three describe the previous version, as of the installation."""
+    flow: Baseline = field(default_factory=dict)
+    never_refused: list[str] = field(default_factory=list)
+    """These five describe the previous version, as of the installation. Release 0.3.0 leaves the last two empty."""
     obstacle: str = ""
     """What kept the new version from passing its trial."""
     is_link_obstacle: bool = False
     is_device_obstacle: bool = False
+    is_flow_obstacle: bool = False
 
     @property
     def is_active(self) -> bool:
@@ -80,7 +89,10 @@ class EdgeHealth:
     has_admitted: bool = False
     """Whether a device has connected since the edge started, even if it has disconnected again."""
     faults: tuple[str, ...] = ()
-    """The stored files that the edge can't use."""
+    """The stored files that the edge can't use, and the bugs that it has noticed."""
+    readings: Readings = field(default_factory=Readings)
+    refused: dict[str, int] = field(default_factory=dict)
+    """How many `logins` and `readings` the edge has refused since it started."""
     room_bytes: int = ROOM_BYTES
     """What may be written to the installer's disk before the edge stops accepting events."""
     is_busy: bool = False
@@ -92,15 +104,29 @@ class EdgeHealth:
         return self.has_devices or self.has_admitted
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Comparison:
+    """Whether something that the new version lacked works on the previous version, after the rollback."""
+
+    works: bool
+    wait_s: float
+    if_it_works: str
+    if_it_fails: str
+
+
 class Progress:
     """One edge's upgrade. The caller saves `record` before it passes a step on to the installer."""
 
     def __init__(self, own_version: str, formats: dict[str, int], record: Record) -> None:
         self.record = record
+        self.flow = Flow()
+        """`step` adds a sample. Between upgrades, the caller adds them."""
         self._own, self._formats = own_version, formats
         self._connection = 0
+        self._last_refusal: dict[str, tuple[int, float]] = {}
+        """Each count of `EdgeHealth.refused` that is above zero, and when it last changed."""
         self._link_since_s = self._works_since_s = self._rolled_back_s = self._retry_at_s = math.inf
-        self._retries = 0
+        self._retries = self._clock_retries = 0
         self._requested_s, self._is_late = math.inf, False
 
     def request(self, request: UpgradeRequest, *, is_installing: bool) -> None:
@@ -115,15 +141,16 @@ class Progress:
             self.record = replace(record, rollout=request.rollout, is_cancelled=False)
         else:
             self.record = Record(rollout=request.rollout, version=request.version)
-        self._retries, self._retry_at_s = 0, math.inf
+        self._retries, self._clock_retries, self._retry_at_s = 0, 0, math.inf
         self._requested_s, self._is_late = math.inf, False
 
     def step(self, now_s: float, installer: State, health: EdgeHealth, *, is_pending: bool) -> str:
         """Return the step to ask the installer for, if any. `is_pending` means that it has not taken the last one."""
+        self._note(now_s, health)
         if health.link_trouble or health.connection != self._connection:
             self._link_since_s = self._works_since_s = math.inf
             if self._retry_at_s < math.inf:  # the outage explains the failed download
-                self._retries, self._retry_at_s = 0, now_s
+                self._retries, self._clock_retries, self._retry_at_s = 0, 0, now_s
         self._connection, self._requested_s = health.connection, min(self._requested_s, now_s)
         self._is_late = now_s - self._requested_s >= START_S_MAX
         if not health.link_trouble:
@@ -159,7 +186,8 @@ class Progress:
             state = _REPORTED.get(installer.phase, UpgradeState.DOWNLOADING)
             if record.asked == "install" and installer.phase in (Phase.DOWNLOADED, Phase.UPGRADED):
                 state = UpgradeState.INSTALLING if installer.phase == Phase.DOWNLOADED else UpgradeState.ON_TRIAL
-            is_held_up = installer.phase == Phase.TRIAL and self._works_since_s == math.inf and self._is_late
+            has_obstacle = self._works_since_s == math.inf or record.is_flow_obstacle
+            is_held_up = installer.phase == Phase.TRIAL and has_obstacle and self._is_late
             reason = installer.reason or (record.obstacle if is_held_up else "")
         elif record.is_active:
             reason = reason or "tidegate-upgrade.service has not started the download yet" * self._is_late
@@ -167,6 +195,12 @@ class Progress:
         return UpgradeReport(
             state=state or UpgradeState.IDLE, version=record.version, reason=reason, rollout=record.rollout
         )
+
+    def _note(self, now_s: float, health: EdgeHealth) -> None:
+        self.flow.note(now_s, health.readings)
+        for what, count in health.refused.items():
+            if count != self._last_refusal.get(what, (0, 0))[0]:
+                self._last_refusal[what] = (count, now_s)
 
     def _advance(self, now_s: float, installer: State, health: EdgeHealth) -> str:
         record, is_steady = self.record, now_s - self._link_since_s >= STEADY_S
@@ -185,9 +219,12 @@ class Progress:
                 had_devices=health.has_devices,
                 faults=list(health.faults),
                 formats=self._formats,
+                flow=self.flow.baseline(),
+                never_refused=[what for what in _IS_RETRIED if not health.refused.get(what)],
                 obstacle="",
                 is_link_obstacle=False,
                 is_device_obstacle=False,
+                is_flow_obstacle=False,
             )
             return "install"
         if installer.phase == Phase.WAITING:
@@ -204,11 +241,16 @@ class Progress:
         if self._retries >= RETRIES_MAX:
             self._end(UpgradeState.FAILED, f"the site gave up after {RETRIES_MAX} attempts: {installer.reason}")
         elif self._retry_at_s == math.inf:
-            self._retry_at_s = now_s + min(RETRY_MAX_S, RETRY_FIRST_S * 2**self._retries)
+            doublings = min(self._retries + self._clock_retries, RETRIES_MAX)
+            self._retry_at_s = now_s + min(RETRY_MAX_S, RETRY_FIRST_S * 2**doublings)
             if self.record.asked == "install":  # nothing was installed
                 self.record = replace(self.record, asked="download", installs=self.record.installs - 1)
         elif is_steady and now_s >= self._retry_at_s:
-            self._retries, self._retry_at_s = self._retries + 1, math.inf
+            if installer.cause == "clock":
+                self._clock_retries += 1
+            else:
+                self._retries += 1
+            self._retry_at_s = math.inf
             return "download"
         return ""
 
@@ -222,40 +264,68 @@ class Progress:
         if own_faults or health.link_trouble:
             self._works_since_s = math.inf
             obstacle = own_faults[0] if own_faults else f"it did not reach the core: {health.link_trouble}"
-            self.record = replace(record, obstacle=obstacle, is_link_obstacle=not own_faults)
+            self.record = replace(record, obstacle=obstacle, is_link_obstacle=not own_faults, is_flow_obstacle=False)
             return False
         if self._works_since_s == math.inf:
             self._works_since_s = now_s
             obstacle = f"it has not stayed connected for {_hold_s(installer):g} s"
-            self.record = replace(record, obstacle=obstacle, is_link_obstacle=True)
-        return now_s - self._works_since_s >= _hold_s(installer)
+            self.record = replace(record, obstacle=obstacle, is_link_obstacle=True, is_flow_obstacle=False)
+        if now_s - self._works_since_s < _hold_s(installer):
+            return False
+        if shortfall := self._shortfall(now_s, installer):
+            self.record = replace(record, obstacle=shortfall, is_link_obstacle=False, is_flow_obstacle=True)
+        return not shortfall
+
+    def _shortfall(self, now_s: float, installer: State) -> str:
+        """Describe how readings flow worse than before the installation, or return an empty string."""
+        for what, (_, refused_s) in self._last_refusal.items():
+            if what in self.record.never_refused and not (_IS_RETRIED[what] and now_s - refused_s > _hold_s(installer)):
+                return f"it refused {what} of devices, although none was refused before"
+        window_s, period_s_max = _hold_s(installer) / 3, installer.trial_s * 2 / 3
+        return self.flow.shortfall(self.record.flow, window_s=window_s, period_s_max=period_s_max)
 
     def _judge_rollback(self, now_s: float, installer: State, health: EdgeHealth) -> None:
-        """A version that lacked the core or the devices is blamed only if the previous version has them now."""
+        """A version that lacked the core, devices or readings is blamed only if the previous version has them now."""
         record, reason, is_unproven = self.record, installer.reason, installer.cause == "interrupted"
         self._rolled_back_s = min(self._rolled_back_s, now_s)
         if installer.cause == "timeout" and record.obstacle:
             reason = f"{reason}: {record.obstacle}"
-        if installer.cause == "timeout" and record.is_link_obstacle:
-            if now_s - self._link_since_s >= _hold_s(installer):
-                reason += f"; {self._own} connected right afterwards, so the new version is the likely cause"
-            elif now_s - self._rolled_back_s >= RECONNECT_S + _hold_s(installer):
-                reason += f"; {self._own} could not connect either, so the new version may be fine"
-                is_unproven = True
-            else:
-                return
-        if installer.cause == "timeout" and record.is_device_obstacle:
-            if health.serves_devices:
-                reason += f"; a device connected to {self._own} afterwards, so the new version is the likely cause"
-            elif now_s - self._rolled_back_s >= max(RECONNECT_S, installer.trial_s / 2):
-                reason += f"; none connected to {self._own} either, so they may be asleep"
-                is_unproven = True
-            else:
-                return
+            for comparison in self._comparisons(now_s, installer, health):
+                if comparison.works:
+                    reason += f"; {comparison.if_it_works}, so the new version is the likely cause"
+                elif now_s - self._rolled_back_s >= comparison.wait_s:
+                    reason += f"; {comparison.if_it_fails}"
+                    is_unproven = True
+                else:
+                    return
         if is_unproven and record.installs < INSTALLS_MAX and not record.is_cancelled:
             self.record = replace(record, asked="", reason=f"trying again, because {reason}")
         else:
             self._end(UpgradeState.ROLLED_BACK, reason)
+
+    def _comparisons(self, now_s: float, installer: State, health: EdgeHealth) -> Iterator[_Comparison]:
+        hold_s = _hold_s(installer)
+        if self.record.is_link_obstacle:
+            yield _Comparison(
+                works=now_s - self._link_since_s >= hold_s,
+                wait_s=RECONNECT_S + hold_s,
+                if_it_works=f"{self._own} connected right afterwards",
+                if_it_fails=f"{self._own} could not connect either, so the new version may be fine",
+            )
+        if self.record.is_device_obstacle:
+            yield _Comparison(
+                works=health.serves_devices,
+                wait_s=max(RECONNECT_S, installer.trial_s / 2),
+                if_it_works=f"a device connected to {self._own} afterwards",
+                if_it_fails=f"none connected to {self._own} either, so they may be asleep",
+            )
+        if self.record.is_flow_obstacle:
+            yield _Comparison(
+                works=now_s - self._rolled_back_s >= hold_s and not self._shortfall(now_s, installer),
+                wait_s=installer.trial_s,
+                if_it_works=f"readings flowed again on {self._own}",
+                if_it_fails=f"{self._own} did no better afterwards, so the devices may have changed",
+            )
 
     def _end(self, outcome: UpgradeState, reason: str) -> None:
         self.record = replace(self.record, outcome=outcome, reason=reason, ended_on=self._own)

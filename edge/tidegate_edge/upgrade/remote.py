@@ -7,6 +7,7 @@ import json
 import os
 import shutil
 import time
+from contextlib import suppress
 from dataclasses import asdict, replace
 from functools import partial
 from importlib.metadata import version
@@ -21,10 +22,12 @@ from tidegate_edge.configuration.desired import DesiredConfiguration
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.upgrade import installer
+from tidegate_edge.upgrade.flow import Readings
 from tidegate_edge.upgrade.formats import KEPT_BYTES_FOR_OLD_VERSION, READS, check_rollback_is_safe, lacks_kept_events
 from tidegate_edge.upgrade.installer import Phase, Request, State, known_fields
 from tidegate_edge.upgrade.progress import ROOM_BYTES, EdgeHealth, Progress, Record
 from tidegate_runtime.files import replace_file
+from tidegate_runtime.volatile_storage import why_writes_vanish
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import Command
 from tidegate_wire.uplink.diagnostics import DOCTOR_HANDLER, LOGS_HANDLER, without_secrets
@@ -41,6 +44,8 @@ from tidegate_wire.uplink.upgrade import (
 
 FILE_NAME: Final = "upgrade.json"
 LOOK_INTERVAL_S: Final = 1.0
+SAMPLE_INTERVAL_S: Final = 10.0
+"""How often the readings are counted between upgrades, so that a trial knows how they flowed before."""
 _LINGER_MS_MAX: Final = 5_000
 """If events may wait longer for their batch, a trial does not wait for the core to acknowledge one."""
 
@@ -78,7 +83,7 @@ class RemoteUpgrades:
         agent.upgrade_state = self._report
 
     async def accompany(self, agent: Agent, settings: EdgeSettings) -> None:
-        """Run beside a started agent, until cancelled. Without an upgrade, it sets no timer."""
+        """Run beside a started agent, until cancelled."""
         assert agent.running is not None
         self._delivered_at_start = _delivered(agent.running)
         while True:
@@ -90,8 +95,17 @@ class RemoteUpgrades:
             is_working = self._installer.is_open or self._installer.phase == Phase.DOWNLOADING
             if self._is_the_service and (is_working or self._progress.record.is_active):
                 await asyncio.sleep(LOOK_INTERVAL_S)
+            elif self._is_the_service:
+                await self._count_until_woken(agent.running)
             else:
                 await self._wake.wait()
+
+    async def _count_until_woken(self, running: Running) -> None:
+        while not self._wake.is_set():
+            self._progress.flow.note(time.monotonic(), _readings(running))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(SAMPLE_INTERVAL_S):
+                    await self._wake.wait()
 
     async def _step(self, health: EdgeHealth, settings: EdgeSettings) -> None:
         # The installer writes its state before it removes a request, so they are read in the other order.
@@ -130,16 +144,20 @@ class RemoteUpgrades:
         is_unacknowledged = running.log.stats.events and not (lingers or has_delivered)
         kept_bytes_max = self._kept_bytes_max()
         keeps_too_much = kept_bytes_max is not None and running.log.stats.kept_bytes > kept_bytes_max
+        stats = running.endpoint.stats
         faults = {
             "it can't use the desired configuration": self._configuration.unusable,
             "it can't read the device accounts": self._accounts.stored.damage,
             "it can't write its event log": running.log.failure,
+            "it failed on a device's reading with an internal error": stats.internal_errors,
         }
         return EdgeHealth(
             link_trouble=uplink.condition.trouble or "the core has acknowledged no event" * bool(is_unacknowledged),
             connection=uplink.condition.connects,
             has_devices=bool(running.endpoint.connected),
-            has_admitted=running.endpoint.stats.clients_admitted > 0,
+            has_admitted=stats.clients_admitted > 0,
+            readings=_readings(running),
+            refused={"logins": stats.logins_refused, "readings": stats.publishes_refused},
             faults=tuple(fault for fault, is_present in faults.items() if is_present),
             is_busy=self._configuration.on_trial is not None or (keeps_too_much and not running.log.out_of_space),
         )
@@ -152,7 +170,7 @@ class RemoteUpgrades:
         return KEPT_BYTES_FOR_OLD_VERSION if may_roll_back or is_downgrade else None
 
     def _is_set_up(self) -> bool:
-        return self._is_the_service and installer.PROGRAM.exists() and installer.SOURCES.exists()
+        return self._is_the_service and installer.PROGRAM.exists() and bool(installer.sources())
 
     def _is_installing(self) -> bool:
         record = self._progress.record
@@ -182,6 +200,8 @@ class RemoteUpgrades:
             raise RefusedError(str(error)) from error
         if request.version and not self._is_set_up():
             raise RefusedError(NOT_SET_UP)
+        if request.version and (reason := await asyncio.to_thread(why_writes_vanish, installer.CODE)):
+            raise RefusedError(f"the next boot would undo the upgrade, because {reason}")
         if request.version and settings.metered and not request.metered:
             raise RefusedError(METERED)
         while True:
@@ -209,7 +229,18 @@ def _room_bytes(settings: EdgeSettings) -> int:
     return shutil.disk_usage(settings.data_dir).free - settings.disk_free_bytes_min
 
 
+def _readings(running: Running) -> Readings:
+    stats = running.endpoint.stats
+    return Readings(
+        accepted=stats.messages_received,
+        stored=sum(stream.next_sequence for stream in running.log.stats.streams.values()),
+        acknowledged=stats.acks_sent,
+        delivered=_delivered(running),
+    )
+
+
 def _delivered(running: Running) -> int:
     """Return a number that rises whenever the core acknowledges events."""
     stats = running.log.stats
-    return sum(stream.next_sequence - stream.events for stream in stats.streams.values()) - stats.lost_events
+    left_the_backlog = sum(stream.next_sequence - stream.events for stream in stats.streams.values())
+    return left_the_backlog - (stats.lost_events - stats.unstored_events)
