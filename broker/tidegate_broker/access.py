@@ -25,8 +25,6 @@ class Client(NamedTuple):
     client_id: str
     username: str | None
     """None if the client was not authenticated."""
-    user_properties: tuple[tuple[str, str], ...] = ()
-    """For the CONNACK of an MQTT 5 client."""
 
 
 class Access(Protocol):

@@ -77,7 +77,8 @@ class EndpointTransport:
                 # Every edge may be half-way through a batch on a slow link.
                 buffered_bytes_max=connections_max * batch_bytes_max,
             ),
-            access=None if tls is None else _EdgeAccess(self._gate, self._refused, self._offers),
+            access=None if tls is None else _EdgeAccess(self._gate, self._refused),
+            offers=tuple if tls is None else self._offers,
         )
         self._tls = tls
         self._service: UplinkService | None = None
@@ -154,12 +155,9 @@ class EndpointTransport:
 class _EdgeAccess:
     """The access rules that limit each edge to the name in its certificate."""
 
-    def __init__(
-        self, gate: UplinkGate, refused: Callable[[str, str], None], offers: Callable[[], tuple[tuple[str, str], ...]]
-    ) -> None:
+    def __init__(self, gate: UplinkGate, refused: Callable[[str, str], None]) -> None:
         self._gate = gate
         self._refused = refused
-        self._offers = offers
 
     async def admit(self, login: Login) -> Client:
         certificate, name = login.certificate, login.certificate_name
@@ -177,7 +175,7 @@ class _EdgeAccess:
                 self._refused(name, str(error))
             code = ReasonCode.NOT_AUTHORIZED if type(error) is RefusedError else ReasonCode.SERVER_UNAVAILABLE
             raise ProtocolViolationError(str(error), code) from error
-        return Client(login.client_id, name, self._offers() if is_uplink else ())
+        return Client(login.client_id, name)
 
     def may_publish(self, client: Client, topic: str) -> bool:
         return _is_of(client, topic, FROM_DIRECT_EDGE)

@@ -46,6 +46,8 @@ class Clients(Generic[C]):
     on_connect: Callable[[str], None] | None
     on_disconnect: Callable[[str, str], None] | None
     on_subscribe: Callable[[str], None] | None
+    offers: Callable[[], tuple[tuple[str, str], ...]]
+    """Returns the user properties of an MQTT 5 CONNACK."""
     connections: dict[str, C] = field(default_factory=dict)
     """The connections whose CONNECT was accepted, by client id."""
     yielded: dict[C, None] = field(default_factory=dict)

@@ -486,7 +486,7 @@ class ServerConnection:
         self.client_id = client_id = client.client_id
         check_will(packet, client_id, self._limits, self._ingress.topics)
         expiry_s = session_expiry_s(packet, self._limits)
-        agreement = agree(packet, client, expiry_s, self._limits)
+        agreement = agree(packet, client_id, expiry_s, self._limits, self._clients.offers())
         writes = self._journal.writes
         self._clients.make_room(self, now_s)
         will_bytes = 0 if packet.will is None else will_message(client_id, packet.will).content_bytes

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tidegate_broker.access import Client
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.sessions.wills import will_message
 from tidegate_wire.mqtt.encode import encode
@@ -71,8 +70,10 @@ def session_expiry_s(packet: Connect, limits: EndpointLimits) -> int:
     return 0 if packet.clean_start else longest
 
 
-def agree(packet: Connect, client: Client, expiry_s: int, limits: EndpointLimits) -> Negotiation:
-    """Build the CONNACK for an accepted client, without its Session Present flag.
+def agree(
+    packet: Connect, client_id: str, expiry_s: int, limits: EndpointLimits, offers: tuple[tuple[str, str], ...] = ()
+) -> Negotiation:
+    """Build the CONNACK for an accepted client, without its Session Present flag. `offers` are its user properties.
 
     Raises:
         ProtocolViolationError: the CONNACK is above the client's Maximum Packet Size.
@@ -88,11 +89,11 @@ def agree(packet: Connect, client: Client, expiry_s: int, limits: EndpointLimits
         session_expiry_interval_s=None if expiry_s == (asked.session_expiry_interval_s or 0) else expiry_s,
         receive_maximum=limits.receive_maximum,
         maximum_packet_size=limits.packet_bytes_max,
-        assigned_client_identifier=None if packet.client_id else client.client_id,
+        assigned_client_identifier=None if packet.client_id else client_id,
         retain_available=None if limits.retain_available else 0,
         topic_alias_maximum=limits.topic_alias_maximum,
         server_keep_alive_s=None if keep_alive_s == packet.keep_alive_s else keep_alive_s,
-        user_properties=client.user_properties,
+        user_properties=offers,
     )
     connack = Connack(properties=granted)
     if asked.maximum_packet_size and len(encode(connack, packet.version)) > asked.maximum_packet_size:

@@ -49,6 +49,7 @@ class Server:
         on_connect: Callable[[str], None] | None = None,
         on_disconnect: Callable[[str, str], None] | None = None,
         on_subscribe: Callable[[str], None] | None = None,
+        offers: Callable[[], tuple[tuple[str, str], ...]] = tuple,
     ) -> None:
         self.limits = limits
         self.stats = stats
@@ -63,7 +64,7 @@ class Server:
         self.intake, self.broker = self.ingress.intake, self.ingress.broker
         self.outputs = Outputs(host)
         self._clients: Clients[ServerConnection] = Clients(
-            context, rules, judge_login, make_client_id, on_connect, on_disconnect, on_subscribe
+            context, rules, judge_login, make_client_id, on_connect, on_disconnect, on_subscribe, offers
         )
         self.connections = self._clients.connections
         self.yielded = self._clients.yielded

@@ -58,7 +58,8 @@ class MqttEndpoint:
 
     `access` decides who may connect, publish and receive; without it, everything is allowed. `rules` holds further
     access rules by name, for listeners that have their own. The callbacks `on_connect(client_id)`,
-    `on_disconnect(client_id, reason)` and `on_subscribe(client_id)` report what clients do.
+    `on_disconnect(client_id, reason)` and `on_subscribe(client_id)` report what clients do. `offers()` returns the
+    user properties of an MQTT 5 CONNACK.
     """
 
     def __init__(
@@ -72,6 +73,7 @@ class MqttEndpoint:
         on_connect: Callable[[str], None] | None = None,
         on_disconnect: Callable[[str, str], None] | None = None,
         on_subscribe: Callable[[str], None] | None = None,
+        offers: Callable[[], tuple[tuple[str, str], ...]] = tuple,
         access: Access | None = None,
         rules: Mapping[str, Access | None] | None = None,
     ) -> None:
@@ -106,6 +108,7 @@ class MqttEndpoint:
             on_connect=on_connect,
             on_disconnect=on_disconnect,
             on_subscribe=on_subscribe,
+            offers=offers,
             rules={"": access, **(rules or {})},
             judge_login=self._judge_login,
         )
