@@ -525,9 +525,10 @@ class Operated(Camera):
 
     def join(self, site):
         token, root = self.do("site", "add", site).split()[-1], self.disk / site
-        self.do("edge", "join", token, f"--root={root}", "--set=listen=127.0.0.1:0", "--set=metrics_listen=127.0.0.1:0")
+        settings = ("listen=127.0.0.1:0", "metrics_listen=127.0.0.1:0", "allow_volatile_storage=true")
+        self.do("edge", "join", token, f"--root={root}", *(f"--set={one}" for one in settings))
         self.words[site] = ["edge", f"--config={root}/etc/tidegate/edge.toml", f"--data-dir={root}/data", *ANY_DISK]
-        self.words[site] += [topology.ANY_STORAGE, "--reconnect-delay-s-max", "0.5", *self.aim("edge", site, edge=site)]
+        self.words[site] += ["--reconnect-delay-s-max", "0.5", *self.aim("edge", site, edge=site)]
 
     def start(self, name, *words, more=()):
         if words:
