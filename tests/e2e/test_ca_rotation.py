@@ -294,8 +294,9 @@ def test_sites_with_slow_clocks_outlast_rotations_and_renewals(story, released):
     server, old, new = story.server, story.site("old"), story.site("new")
     clock, bridge = JumpingClock(story.directory / "clock"), server.root / "var/lib/tidegate/bridge-tls/certificate.crt"
     first_end = read_certificate(bridge).ends
-    clock.jump(200 * 86_400)  # for the server only, whose commands from now on run in processes of their own
-    server.env |= clock.env | {"PYTHONPATH": ""}
+    clock.jump(200 * 86_400)
+    # The server's commands now run in processes of their own. They can sleep only if both of their clocks are shifted.
+    server.env |= clock.env | {"PYTHONPATH": "", "FAKETIME_DONT_FAKE_MONOTONIC": "0"}
     systemctl(server, "restart", "core", "bridge")
     systemctl(old, "restart", "edge", env=released)
     systemctl(new, "restart", "edge")
