@@ -1,4 +1,4 @@
-"""Three sites boot from one image, and can reach only a proxy, while devices publish. Each test continues the last."""
+"""Three sites boot from one image, and can reach only a proxy, while devices publish."""
 
 import json
 import re
@@ -132,6 +132,13 @@ def statuses(rollout):
     return [rollout.result()[site].partition(":")[0] for site in SITES]
 
 
+def start_from(lab, *versions):
+    """Bring each site to its version. If the tests run in the order of this file, the sites already have them."""
+    for site, version in zip(SITES, versions, strict=True):
+        if lab[site].run("tidegate --version") != f"tidegate {version}":
+            assert start_upgrade(lab, f"{version} {site}").result() == {site: "upgraded"}
+
+
 def assert_all_work(lab, pumps, version):
     wait_for_versions(lab, version)
     for site in SITES:
@@ -144,6 +151,7 @@ def print_pause(pump, since_s, what):
 
 
 def test_a_canary_upgrades_while_its_device_publishes(lab, pumps, later_versions):
+    start_from(lab, FIRST, FIRST, FIRST)
     lab["server"].run("sudo tidegate site label plant-1 ring=canary")
     began_s = time.time()
     assert start_upgrade(lab, f"{GOOD} --label ring=canary").result() == {"plant-1": "upgraded"}
@@ -155,6 +163,7 @@ def test_the_good_version_reaches_a_site_that_loses_power_and_one_that_is_off(la
         sites = json.loads(lab["server"].run("sudo tidegate status --json 2>/dev/null"))["sites"]
         return {one["name"]: one["state"] for one in sites}["plant-3"] != "online"
 
+    start_from(lab, GOOD, FIRST, FIRST)
     lab["plant-3"].cut_power()
     wait_until(is_offline, PATIENCE_S, "plant-3 is offline")
     rollout = start_upgrade(lab, f"{GOOD} --all --at-once 1")
@@ -169,6 +178,7 @@ def test_the_good_version_reaches_a_site_that_loses_power_and_one_that_is_off(la
 
 
 def test_a_version_that_crashes_is_rolled_back_and_stops_the_rollout(lab, pumps, later_versions):
+    start_from(lab, GOOD, GOOD, GOOD)
     began_s = time.time()
     rollout = start_upgrade(lab, f"{CRASHING} --all --at-once 2")
     wait_for_phase(lab["plant-2"], CRASHING, "rolling back")
@@ -182,6 +192,7 @@ def test_a_version_that_crashes_is_rolled_back_and_stops_the_rollout(lab, pumps,
 
 
 def test_a_version_that_cannot_connect_is_rolled_back_with_the_backlog_of_its_trial(lab, pumps, later_versions):
+    start_from(lab, GOOD, GOOD, GOOD)
     began_s = time.time()
     rollout = start_upgrade(lab, f"{UNCONNECTED} --all")
     wait_for_phase(lab["plant-3"], UNCONNECTED, "trial")
