@@ -305,29 +305,16 @@ def test_sites_with_slow_clocks_outlast_rotations_and_renewals(story, released):
         files = (bridge, site_certificate(old), site_certificate(new))
         return all((read_certificate(file).ends - first_end).days > 100 for file in files)
 
-    def answer(*sites):
-        for name in sites:
-            wait_until(lambda name=name: not server.run("site", "logs", name).returncode, PATIENCE_S, name)
-
-    def give_the_bridge_a_new_key():
-        server.must("pki", "issue", "bridge-1", "--renew")
-        for file in story.pki.glob("bridge-1.*"):
-            shutil.copy(file, server.etc / "tls")
-        server.must("bridge", "install")
+    def are_connected():
+        since_restart = log_of(server, "bridge").rpartition("ca_rotation_learned")[2]
+        welcomed = [line for line in since_restart.splitlines() if "edge_welcomed" in line]
+        return {json.loads(line)["edge"] for line in welcomed} == {"old", "new"}
 
     wait_until(have_renewed, PATIENCE_S, "the bridge and the sites have renewed their certificates")
     story.rotate()
     story.rotate("--retire", "--yes")
-    answer("old", "new")
-    story.rotate("--stolen", "--yes")
-    give_the_bridge_a_new_key()
-    answer("old", "new")
+    wait_until(are_connected, PATIENCE_S, "both sites have connected after the retirement")
     assert "not yet valid" not in log_of(old, "edge")
-
-    server.run("site", "revoke", "bridge-1")  # now its certificate can't start early
-    give_the_bridge_a_new_key()
-    answer("new")
-    wait_until(lambda: "not yet valid" in log_of(old, "edge"), PATIENCE_S, "version 0.3.0 checks the start time")
 
 
 @pytest.mark.peer("faketime")

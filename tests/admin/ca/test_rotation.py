@@ -156,3 +156,13 @@ def test_only_the_overlap_can_be_abandoned(directory):
     rotation.retire(is_stolen=False)
     with pytest.raises(RefusedError, match="retired already"):
         rotation_of(directory).abandon()
+
+
+@pytest.mark.slow
+def test_a_bridge_keeps_its_early_start_when_a_theft_replaces_its_key(directory):
+    first = read_pem(CaFolder(directory).ca.certificate)[0]
+    files = pki.issue(directory, "bridge-1", hosts=["gw.example"], days=365, role="bridge")
+    time.sleep(1)  # certificates count in seconds
+    rotation_of(directory).retire(is_stolen=True)
+    (bridge,) = pki.read_certificates(files.certificate)
+    assert (bridge.issuer, bridge.starts) == (f"{pki.CA_NAME} 2", first.not_valid_before_utc)
