@@ -13,6 +13,7 @@ from tests.machines.roots import run
 from tests.support.server import Machine
 
 pytestmark = [
+    pytest.mark.long,
     pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root"),
