@@ -77,6 +77,8 @@ SANS_IO = (
     "admin/tidegate_admin/state/feed.py",
     "admin/tidegate_admin/state/model.py",
     "wire/tidegate_wire/kafka/acls.py",
+    "admin/tidegate_admin/desired/following.py",
+    "runtime/tidegate_runtime/desired/*.py",
     "runtime/tidegate_runtime/kafka_client/conversation.py",
     "runtime/tidegate_runtime/kafka_client/fetch.py",
     "runtime/tidegate_runtime/kafka_client/metadata.py",

@@ -9,6 +9,7 @@ from typing import Any, Final
 from tidegate.site_state import SiteState
 from tidegate_admin.cluster.stream_changes import is_internal
 from tidegate_admin.machine.backup.report import BackupReport
+from tidegate_admin.state.desired_causes import under_way
 from tidegate_admin.state.model import EdgeView, Health, RepairView, Snapshot, Source, StreamView, worst_edges
 from tidegate_admin.state.resends import missing_text, progress_text
 from tidegate_admin.state.upgrades import upgrade_progress
@@ -17,7 +18,7 @@ from tidegate_cli.commands.terminal import number, printable, table
 
 ROWS_MAX: Final = 3
 ALERTS_MAX: Final = 4
-"""With these limits, the text has at most 24 lines, plus the backup, an upgrade, a resend and two notes."""
+"""With these limits, the text has at most 24 lines, plus a few that are there only if there is something to say."""
 
 _NEVER_REPORTED: Final = {"state": SiteState.UNKNOWN, "note": "", "checks": {}, "resends": []} | dict.fromkeys(
     ("backlog_events", "estimated_backlog_events", "lost_events", "devices_connected", "reported_ms", "upgrade")
@@ -40,6 +41,8 @@ def to_text(
     summary = _summary(snapshot, cluster) + ([("backup", backup.summary(snapshot.now_ms))] if backup else [])
     if notes[1:] and not everything:
         notes = [f"{notes[0]} (--all lists the notes of {len(notes):,} streams)"]
+    if texts := under_way(snapshot.differences, everything=everything):
+        summary.append(("differs", printable("; ".join(texts))))
     summary += [("note", printable(text)) for text in notes]
     parts = [table((), summary + _notes(snapshot.edges, everything=everything))]
     rows = [(one.name, one.status_word, _backlog(one), age(one.reported_at_ms, snapshot.now_ms)) for one in edges]
@@ -151,6 +154,10 @@ def to_fields(snapshot: Snapshot, backup: BackupReport | None = None) -> dict[st
         ],
         "backup": backup
         and {"time_ms": backup.last.time_ms or None, "path": backup.last.path, "daily": backup.is_daily},
+        "differences": [
+            {"site": one.site, "subject": one.subject, "state": one.state, "reason": one.reason}
+            for one in snapshot.differences
+        ],
         "resend": snapshot.repair and _repair_fields(snapshot.repair),
         "attention": [
             {"severity": one.health.value, "subject": one.subject, "kind": one.kind, "text": one.text, "hint": one.hint}

@@ -126,9 +126,10 @@ def test_settings_are_applied_outlive_the_process_and_wait_for_an_edge_that_is_a
     gateway.stop("edge")
     (gateway.data_dir("edge") / FILE_NAME).unlink()
     gateway.start("edge")
-    reports(gateway, online=True, settings_version=0)
+    logged(gateway, "settings.applied", 3)  # the gateway has sent what the edge had lost
+    reports(gateway, online=True, settings_version=2)
     found = json.loads(config(gateway, "diff", text, "--json")[1][0])
-    assert (found["state"], found["version"], len(found["changes"])) == ("differs", 0, 2)
+    assert (found["state"], found["version"], len(found["changes"])) == ("differs", 2, 2)
 
 
 def test_an_edge_goes_back_from_what_does_not_work_whenever_its_process_ends(gateway):

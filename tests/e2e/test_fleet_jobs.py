@@ -163,11 +163,12 @@ def test_the_pages_work_as_printed(operator):
         file.write_text("damaged")
     operator.start_edge("plant-7")
     assert re.search("edge.stopped.*accounts.unusable", operator.run("tidegate site logs plant-7")[1], re.DOTALL)
-    assert "failed   central accounts" in operator.run("tidegate site doctor plant-7")[1]
     assert not operator.can_publish("", "", "open")
-    operator.check("tidegate device sync --check", 4, "plant-7: differs")
+    wait_until(
+        lambda: operator.can_publish("pump", "wet and cold", "sensors/pump"), PATIENCE_S, "the accounts are back"
+    )
+    operator.check("tidegate device sync --check", 0, "plant-7: in sync")
     operator.check("tidegate device sync plant-7", 0, "plant-7: applied")
-    assert operator.can_publish("pump", "wet and cold", "sensors/pump")
 
     settings = manual("sites/configure", "Change the settings of sites")
     operator.type_page(settings.replace("--site plant-7", "--site plant-7 --hold-s 1"), ["fleet.toml"])

@@ -1,7 +1,7 @@
-"""Sends the device accounts in the CA's folder to the edges, and compares them with what the edges have.
+"""Changes the device accounts in the CA's folder, gives them to the gateway, and waits for the sites.
 
-Accounts are sent while the folder is locked, so that edges get changes in the order in which they were saved.
-A site whose accounts may be newer than the folder's is not overwritten unasked (see `history.py`).
+Accounts are published while the folder is locked, so that the gateway gets changes in the order in which they were
+saved. The gateway does not overwrite a site whose accounts may be newer than the folder's, unless it is told to.
 """
 
 from __future__ import annotations
@@ -16,12 +16,19 @@ from typing import Final
 from tidegate_admin.accounts.changes import AccountEditor, Changes
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.contexts.lookup import check_same_gateway
+from tidegate_admin.desired.declaring import Declaring, declaring
+from tidegate_admin.desired.folder_records import AccountChange, all_pages
+from tidegate_admin.desired.following import Goal
 from tidegate_admin.rollout.engine import Cluster, Fleet, Pace, Request, Rollout
-from tidegate_admin.rollout.outcomes import SiteOutcome, Status, too_old
+from tidegate_admin.rollout.outcomes import SiteOutcome, Status
 from tidegate_admin.sites.discovery import announce_passwords
 from tidegate_admin.sites.selection import select_sites, select_with_accounts
 from tidegate_edge.devices.central_access import CentralUser
+from tidegate_runtime.desired.accounts import is_older
+from tidegate_runtime.desired.progress import AccountsSeen, AccountsTrack, State
+from tidegate_runtime.desired.records import Subject
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
+from tidegate_wire.uplink.commands import too_old
 from tidegate_wire.uplink.device_accounts import (
     ACCOUNTS_HANDLER,
     Account,
@@ -35,7 +42,7 @@ from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 _QUERY_EXPIRES_S_MIN: Final = 60.0
 _QUERY_WAIT_S_MIN: Final = 20.0
-"""How long a change waits for the answer that decides whether it may be sent, even with `--wait 0`."""
+"""How long a change waits for the answer that decides whether it may be made, even with `--wait 0`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,89 +70,89 @@ class AccountRollout:
     """Connects the accounts in a CA's folder with their sites. All methods raise `TidegateError` or `OSError`."""
 
     def __init__(self, cluster: Cluster, directory: Path, wait_s: float) -> None:
-        self._cluster, self._inventory, self._pace = (
-            replace(cluster, ca_dir=directory),
-            Inventory(directory),
-            Pace(wait_s),
-        )
+        self._cluster, self._inventory, self._wait_s = replace(cluster, ca_dir=directory), Inventory(directory), wait_s
         check_same_gateway(directory, cluster.login)
 
     async def change(
         self, edit: Callable[[AccountEditor], None], on_saved: Callable[[Changes], None]
     ) -> list[AccountsResult]:
-        """Save what `edit` changes, and send only that, which leaves the edges' other accounts alone.
+        """Save what `edit` changes, and wait for the sites.
 
         `on_saved` gets the changes before they are sent, because their passwords are valid even if the sending fails.
         """
-        async with self._cluster.fleet() as fleet:
-            with self._inventory.locked():
-                edit(editor := AccountEditor(self._inventory, fleet.sites))
-                await self._check_none_is_newer(fleet, editor.sites_with_changed_accounts())
-                on_saved(changes := editor.save())
-                payloads = {site: _updates(changed) for site, changed in changes.accounts.items()}
-                rollout, digests = (
-                    Rollout(fleet, Request(ACCOUNTS_HANDLER, payloads), self._pace),
-                    self._digests(payloads),
-                )
+        inventory = self._inventory
+        async with declaring(self._cluster) as job:
+            with inventory.locked():
+                edit(editor := AccountEditor(inventory, job.fleet.sites))
+                await self._check_none_is_newer(job, editor.sites_with_changed_accounts())
+                on_saved(saved := editor.save(job.next_id(), job.channel, lambda site: _digest_at(job, site)))
+                changes = {
+                    site: AccountChange(saved.digests[site], changed, channel=job.channel)
+                    for site, changed in saved.accounts.items()
+                }
                 try:
-                    await rollout.start()
+                    await job.publish(inventory, changes)
                 except TidegateError as error:
-                    saved = f"the change is saved in {self._inventory.directory}; send it with `tidegate device sync`"
-                    error.hint = f"{error.hint}; {saved}" if isinstance(error, RefusedError) and error.hint else saved
+                    hint = f"the change is saved in {inventory.directory}; send it with `tidegate device sync`"
+                    error.hint = f"{error.hint}; {hint}" if isinstance(error, RefusedError) and error.hint else hint
                     raise
-            return await self._finish(fleet, rollout, digests)
+            return await self._finish(job, changes, lambda site: changes[site].payloads(), is_change=True)
 
     async def sync(
         self, names: Sequence[str], labels: Sequence[str], *, only_compare: bool, overwrite: bool = False
     ) -> list[AccountsResult]:
-        """Send the selected sites all their accounts. An edge removes those that the folder lacks.
+        """Give the gateway the selected sites' accounts, and have it try again where a site has refused them.
 
-        Without `overwrite`, only the sites get them that have answered, and have no accounts that may be newer.
+        With `overwrite`, the sites get them even if theirs may be newer.
         """
-        async with self._cluster.fleet() as fleet:
-            if not (sites := select_with_accounts(self._inventory, names, labels)):
-                message = f"no selected site has accounts in {self._inventory.directory}"
+        inventory = self._inventory
+        async with declaring(self._cluster) as job:
+            if not (sites := select_with_accounts(inventory, names, labels)):
+                message = f"no selected site has accounts in {inventory.directory}"
                 raise ConfigError(message, hint="see `tidegate device add`")
-            results: dict[str, AccountsResult] = {}
-            if only_compare or not overwrite:
-                wait_s = self._pace.wait_s if only_compare else max(self._pace.wait_s, _QUERY_WAIT_S_MIN)
-                results, sites = await self._compare(fleet, sites, wait_s)
             if only_compare:
-                self._confirm({site: self._inventory.history(site).digest for site in _with(results, Status.IN_SYNC)})
-                return list(results.values())
-            for site in _with(results, Status.OFFLINE, Status.NO_ANSWER):
-                why = "nothing was sent, because its accounts may be newer; repeat this later, or add --overwrite"
-                results[site] = replace(results[site], reason=f"{results[site].reason}; {why}")
-            with self._inventory.locked():
-                request = Request(ACCOUNTS_HANDLER, {site: _pages(self._inventory.accounts(site)) for site in sites})
-                rollout, digests = Rollout(fleet, request, self._pace), self._digests(sites)
-                await rollout.start()
-            results |= {one.site: one for one in await self._finish(fleet, rollout, digests)}
-            return [results[site] for site in sorted(results)]
+                return await self._check(job, sites)
+            change = AccountChange(overwrites=overwrite, channel=job.channel)
+            with inventory.locked():
+                await job.publish(inventory, dict.fromkeys(sites, change))
+            left_out = []
+            if job.stand_in is not None and not overwrite:  # nobody could ask a site that returns later
+                left_out = [one for one in await self._check(job, sites) if one.state is Status.OFFLINE]
+                sites = sorted(set(sites).difference(one.site for one in left_out))
+
+            def to_queue(site: str) -> list[bytes]:
+                return all_pages(inventory.accounts(site)) if overwrite else []
+
+            results = await self._finish(job, sites, to_queue, is_change=False)
+            return sorted([*results, *left_out], key=lambda one: one.site)
 
     async def adopt(self, name: str) -> Adoption:
         """Replace a site's accounts in the folder with those that its edge has."""
-        async with self._cluster.fleet() as fleet:
-            (site,) = select_sites(self._inventory.sites(fleet.sites), [name])
-            before = self._inventory.history(site)
-            report, accounts = await self._export(fleet, site)
-            if report.digest != before.digest and self._may_overwrite(fleet, site, report):
+        inventory = self._inventory
+        async with declaring(self._cluster) as job:
+            (site,) = select_sites(inventory.sites(job.fleet.sites), [name])
+            before = inventory.history(site)
+            report, accounts = await self._export(job.fleet, site)
+            if report.digest != before.digest and self._is_older(job, site, report):
                 raise RefusedError(
-                    f"the accounts of {site} are older than those in {self._inventory.directory}; nothing was changed",
+                    f"the accounts of {site} are older than those in {inventory.directory}; nothing was changed",
                     hint=f"run `tidegate device sync {site}`",
                 )
-            with self._inventory.locked():
-                if self._inventory.history(site).digest != before.digest or digest_of(accounts) != report.digest:
+            with inventory.locked():
+                if inventory.history(site).digest != before.digest or digest_of(accounts) != report.digest:
                     raise RefusedError(f"the accounts of {site} have changed meanwhile", hint="run the command again")
-                old = self._inventory.accounts(site)
+                old = inventory.accounts(site)
                 new = {user: one for user, one in accounts.items() if user not in before.removed}
+                left_out = sorted(accounts.keys() - new.keys())
+                change = AccountChange(report.digest, dict.fromkeys(left_out), channel=job.channel)
                 if accounts or old:
-                    self._inventory.save_accounts(site, new)
-                    self._inventory.confirm_accounts(site, report.digest)
-                if left_out := sorted(accounts.keys() - new.keys()):
-                    removal = Request(ACCOUNTS_HANDLER, {site: _updates(dict.fromkeys(left_out))})
-                    await Rollout(fleet, removal, self._pace).start()
-        await asyncio.to_thread(announce_passwords, self._inventory.directory, [site])
+                    inventory.save_accounts(site, accounts)
+                    inventory.confirm_accounts(site, report.digest)
+                    inventory.save_accounts(site, new)
+                    await job.publish(inventory, {site: change})
+            if left_out:
+                await self._finish(job, [site], lambda _site: change.payloads(), is_change=True)
+        await asyncio.to_thread(announce_passwords, inventory.directory, [site])
         return Adoption(
             added=sorted(new.keys() - old.keys()),
             changed=sorted(user for user in new.keys() & old.keys() if new[user] != old[user]),
@@ -158,7 +165,9 @@ class AccountRollout:
         accounts: dict[str, Account] = {}
         while True:
             query = AccountUpdate(export_from=f"{max(accounts)}\0" if accounts else "").encode()
-            (outcome,) = await _query(fleet, [site], query, max(self._pace.wait_s, _QUERY_WAIT_S_MIN))
+            wait_s = max(self._wait_s, _QUERY_WAIT_S_MIN)
+            request = Request(ACCOUNTS_HANDLER, {site: [query]}, max(wait_s, _QUERY_EXPIRES_S_MIN))
+            (outcome,) = await Rollout(fleet, request, Pace(wait_s)).run()
             if outcome.status is Status.REFUSED and "export_from" in outcome.reason:
                 raise RefusedError(
                     f"{site}: {too_old(fleet.site(site).software)}",
@@ -176,92 +185,83 @@ class AccountRollout:
             if is_last or len(accounts) >= report.count:
                 return report, accounts
 
-    async def _compare(
-        self, fleet: Fleet, sites: Sequence[str], wait_s: float
-    ) -> tuple[dict[str, AccountsResult], list[str]]:
-        """Ask the sites. Return each one's result, and those that may be sent all their accounts."""
-        results, safe = {}, []
-        for outcome in await _query(fleet, sites, b"", wait_s):
-            site, result = outcome.site, AccountsResult(outcome.site, outcome.status, outcome.reason)
-            if outcome.status is Status.ANSWERED:
-                result, report = self._result(fleet, outcome, self._inventory.history(site).digest, is_query=True)
-                safe += [site] * bool(report and (not result.reason or self._may_overwrite(fleet, site, report)))
-            results[site] = result
-        return results, safe
-
-    def _may_overwrite(self, fleet: Fleet, site: str, report: AccountReport) -> bool:
-        """Whether a site that differs from the folder has lost its accounts, or has older ones."""
-        status = fleet.site(site).report
-        is_blank = not (report.count or report.changed_ms or (status and status.accounts == "present"))
-        return is_blank or self._inventory.history(site).is_older(report.digest, report.changed_ms)
-
-    async def _check_none_is_newer(self, fleet: Fleet, sites: Iterable[str]) -> None:
-        """Changing an account that a site has since removed would bring it back."""
-        reports = {site: report for site in sites if fleet.site(site).online and (report := fleet.site(site).report)}
-        unsure = [site for site, one in reports.items() if one.accounts_digest != self._inventory.history(site).digest]
-        results, safe = await self._compare(fleet, unsure, _QUERY_WAIT_S_MIN)
-        if newer := [site for site in _with(results, Status.DIFFERS) if site not in safe]:
-            raise RefusedError(f"{newer[0]}: {results[newer[0]].reason}", hint="nothing was changed")
-
-    async def _finish(self, fleet: Fleet, rollout: Rollout, digests: Mapping[str, str]) -> list[AccountsResult]:
-        warnings = await asyncio.to_thread(announce_passwords, self._inventory.directory, digests)
-        results, confirmed = [], dict[str, str]()
-        for one in await rollout.run():
+    async def _check(self, job: Declaring, sites: Sequence[str]) -> list[AccountsResult]:
+        """Ask the online sites for their digests. This changes nothing at a site, and publishes nothing."""
+        request = Request(ACCOUNTS_HANDLER, dict.fromkeys(sites, (b"",)), max(self._wait_s, _QUERY_EXPIRES_S_MIN))
+        results = []
+        for one in await Rollout(job.fleet, request, Pace(self._wait_s or _QUERY_WAIT_S_MIN)).run():
+            result = AccountsResult(one.site, one.status, one.reason)
             if one.status is Status.ANSWERED:
-                result, report = self._result(fleet, one, digests[one.site], is_query=False)
-                confirmed |= {one.site: report.digest} if report else {}
-            else:
-                notes = [warnings[one.site]] if one.site in warnings else ()
-                result = AccountsResult(one.site, one.status, one.reason, notes)
+                try:
+                    result = self._compared(job, one.site, AccountReport.decode(one.answers[0]))
+                except UplinkMessageError as error:
+                    result = AccountsResult(one.site, Status.NO_ANSWER, f"its answer can't be read: {error}")
             results.append(result)
-        self._confirm(confirmed)
         return results
 
-    def _confirm(self, digests: Mapping[str, str]) -> None:
-        with suppress(OSError), self._inventory.locked():  # whoever only compares may be unable to write
-            for site, digest in digests.items():
-                self._inventory.confirm_accounts(site, digest)
+    def _compared(self, job: Declaring, site: str, report: AccountReport) -> AccountsResult:
+        if report.digest == self._inventory.history(site).digest:
+            return AccountsResult(site, Status.IN_SYNC, warnings=report.notes)
+        older = f"the edge's accounts are not those in {self._inventory.directory}; run `tidegate device sync {site}`"
+        reason = older if self._is_older(job, site, report) else self._newer(site)
+        return AccountsResult(site, Status.DIFFERS, reason, report.notes)
 
-    def _digests(self, sites: Iterable[str]) -> dict[str, str]:
-        return {site: digest_of(self._inventory.accounts(site)) for site in sites}
+    def _is_older(self, job: Declaring, site: str, report: AccountReport) -> bool:
+        status = job.fleet.site(site).report
+        seen = AccountsSeen(digest=report.digest, count=report.count, changed_ms=report.changed_ms, started_ms=0)
+        return is_older(seen, status.accounts if status else "", _track(job, site), self._inventory.history(site))
+
+    def _newer(self, site: str) -> str:
+        return (
+            f"the edge's accounts may be newer than those in {self._inventory.directory}; if this server was restored "
+            f"or rolled back, keep them with `tidegate device adopt {site}`; otherwise sync the site with --overwrite"
+        )
+
+    async def _check_none_is_newer(self, job: Declaring, sites: Iterable[str]) -> None:
+        """Changing an account that a site has since removed would bring it back."""
+        online = (site for site in sites if job.fleet.site(site).online)
+        unsure = [site for site in online if _reported(job, site) != self._inventory.history(site).digest]
+        for result in await self._check(job, unsure):
+            if result.reason == self._newer(result.site):
+                raise RefusedError(f"{result.site}: {result.reason}", hint="nothing was changed")
+
+    async def _finish(
+        self, job: Declaring, sites: Iterable[str], to_queue: Callable[[str], Sequence[bytes]], *, is_change: bool
+    ) -> list[AccountsResult]:
+        inventory, entries = self._inventory, job.state.accounts
+        targets = {one: entries[one].target if one in entries else inventory.history(one).digest for one in sites}
+        warnings = await asyncio.to_thread(announce_passwords, inventory.directory, targets)
+        outcomes = await job.follow(Goal(Subject.ACCOUNTS, targets, self._wait_s), to_queue=to_queue)
+        results = [self._result(one, _track(job, one.site), warnings, is_change=is_change) for one in outcomes]
+        with suppress(OSError), inventory.locked():
+            for site in targets:
+                if (track := _track(job, site)).state is State.IN_SYNC and track.aim:
+                    inventory.confirm_accounts(site, track.aim[0])
+        return results
 
     def _result(
-        self, fleet: Fleet, outcome: SiteOutcome, digest: str, *, is_query: bool
-    ) -> tuple[AccountsResult, AccountReport | None]:
-        site, directory = outcome.site, self._inventory.directory
-        try:
-            answers = [AccountReport.decode(answer) for answer in outcome.answers]
-        except UplinkMessageError as error:
-            return AccountsResult(site, Status.NO_ANSWER, f"its answer can't be read: {error}"), None
-        notes, report = [*dict.fromkeys(note for answer in answers for note in answer.notes)], answers[-1]
-        if report.digest == digest:
-            return AccountsResult(site, Status.IN_SYNC if is_query else Status.APPLIED, warnings=notes), report
-        differs = f"the edge's accounts are not those in {directory}; run `tidegate device sync {site}`"
-        if not self._may_overwrite(fleet, site, report):
-            differs = (
-                f"the edge's accounts may be newer than those in {directory}; if this server was restored or rolled "
-                f"back, keep them with `tidegate device adopt {site}`; otherwise sync the site with --overwrite"
-            )
-        if is_query:
-            return AccountsResult(site, Status.DIFFERS, differs, notes), report
-        return AccountsResult(site, Status.APPLIED, warnings=[*notes, differs]), report
+        self, outcome: SiteOutcome, track: AccountsTrack, warnings: Mapping[str, str], *, is_change: bool
+    ) -> AccountsResult:
+        site, notes = outcome.site, track.notes if track.delivered == track.target else ()
+        if outcome.status is Status.DIFFERS:
+            if is_change and track.delivered == track.target:
+                return AccountsResult(site, Status.APPLIED, warnings=[*notes, self._newer(site)])
+            return AccountsResult(site, Status.DIFFERS, self._newer(site))
+        if outcome.status in (Status.ANSWERED, Status.IN_SYNC, Status.LEFT_OUT):
+            return AccountsResult(site, Status.APPLIED, warnings=[*notes, *filter(None, [outcome.reason])])
+        return AccountsResult(site, outcome.status, outcome.reason, [warnings[site]] if site in warnings else ())
 
 
-async def _query(fleet: Fleet, sites: Sequence[str], payload: bytes, wait_s: float) -> list[SiteOutcome]:
-    request = Request(ACCOUNTS_HANDLER, {site: [payload] for site in sites}, max(wait_s, _QUERY_EXPIRES_S_MIN))
-    return await Rollout(fleet, request, Pace(wait_s)).run()
+def _track(job: Declaring, site: str) -> AccountsTrack:
+    return (job.progress[site].accounts if site in job.progress else None) or AccountsTrack()
 
 
-def _with(results: Mapping[str, AccountsResult], *states: Status) -> list[str]:
-    return [site for site, result in results.items() if result.state in states]
+def _reported(job: Declaring, site: str) -> str:
+    report = job.fleet.site(site).report
+    return report.accounts_digest if report else ""
 
 
-def _pages(accounts: Mapping[str, Account]) -> list[bytes]:
-    return [page.encode() for page in AccountUpdate.pages(accounts, complete=True)]
-
-
-def _updates(changed: Mapping[str, Account | None]) -> list[bytes]:
-    kept = {name: one for name, one in changed.items() if one is not None}
-    updates = [*AccountUpdate.pages(kept, complete=False)] if kept else []
-    updates += [AccountUpdate(remove=(name,)) for name in changed if name not in kept]
-    return [update.encode() for update in updates]
+def _digest_at(job: Declaring, site: str) -> str:
+    """Return the digest that a site is last known to have had. A last will has none."""
+    aim = _track(job, site).aim
+    return _reported(job, site) or (aim[0] if aim else "")

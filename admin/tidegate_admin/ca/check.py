@@ -21,7 +21,7 @@ def check_folder(directory: Path) -> None:
         FolderRotation(directory).check_key()
     if folder.bridge_addresses.exists():
         BridgeAddresses.read(directory)
-    inventory.configurations()
+    inventory.declarations()
     for site in inventory.sites():
         inventory.accounts(site)
 

@@ -10,7 +10,8 @@ sites.json                     where new sites join, their uplink, and the join 
 site-list.jsonl                every revocation, and every join that a command has read from a cluster
 list-order                     a signed request to read the site list; it exists once a reusable token does
 labels.json                    the labels of all sites
-configurations.json            the desired configuration of each site, for the edge that replaces it
+declarations.json              a copy of what was declared for sites: settings, versions and shared accounts
+configurations.json            the configuration that version 0.3.0 had given each site
 accounts/SITE.json             a site's device accounts, with password hashes
 sites/SITE/DEVICE.crt          a folder for each site that got a token, with the certificates and keys of its devices
 sites/SITE/DEVICE.added        a device that got a token instead
@@ -115,8 +116,13 @@ class CaFolder:
 
     @property
     def configurations(self) -> Path:
-        """The desired configurations of `Inventory`."""
+        """The configurations that version 0.3.0 has saved. `Inventory` reads them as declarations."""
         return self.path / "configurations.json"
+
+    @property
+    def declarations(self) -> Path:
+        """The declarations of `Inventory`."""
+        return self.path / "declarations.json"
 
     @property
     def labels(self) -> Path:

@@ -36,6 +36,14 @@ ROLES: Final = {
         ("read", "TOPIC", "tidegate.edges"),
         ("read", "TOPIC", "tidegate.bridges"),
     ),
+    "fleet": (
+        ("read,write", "TOPIC", "tidegate.commands*"),
+        ("read,write", "TOPIC", "tidegate.desired*"),
+        ("read", "TOPIC", "tidegate.convergence"),
+        ("read", "TOPIC", "tidegate.outcomes"),
+        ("read", "TOPIC", "tidegate.edges"),
+        ("read", "TOPIC", "tidegate.bridges"),
+    ),
 }
 """The operations, resource type and name pattern of the ACLs that each kind of client needs."""
 

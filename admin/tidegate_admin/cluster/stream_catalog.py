@@ -11,11 +11,11 @@ from tidegate.kafka_admin import KafkaAdmin, streams
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate_admin.cluster import stream_changes
+from tidegate_admin.cluster.stream_tail import StreamTail
 from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import Alert
 from tidegate_admin.units import age, number_of
 from tidegate_runtime.causes import STREAM_RETURNED
-from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.stream_records import (
     STREAMS_STREAM,
@@ -24,13 +24,11 @@ from tidegate_wire.kafka.stream_records import (
     kept_settings,
     newest_records,
 )
-from tidegate_wire.records import Record, RecordBatchBuilder, read_fetched_records
+from tidegate_wire.records import Record, RecordBatchBuilder
 from tidegate_wire.uplink.event import partition_for
 
 NOTED_MS: Final = 7 * 86_400_000
 """How long `tidegate status` notes that a stream has come back. A shorter retention is reported until it is settled."""
-
-_FETCH_BYTES_MAX: Final = 1024 * 1024
 
 
 async def read_newest(admin: KafkaAdmin, stream: str, is_full: Callable[[Record], bool] = bool) -> list[Record]:
@@ -41,22 +39,10 @@ async def read_newest(admin: KafkaAdmin, stream: str, is_full: Callable[[Record]
     Raises:
         CoreUnreachable, RequestRefused: the stream has no leader, or this client may not read it.
     """
-    topic = (await admin.describe_cluster()).topics.get(stream)
-    partitions = [StreamPartition(stream, one.partition) for one in topic.partitions] if topic else []
-    starts, ends = await streams.read_bounds(admin, partitions) if partitions else ({}, {})
     newest: dict[bytes | None, Record] = {}
-    for partition in partitions:
-        if partition not in starts or partition not in ends:
-            raise CoreUnreachable(f"{stream} has no leader")
-        offset = Offset(starts[partition])
-        while offset < ends[partition]:
-            read = read_fetched_records(await admin.fetch_batches(partition, offset, _FETCH_BYTES_MAX), offset)
-            if read.next_offset <= offset:
-                raise CoreUnreachable(f"{stream} has a new leader")
-            for record in read.records:
-                if record.key not in newest or is_full(record):
-                    newest[record.key] = record
-            offset = read.next_offset
+    async for record in StreamTail(admin, stream).read_on():
+        if record.key not in newest or is_full(record):
+            newest[record.key] = record
     return list(newest.values())
 
 

@@ -1,32 +1,23 @@
-"""Parses a fleet's desired configuration file, and compares it with what each site has reported. It does no I/O."""
+"""Parses a fleet's desired configuration file, and compares documents. It does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
-from fnmatch import fnmatchcase
+from dataclasses import replace
 from typing import Any
 
 from tidegate_admin.settings.loading import ConfigFile
 from tidegate_admin.sites.labels import Labels, Selector
 from tidegate_runtime.address import hide_password
+from tidegate_runtime.desired.declarations import DeclaredSettings, Layer
+from tidegate_runtime.desired.reconciler import SENDER
+from tidegate_runtime.desired.scope import EVERY_SITE, Match, Scope
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import Command, Outcome, Status
 from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text, check_values
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.topics import is_edge_id
-
-
-@dataclass(frozen=True, slots=True)
-class _Layer:
-    patterns: Sequence[str]
-    document: Document
-    selector: Selector | None = None
-
-    def has(self, site: str, labels: Mapping[str, Labels]) -> bool:
-        has_labels = self.selector is None or self.selector.matches(labels.get(site, {}))
-        return has_labels and any(fnmatchcase(site, pattern) for pattern in self.patterns)
 
 
 class FleetFile:
@@ -36,6 +27,7 @@ class FleetFile:
         file: The parsed file.
         mistake_in: Returns what is wrong with a setting's name and value, or an empty string.
         read_labels: Returns the labels of each site. It is called only if they are needed.
+        read_expected: Likewise, returns the labels with which further sites can join.
 
     Raises:
         ConfigError: the file has mistakes; the message has a line for each.
@@ -46,8 +38,9 @@ class FleetFile:
         file: ConfigFile,
         mistake_in: Callable[[str, Any], str],
         read_labels: Callable[[], Mapping[str, Labels]] = dict,
+        read_expected: Callable[[], Sequence[Labels]] = tuple,
     ) -> None:
-        self._read_labels = read_labels
+        self._read_labels, self._read_expected = read_labels, read_expected
         self._file = file
         self._mistake_in = mistake_in
         self._mistakes = [
@@ -67,44 +60,60 @@ class FleetFile:
         ]
         if self._mistakes:
             raise ConfigError("\n".join(dict.fromkeys(self._mistakes)))
-        selectors = {name: group.selector for name, group in self._groups.items() if group.selector is not None}
+        selectors = {name: Selector(one.match.labels) for name, one in self._groups.items() if one.match.labels}
+        self.has_labels = bool(selectors)
         self._labels = read_labels() if selectors else {}
+        expected = {f"/{number}": one for number, one in enumerate(read_expected() if selectors else ())}
         for name, selector in selectors.items():
             try:  # with the wrong folder, every site would lose its groups' settings
-                selector.check_keys(self._labels)
+                selector.check_keys({**self._labels, **expected})
             except ConfigError as error:
                 raise ConfigError(f"{file.place(['groups', name, 'labels'])}: {error}", hint=error.hint) from error
+        self._whole = DeclaredSettings(
+            id="", scope=EVERY_SITE, revision=0, layers=(self._all, *self._groups.values()), sites=self._sites
+        )
 
     def choose(
         self, known: Iterable[str], sites: Sequence[str], groups: Sequence[str], labels: Sequence[str] = ()
     ) -> list[str]:
         """Return the given sites and the members of the given groups; with neither, every known or named site.
 
-        `labels`, as `KEY=VALUE`, narrow that choice.
+        `labels`, as `KEY=VALUE`, narrow that choice. It may be empty, if sites that come later can fall under it.
 
         Raises:
             ConfigError: a name is unknown, or no site is selected.
         """
-        named = (name for group in self._groups.values() for name in group.patterns if is_edge_id(name))
-        by_labels = [group for group in self._groups.values() if group.selector is not None]
-        members = (site for site in self._labels if any(group.has(site, self._labels) for group in by_labels))
-        labelled = Selector.parse(labels).select(self._labels or self._read_labels()) if labels else []
+        named = (name for group in self._groups.values() for name in group.match.patterns if is_edge_id(name))
+        by_labels = [group for group in self._groups.values() if group.match.labels]
+        members = (site for site in self._labels if any(self._has(group, site) for group in by_labels))
+        labelled = (
+            Selector.parse(labels).select(self._labels or self._read_labels(), self._read_expected()) if labels else []
+        )
         everyone = {*known, *self._sites, *named, *members, *labelled}
         if strangers := set(sites) - everyone:
-            raise ConfigError(f"--site: {min(strangers)} has never reported, and {self._file.path} does not name it")
+            raise ConfigError(
+                f"--site: {min(strangers)} has never reported, and {self._file.path} does not name it",
+                hint="to configure a site before it first connects, add [sites.NAME] for it",
+            )
         if strangers := set(groups) - self._groups.keys():
             raise ConfigError(f"--group: {self._file.path} has no [groups.{min(strangers)}]")
         if sites or groups:
             layers = [self._groups[group] for group in groups]
-            everyone = {*sites, *(site for site in everyone if any(one.has(site, self._labels) for one in layers))}
-        if labels and not (everyone := everyone & set(labelled)):
+            everyone = {*sites, *(site for site in everyone if any(self._has(one, site) for one in layers))}
+        if labels and not (everyone := everyone & set(labelled)) and sites:
             raise ConfigError("--label: none of the selected sites has these labels")
-        if not everyone:
-            raise ConfigError(
-                "no site that matches has reported yet",
-                hint="to configure a site before it first connects, add [sites.NAME] for it",
-            )
         return sorted(everyone)
+
+    def scope(self, chosen: Iterable[str], sites: Sequence[str], groups: Sequence[str], labels: Sequence[str]) -> Scope:
+        """Return the scope of a choice. Unless it is by name, it includes the sites that come later."""
+        matches = [self._groups[group].match for group in groups] if sites or groups else [Match()]
+        narrowing = Selector.parse(labels).values
+        return Scope(frozenset(sites).intersection(chosen), tuple(one.narrowed(narrowing) for one in matches))
+
+    def declaration(self, scope: Scope, **fields: Any) -> DeclaredSettings:
+        """Return the file as a declaration, without the tables of sites that can't be in its scope."""
+        sites = {name: one for name, one in self._sites.items() if scope.matches or name in scope.names}
+        return replace(self._whole, scope=scope, sites=sites, **fields)
 
     def document(self, site: str, **fields: Any) -> Document:
         """Build a site's desired configuration, with the largest version number so that its size is checked safely.
@@ -112,17 +121,13 @@ class FleetFile:
         Raises:
             ConfigError: the document is too large, or `fields`, its remaining fields, are invalid.
         """
-        settings: dict[str, Any] = {}
-        devices: dict[str, dict[str, Any]] = {}
-        for layer in (self._all, *self._groups.values(), self._sites.get(site)):
-            if layer is not None and layer.has(site, self._labels):
-                settings |= layer.document.settings
-                for device, values in layer.document.devices.items():
-                    devices.setdefault(device, {}).update(values)
         try:
-            return Document(version=VERSION_MAX, settings=settings, devices=devices, **fields)
+            return replace(self._whole, **fields).document(site, self._labels.get(site, {}), VERSION_MAX)
         except UplinkMessageError as error:
             raise ConfigError(f"{site}: {error}") from error
+
+    def _has(self, layer: Layer, site: str) -> bool:
+        return layer.match.has(site, self._labels.get(site, {}))
 
     def _table(self, *keys: str) -> dict[str, Any]:
         found = self._file.values
@@ -133,10 +138,10 @@ class FleetFile:
                 return {}
         return dict(found)
 
-    def _layer(self, *keys: str) -> _Layer:
+    def _layer(self, *keys: str) -> Layer:
         settings, place = self._table(*keys), self._file.place
         settings.pop("devices", None)
-        selector = None
+        selector = Selector({})
         if keys[0] == "groups" and "labels" in settings:
             settings.setdefault("sites", ["*"])
             try:
@@ -149,62 +154,45 @@ class FleetFile:
                 f'{place(keys)} needs a list of sites, such as sites = ["plant-7", "truck-*"], or labels, such as'
                 ' labels = {region = "north"}'
             )
+            patterns = []
         devices = self._table(*keys, "devices")
         try:
             check_values(settings, devices)
             for name, value in settings.items():
                 if why := self._mistake_in(name, value):
                     self._mistakes.append(f"{place([*keys, name])}: {why}")
-            return _Layer(patterns, Document(settings=settings, devices=devices), selector)
+            Document(settings=settings, devices=devices)
+            return Layer(settings, devices, Match(frozenset(patterns), selector.values))
         except UplinkMessageError as error:
             self._mistakes.append(f"{place(keys)}: {error}")
-            return _Layer((), Document())
+            return Layer()
 
 
-@dataclass(slots=True)
-class SiteConfiguration:
-    """What the core knows about one site's configuration."""
+class SentDocuments:
+    """What the last month's commands show, including those of programs and of earlier versions."""
 
-    reported: int | None = None
-    """The configuration version in its last status report; None if there is no report, or only a last will."""
-    answered: Document | None = None
-    """The configuration that the edge last reported."""
-    pending: Document | None = None
-    """The configuration that was sent to the edge, and has no outcome yet."""
-    failure: str = ""
-    """Why the last configuration sent to the edge was refused or rolled back."""
-    version_max: int = 0
-    """The highest version sent to the edge, not counting `VERSION_MAX`."""
+    def __init__(self, history: Iterable[tuple[Command, Sequence[Outcome]]]) -> None:
+        self.answered: dict[str, Document] = {}
+        """By site, the last document that the edge has reported."""
+        self.accepted: dict[str, Document] = {}
+        """The last one that was sent to it, and was not refused."""
+        self.pending: dict[str, Document] = {}
+        """The last one that was sent to it, if it has no outcome yet."""
+        self.version_max = 0
+        for command, outcomes in history:
+            if not (command.device or command.retain) and command.topic == SETTINGS_HANDLER:
+                with suppress(UplinkMessageError):  # a malformed document, which the edge has already refused
+                    self._take(command, next((outcome for outcome in outcomes if outcome.final), None))
 
-    @property
-    def applied(self) -> Document | None:
-        """The configuration in use.
-
-        None if the edge's answer has expired from the core, or its SD card was replaced.
-        """
-        if self.answered is None:
-            return Document() if self.reported == 0 else None
-        return self.answered if self.reported in (None, self.answered.version) else None
-
-    def take(self, command: Command, outcomes: Iterable[Outcome]) -> None:
-        """Update the state from one of the site's commands. Call this in the order in which they were sent."""
-        if command.device or command.retain or command.topic != SETTINGS_HANDLER:
-            return
-        end = next((outcome for outcome in outcomes if outcome.final), None)
-        with suppress(UplinkMessageError):  # a malformed document, which the edge has already refused
-            if command.payload:
-                sent = Document.decode(command.payload)
-                if sent.version < VERSION_MAX:
-                    self.version_max = max(self.version_max, sent.version)
-                self.pending = sent if end is None else None
-                self.failure = "" if end is None or end.ok else f"version {sent.version} {end.status}: {end.reason}"
-            if end is not None and end.status is Status.ANSWERED:
-                self.answered = Document.decode(end.answer)
-
-    def will_have(self, desired: Document) -> bool:
-        """Whether the site has this configuration or is about to get it, so that nothing needs to be sent."""
-        last = self.pending or self.applied
-        return last is not None and not differences(last, desired)
+    def _take(self, command: Command, end: Outcome | None) -> None:
+        if command.payload:
+            sent = Document.decode(command.payload)
+            self.version_max = max(self.version_max, sent.version % VERSION_MAX)
+            self.pending.pop(command.edge, None)
+            self.pending |= {command.edge: sent} if end is None and command.sender != SENDER else {}
+            self.accepted |= {command.edge: sent} if end is None or end.ok else {}
+        if end is not None and end.status is Status.ANSWERED:
+            self.answered[command.edge] = Document.decode(end.answer)
 
 
 def differences(has: Document, desired: Document) -> list[str]:

@@ -1,25 +1,27 @@
-"""Compares sites with their desired configuration and sends the changes, for `tidegate config diff` and `apply`."""
+"""Compares sites with a fleet file, and declares it as their desired configuration: `config diff` and `apply`."""
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import asdict, dataclass, replace
-from functools import cached_property
-from logging import getLogger
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.configuration.fleet import FleetFile, SiteConfiguration, differences
-from tidegate_admin.rollout.engine import Cluster, Event, Fleet, Pace, Request, Rollout, why_not_online
+from tidegate_admin.configuration.fleet import FleetFile, SentDocuments, differences
+from tidegate_admin.desired.declaring import Declaring, declaring
+from tidegate_admin.desired.following import FollowingEvent, Goal
+from tidegate_admin.rollout.engine import Cluster, Pace, Request, Rollout, why_not_online
 from tidegate_admin.rollout.outcomes import SiteOutcome, Status, WaveSent
 from tidegate_admin.settings.loading import read_toml
-from tidegate_admin.sites.selection import labels_of_sites
+from tidegate_admin.sites.selection import labels_dir, labels_of_sites, labels_of_tokens
 from tidegate_edge.configuration.desired import mistake_in
-from tidegate_wire.errors import ConfigError, RefusedError
-from tidegate_wire.uplink.desired_config import DEVICES_HANDLER, SETTINGS_HANDLER, DeviceResults, Document
+from tidegate_runtime.desired.declarations import DeclaredSettings, Waves
+from tidegate_runtime.desired.progress import UNDER_WAY, SettingsTrack, State
+from tidegate_runtime.desired.records import Subject
+from tidegate_runtime.desired.settings import document_at
+from tidegate_wire.errors import RefusedError
+from tidegate_wire.uplink.desired_config import DEVICES_HANDLER, SETTINGS_HANDLER, VERSION_MAX, DeviceResults, Document
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 ASK_TIMEOUT_S: Final = 30.0
@@ -32,6 +34,9 @@ _RELEASED_STATES: Final = {
     Status.SKIPPED: "differs",
 }
 """The values of the JSON field `state`, where they differ from those of `status`."""
+
+_RELEASED_STATUSES: Final = {Status.ANSWERED: Status.APPLIED, Status.ROLLED_BACK: Status.REFUSED}
+_PENDING: Final = UNDER_WAY | {State.OVERDUE}
 
 T = TypeVar("T")
 
@@ -74,168 +79,157 @@ async def planned(
     Raises:
         TidegateError: the file or the selection has a mistake, or the core fails or refuses.
     """
-    desired = FleetFile(read_toml(file), mistake_in, lambda: labels_of_sites(selection.ca_dir, cluster.login))
-    cluster = replace(cluster, ca_dir=selection.ca_dir or cluster.ca_dir)
-    async with cluster.fleet() as fleet:
-        known = await _survey(fleet)
-        names = desired.choose(known, selection.sites, selection.groups, selection.labels)
-        plan = ConfigurationPlan(fleet, known, {name: desired.document(name, **trial) for name in names})
+    where = selection.ca_dir, cluster.login
+    desired = FleetFile(read_toml(file), mistake_in, lambda: labels_of_sites(*where), lambda: labels_of_tokens(*where))
+    directory = labels_dir(*where) if desired.has_labels or selection.labels else selection.ca_dir
+    async with declaring(replace(cluster, ca_dir=directory)) as job:
+        sent = SentDocuments(await job.fleet.gateway.history())
+        chosen = selection.sites, selection.groups, selection.labels
+        names = desired.choose([*job.fleet.sites, *sent.pending], *chosen)
+        scope = desired.scope(names, *chosen)
+        documents = {name: desired.document(name, **trial) for name in names}
+        declared = desired.declaration(scope, id=job.next_id(), channel=job.channel, **trial)
+        plan = ConfigurationPlan(job, sent, declared, documents)
         await plan.ask()
-        try:
-            yield plan
-        finally:
-            if directory := cluster.folder():
-                plan.remember(directory)
+        yield plan
 
 
-async def send_again(fleet: Fleet, inventory: Inventory, site: str) -> int | None:
-    """Queue a site's configuration for an edge that has none, and return its version. None means that none is known.
-
-    The core remembers it for a month. After that, only the CA's folder does.
-    """
-    known = (await _survey(fleet, also=site))[site]
-    documents = inventory.configurations().get(site, [])
-    if known.pending:
-        documents = [known.pending]
-    elif known.answered and known.answered.version:
-        documents = [known.answered, *(one for one in documents if one.version > known.version_max)]
-    documents = sorted({one.version: one for one in documents}.values(), key=lambda one: one.version)
-    if documents:
-        await Rollout(fleet, Request(SETTINGS_HANDLER, {site: [one.encode() for one in documents]}), Pace(0)).run()
-    return documents[-1].version if documents else None
-
-
-async def _survey(fleet: Fleet, also: str = "") -> dict[str, SiteConfiguration]:
-    """Return every site that has reported and was not removed, or that has a configuration pending, and `also`."""
-    sites: defaultdict[str, SiteConfiguration] = defaultdict(SiteConfiguration)
-    for command, outcomes in await fleet.gateway.history():
-        sites[command.edge].take(command, outcomes)
-    for name, status in fleet.sites.items():
-        report = status.report  # a last will has no version
-        sites[name].reported = report.settings_version if report and report.online else None
-    known = {name: site for name, site in sites.items() if site.pending or name in fleet.sites}
-    return known | ({also: sites[also]} if also else {})
+async def keep_sent_document(job: Declaring, site: str) -> None:
+    """Declare the document that a program has lately sent to a site, if that is later than all the gateway has."""
+    sent = SentDocuments(await job.fleet.gateway.history(site))
+    if (document := sent.accepted.get(site)) is None:
+        return
+    track = job.progress[site].settings if site in job.progress else None
+    declared = job.state.declarations.get(track.declaration) if track else None
+    known = [one.version for one in (track and track.given,) if one]
+    if document.version > max([*known, declared.revision if isinstance(declared, DeclaredSettings) else 0]):
+        declaration = DeclaredSettings.of_documents(job.next_id(), document.version, {site: document})
+        await job.declare(replace(declaration, channel=job.channel))
 
 
 class ConfigurationPlan:
-    """The desired configuration of the selected sites, beside what the core knows about each."""
+    """The documents of the selected sites, beside what each site has."""
 
-    def __init__(self, fleet: Fleet, known: Mapping[str, SiteConfiguration], desired: Mapping[str, Document]) -> None:
-        self._fleet, self._desired = fleet, desired
-        self._sites = {name: known.get(name, SiteConfiguration()) for name in desired}
-        self._known = known
-        self._results: dict[str, Status] = {}
-        """The status of each site that `apply` has dealt with. A site is queued from the moment of sending."""
-
-    @cached_property
-    def _version(self) -> int:
-        """The next version. It is fleet-wide, so all sites of one rollout get the same."""
-        return 1 + max((max(site.version_max, site.reported or 0) for site in self._known.values()), default=0)
+    def __init__(
+        self, job: Declaring, sent: SentDocuments, declared: DeclaredSettings, desired: Mapping[str, Document]
+    ) -> None:
+        self._job, self._sent, self._declared, self._desired = job, sent, declared, desired
+        self._has = {name: self._document_at(name) for name in desired}
 
     async def ask(self) -> None:
-        """Ask the online edges whose configuration the core does not know."""
-        names = [name for name, site in self._sites.items() if not (site.applied or site.pending)]
-        for name, document in (await self._answers(names, SETTINGS_HANDLER, Document.decode)).items():
-            self._sites[name].answered, self._sites[name].reported = document, document.version
+        """Ask the online edges whose configuration the gateway does not know."""
+        names = [name for name, document in self._has.items() if document is None]
+        self._has |= await self._answers(names, SETTINGS_HANDLER, Document.decode)
 
     async def diff(self) -> list[ConfigurationResult]:
-        """Compare each site with its desired configuration. Online sites are also asked about their devices."""
-        names = [
-            name for name, site in self._sites.items() if not site.pending and site.applied and site.applied.devices
-        ]
+        """Compare each site with the file. Online sites are also asked about their devices."""
+        results = [self._compare(name) for name in self._desired]
+        settled = (one.site for one in results if one.status is not Status.NO_ANSWER)
+        names = [name for name in settled if (has := self._has[name]) and has.devices]
         devices = await self._answers(names, DEVICES_HANDLER, DeviceResults.decode)
-        return [replace(self._compare(name), devices=devices.get(name)) for name in self._sites]
+        return [replace(result, devices=devices.get(result.site)) for result in results]
 
     async def apply(
         self, pace: Pace, on_event: Callable[[WaveSent | ConfigurationResult], None]
     ) -> list[ConfigurationResult]:
-        """Send the changed configurations, and return each site's result. `on_event` gets them as they happen."""
+        """Declare the file, and return each site's result. `on_event` gets them as they happen."""
         results: list[ConfigurationResult] = []
 
-        def finish(result: ConfigurationResult) -> None:
-            results.append(result)
-            self._results[result.site] = result.status
-            on_event(result)
-
-        def take(event: Event) -> None:
-            if isinstance(event, WaveSent):
-                self._results |= dict.fromkeys(event.sites, Status.QUEUED)
+        def take(event: FollowingEvent) -> None:
+            if isinstance(event, SiteOutcome):
+                results.append(self._result(event, revision))
+                on_event(results[-1])
+            elif isinstance(event, WaveSent):
                 on_event(event)
-            else:
-                finish(self._result(event))
 
-        payloads = {}
-        for name, site in self._sites.items():
-            # An edge reports a failure until it accepts a new document.
-            if site.will_have(self._desired[name]) and not site.failure:
-                finish(self._compare(name))
-            else:
-                payloads[name] = [replace(self._desired[name], version=self._version).encode()]
-        await Rollout(self._fleet, Request(SETTINGS_HANDLER, payloads), pace, take).run()
+        revision, waves = self._next_revision(), Waves(pace.at_once, pace.wait_s) if pace.at_once else None
+        await self._job.declare(declared := replace(self._declared, revision=revision, waves=waves))
+        goal = Goal(Subject.SETTINGS, dict.fromkeys(self._desired, declared.id), pace.wait_s, declared)
+        await self._job.follow(goal, take, lambda site: [replace(self._desired[site], version=revision).encode()])
         return results
 
-    def remember(self, directory: Path) -> None:
-        """Save what `apply` has sent or found in the CA's folder, for `tidegate site replace`."""
-        if not self._results:
-            return
-        try:
-            inventory = Inventory(directory)
-            with inventory.locked():
-                before = inventory.configurations()
-                inventory.save_configurations(
-                    {name: self._to_keep(name, before.get(name, [])) for name in self._results}
-                )
-        except (ConfigError, OSError) as error:
-            getLogger(__name__).warning("warning: the configuration is not saved for `site replace`: %s", error)
+    def _next_revision(self) -> int:
+        """It is fleet-wide, so all sites of one rollout get the same version."""
+        job = self._job
+        tracks = (one.settings for one in job.progress.values() if one.settings)
+        versions = [document.version for one in tracks for document in (one.given, one.offered, one.found) if document]
+        versions += [site.report.settings_version for site in job.fleet.sites.values() if site.report]
+        versions += [job.state.revision, self._sent.version_max]
+        return 1 + max(version for version in versions if version < VERSION_MAX // 2)  # a site may report any
 
-    def _to_keep(self, name: str, before: Sequence[Document]) -> Sequence[Document]:
-        site, status = self._sites[name], self._results[name]
-        applied = [one for one in ([site.applied] if site.applied else before[:1]) if one.version]
-        is_resent = not site.will_have(self._desired[name]) or site.failure
-        sent = replace(self._desired[name], version=self._version) if is_resent else site.pending
-        if sent is None or status in (Status.REFUSED, Status.SKIPPED):
-            return applied
-        return [sent] if status is Status.APPLIED else [*applied, sent]
+    def _track(self, name: str) -> SettingsTrack | None:
+        return self._job.progress[name].settings if name in self._job.progress else None
+
+    def _reported(self, name: str) -> int | None:
+        report = self._job.fleet.site(name).report  # a last will has no version
+        return report.settings_version if report and report.online else None
+
+    def _document_at(self, name: str) -> Document | None:
+        """Return the document with which a site runs, if that is known."""
+        track, answered, version = self._track(name), self._sent.answered.get(name), self._reported(name)
+        last = [one for one in (track and (track.found or track.given), answered) if one]
+        # Until the gateway has seen the report that follows an answer, it keeps the attempt.
+        if version is None or (track and track.state is State.IN_SYNC and track.attempt):
+            return max(last, key=lambda one: one.version, default=None)
+        return answered if answered and answered.version == version else document_at(track, version)
 
     async def _answers(self, names: Iterable[str], handler: str, decode: Callable[[bytes], T]) -> dict[str, T]:
         """Query the edges, and return the answers that arrive in time."""
         answers: dict[str, T] = {}
         request = Request(handler, {name: [b""] for name in names}, expires_s=ASK_TIMEOUT_S)
         with suppress(RefusedError):  # an operator who may only read can still compare
-            for outcome in await Rollout(self._fleet, request, Pace(ASK_TIMEOUT_S)).run():
+            for outcome in await Rollout(self._job.fleet, request, Pace(ASK_TIMEOUT_S)).run():
                 with suppress(UplinkMessageError):
                     if outcome.answers:
                         answers[outcome.site] = decode(outcome.answers[0])
         return answers
 
-    def _result(self, outcome: SiteOutcome) -> ConfigurationResult:
-        name, site = outcome.site, self._sites[outcome.site]
-        changes = differences(site.applied or Document(), self._desired[name])
-        result = replace(self._compare(name), status=outcome.status, reason=outcome.reason, changes=changes)
-        if outcome.status is Status.ANSWERED:
-            return replace(result, status=Status.APPLIED, version=self._version)
+    def _base(self, name: str, status: Status, reason: str = "") -> ConfigurationResult:
+        has = self._has[name]
+        version, changes = (
+            has.version if has else self._reported(name),
+            differences(has or Document(), self._desired[name]),
+        )
+        return ConfigurationResult(site=name, status=status, version=version, changes=changes, reason=reason)
+
+    def _result(self, outcome: SiteOutcome, revision: int) -> ConfigurationResult:
+        result = self._base(outcome.site, _RELEASED_STATUSES.get(outcome.status, outcome.status), outcome.reason)
+        if outcome.status in (Status.ANSWERED, Status.IN_SYNC):
+            given = (self._track(outcome.site) or SettingsTrack()).given
+            changes = result.changes if outcome.status is Status.ANSWERED else []
+            return replace(result, version=given.version if given else 0, changes=changes)
         if outcome.status in (Status.QUEUED, Status.NO_ANSWER, Status.REVOKED):
-            return replace(result, reason=_pending(self._version, outcome.reason))
+            return replace(result, reason=_pending(revision, outcome.reason))
         return result
 
     def _compare(self, name: str) -> ConfigurationResult:
-        site, desired, state = self._sites[name], self._desired[name], self._fleet.site(name)
-        applied, pending = site.applied, site.pending
-        if pending is None and site.will_have(desired):
-            status, reason = Status.IN_SYNC, ""
-        elif pending is None:
-            status, reason = Status.UNKNOWN if applied is None else Status.DIFFERS, site.failure
-        elif not site.will_have(desired):
-            status, reason, applied = Status.DIFFERS, f"from version {pending.version}, which is pending", pending
-        elif state.online:
-            status, reason = Status.NO_ANSWER, _pending(pending.version, "the site is online, and has not answered yet")
-        elif why := self._fleet.why_revoked(name):
-            status, reason = Status.REVOKED, _pending(pending.version, why)
-        else:
-            status, reason = Status.QUEUED, _pending(pending.version, why_not_online(state))
-        version = site.reported if site.applied is None else site.applied.version
-        changes = differences(applied or Document(), desired)
-        return ConfigurationResult(site=name, status=status, version=version, changes=changes, reason=reason)
+        track, has, site = self._track(name), self._has[name], self._job.fleet.site(name)
+        if (pending := self._pending_at(name)) is None:
+            if has is not None and not differences(has, self._desired[name]):
+                return self._base(name, Status.IN_SYNC)
+            return self._base(name, Status.UNKNOWN if has is None else Status.DIFFERS, track.reason if track else "")
+        if changes := differences(pending, self._desired[name]):
+            reason = f"from version {pending.version}, which is pending"
+            return replace(self._base(name, Status.DIFFERS, reason), changes=changes)
+        if site.online:
+            return self._base(
+                name, Status.NO_ANSWER, _pending(pending.version, "the site is online, and has not answered yet")
+            )
+        if why := self._job.fleet.why_revoked(name):
+            return self._base(name, Status.REVOKED, _pending(pending.version, why))
+        return self._base(name, Status.QUEUED, _pending(pending.version, why_not_online(site)))
+
+    def _pending_at(self, name: str) -> Document | None:
+        """Return the document that the site is still to get."""
+        state, track, has = self._job.state, self._track(name), self._has[name]
+        labels = state.labels[name].labels if name in state.labels else {}
+        declared = state.declarations.get(track.declaration) if track else state.latest(DeclaredSettings, name, labels)
+        if not isinstance(declared, DeclaredSettings) or (track and track.state not in _PENDING):
+            return self._sent.pending.get(name)
+        with suppress(UplinkMessageError):
+            document = declared.document(name, labels, declared.revision)
+            return document if has is None or differences(has, document) else None
+        return None
 
 
 def _pending(version: int, why: str) -> str:

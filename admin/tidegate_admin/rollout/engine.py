@@ -1,12 +1,12 @@
 """Sends a request to sites and waits for their answers, for all sites at once or in waves.
 
-Every job that changes or queries sites uses this: it builds a `Request`, and interprets the outcomes.
+A job that queries or restarts sites builds a `Request`, and interprets the outcomes. Settings, accounts and versions
+are declared instead (`tidegate_admin.desired`).
 """
 
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, Protocol, TypeAlias
+from typing import Final, TypeAlias
 
 from tidegate import Gateway, SiteState, SiteStatus
 from tidegate.gateway import Sent
@@ -22,15 +22,13 @@ from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.revocations import REVOCATION_MS, locked_out_ms
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.contexts.lookup import possible_ca_dirs
-from tidegate_admin.rollout.outcomes import FAILURES, SiteOutcome, Status, WaveSent, too_old, why_refused
+from tidegate_admin.rollout.outcomes import FAILURES, SiteOutcome, Status, WaveSent, why_refused
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.uplink.commands import EXPIRES_S_MAX, Outcome
+from tidegate_wire.uplink.commands import EXPIRES_S_MAX, Outcome, too_old
 
 Event: TypeAlias = WaveSent | SiteOutcome
 
 _LOOK_INTERVAL_S: Final = 3.0
-_ACCEPT_S_MAX: Final = 30.0
-"""How long a `Follower` has to wait for the answers of a wave, before it gets the sites anyway."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,22 +67,16 @@ class Cluster:
         found = self.ca_dir or (context.ca_dir if context else possible_ca_dirs(None, self.login)[0])
         return found if found and CaFolder(found).has_ca else None
 
+    def own_folder(self) -> Path | None:
+        """Return `folder` if it is known to be this cluster's. One that happens to be at ./pki may be another's."""
+        return self.folder() if self.ca_dir or self.login.context else None
+
     @asynccontextmanager
     async def fleet(self) -> AsyncIterator[Fleet]:
         """Connect, and read the state of the sites. Raises `TidegateError` as `Gateway` does."""
         async with Gateway(self.core, channel=self.channel, login=self.login.resolve()) as gateway:
             directory = self.folder()
             yield Fleet(gateway, await gateway.sites(), locked_out_ms(directory) if directory else {})
-
-
-class Follower(Protocol):
-    """Follows work that goes on at a site after its edge has answered."""
-
-    async def obstacle(self) -> str:
-        """Return why no further wave may be sent, or an empty string."""
-
-    def outcomes(self, sites: Sequence[str], wait_s: float) -> AsyncIterator[SiteOutcome]:
-        """Yield one outcome for each of these sites, within `wait_s`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +88,6 @@ class Request:
     """By site, one or more payloads. The edge runs them in this order."""
     expires_s: float | None = None
     """Set this for a query, which only online sites get. A change has None, and waits 30 days for an offline site."""
-    follower: Follower | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +124,6 @@ class Rollout:
         self._unsent = sorted(request.payloads)
         self._were_online = {name for name in self._unsent if fleet.site(name).online}
         self._wave: list[str] = []
-        self._followed: list[str] = []
         self._sent: dict[str, list[Sent]] = {}
         self._outcomes: dict[str, SiteOutcome] = {}
 
@@ -164,10 +154,7 @@ class Rollout:
         while self._wave or self._unsent:
             await self.start()
             await self._wait()
-            if self._request.follower is not None:
-                async for outcome in self._request.follower.outcomes(self._followed, self._pace.wait_s):
-                    self._finish(outcome)
-            self._wave, self._followed = [], []
+            self._wave = []
             if self._unsent and (obstacle := await self._obstacle()):
                 for name in self._unsent:
                     self._finish(SiteOutcome(name, Status.SKIPPED, obstacle))
@@ -185,16 +172,10 @@ class Rollout:
             # While a bridge is down, all its sites are offline. As the last wave, they would all change at once.
             lost = len(self._were_online.intersection(self._unsent))
             if lost <= (self._pace.at_once or 0) or any(self._fleet.site(name).online for name in self._unsent):
-                return "" if self._request.follower is None else await self._request.follower.obstacle()
+                return ""
             if time.monotonic() >= deadline_s:
                 return f"the rollout stopped, because {lost} sites have gone offline since it began"
             await asyncio.sleep(_LOOK_INTERVAL_S)
-
-    def _answered(self, outcome: SiteOutcome) -> None:
-        if self._request.follower is None:
-            self._finish(outcome)
-        else:
-            self._followed.append(outcome.site)
 
     async def _wait(self) -> None:
         awaited: dict[str, dict[str, bytes]] = {}
@@ -213,9 +194,7 @@ class Rollout:
         readers = [asyncio.ensure_future(self._read(sent, awaited)) for sent in commands]
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(
-                    min(self._pace.wait_s, _ACCEPT_S_MAX if self._request.follower else math.inf)
-                ):
+                async with asyncio.timeout(self._pace.wait_s):
                     for reader in asyncio.as_completed(readers):
                         await reader
                         if not awaited:
@@ -225,7 +204,7 @@ class Rollout:
                 reader.cancel()
             await asyncio.gather(*readers, return_exceptions=True)
         for name in awaited:
-            self._answered(self._unanswered(name))
+            self._finish(self._unanswered(name))
 
     async def _read(self, sent: Sent, awaited: dict[str, dict[str, bytes]]) -> None:
         """Take the outcomes of one command, until none of its sites is awaited for it."""
@@ -241,9 +220,7 @@ class Rollout:
                 self._finish(self._failure(outcome))
             elif len(awaited[name]) == len(self._sent[name]):
                 answers = awaited.pop(name)
-                self._answered(
-                    SiteOutcome(name, Status.ANSWERED, answers=[answers[one.id] for one in self._sent[name]])
-                )
+                self._finish(SiteOutcome(name, Status.ANSWERED, answers=[answers[one.id] for one in self._sent[name]]))
 
     def _failure(self, outcome: Outcome) -> SiteOutcome:
         if outcome.status == "expired":

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from tidegate_wire.uplink.commands import UNKNOWN_HANDLER, Outcome
+from tidegate_wire.uplink.commands import UNKNOWN_HANDLER, Outcome, too_old
 
 
 class Status(StrEnum):
@@ -63,11 +63,6 @@ class WaveSent:
     sites: Sequence[str]
     remaining: int
     """How many sites are in later waves."""
-
-
-def too_old(software: str) -> str:
-    """Return the reason for an edge whose version lacks a feature. `software` is empty if it is unknown."""
-    return f"its edge is too old for this{f' ({software})' if software else ''}; upgrade Tidegate at the site"
 
 
 def why_refused(outcome: Outcome, software: str = "") -> str:

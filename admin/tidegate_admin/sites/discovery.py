@@ -8,14 +8,17 @@ learn which sites have device passwords.
 # ruff: noqa: PLC0415 # without a reusable token, no command loads cryptography for this
 from __future__ import annotations
 
+import os
+import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tidegate_admin.ca.folder import CaFolder
-from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.ca.inventory import Inventory, file_version
 from tidegate_admin.notices import Notice
+from tidegate_admin.sites.labels import Labels, parse_labels
 from tidegate_wire.errors import TidegateError
 
 
@@ -33,12 +36,42 @@ def learn_sites(directory: Path) -> list[Notice]:
     return []
 
 
+def expected_labels(directory: Path) -> list[Labels]:
+    """Return the labels of each reusable token that is still valid. Raises `ConfigError` if they can't be read."""
+    if not _has_tokens(directory):
+        return []
+    try:
+        from tidegate_runtime.enrolment.site_list import StoredSiteList
+    except ModuleNotFoundError:
+        return []
+    return [parse_labels(one.labels) for one in StoredSiteList(CaFolder(directory).site_list).valid_tokens(time.time())]
+
+
 @contextmanager
 def names_exchanged(directory: Path, notify: Callable[[list[Notice]], None]) -> Iterator[None]:
     """Learn the new sites before a command, and reserve the names that it has given out after it."""
     notify(learn_sites(directory))
     yield
     notify(reserve_names(directory))
+
+
+@contextmanager
+def labels_published(
+    directory: Path, context_name: str | None, notify: Callable[[list[Notice]], None]
+) -> Iterator[None]:
+    """Give the cluster the labels that a command has changed, so that sites get what is declared for them."""
+    file, before = CaFolder(directory).labels, None
+    with suppress(OSError):
+        before = file_version(file)
+    yield
+    if os.access(file, os.F_OK) and file_version(file) != before and Inventory(directory).has_desired_state():
+        try:
+            from tidegate_admin.contexts.login import LoginOptions
+            from tidegate_admin.desired.publishing import publish_folder
+        except ModuleNotFoundError as error:
+            notify([Notice("warning", f"sites don't get what is declared for their new labels yet: {error}")])
+        else:
+            notify(publish_folder(directory, login=LoginOptions({}, context_name)))
 
 
 def reserve_names(directory: Path) -> list[Notice]:

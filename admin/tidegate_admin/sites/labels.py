@@ -5,18 +5,18 @@ from __future__ import annotations
 import difflib
 import re
 import unicodedata
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Self
 
+from tidegate_runtime.desired.scope import Labels as Labels  # noqa: PLC0414 # exported
+from tidegate_runtime.desired.scope import Match
 from tidegate_wire.errors import ConfigError
 
 LABELS_MAX: Final = 200
 """The most labels of one site."""
 KEY_LENGTH_MAX: Final = 100
 VALUE_LENGTH_MAX: Final = 1_000
-
-Labels = Mapping[str, str]
 
 
 def label_key(text: str) -> str:
@@ -117,7 +117,7 @@ class Selector:
 
     def matches(self, labels: Labels) -> bool:
         """Whether a site with these labels is selected."""
-        return all(labels.get(key, "").casefold() in values for key, values in self.values.items())
+        return Match(labels=self.values).has("", labels)
 
     def check_keys(self, sites: Mapping[str, Labels]) -> None:
         """Find a misspelt key, or a folder that is not the fleet's.
@@ -132,17 +132,19 @@ class Selector:
                 hint="`tidegate site label` lists the labels; they are in the CA's folder, which --dir names",
             )
 
-    def select(self, sites: Mapping[str, Labels]) -> list[str]:
-        """Return the matching sites, sorted.
+    def select(self, sites: Mapping[str, Labels], expected: Sequence[Labels] = ()) -> list[str]:
+        """Return the matching sites, sorted. There may be none yet, if one of the `expected` sets of labels matches.
 
         Raises:
             ConfigError: no site matches, or no site has one of the values.
         """
+        selected = sorted(site for site, labels in sites.items() if self.matches(labels))
+        sites = {**sites, **{f"/{number}": labels for number, labels in enumerate(expected)}}
         self.check_keys(sites)
         for key, values in self.values.items():
             known = {labels.get(key, "").casefold() for labels in sites.values()}
             if unknown := values - known:
                 raise ConfigError(f"no site has the label {key}={min(unknown)}{nearest(min(unknown), known)}")
-        if not (selected := sorted(site for site, labels in sites.items() if self.matches(labels))):
+        if not any(map(self.matches, sites.values())):
             raise ConfigError("no site has all of these labels", hint="`tidegate site label` lists the labels")
         return selected

@@ -1,23 +1,25 @@
-"""Replaces a site's edge: revokes the old one, and queues the site's accounts and configuration for the new one."""
+"""Replaces a site's edge: revokes the old one, and reports what the gateway will give the new one."""
 
 from __future__ import annotations
 
 import asyncio
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
-from tidegate_admin.accounts.history import NO_ACCOUNTS
-from tidegate_admin.accounts.rollout import AccountRollout
 from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.configuration.rollout import send_again
+from tidegate_admin.configuration.rollout import keep_sent_document
 from tidegate_admin.contexts.lookup import check_same_gateway
+from tidegate_admin.desired.declaring import declaring
+from tidegate_admin.desired.publishing import NO_STREAMS
 from tidegate_admin.notices import Notice
 from tidegate_admin.rollout.engine import Cluster
 from tidegate_admin.sites.registry import SiteRegistry
-from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S
-from tidegate_runtime.tls.acceptor import REVIEW_INTERVAL_S
+from tidegate_runtime.desired.account_history import NO_ACCOUNTS
+from tidegate_runtime.desired.declarations import DeclaredSettings, DeclaredVersion
+from tidegate_runtime.desired.progress import SiteProgress
 
 
 class Replacement(NamedTuple):
@@ -29,6 +31,8 @@ class Replacement(NamedTuple):
     """Whether a reusable token is still accepted."""
     accounts: int
     configuration_version: int | None
+    version: str
+    """The version to which the new edge is upgraded, if one is declared."""
 
 
 async def replace_site(
@@ -36,16 +40,29 @@ async def replace_site(
 ) -> Replacement:
     """Prepare a site for a new edge. After a failure, this may be repeated. Raises `TidegateError` or `OSError`."""
     check_same_gateway(directory, cluster.login)
-    inventory, accounts = Inventory(directory), 0
-    async with cluster.fleet() as fleet:  # nothing is revoked unless the cluster answers
+    inventory = Inventory(directory)
+    async with declaring(replace(cluster, ca_dir=directory)) as job:  # nothing is revoked unless the cluster answers
         token = await asyncio.to_thread(registry.open_replacement, site, hosts=hosts, hours=hours)
-        await asyncio.sleep(FOLLOW_INTERVAL_S + 2 * REVIEW_INTERVAL_S)  # or an old edge that still runs would get them
-        if site in inventory.sites_with_accounts():
-            history, report = inventory.history(site), fleet.site(site).report
-            if report and report.accounts_digest not in ("", NO_ACCOUNTS, history.digest, *history.earlier):
-                text = "the old edge had other device accounts than this server, and they may have been newer; "
-                registry.notices.append(Notice("warning", f"{text}check `tidegate device list {site}`"))
-            await AccountRollout(cluster, directory, 0).sync([site], (), only_compare=False, overwrite=True)
-            accounts = len(inventory.accounts(site))
-        version = await send_again(fleet, inventory, site)
-    return Replacement(token, bool(registry.site_list.remembered.valid_tokens(time.time())), accounts, version)
+        with inventory.locked():
+            await job.publish(inventory, compare=[site])
+        await keep_sent_document(job, site)
+    history, report = inventory.history(site), job.fleet.site(site).report
+    if report and report.accounts_digest not in ("", NO_ACCOUNTS, history.digest, *history.earlier):
+        text = "the old edge had other device accounts than this server, and they may have been newer; "
+        registry.notices.append(Notice("warning", f"{text}check `tidegate device list {site}`"))
+    if job.stand_in is not None:
+        text = f"{NO_STREAMS}; so when the new edge is online, run `tidegate device sync` and `tidegate config apply`"
+        registry.notices.append(Notice("warning", text))
+    labels, progress = inventory.sites([site])[site], job.progress.get(site, SiteProgress())
+    settings, upgrade = (job.state.latest(kind, site, labels) for kind in (DeclaredSettings, DeclaredVersion))
+    given = progress.settings.given if progress.settings else None
+    versions = [given.version] if given else []
+    versions += [settings.revision] if isinstance(settings, DeclaredSettings) else []
+    had = progress.version.had if progress.version else ""
+    return Replacement(
+        token,
+        takes_image=bool(registry.site_list.remembered.valid_tokens(time.time())),
+        accounts=len(inventory.accounts(site)),
+        configuration_version=max(versions, default=None),
+        version=(upgrade.version if isinstance(upgrade, DeclaredVersion) else "") or had,
+    )

@@ -9,14 +9,19 @@ from pathlib import Path
 
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.sites.discovery import learn_sites
+from tidegate_admin.sites.discovery import expected_labels, learn_sites
 from tidegate_admin.sites.labels import Labels, Selector, nearest
+from tidegate_runtime.desired.scope import Match, Scope
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.topics import is_edge_id
 
 
-def select_sites(sites: Mapping[str, Labels], names: Sequence[str] = (), labels: Sequence[str] = ()) -> list[str]:
+def select_sites(
+    sites: Mapping[str, Labels], names: Sequence[str] = (), labels: Sequence[str] = (), expected: Sequence[Labels] = ()
+) -> list[str]:
     """Return the named sites, or without names all, in sorted order. `labels`, as `KEY=VALUE`, narrow that choice.
+
+    `expected` are the labels of sites that may join later.
 
     Raises:
         ConfigError: a name or a label is unknown.
@@ -26,7 +31,7 @@ def select_sites(sites: Mapping[str, Labels], names: Sequence[str] = (), labels:
             f"{min(unknown)!r} is not a known site{nearest(min(unknown), sites)}",
             hint="`tidegate site list` shows the sites, and `tidegate site add SITE` adds one",
         )
-    return sorted(set(names or sites).intersection(Selector.parse(labels).select(sites) if labels else sites))
+    return sorted(set(names or sites).intersection(Selector.parse(labels).select(sites, expected) if labels else sites))
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,16 +45,33 @@ class SiteSelection:
 
     def among(self, reported: Iterable[str], login: LoginOptions) -> list[str]:
         """Return the selected sites. Raises `ConfigError` if a name or a label is unknown, or if there is none."""
-        sites: dict[str, Labels] = {name: {} for name in reported}
-        sites |= labels_of_sites(self.directory, login) if self.labels else {}
-        if selected := select_sites(sites, self.names, self.labels):
+        if selected := select_sites(self._sites(reported, login), self.names, self.labels):
             return selected
         raise ConfigError("no site is selected", hint="`tidegate site list --uplink` shows the sites")
+
+    def with_scope(self, reported: Iterable[str], login: LoginOptions) -> tuple[list[str], Scope]:
+        """Like `among`, and also return the scope, which without names includes the sites that come later."""
+        if self.names:
+            return (selected := self.among(reported, login)), Scope(frozenset(selected))
+        expected = labels_of_tokens(self.directory, login) if self.labels else ()
+        return select_sites(self._sites(reported, login), (), self.labels, expected), scope_of(self.labels)
+
+    def _sites(self, reported: Iterable[str], login: LoginOptions) -> dict[str, Labels]:
+        sites: dict[str, Labels] = {name: {} for name in reported}
+        return sites | (labels_of_sites(self.directory, login) if self.labels else {})
+
+
+def scope_of(labels: Sequence[str]) -> Scope:
+    """Return the scope of every site that has these labels, as `KEY=VALUE`."""
+    return Scope(matches=(Match(labels=Selector.parse(labels).values),))
 
 
 def select_with_accounts(inventory: Inventory, names: Sequence[str], labels: Sequence[str]) -> list[str]:
     """Return those sites of `select_sites` that have ever had an account."""
-    return sorted(set(select_sites(inventory.sites(), names, labels)).intersection(inventory.sites_with_accounts()))
+    with_file = set(inventory.sites_with_accounts())
+    return [
+        one for one in select_sites(inventory.sites(), names, labels) if one in with_file or inventory.accounts(one)
+    ]
 
 
 def label_sites(
@@ -83,9 +105,19 @@ def labels_of_sites(directory: Path | None, login: LoginOptions) -> dict[str, La
     Raises:
         ConfigError: there is no such folder, or it can't be read.
     """
-    from tidegate_admin.contexts.lookup import find_ca_dir  # noqa: PLC0415 # `tidegate --help` needs no context
-
-    directory = directory or find_ca_dir(login.context_name)
+    directory = labels_dir(directory, login)
     for notice in learn_sites(directory):
         getLogger(__name__).warning("warning: %s", notice.text)
     return Inventory(directory).sites()
+
+
+def labels_of_tokens(directory: Path | None, login: LoginOptions) -> list[Labels]:
+    """Return the labels with which further sites can join. Raises `ConfigError` as `labels_of_sites` does."""
+    return expected_labels(labels_dir(directory, login))
+
+
+def labels_dir(directory: Path | None, login: LoginOptions) -> Path:
+    """Return the folder that has the labels. Raises `ConfigError` if there is none."""
+    from tidegate_admin.contexts.lookup import find_ca_dir  # noqa: PLC0415 # `tidegate --help` needs no context
+
+    return directory or find_ca_dir(login.context_name)

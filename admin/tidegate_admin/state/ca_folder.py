@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tidegate_admin.accounts.history import AccountHistory
 from tidegate_admin.ca.check import is_retiring
 from tidegate_admin.ca.folder import CaFolder
-from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.ca.inventory import Inventory, file_version
 from tidegate_admin.ca.revocations import Membership, memberships, revoked_ms
 from tidegate_admin.state.model import CaFolderView
+from tidegate_runtime.desired.account_history import AccountHistory
 from tidegate_wire.errors import ConfigError
 
 
@@ -30,7 +30,7 @@ class CaFolderReader:
         try:
             if self._folder.path.is_dir():
                 self._read_accounts(errors)
-                if (version := _version(self._folder.site_list)) != self._revoked[0]:
+                if (version := file_version(self._folder.site_list)) != self._revoked[0]:
                     self._memberships = memberships(self._folder.path)
                     self._revoked = version, revoked_ms(self._folder.path)
                 self._read_joins_in_doubt(version)
@@ -61,17 +61,9 @@ class CaFolderReader:
         inventory, before = Inventory(self._folder.path), self._histories
         self._histories = {}
         for site in inventory.sites_with_accounts():
-            version = _version(self._folder.accounts / f"{site}.json")
+            version = file_version(self._folder.accounts / f"{site}.json")
             try:
                 is_same = site in before and before[site][0] == version
                 self._histories[site] = before[site] if is_same else (version, inventory.history(site))
             except ConfigError as error:  # one damaged file must not hide the other sites
                 errors.append(str(error))
-
-
-def _version(path: Path) -> object:
-    try:
-        status = path.stat()
-    except FileNotFoundError:
-        return None
-    return status.st_ino, status.st_mtime_ns, status.st_size

@@ -11,8 +11,8 @@ from shlex import quote
 from typing import Final
 
 from tidegate import sink_report
-from tidegate_admin.accounts.history import NO_ACCOUNTS
 from tidegate_admin.ca.revocations import REVOCATION_MS
+from tidegate_admin.state.desired_causes import differing_sites, unpublished_accounts
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.state.resend_causes import core_losses, open_checks
@@ -131,34 +131,6 @@ def waiting_machines(snapshot: Snapshot) -> Iterator[Finding]:
         text = f"New machines can't join as {some(machines)}, because {reason}."
         hint = "Make a new token with `tidegate site token` or `tidegate site add`, and put it on each machine."
         yield Finding(causes.TOKEN_SPENT, f"edge:{machines[0]}", text, hint)
-
-
-def unsynced_accounts(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report the online sites whose accounts are not those in the CA's folder. Others may have a change queued."""
-    folder = snapshot.ca_folder
-    if folder.error:
-        text = f"The sites can't be compared with the CA's folder: {folder.error}."
-        yield Finding(causes.UNREADABLE, "status:ca", text, "Correct the file, or restore it from a backup.")
-    differing: dict[tuple[causes.Cause, str, str], list[str]] = {}
-    for edge in snapshot.edges:
-        history, digest = folder.accounts.get(edge.name), edge.accounts_digest
-        is_current = edge.online and not (edge.silent or edge.has_trouble("no accounts"))
-        if history is None or digest in ("", history.digest) or not is_current:
-            continue
-        text, advice = "The device accounts of these sites differ from the CA's folder", "Run `tidegate device sync{}`."
-        cause = causes.ACCOUNTS_DIFFER
-        if digest == NO_ACCOUNTS and not edge.has_accounts:
-            cause, text = causes.NO_ACCOUNTS, "These sites should have device accounts, and have none"
-        elif digest not in history.earlier:
-            cause, text = causes.ACCOUNTS_NEWER, "These sites may have newer device accounts than this server"
-            advice = "If the server was restored or rolled back, keep them with `tidegate device adopt{}`."
-        elif not history.is_older(digest):
-            cause, advice = causes.ACCOUNTS_IN_DOUBT, "`tidegate device sync --check{}` shows which side is newer."
-        differing.setdefault((cause, text, advice), []).append(edge.name)
-    for (cause, text, advice), names in differing.items():
-        site = names[0] if len(names) == 1 else ""
-        hint = advice.format(f" {site}" if site else " SITE" * (cause is causes.ACCOUNTS_NEWER))
-        yield Finding(cause, f"edge:{site}", f"{text}: {some(names)}.", hint)
 
 
 def losses(snapshot: Snapshot) -> Iterator[Finding]:
@@ -397,7 +369,8 @@ FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     unreadable_sources,
     unreported_sites,
     waiting_machines,
-    unsynced_accounts,
+    differing_sites,
+    unpublished_accounts,
     losses,
     core_losses,
     open_checks,

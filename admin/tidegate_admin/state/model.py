@@ -17,9 +17,11 @@ from tidegate.damage import Damage
 from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.sink_report import SinkReport
 from tidegate.site_state import SiteState
-from tidegate_admin.accounts.history import AccountHistory
 from tidegate_admin.ca.revocations import Membership
 from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause, Severity
+from tidegate_runtime.desired.account_history import AccountHistory
+from tidegate_runtime.desired.progress import State
+from tidegate_runtime.desired.records import Subject
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.uplink.bridge_report import Refusal
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
@@ -622,6 +624,16 @@ class CaFolderView:
     """Why a part of the folder could not be read."""
 
 
+class Difference(NamedTuple):
+    """Describes a subject in which a site is not in its desired state."""
+
+    site: str
+    subject: Subject
+    state: State
+    reason: str
+    target: str
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Snapshot:
     """Holds everything that the monitor knows at one moment. It is immutable, so a frozen screen can keep it."""
@@ -647,6 +659,7 @@ class Snapshot:
     left_out: Mapping[Source, int] = field(default_factory=dict)
     """How many edges or groups, at least, are beyond the limit of what is tracked."""
     ca_folder: CaFolderView = field(default_factory=CaFolderView)
+    differences: tuple[Difference, ...] = ()
     bridges: tuple[BridgeView, ...] = ()
     streams: tuple[StreamView, ...] = ()
     user_streams: frozenset[str] = frozenset()

@@ -18,7 +18,8 @@ from tidegate.kafka_admin.requests import METADATA_TOPIC, committed_request, rea
 from tidegate.kafka_admin.user_streams import UserStreams
 from tidegate.partition_ends import RESTORES_PARTITION, restores_in
 from tidegate.watches import write_watch
-from tidegate_admin.state.model import LinkState, Source
+from tidegate_admin.desired.store import ProgressReader
+from tidegate_admin.state.model import Difference, LinkState, Source
 from tidegate_admin.state.retention import expiring_offsets
 from tidegate_admin.state.sink_causes import sink_kind
 from tidegate_admin.state.tracker import FeedState, own_streams_missing
@@ -63,6 +64,7 @@ class Poller:
         self._on_screen = on_screen
         self._user_streams = UserStreams(admin)
         self._watches = WatchSchedule()
+        self._progress = ProgressReader(admin)
 
     async def run(self) -> None:
         """Ask until cancelled."""
@@ -71,12 +73,13 @@ class Poller:
             tasks.create_task(self._every(CLUSTER_INTERVAL_S, self._probe, when_connected=True))
             tasks.create_task(self._every(GROUPS_INTERVAL_S, self.read_groups, when_connected=True))
             tasks.create_task(self._every(DISKS_INTERVAL_S, self._disks, when_connected=True))
+            tasks.create_task(self._every(DISKS_INTERVAL_S, self._differences, when_connected=True))
             tasks.create_task(self._every(CLUSTER_INTERVAL_S, self._ask_edges, when_connected=True))
 
     async def poll_once(self) -> None:
         """Ask for everything once, and ask the edges for nothing."""
         await self._cluster()
-        await asyncio.gather(self._probe(), self.read_groups(), self._disks())
+        await asyncio.gather(self._probe(), self.read_groups(), self._disks(), self._differences())
 
     async def _every(
         self, interval_s: float, ask: Callable[[], Awaitable[None]], *, when_connected: bool = False
@@ -118,6 +121,15 @@ class Poller:
             if RESTORES_PARTITION in jumps:
                 self._restores_read_at = topic.partitions
                 self._state.edges.restored(restores_in(jumps[RESTORES_PARTITION]))
+
+    async def _differences(self) -> None:
+        """Read which sites are not in their desired state. A stream without a leader is an alert of its own."""
+        with contextlib.suppress(TidegateError):
+            self._state.differences = tuple(
+                Difference(site, subject, track.state, track.reason, track.target)
+                for site, progress in sorted((await self._progress.read_on()).items())
+                for subject, track in progress.differences()
+            )
 
     async def _missing_streams(self, unseen: tuple[str, ...]) -> tuple[str, ...]:
         """Return which of the gateway's unlisted streams really do not exist. ACLs may hide some."""

@@ -18,6 +18,7 @@ from tidegate_admin.state.hops import HopTracker
 from tidegate_admin.state.integrity import AuditResult
 from tidegate_admin.state.model import (
     CaFolderView,
+    Difference,
     EdgeStreamView,
     EdgeView,
     Freshness,
@@ -62,6 +63,7 @@ class FeedState:
         self.commands = CommandTracker()
         self.losses: deque[LossView] = deque(maxlen=LOSSES_MAX)
         self.ca_folder = CaFolderView()
+        self.differences: tuple[Difference, ...] = ()
         self.skipped_records: dict[str, int] = {}
         self.audited: tuple[AuditResult, ...] = ()
         self._freshness = {source: Freshness(stale_after_ms=STALE_AFTER_MS.get(source, 10_000)) for source in Source}
@@ -177,6 +179,7 @@ class FeedState:
             left_out={Source.EDGES: len(self.edges.left_out), Source.GROUPS: self.groups.left_out},
             lacks_bridge=self.lacks_bridge(now_ms),
             ca_folder=self.ca_folder,
+            differences=self.differences,
             complete_up_to_ms=self.edges.complete_up_to_ms(),
             bridges=self.bridges.views(now_ms),
             streams=streams,

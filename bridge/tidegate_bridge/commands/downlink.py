@@ -138,7 +138,7 @@ class Downlink:
     """Delivers commands to edges, and writes their outcomes to the core.
 
     `send(edge, payload)` publishes to an edge. `connect()` creates a Kafka client, because a waiting Fetch needs its
-    own.
+    own. `on_outcome` gets the records of `tidegate.outcomes`, including those that other bridges have written.
     """
 
     def __init__(
@@ -147,13 +147,14 @@ class Downlink:
         connect: Callable[[], KafkaClient],
         channels: Sequence[str],
         send: Callable[[str, bytes], None],
+        on_outcome: Callable[[Outcome], None] = lambda _outcome: None,
     ) -> None:
         self.written: Counter[Status] = Counter()
         """The number of outcomes written since the start."""
         self._client = client
         self._connect = connect
         self._streams = [commands_stream(channel) for channel in dict.fromkeys(("", *channels))]
-        self._send = send
+        self._send, self._on_outcome = send, on_outcome
         self._ledger: CommandLedger | None = None
         self._polls: dict[str, Poll] = {}
         self._poll_bytes: dict[str, int] = {}
@@ -298,7 +299,7 @@ class Downlink:
         now_ms = self._clock.now_ms()  # before the read: what was sent by this time is known after it
         if cursor.is_at_end and not self._polls and time.monotonic() < self._read_s + TICK_S:
             return  # stay free for the poll that follows the notification
-        await _catch_up(ledger, cursor)
+        await self._catch_up(ledger, cursor)
         self._read_s = time.monotonic()
         polls, self._polls, self._poll_bytes, self._polls_bytes = self._polls, {}, {}, 0
         polls = {edge: poll for edge, poll in polls.items() if self._is_within_share(ledger, edge, poll)}
@@ -307,10 +308,10 @@ class Downlink:
         if outcomes:
             for batch in _batches(outcomes, now_ms):
                 offset = await client.produce(OUTCOMES_STREAM, 0, batch)
-                _note(ledger, cursor, cursor.pass_over(batch, offset))
+                self._note(ledger, cursor, cursor.pass_over(batch, offset))
             self.written.update(outcome.status for outcome in outcomes)
             if cursor.position <= offset:
-                await _catch_up(ledger, cursor)
+                await self._catch_up(ledger, cursor)
             if cursor.position <= offset:
                 raise CoreUnreachable(f"{OUTCOMES_STREAM} does not show yet what was written")
         for edge, (_, commands) in prepared.items():
@@ -340,21 +341,22 @@ class Downlink:
             elif edge not in self._deaf and (is_first or expected_ms + PAUSE_MAX_MS < self._clock.now_ms()):
                 self._send(edge, RING)
 
+    async def _catch_up(self, ledger: CommandLedger, cursor: _Cursor) -> None:
+        while True:
+            self._note(ledger, cursor, await cursor.read())
+            ledger.restored_ms = cursor.restored_ms
+            if cursor.is_at_end:
+                return
 
-async def _catch_up(ledger: CommandLedger, cursor: _Cursor) -> None:
-    while True:
-        _note(ledger, cursor, await cursor.read())
-        ledger.restored_ms = cursor.restored_ms
-        if cursor.is_at_end:
-            return
-
-
-def _note(ledger: CommandLedger, cursor: _Cursor, records: Sequence[Record]) -> None:
-    for record in records:
-        try:
-            ledger.add_outcome(Outcome.decode(record.value or b""), record.timestamp_ms)
-        except UplinkMessageError as error:
-            cursor.skips.record(record, str(error))
+    def _note(self, ledger: CommandLedger, cursor: _Cursor, records: Sequence[Record]) -> None:
+        for record in records:
+            try:
+                outcome = Outcome.decode(record.value or b"")
+            except UplinkMessageError as error:
+                cursor.skips.record(record, str(error))
+            else:
+                ledger.add_outcome(outcome, record.timestamp_ms)
+                self._on_outcome(outcome)
 
 
 def _batches(outcomes: Sequence[Outcome], now_ms: int) -> Iterator[bytes]:

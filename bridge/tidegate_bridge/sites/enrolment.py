@@ -115,6 +115,7 @@ class Sites:
         self._unlisted: dict[str, Certificate] = {}
         """The sites that have connected with a certificate whose join the list lacks, as after a restore."""
         service.waiting = lambda: self._list.listed.waiting()  # noqa: PLW0108 # a restore replaces `listed`
+        service.convergence.site_list = lambda: self._list.listed if self._list.has_read else None
         service.contested = lambda: self._contested.current(time.monotonic())
         gate.checks.append(self._check_listed)
         self._servers = Servers(settings, service.client, self._list)

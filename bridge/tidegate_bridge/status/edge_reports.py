@@ -68,6 +68,9 @@ def read_edges_report(edge: str, payload: bytes) -> StatusReport:
 class EdgeReports:
     """Handles status reports. `run` reads the streams, `writer.run` writes, and `call(edge, call)` sends to an edge."""
 
+    on_record: Callable[[str, StatusReport | None, int], None] = staticmethod(lambda _edge, _report, _time_ms: None)
+    """Gets what any bridge has written to `tidegate.edges`. The report of a removed edge is None."""
+
     def __init__(
         self, client: KafkaClient, call: Callable[[str, Call], None], *, process: BridgeProcess | None, chance: Chance
     ) -> None:
@@ -229,9 +232,11 @@ class EdgeReports:
         self.roster.set_removed(edge, is_removed=record.value is None)
         self._orphans.pop(edge, None)
         if record.value is None:
+            self.on_record(edge, None, record.timestamp_ms)
             return
         if (edge_report := StatusReport.decode(record.value, with_devices=False)).edge != edge:
             raise UplinkMessageError("the status report names another edge than its key does")
+        self.on_record(edge, edge_report, record.timestamp_ms)
         self._limits.expect(stream.name for stream in edge_report.streams)
         self.roster.note_accounts(edge_report, had_accounts=HAD_ACCOUNTS in record.headers)
         self.roster.note_written(edge_report, record.timestamp_ms / 1000)

@@ -24,6 +24,7 @@ from typing import Final, Self
 
 import structlog
 
+from tidegate_bridge.commands.convergence import Convergence
 from tidegate_bridge.commands.downlink import REQUEST_TIMEOUT_MS, Downlink
 from tidegate_bridge.errors import Chance, CoreUnreachable
 from tidegate_bridge.kafka.batch_lookup import BatchLookup
@@ -178,11 +179,15 @@ class UplinkService:
         self._nodes = KnownNodes(settings)
         connect = partial(KafkaClient, self._nodes.bootstrap, chance=chance, login=settings.login())
         self.client = connect(request_timeout_ms=settings.request_timeout_ms, batch_bytes_max=settings.batch_bytes_max)
+        self.convergence: Convergence = Convergence(
+            self.client, settings.name, settings.command_channels, lambda: self._edge_reports.has_read, chance
+        )
         self.downlink = Downlink(
             self.client,
             partial(connect, request_timeout_ms=REQUEST_TIMEOUT_MS),
             settings.command_channels,
             lambda edge, payload: publish(topic(edge, UplinkKind.COMMAND), payload),
+            self.convergence.take_outcome,
         )
         policy = StreamPolicy(settings.streams, partitions=settings.stream_partitions)
         streams = self._streams = StreamFinder(self.client, policy, edge_streams_max=settings.edge_streams_max)
@@ -262,6 +267,7 @@ class UplinkService:
         return fence
 
     async def __aenter__(self) -> Self:
+        self._edge_reports.on_record = self.convergence.reconciler.reported
         self._tasks = [
             spawn(self._report_pacing.run()),
             spawn(self._edge_reports.run()),
@@ -273,6 +279,7 @@ class UplinkService:
             spawn(self._retention.run()),
             spawn(self._streams.catalog.run()),
             spawn(self.downlink.run()),
+            spawn(self.convergence.run()),
             spawn(self._nodes.follow(self.client.nodes)),
             spawn(self._read_producers()),
             spawn(self._producers.run(self.roster.is_away, partial(self._fence.settle_for, PRODUCERS_STREAM))),

@@ -40,9 +40,9 @@ Examples:
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --label region=north
   tidegate config apply fleet.toml --core 127.0.0.1:9092 --all --at-once 10
 
-Send sites the desired configuration in the file. An edge runs new settings on trial, and rolls them back by itself
-unless its uplink stays connected. The exit code is 4 if a site refused or rolled back. Otherwise it is 3 if a site has
-not answered yet; that site's settings stay queued for 30 days.
+Make the file the desired configuration of the selected sites, including those that join or get the label later. An edge
+runs new settings on trial, and rolls them back by itself unless its uplink stays connected. The exit code is 4 if a
+site refused or rolled back. Otherwise it is 3 if a site has not answered yet; it gets its settings when it connects.
 """
 
 _ROLLBACK_S: Final = 120.0
@@ -53,7 +53,7 @@ Sites = Annotated[list[str] | None, typer.Option(help="Select this site; may be 
 Groups = Annotated[
     list[str] | None, typer.Option(help="Select this group from the file; may be repeated.", metavar="NAME")
 ]
-Everyone = Annotated[bool, typer.Option("--all", help="Select every site that has reported or is in the file.")]
+Everyone = Annotated[bool, typer.Option("--all", help="Select every site.")]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object per site.")]
 
 
@@ -135,6 +135,10 @@ def apply(  # one parameter per option
 
     statuses = [result.status for result in finished(send())]
     sum_up(statuses)
+    if not statuses:
+        say("no site is selected yet; those that come later get the settings")
+    if Status.DIFFERS in statuses:
+        raise RefusedError("some sites have got other settings meanwhile", hint="run the command again to replace them")
     if Status.REFUSED in statuses:
         raise RefusedError("not every site accepted its settings; those that refused keep their previous settings")
     if pace.wait_s and Status.REVOKED in statuses:

@@ -53,6 +53,8 @@ Create an account, and print its generated password. The password can't be shown
 stops admitting clients that do not log in. Without --publish and --subscribe, the device may use every topic. The file
 has the columns `site` and `device`, and optionally `password`, `publish`, `subscribe` and `deny`. Put a filter that
 has a space in "quotes". If a row leaves a device's rights in doubt, no account is changed.
+
+With --label or --all, sites that come later get the account too, if it has --password-stdin or --certificate.
 """
 
 PASSWD_HELP = """\b
@@ -96,9 +98,8 @@ Examples:
   tidegate device sync --check
   tidegate device sync plant-7
 
-Send sites all their accounts, and remove those that the CA's folder lacks. Run it after you replace or restore an edge,
-or when a site was offline for more than 30 days. It is safe to run at any time, because it first asks each site, and
-leaves out one that is offline or whose accounts may be newer than the folder's. --overwrite sends them regardless.
+Give the gateway the accounts in the CA's folder, and wait until the sites have them. The gateway keeps sites in sync
+by itself, except for one whose accounts may be newer than the folder's. --overwrite replaces those too.
 """
 
 ADOPT_HELP = """\b
@@ -134,7 +135,7 @@ def make_app() -> typer.Typer:
     app.command("acl", help=ACL_HELP, short_help="Replace an account's topic ACL.")(_acl)
     app.command("remove", help=REMOVE_HELP, short_help="Remove an account.")(_remove)
     app.command("list", help=LIST_HELP, short_help="List the accounts.")(_list)
-    app.command("sync", help=SYNC_HELP, short_help="Send sites all their accounts again.")(_sync)
+    app.command("sync", help=SYNC_HELP, short_help="Bring sites in line with the CA's folder.")(_sync)
     app.command("adopt", help=ADOPT_HELP, short_help="Take over a site's newer accounts.")(_adopt)
     return app
 
@@ -313,7 +314,7 @@ def _sync(  # one parameter per option
     labels: SelectLabels = None,
     check: Annotated[bool, typer.Option("--check", help="Only compare the online sites with the folder.")] = False,
     overwrite: Annotated[
-        bool, typer.Option("--overwrite", help="Also send to sites that are offline, or may have newer accounts.")
+        bool, typer.Option("--overwrite", help="Also replace accounts that may be newer than the folder's.")
     ] = False,
     as_json: AsJson = False,
     wait: Wait = WAIT_S,

@@ -15,7 +15,7 @@ import typer
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.extras import extra_required
 from tidegate_admin.sites.labels import format_labels, parse_labels
-from tidegate_cli.commands import resends, site_diagnostics, site_labels, site_tokens, site_upgrade
+from tidegate_cli.commands import resends, site_desired, site_diagnostics, site_labels, site_tokens, site_upgrade
 from tidegate_cli.commands.csv_options import Encoding
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
@@ -89,8 +89,9 @@ Examples:
   tidegate site list --uplink
   tidegate site list --json --with-labels
 
-List each name with its state (added, waiting for approval, rejected, joined, revoked or removed) and its labels. The command also
-saves new joins in the CA's folder, and warns if the cluster lacks a join or a revocation that the folder has.
+List each name with its state (added, waiting for approval, rejected, joined, revoked or removed) and its labels.
+The command also saves new joins in the CA's folder, and warns if the cluster lacks a join or a revocation that the
+folder has.
 
 With --uplink, each site is also online, silent, offline or unknown, as in `tidegate status`.
 """
@@ -137,6 +138,9 @@ def make_app() -> typer.Typer:
     )
     app.command("replace", help=site_tokens.REPLACE_HELP, short_help="Prepare a site for a new SD card.")(
         site_tokens.replace
+    )
+    app.command("desired", help=site_desired.HELP, short_help="Show what is declared, and which sites differ.")(
+        site_desired.desired
     )
     app.command("devices", help=DEVICES_HELP, short_help="Issue certificates for a list of devices.")(_devices)
     app.command("list", help=LIST_HELP, short_help="List the sites and their states.")(_list)

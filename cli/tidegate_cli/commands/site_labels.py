@@ -23,8 +23,8 @@ Examples:
   tidegate site label --json
 
 Set the labels of sites, or without KEY=VALUE print them. An empty value removes a label. Desired configuration,
-commands and device accounts can select sites by their labels. After a change, `tidegate config diff` shows which sites
-should get other settings.
+commands and device accounts can select sites by their labels. A site gets the settings, shared accounts and version
+of its new labels by itself.
 """
 
 

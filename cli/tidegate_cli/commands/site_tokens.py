@@ -154,7 +154,7 @@ def replace(  # one parameter per option
     from tidegate_admin.sites.registry import SiteRegistry
     from tidegate_admin.sites.replacement import replace_site
 
-    hours, registry = _validity_s(expires, days_max=29) / 3_600, SiteRegistry(directory)  # commands wait for 30 days
+    hours, registry = _validity_s(expires, days_max=29) / 3_600, SiteRegistry(directory)
     try:
         job = replace_site(registry, cluster_of(core, login, channel), directory, name, hosts=host or (), hours=hours)
         done = finished(job, if_interrupted="run the command again")
@@ -162,10 +162,10 @@ def replace(  # one parameter per option
         show_notices(registry.notices)
     say(f"the old edge of {name} is revoked")
     say(f"device accounts queued for the new edge: {done.accounts:,}")
-    if done.configuration_version is None:
-        say(f"no desired configuration of {name} is known; if it had one, run `tidegate config apply` again")
-    else:
+    if done.configuration_version is not None:
         say(f"configuration queued for the new edge: version {done.configuration_version}")
+    if done.version:
+        say(f"the new edge is upgraded to {done.version}")
     with_image = f"boot a fresh card whose machine takes the name {name}, or " * done.takes_image
     say(f"within {expires}, {with_image}save this line as tidegate-token on a fresh card's boot partition:")
     typer.echo(f"sudo tidegate edge join {done.token}")

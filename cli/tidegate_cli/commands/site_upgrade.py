@@ -20,7 +20,7 @@ from tidegate_cli.commands.tls_options import Core, with_login
 from tidegate_wire.errors import RefusedError, UnreachableError
 
 if TYPE_CHECKING:
-    from tidegate_admin.sites.upgrades import UpgradeEvent
+    from tidegate_admin.desired.following import FollowingEvent
 
 UPGRADE_HELP = """\b
 Examples:
@@ -31,8 +31,8 @@ Examples:
 Have sites install a version of tidegate-edge from the apt repository that they were set up with. The new version is on
 trial until it has accepted devices and reached the core. If it fails, the site rolls back by itself and reports why.
 
-The command sends each wave when the previous one has finished, and stops if a site fails. Offline sites come last, and
-upgrade when they return. If the command is interrupted, run it again: it skips the sites that have the version.
+The gateway sends each wave when the previous one has finished, and stops if a site fails. It goes on if you interrupt
+the command. A site that is offline, joins later or gets a new SD card upgrades when it connects.
 
 With --cancel, the command takes no version, and by default selects all sites. A site that is already installing
 finishes its trial.
@@ -75,8 +75,8 @@ def upgrade(
     login: LoginOptions,
 ) -> None:
     """Upgrade sites, or cancel their upgrades."""
-    from tidegate_admin.rollout.engine import Pace
     from tidegate_admin.sites.upgrades import cancel_upgrades, parse_version, upgrade_sites
+    from tidegate_runtime.desired.declarations import Waves
 
     cluster, show = cluster_of(core, login, channel), partial(_show, as_json=as_json)
     if cancel:
@@ -84,15 +84,15 @@ def upgrade(
         selection = selection_of(names, labels, directory, everyone=everyone or not (names or labels))
         for outcome in (outcomes := finished(cancel_upgrades(cluster, selection))):
             show(outcome)
-        say("running rollouts to the selected sites send no further wave")
+        say("the selected sites stay at their versions")
         _check([one for one in outcomes if one.status is not Status.CANCELLED], "not every upgrade was cancelled")
         return
     if version is None:
         raise USAGE_ERROR("give a version, or --cancel")
     version, selection = parse_version(version), selection_of(sites, labels, directory, everyone=everyone)
     outcomes = finished(
-        upgrade_sites(cluster, selection, version, Pace(wait, at_once, failures_max), show, metered=metered),
-        if_interrupted="sites that have the request go on; run the command again, or `tidegate site upgrade --cancel`",
+        upgrade_sites(cluster, selection, version, Waves(at_once, wait, failures_max), show, metered=metered),
+        if_interrupted="the gateway goes on; `tidegate site upgrade --cancel` stops it",
     )
     sum_up(outcome.status for outcome in outcomes)
     _check(outcomes, f"not every site has upgraded to {version}")
@@ -125,7 +125,7 @@ def restart(
     _check(outcomes, "not every site has restarted")
 
 
-def _show(event: UpgradeEvent, *, as_json: bool) -> None:
+def _show(event: FollowingEvent, *, as_json: bool) -> None:
     if isinstance(event, WaveSent):
         say(f"sent to {len(event.sites)} of the remaining {len(event.sites) + event.remaining} sites")
     elif not isinstance(event, SiteOutcome):
@@ -139,7 +139,7 @@ def _show(event: UpgradeEvent, *, as_json: bool) -> None:
 def _check(outcomes: Sequence[SiteOutcome], message: str) -> None:
     """Raise the error that sets the exit code, unless every site is done, queued or left out on purpose."""
     statuses = {outcome.status for outcome in outcomes}
-    if statuses & {Status.REFUSED, Status.FAILED, Status.ROLLED_BACK, Status.CANCELLED}:
+    if statuses & {Status.REFUSED, Status.FAILED, Status.ROLLED_BACK, Status.CANCELLED, Status.DIFFERS}:
         raise RefusedError(message, hint="`tidegate site logs SITE` shows a site's log")
     if statuses & {Status.NO_ANSWER, Status.OFFLINE, Status.SKIPPED}:
         raise UnreachableError(message, hint="`tidegate status` shows the sites' states")

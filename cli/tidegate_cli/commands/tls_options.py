@@ -180,10 +180,10 @@ def with_ca_dir(command: Command) -> Command:
 
     def run(*, directory: Path | None, context_name: str | None, **arguments: Any) -> None:
         from tidegate_admin.contexts.lookup import find_ca_dir  # noqa: PLC0415 # as above
-        from tidegate_admin.sites.discovery import names_exchanged  # noqa: PLC0415 # as above
+        from tidegate_admin.sites.discovery import labels_published, names_exchanged  # noqa: PLC0415 # as above
 
         directory = directory or find_ca_dir(context_name)
-        with names_exchanged(directory, show_notices):
+        with names_exchanged(directory, show_notices), labels_published(directory, context_name, show_notices):
             command(**arguments, directory=directory)
 
     parameters = parameters_of(command)

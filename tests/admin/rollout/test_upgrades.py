@@ -14,7 +14,6 @@ from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.proxies import tinyproxy
-from tidegate_admin.sites import upgrades
 from tidegate_devtools.local import topology
 from tidegate_edge.upgrade.installer import Request
 
@@ -85,8 +84,7 @@ class Fleet:
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
-    with ExitStack() as stack, pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor() as pool:
-        patch.setattr(upgrades, "LOOK_INTERVAL_S", 0.2)
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
         fleet = Fleet(tmp_path_factory.mktemp("upgrades"), stack)
         for name in "abmx":
             fleet.start(name)

@@ -5,15 +5,17 @@ import time
 import pytest
 
 from tests.admin.state.states import NOW_MS, NOW_S, last_will, report, status_report
-from tidegate_admin.accounts.history import AccountHistory
 from tidegate_admin.ca.authority import make_authority, read_authority
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.ca.rotation import FolderRotation
 from tidegate_admin.sites.sync import starts_now_s
 from tidegate_admin.state.ca_folder import CaFolderReader
-from tidegate_admin.state.model import CaFolderView
+from tidegate_admin.state.model import CaFolderView, Difference
 from tidegate_admin.state.tracker import FeedState
+from tidegate_runtime.desired.account_history import AccountHistory
+from tidegate_runtime.desired.progress import State
+from tidegate_runtime.desired.records import Subject
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
 from tidegate_wire.uplink.device_accounts import Account, digest_of
@@ -22,10 +24,10 @@ PUMP = {"pump": Account(deny=("#",))}
 BOTH = PUMP | {"boiler": Account()}
 
 
-def alerts(reader, *payloads):
+def alerts(reader, *payloads, differences=()):
     state = FeedState("core:9092", NOW_MS)
     state.connected("c", (), NOW_MS)
-    state.ca_folder = reader.read()
+    state.ca_folder, state.differences = reader.read(), differences
     for payload in payloads:
         report(state, payload, NOW_MS)
     return [(alert.kind, alert.hint) for alert in state.snapshot(NOW_MS, NOW_S).alerts]
@@ -53,12 +55,28 @@ def test_a_sync_is_not_advised_for_a_site_whose_accounts_may_be_newer(tmp_path):
     inventory, reader = Inventory(tmp_path), CaFolderReader(tmp_path)
     inventory.save_accounts("plant", PUMP)
     inventory.confirm_accounts("plant", digest_of(PUMP))
-    ((kind, hint),) = alerts(reader, site("plant", BOTH))
+    newer = Difference("plant", Subject.ACCOUNTS, State.NEWER, "", f"{digest_of(PUMP)}@1")
+    ((kind, hint),) = alerts(reader, site("plant", BOTH), differences=[newer])
     assert (kind, "`tidegate device adopt plant`" in hint, "sync" in hint) == ("accounts newer", True, False)
-    emptied = status_report("plant", accounts="present", accounts_digest=digest_of({}))
-    assert alerts(reader, emptied) == [
-        ("accounts in doubt", "`tidegate device sync --check plant` shows which side is newer.")
-    ]
+
+
+def test_a_site_that_the_gateway_is_bringing_in_line_needs_attention_only_if_the_gateway_lacks_the_folders_accounts(
+    tmp_path,
+):
+    Inventory(tmp_path).save_accounts("plant", BOTH)
+    for aim, kinds in ((BOTH, []), ({}, ["accounts differ"])):
+        working = Difference("plant", Subject.ACCOUNTS, State.WORKING, "", f"{digest_of(aim)}@1")
+        assert [
+            kind for kind, _ in alerts(CaFolderReader(tmp_path), site("plant", PUMP), differences=[working])
+        ] == kinds
+
+
+@pytest.mark.parametrize(("count", "lines"), [(2, 2), (9, 1)])
+def test_sites_that_a_stopped_rollout_has_not_reached_need_attention(tmp_path, count, lines):
+    names = [f"site-{number}" for number in range(count)]
+    stopped = [Difference(name, Subject.VERSION, State.STOPPED, "the rollout stopped at a", "") for name in names]
+    found = alerts(CaFolderReader(tmp_path), *map(status_report, names), differences=stopped)
+    assert [kind for kind, _ in found] == ["version stopped"] * lines
 
 
 def test_an_earlier_digest_is_older_only_if_the_site_has_not_returned_to_it():

@@ -63,6 +63,11 @@ def commands_stream(channel: str = "") -> str:
     return f"{COMMANDS_STREAM}.{channel}" if channel else COMMANDS_STREAM
 
 
+def too_old(software: str) -> str:
+    """Return the reason for an edge whose version lacks a feature. `software` is empty if it is unknown."""
+    return f"its edge is too old for this{f' ({software})' if software else ''}; upgrade Tidegate at the site"
+
+
 def implied_id(offset: int, time_ms: int) -> str:
     """Return the id of a command whose record names none."""
     return f"{offset}-{time_ms}"

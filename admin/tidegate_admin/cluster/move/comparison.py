@@ -16,6 +16,7 @@ from contextlib import suppress
 from enum import Enum, IntEnum
 from typing import Final
 
+from tidegate_runtime.desired.records import STREAMS as DESIRED_STREAMS
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_wire.kafka.stream_records import STREAMS_STREAM
 from tidegate_wire.mappings import MAPPINGS_STREAM
@@ -38,12 +39,13 @@ class Kind(Enum):
     BIRTHS = "Sparkplug births"
     LATEST = "latest values"
     MAPPINGS = "mappings"
+    DESIRED = "the desired state of sites"
     STREAMS = "recorded settings of streams"
 
     @property
     def is_table(self) -> bool:
         """Whether only the last record of each key counts. In the other streams, every record does."""
-        return self in (Kind.EDGES, Kind.BIRTHS, Kind.LATEST, Kind.MAPPINGS, Kind.STREAMS)
+        return self in (Kind.EDGES, Kind.BIRTHS, Kind.LATEST, Kind.MAPPINGS, Kind.DESIRED, Kind.STREAMS)
 
 
 FIXED_STREAMS: Final = {
@@ -54,6 +56,7 @@ FIXED_STREAMS: Final = {
     LOSS_STREAM: Kind.LOSSES,
     BIRTHS_STREAM: Kind.BIRTHS,
     MAPPINGS_STREAM: Kind.MAPPINGS,
+    **dict.fromkeys(DESIRED_STREAMS, Kind.DESIRED),
     STREAMS_STREAM: Kind.STREAMS,
 }
 PREFIXES: Final = {f"{COMMANDS_STREAM}.": Kind.COMMANDS, LATEST_PREFIX: Kind.LATEST}
@@ -134,7 +137,7 @@ class Comparison:
         for partition, record, before in self._select(stream, Side.OLD, is_needed):
             if since_ms is None or record.timestamp_ms >= since_ms:
                 yield from ((partition, one) for one in (before, record) if one is not None)
-        if kind_of(stream) in (Kind.EDGES, Kind.MAPPINGS):  # a key was removed, and compaction dropped its tombstone
+        if kind_of(stream) in (Kind.EDGES, Kind.MAPPINGS, Kind.DESIRED):  # compaction has dropped a tombstone
             for partition, record, _ in self._select(stream, Side.NEW, f"NOT is_deleted AND NOT EXISTS ({_SAME_SLOT})"):
                 yield partition, record._replace(timestamp_ms=now_ms, value=None, headers=())
 

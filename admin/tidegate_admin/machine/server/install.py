@@ -15,6 +15,7 @@ from tidegate_admin.ca import authority as pki
 from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.contexts.store import Context, ContextFile
+from tidegate_admin.desired.publishing import publish_folder
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.preflight import (
     UNCHANGED,
@@ -427,7 +428,14 @@ def obstacle_to_edges(layout: ServerLayout, join: Address, prepare: Callable[[],
 
 
 def admit_sites(layout: ServerLayout, join: Address, notices: list[Notice], *, is_restored: bool) -> str:
-    """Return `obstacle_to_edges`. With `is_restored`, first sync the cluster's site list with the CA's folder."""
+    """Return `obstacle_to_edges`. With `is_restored`, the cluster gets the folder's site list and desired state."""
+    obstacle = _with_site_list(layout, join, notices, is_restored=is_restored)
+    if is_restored and not obstacle and layout.pki.is_dir():
+        notices += publish_folder(layout.pki, everything=True)
+    return obstacle
+
+
+def _with_site_list(layout: ServerLayout, join: Address, notices: list[Notice], *, is_restored: bool) -> str:
     folder = CaFolder(layout.pki)
     if not (is_restored and folder.has_ca):
         return obstacle_to_edges(layout, join)

@@ -14,6 +14,7 @@ import structlog
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.versions import Api
+from tidegate_runtime.desired.records import ACCOUNT_PAGES_STREAM, DESIRED_STREAM
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import CLUSTER, NAME_CHARS_MAX, OPERATIONS, AclBook, Operation, ResourceType
@@ -146,6 +147,8 @@ def _bridges_may(operation: Operation, resource: ResourceType, name: str | None)
         return name is None or name.startswith("tidegate.")
     if operation is Operation.ALTER_CONFIGS:  # to raise the retention that an earlier version has chosen
         return name == PRODUCERS_STREAM
+    if operation is WRITE and name in (DESIRED_STREAM, ACCOUNT_PAGES_STREAM):  # it would outlast the bridge
+        return False
     return operation in (WRITE, CREATE, DESCRIBE, Operation.DESCRIBE_CONFIGS)
 
 

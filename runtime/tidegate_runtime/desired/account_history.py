@@ -31,18 +31,23 @@ class AccountHistory:
     removed: tuple[str, ...] = ()
     """The accounts that have been removed since that answer."""
 
-    def followed_by(self, old: Mapping[str, Account], new: Mapping[str, Account], now_ms: int) -> Self:
-        """Return the history after a change."""
+    @property
+    def changed_ms(self) -> int:
+        """When the accounts got their present digest, or 0 if they have never had another."""
+        return max(self.earlier.values(), default=0)
+
+    def followed_by(self, old: Mapping[str, Account], new: Mapping[str, Account], now_ms: int, had: str = "") -> Self:
+        """Return the history after a change. It never forgets `had`, the digest that the site is known to have."""
         if (digest := digest_of(new)) == self.digest:
             return self
-        earlier = sorted(self.earlier.items(), key=lambda one: one[1])[-_EARLIER_MAX:]
+        earlier = sorted(self.earlier.items(), key=lambda one: (one[0] == had, one[1]))[-_EARLIER_MAX:]
         removed = [name for name in dict.fromkeys((*self.removed, *old)) if name not in new][-_REMOVED_MAX:]
-        replaced = {self.digest: max(now_ms, self.confirmed_ms + 1)}
+        replaced = {self.digest: max(now_ms, self.changed_ms + 1)}
         return replace(self, digest=digest, earlier=dict(earlier) | replaced, removed=tuple(removed))
 
     def confirmed(self) -> Self:
         """Return the history after the site has answered with `digest`."""
-        return replace(self, confirmed_ms=max(self.earlier.values(), default=0), removed=())
+        return replace(self, confirmed_ms=self.changed_ms, removed=())
 
     def is_older(self, digest: str, changed_ms: int = 0) -> bool:
         """Whether a site with this digest is known to lack changes of the folder, and to have none of its own.

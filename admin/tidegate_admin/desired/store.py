@@ -1,0 +1,106 @@
+"""Reads and writes the cluster's streams of the desired state."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from tidegate.event import StreamPartition
+from tidegate.kafka_admin import KafkaAdmin, RequestRefused
+from tidegate.kafka_admin.client import try_again
+from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate_admin.cluster.stream_tail import StreamTail
+from tidegate_runtime.desired.progress import LEASE_KEY, SiteProgress
+from tidegate_runtime.desired.records import DESIRED_STREAM, PROGRESS_STREAM, STREAMS, decode
+from tidegate_runtime.desired.state import DesiredState
+from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.uplink.json_fields import UplinkMessageError
+
+Records = Mapping[str, bytes | None]
+"""Values by key, in the order in which they are written. None deletes a key."""
+
+_BATCH_BYTES: Final = 128 * 1024
+
+
+class ProgressReader:
+    """Follows `tidegate.convergence`."""
+
+    def __init__(self, admin: KafkaAdmin) -> None:
+        self.sites: dict[str, SiteProgress] = {}
+        self._tail = StreamTail(admin, PROGRESS_STREAM)
+
+    async def read_on(self) -> dict[str, SiteProgress]:
+        """Return each site's progress. Raises `TidegateError`."""
+        values: dict[str, bytes | None] = {}
+        try:
+            async for record in self._tail.read_on():
+                values[(record.key or b"").decode(errors="replace")] = record.value
+        finally:
+            values.pop(LEASE_KEY, None)
+            for site, value in values.items():
+                self.sites.pop(site, None)
+                with suppress(UplinkMessageError):
+                    self.sites |= {site: decode(SiteProgress, value)} if value else {}
+        return self.sites
+
+
+class DesiredStore:
+    """The desired state that a cluster keeps. All methods raise `TidegateError`."""
+
+    def __init__(self, admin: KafkaAdmin) -> None:
+        self.state = DesiredState()
+        self.progress = ProgressReader(admin)
+        self._admin, self._tail = admin, StreamTail(admin, DESIRED_STREAM)
+
+    async def load(self) -> bool:
+        """Read both streams, and return False if the cluster has none that this login may read."""
+        cluster = await self._admin.describe_cluster()
+        if not {*cluster.topics, *cluster.errors}.issuperset(STREAMS):
+            return False
+        try:
+            await try_again(self.read_on)
+            await try_again(self.progress.read_on)
+        except RequestRefused as error:
+            if not is_denied(error):
+                raise
+            return False
+        return True
+
+    async def read_on(self) -> None:
+        """Bring `state` up to date."""
+        async for record in self._tail.read_on():
+            with suppress(UplinkMessageError):  # `state` keeps track of a declaration that can't be read
+                self.state.take((record.key or b"").decode(errors="replace"), record.value)
+
+    async def write(self, stream: str, records: Records) -> None:
+        """Append records to a stream."""
+        for batch in _batches(records):
+            await try_again(partial(self._produce, stream, batch))
+
+    async def _produce(self, stream: str, batch: bytes) -> None:
+        await self._admin.describe_cluster()  # the leader may have changed since the last attempt
+        try:
+            timeout_ms = self._admin.request_timeout_ms * 4 // 5
+            await self._admin.produce_batch(StreamPartition(stream, 0), batch, timeout_ms=timeout_ms)
+        except RequestRefused as error:
+            if error.code.retriable:
+                raise CoreUnreachable(str(error)) from error
+            raise
+
+
+def is_denied(error: RequestRefused) -> bool:
+    """Whether an ACL is missing."""
+    return error.code is ErrorCode.topic_authorization_failed
+
+
+def _batches(records: Records) -> Iterator[bytes]:
+    batch, now_ms = RecordBatchBuilder(), time.time_ns() // 1_000_000
+    for number, (key, value) in enumerate(records.items(), 1):
+        batch.append(now_ms, key.encode(), value)
+        if batch.size_bytes > _BATCH_BYTES or number == len(records):
+            yield batch.build()
+            batch = RecordBatchBuilder()
