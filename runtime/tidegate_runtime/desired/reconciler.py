@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 from tidegate_runtime.desired import attempts
 from tidegate_runtime.desired.accounts import AccountsJudge
-from tidegate_runtime.desired.declarations import Declaration, Waves
+from tidegate_runtime.desired.declarations import Declaration, DeclaredVersion, Waves
 from tidegate_runtime.desired.judgement import REPORT_LAG_MS, Judge, Pages, Reported, Site, Verdict
 from tidegate_runtime.desired.progress import Attempt, SiteProgress, State, Track
 from tidegate_runtime.desired.records import Subject
@@ -188,7 +188,7 @@ class Reconciler:
             report=heard.report,
             now_ms=now_ms,
             desired=self.desired,
-            rollout_of=lambda declaration: self._rollouts.get(declaration.id),
+            rollout_of=self._rollout_of,
         )
         track = self._brought_up_to_date(site, subject, track, heard)
         if attempts.trusts_answer(track, online=heard.report.online, reported_ms=heard.reported_ms, now_ms=now_ms):
@@ -246,7 +246,7 @@ class Reconciler:
             return self._followed(site, replace(track, state=failure.state, reason=failure.reason), declaration)
         if not report.takes_commands:
             return replace(track, state=State.UNABLE, reason=too_old(report.software)), Role.NONE
-        rollout = self._rollouts.get(declaration.id) if declaration else None
+        rollout = self._rollout_of(declaration) if declaration else None
         was_refused = track.attempt and track.attempt.target == track.target and track.state is State.REFUSED
         must_wait = bool(declaration and declaration.waves and request.is_paced and not was_refused)
         if must_wait and rollout and rollout.is_stopped:
@@ -285,6 +285,15 @@ class Reconciler:
             self._wake(site.name, due_ms, site.now_ms)
         return track, Role.BUSY if is_busy and is_own else Role.NONE
 
+    def _rollout_of(self, declaration: Declaration) -> Rollout | None:
+        """A version that a later rollout has given up is not installed for an earlier one either."""
+        if isinstance(declaration, DeclaredVersion):
+            for name, rollout in self._rollouts.items():
+                later = self.desired.declarations.get(name) if name > declaration.id and rollout.is_doomed else None
+                if isinstance(later, DeclaredVersion) and later.version == declaration.version:
+                    return rollout
+        return self._rollouts.get(declaration.id)
+
     def _waves_of(self, declaration_id: str) -> Waves | None:
         declaration = self.desired.declarations.get(declaration_id)
         return declaration.waves if declaration else None
@@ -296,7 +305,7 @@ class Reconciler:
             if name not in self._rollouts and (waves := self._waves_of(name)):
                 self._rollouts[name] = Rollout(waves)
             if self._rollouts[name].place(site, roles[name] if name in placed else None):
-                self.look_at(self._rollouts[name].members)
+                self.look_at(self._placed)
         self._placed |= {site: placed} if placed else {}
 
     def _wake(self, site: str, time_ms: float, now_ms: int) -> None:

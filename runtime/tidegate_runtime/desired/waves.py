@@ -34,11 +34,6 @@ class Rollout:
         return before != (self.is_stopped, self.is_doomed)
 
     @property
-    def members(self) -> set[str]:
-        """All its sites."""
-        return set().union(*self.sites.values())
-
-    @property
     def is_stopped(self) -> bool:
         """Whether more sites have failed than the operator tolerates."""
         return len(self.sites[Role.FAILED]) + len(self.sites[Role.ROLLED_BACK]) > self.waves.failures_max

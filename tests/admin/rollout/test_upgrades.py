@@ -71,6 +71,10 @@ class Fleet:
         code, lines = self.site(*words)
         return code, {name: line["status"] for name, line in lines.items()}
 
+    def upgrade_of(self, name):
+        sites = json.loads(in_process("status", "--json", *self.core).stdout)["sites"]
+        return next((one["upgrade"] or {}).get("state") for one in sites if one["name"] == name)
+
     def wait_for(self, **states):
         """Wait until `status` shows these states of sites, or of their upgrades."""
 
@@ -135,8 +139,16 @@ def test_an_offline_site_upgrades_when_it_returns_unless_the_rollout_has_ended(f
         fleet.site("upgrade", *words[meanwhile])
     fleet.start("b")
     fleet.wait_for(b="online")
+    expected = {"nothing": "downloading", "cancelled": "in sync"}.get(meanwhile, "stopped")
+
+    def standing():
+        sites = json.loads(in_process("site", "desired", "b", "--json", *fleet.core).stdout)["sites"]
+        return next(one["state"] for one in sites if one["subject"] == "version")
+
+    wait_until(lambda: standing() == expected, WAIT_S, f"b is {expected}")
     assert in_process("site", "logs", "b", *fleet.core).exit_code == 0  # it has run all earlier commands
-    fleet.wait_for(b="downloading" if meanwhile == "nothing" else "cancelled")
+    assert standing() == expected
+    assert fleet.upgrade_of("b") in (["downloading"] if meanwhile == "nothing" else ["cancelled", None])
     fleet.site("upgrade", "--cancel")
 
 
