@@ -95,6 +95,11 @@ MACHINES_WAITING: Final = gauge(
     "is used up or has expired.",
     "reason",
 )
+SITES_DIFFERING: Final = gauge(
+    "tidegate_bridge_sites_differing",
+    "Sites whose settings, accounts or version differ from the desired ones. One bridge at a time counts them.",
+    "state",
+)
 EDGE_LACKS_ACCOUNTS: Final = gauge(
     "tidegate_bridge_edge_lacks_accounts", "1 if the edge has lost its device accounts, otherwise 0.", "edge"
 )
@@ -273,6 +278,7 @@ METRICS: Final = (
     EDGE_REFUSED,
     EDGE_UNREPORTED,
     MACHINES_WAITING,
+    SITES_DIFFERING,
     EDGE_LACKS_ACCOUNTS,
     EDGE_UPGRADE_FAILED,
     EDGE_PROBLEM,
@@ -329,6 +335,7 @@ class BridgeMetrics:
                     "token": len(service.spent_tokens.current(time.monotonic())),
                 }
             ),
+            SITES_DIFFERING.by(service.convergence.count_differences()),
             *_of_edges(service.roster),
         ]
 

@@ -469,6 +469,16 @@ groups:
             A machine waits for approval, asks for a name that is taken, or has a token that is used up or has expired.
             First: run `tidegate status`, which lists the names and the command that helps.
 
+      - alert: TidegateSitesDiffer
+        expr: >-
+          max by (state) (tidegate_bridge_sites_differing{state=~"stopped|overdue|newer|unable|left out"}) > 0
+        for: 30m
+        annotations:
+          summary: Sites don't reach their desired state without an operator ({{ $labels.state }})
+          description: >-
+            A rollout has stopped, or the gateway leaves a site alone. First: run `tidegate site desired`, which lists
+            each site and the reason.
+
       - alert: TidegateEdgeUpgradeFailed
         expr: >-
           max by (edge) (tidegate_bridge_edge_upgrade_failed) == 1

@@ -789,6 +789,21 @@ tests:
         eval_time: 45m
         exp_samples: [{ labels: '{}', value: 1 }]
 
+  - name: the cause of TidegateSitesDiffer begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_bridge_sites_differing{state="stopped"}'
+        values: 2x50
+      - series: 'tidegate_bridge_sites_differing{state="offline"}'
+        values: 9x50
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateSitesDiffer", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateSitesDiffer", alertstate="firing"})
+        eval_time: 45m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
   - name: the cause of TidegateEdgeUpgradeFailed begins
     interval: 1m
     input_series:

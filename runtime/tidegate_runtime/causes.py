@@ -240,8 +240,8 @@ POLICY_UNFIT: Final = Cause(
 )
 NO_ACCOUNTS: Final = Cause("no accounts", _CRITICAL, ("EdgeLacksAccounts",))
 ACCOUNTS_DIFFER: Final = Cause("accounts differ", _WARNING)
-ACCOUNTS_NEWER: Final = Cause("accounts newer", _WARNING)
-SITE_DIFFERS: Final = Cause("differs", _WARNING)
+ACCOUNTS_NEWER: Final = Cause("accounts newer", _WARNING, ("SitesDiffer",))
+SITE_DIFFERS: Final = Cause("differs", _WARNING, ("SitesDiffer",))
 UPGRADE_FAILED: Final = Cause(
     "not upgraded", _WARNING, ("EdgeUpgradeFailed",), test=lambda report: report.upgrade and report.upgrade.has_failed
 )

@@ -226,6 +226,16 @@ def test_a_backlog_that_does_not_drain_and_then_fills(site):
     assert site.near_and_far(well, holding(68).lasting(60)) == only("EdgeBacklogNearLimit")
 
 
+def test_a_site_that_cannot_get_its_desired_version(site):
+    well, core = site.start_edge(), ("--core", site.core.bootstrap)
+    assert in_process("site", "upgrade", "99.0", site.name, *core).exit_code == 4  # it has no apt repository
+    unable = site.when(lambda now: now("bridge_sites_differing"))
+    assert f"Edge {site.name} lacks its desired version (unable)" in in_process("status", "--all", *core).stdout
+    assert site.alerts(well, unable.lasting(40)) == ["SitesDiffer"]
+    assert in_process("site", "upgrade", "--cancel", site.name, *core).exit_code == 0
+    site.when(lambda now: not now("bridge_sites_differing"))
+
+
 def test_events_that_were_dropped_in_a_short_outage(site):
     well = site.start_edge("--backlog-events-max", "2", "--when-full", "drop_oldest")
     site.link.cut()

@@ -144,9 +144,6 @@ class SiteRegistry:
             self._inventory.change_labels({name: site.labels for name, site in sites.items()})
         for name, signed in tokens.items():
             note_token(self._folder, name, signed)
-        if with_accounts := sorted(tokens.keys() & self._inventory.sites_with_accounts()):
-            command = "tidegate device sync" + f" {with_accounts[0]}" * (len(with_accounts) == 1)
-            self._warn(f"a new edge has no device accounts; after it has joined, run `{command}`")
         return tokens
 
     def _join_token(self, name: str, hosts: Sequence[str], hours: float) -> str:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -24,7 +24,7 @@ from tidegate_runtime.desired.judgement import Pages
 from tidegate_runtime.desired.lease import Claim, Lease
 from tidegate_runtime.desired.progress import LEASE_KEY, SiteProgress, State
 from tidegate_runtime.desired.reconciler import Output, Reconciler, Sending
-from tidegate_runtime.desired.records import DESIRED_STREAM, PROGRESS_STREAM, STREAMS, Subject, decode, encode
+from tidegate_runtime.desired.records import DESIRED_STREAM, PROGRESS_STREAM, STREAMS, decode, encode
 from tidegate_runtime.desired.scope import Labels
 from tidegate_runtime.desired.state import DesiredState
 from tidegate_runtime.enrolment import SITES_STREAM
@@ -70,10 +70,11 @@ class Convergence:
         self._unwritten = Output()
         self._wake = asyncio.Event()
 
-    def count_differences(self) -> Mapping[tuple[Subject, State], int]:
-        """Count the sites that are not in their desired state. Only the bridge that acts counts them."""
+    def count_differences(self) -> dict[str, int]:
+        """Count the sites that are not in their desired state, by state. Only the bridge that acts counts them."""
         sites = self.reconciler.progress.values() if self._is_leading else ()
-        return Counter((subject, track.state) for site in sites for subject, track in site.differences())
+        counts = Counter(state for site in sites for state in {track.state for _, track in site.differences()})
+        return {state.value: counts[state] for state in State if state is not State.IN_SYNC}
 
     def take_outcome(self, outcome: Outcome) -> None:
         """Take a record of `tidegate.outcomes`."""

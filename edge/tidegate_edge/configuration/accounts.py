@@ -46,7 +46,7 @@ FILE_NAMES: Final = ("device-accounts.json", "device-accounts.copy.json")
 CHANGED_NAME: Final = "device-accounts.changed"
 """The digest of the accounts, and the time of the command that led to it. The edge can do without this file."""
 FORMAT: Final = 1
-SYNC_HINT: Final = "run `tidegate device sync SITE` on the gateway"
+SYNC_HINT: Final = "the gateway sends them again; if it does not, run `tidegate device sync SITE` there"
 _NAMES_SHOWN_MAX: Final = 5
 _DAMAGED: Final = "it is damaged, or was edited"
 _SNAPSHOT: Final = re.compile(
