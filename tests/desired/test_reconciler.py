@@ -153,6 +153,19 @@ def test_a_site_that_a_change_has_cut_off_stops_the_rollout_until_it_is_back(gat
     assert states(gateway, "settings") == [State.IN_SYNC] * 4
 
 
+def test_the_last_will_of_a_version_on_trial_does_not_count_as_an_upgrade(gateway):
+    gateway.upgrade(EVERY_SITE, "2.0", Waves(1, 3_600))
+    gateway.run(120_000)
+    edge = gateway.edges["a"]
+    assert edge.is_installing
+    edge.card, edge.upgrade_step_ms = replace(edge.card, version="2.0"), gateway.now_ms + YEAR_MS
+    gateway.set_online("a", online=False)
+    gateway.run(10_000)
+    gateway.restart_bridge()
+    gateway.run(2 * HOUR_MS)
+    assert states(gateway, "version") == [State.OVERDUE, *[State.STOPPED] * 3]
+
+
 def test_a_metered_site_and_a_later_image_are_left_alone(gateway):
     gateway.upgrade(EVERY_SITE, "2.0")
     gateway.join("metered", metered=True)

@@ -91,8 +91,9 @@ class Convergence:
                 if not has_streams:
                     await self._create_streams()
                     has_streams = True
-                await self._round()
-                pause_s *= not (self._is_leading and self.reconciler.has_work)
+                if await self._may_act():
+                    await self._act()
+                    pause_s = 0 if self.reconciler.has_work else POLL_S
             except TidegateError as error:  # an unreachable core is logged by the uplink
                 if isinstance(error, CoreRefused) and not error.code.retriable:
                     if trouble != (trouble := str(error)):
@@ -112,18 +113,20 @@ class Convergence:
             if isinstance(found, CoreRefused):
                 raise found
 
-    async def _round(self) -> None:
+    async def _may_act(self) -> bool:
+        """Read the streams, and return whether anything is declared, all is known, and this bridge has the lease."""
         await self._read_desired()
         if self._has_read_progress and not (self.reconciler.desired or self._stored):
-            return
+            return False
         await self._read_progress()
         if not (self.reconciler.desired or self._stored) or not self._has_reports() or not await self._know_labels():
-            return
+            return False
         if claim := self._lease.claim(_STEADY.now_ms()):
             await self._writer.write({LEASE_KEY: encode(claim)})
             await self._read_progress()
-        if not self._lease.is_held(_STEADY.now_ms()):
-            return
+        return self._lease.is_held(_STEADY.now_ms())
+
+    async def _act(self) -> None:
         if not self._is_leading:
             self._take_over()
         if not (self._unwritten.progress or self._unwritten.sendings):

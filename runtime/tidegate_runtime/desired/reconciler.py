@@ -27,6 +27,8 @@ from tidegate_wire.uplink.commands import Command, Outcome, too_old
 from tidegate_wire.uplink.status_report import StatusReport
 
 SENDER: Final = "desired state"
+SITES_MAX: Final = 50_000
+"""`status` reports a fleet that is larger."""
 SITES_AT_ONCE: Final = 50
 """The most sites that one step judges, because events wait for the event loop meanwhile."""
 
@@ -105,6 +107,8 @@ class Reconciler:
         if report is None:
             self._heard.pop(site, None)
             self._due[site] = None
+            return
+        if site not in self._heard and len(self._heard) >= SITES_MAX:
             return
         before = self._heard.get(site, _Heard(Reported(), 0, 0))
         now = before.report.after(report)

@@ -53,6 +53,10 @@ class VersionJudge:
         """See `Judge`."""
         if (declared := site.desired.latest(DeclaredVersion, site.name, site.labels)) is None:
             return Verdict(track=replace(track, state=State.IN_SYNC, target="", step="", reason="")) if track else None
+        if track and track.step and not site.report.is_known:
+            # A last will names the version that ran, but not whether it had passed its trial.
+            state = State.OFFLINE if track.step in _BEFORE_INSTALLATION else State.WORKING
+            return Verdict(track=replace(track, target=declared.id, state=state), declaration=declared)
         track = replace(track or VersionTrack(), target=declared.id, step="", reason="")
         track, request = _compare(site, track, declared)
         return Verdict(track=track, declaration=declared, channel=declared.channel, request=request)
@@ -76,7 +80,7 @@ def _compare(site: Site, track: VersionTrack, declared: DeclaredVersion) -> Step
     if site.trusts_answer and track.attempt and not _shows_request(track, upgrade):
         return replace(track, state=State.WORKING), None
     if not report.is_known and track.delivered == declared.id and track.state is not State.IN_SYNC:
-        return _with_failure(track) or (replace(track, state=State.OFFLINE), None)  # it may have been on trial
+        return _with_failure(track) or (replace(track, state=State.OFFLINE), None)
     if wanted and report.version == wanted and not upgrade.is_running:
         reason = upgrade.reason if rollout == declared.id else ""
         track = replace(track, had=wanted, failures=(), requested_ms=max(track.requested_ms, _requested_ms(upgrade)))
