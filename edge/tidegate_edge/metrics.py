@@ -298,6 +298,6 @@ def uplink_details(uplink: Uplink) -> dict[str, object]:
         "clock_offset_ms": condition.clock_offset_ms,
         "twin_address": condition.twin_address,
         "uplink_trouble": condition.trouble,
-        "uplink_up": uplink.is_up,
         "problems": [one.kind for one in uplink.report_schedule.problems if uplink.is_up or one.lasts_offline],
+        "uplink_up": uplink.is_up,
     }

@@ -166,6 +166,15 @@ def test_the_last_will_of_a_version_on_trial_does_not_count_as_an_upgrade(gatewa
     assert states(gateway, "version") == [State.OVERDUE, *[State.STOPPED] * 3]
 
 
+def test_a_new_card_gets_its_accounts_before_a_trial_can_delay_them(gateway):
+    gateway.apply(EVERY_SITE, [Layer({"number": 1})])
+    add(gateway, "a/pump")
+    gateway.run(HOUR_MS)
+    (edge := gateway.edges["a"]).restart(gateway.now_ms, Card())
+    gateway.run(20_000)
+    assert (set(edge.card.accounts), edge.trial_ends_ms is not None) == ({"pump"}, True)
+
+
 def test_a_metered_site_and_a_later_image_are_left_alone(gateway):
     gateway.upgrade(EVERY_SITE, "2.0")
     gateway.join("metered", metered=True)

@@ -158,7 +158,9 @@ class Reconciler:
         failed_in = dict(before.failed_in)
         for subject in JUDGES:
             old = before.of(subject)
-            track, declaration, role = self._judge(name, subject, old, now_ms, output, turn=turn)
+            accounts = tracks.get(Subject.ACCOUNTS)
+            is_held = accounts is not None and accounts.state is State.WORKING
+            track, declaration, role = self._judge(name, subject, old, now_ms, output, turn=None if is_held else turn)
             tracks[subject] = track
             roles |= {declaration.id: role} if declaration else {}
             if track and declaration and track.state in (State.FAILED, State.ROLLED_BACK):
@@ -179,7 +181,7 @@ class Reconciler:
             output.progress[name] = self.progress[name] = after
 
     def _judge(
-        self, name: str, subject: Subject, track: Track | None, now_ms: int, output: Output, *, turn: str
+        self, name: str, subject: Subject, track: Track | None, now_ms: int, output: Output, *, turn: str | None
     ) -> tuple[Track | None, Declaration | None, Role]:
         if (heard := self._heard.get(name)) is None:
             self._outcomes.pop((name, subject), None)
@@ -240,8 +242,13 @@ class Reconciler:
             return Verdict(track=replace(verdict.track, state=State.UNABLE, reason=reason))
         return None
 
-    def _act(self, site: Site, subject: Subject, verdict: Verdict, output: Output, *, turn: str) -> tuple[Track, Role]:
-        """Send the verdict's request if it is due, and otherwise record why not."""
+    def _act(
+        self, site: Site, subject: Subject, verdict: Verdict, output: Output, *, turn: str | None
+    ) -> tuple[Track, Role]:
+        """Send the verdict's request if it is due, and otherwise record why not.
+
+        `turn` is the rollout whose wave has come, if any. None holds every request back.
+        """
         declaration, request, report = verdict.declaration, verdict.request, site.report
         track = replace(verdict.track, declaration=declaration.id) if declaration else verdict.track
         if request is None or (track.attempt and not track.attempt.ended_ms):
@@ -259,6 +266,8 @@ class Reconciler:
             return replace(track, state=State.OFFLINE), Role.NONE
         if site.now_ms < (not_before_ms := attempts.not_before_ms(request, site)):
             self._wake(site.name, not_before_ms, site.now_ms)
+            return replace(track, state=State.WAITING), Role.NONE
+        if turn is None:
             return replace(track, state=State.WAITING), Role.NONE
         if must_wait and declaration and turn != declaration.id:
             return replace(track, state=State.WAITING), Role.DUE
