@@ -162,7 +162,7 @@ def test_a_gateway_moves_to_apache_kafka_and_back(tmp_path):
         server.must("config", "apply", "fleet.toml", "--site", "plant-2", "--no-wait")
         password = server.run("device", "add", "plant-2/valve").stdout.split()[-1]
         waited = waiting(core)
-        assert [command.topic for command in waited] == ["", "", "settings", "accounts"]
+        assert [command.topic for command in waited] == ["", ""]
 
         too_early = server.run("server", "install", "--client-properties", "kafka.properties")
         assert "the gateway has not moved to" in too_early.stderr
@@ -178,7 +178,13 @@ def test_a_gateway_moves_to_apache_kafka_and_back(tmp_path):
             server.must("stream", "describe", "tidegate.commands").stdout.split()
         )
         systemctl(offline, "start", "tidegate-edge")
-        wait_until(lambda: len(waiting(kafka)) == 2, PATIENCE_S, "the edge has restarted with its first account")
+
+        def standing():
+            return [
+                one["state"] for one in json.loads(server.must("site", "desired", "plant-2", "--json").stdout)["sites"]
+            ]
+
+        wait_until(lambda: standing() == ["in sync"] * 2, PATIENCE_S, "the desired state has moved too")
         valve = stack.enter_context(Device(offline, "valve", username="valve", password=password))
         wait_until(lambda: not waiting(kafka), PATIENCE_S, "the waiting commands have ended")
         assert "in sync" in server.must("config", "diff", "fleet.toml", "--site", "plant-2").stdout
