@@ -154,7 +154,7 @@ class ModelGateway:
     def inventory(self):
         self.now_ms += 1
         inventory = Inventory(self.folder)
-        for site in self.edges.keys() - inventory.sites().keys():
+        for site in sorted(self.edges.keys() - inventory.sites().keys()):
             inventory.change_labels({site: self.token_labels[site]})
             (self.folder / "sites" / site).mkdir(parents=True)
             (self.folder / "sites" / site / "adopted").touch()

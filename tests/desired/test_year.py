@@ -76,7 +76,7 @@ class Year:
 
     def settle_doubts(self):
         """A site that a restored server has not seen since may be newer, for all it knows. The operator decides."""
-        for site in [site for site in self.unseen if self.gateway.edges[site].online]:
+        for site in [site for site in sorted(self.unseen) if self.gateway.edges[site].online]:
             self.unseen.remove(site)
             for subject, declare in (("settings", self.apply), ("version", self.upgrade)):
                 if self.gateway.track(site, subject).state is State.NEWER:
