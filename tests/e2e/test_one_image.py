@@ -403,6 +403,7 @@ def test_a_fresh_card_gets_everything_back_and_the_old_one_stays_out(gateway, tm
     assert StoredAccounts.read(data).access.requires_login, "before the edge has ever run"
     edge = run_edge(gateway, new)
     wait_for(edge, "settings.applied")
+    wait_for(edge, "accounts.applied")
     edge.kill()
     assert StoredAccounts.read(data).accounts == Inventory(gateway.pki).accounts("mill")
     assert Stored.read(data / "wanted-settings.json").kept.devices == {"pump": {"speed": 3}}

@@ -92,12 +92,14 @@ def with_outcomes(judge: Judge[Any], site: Site, track: Track, outcomes: Sequenc
     )
 
 
-def trusts_answer(track: Track | None, *, online: bool, reported_ms: int, now_ms: int) -> bool:
+def trusts_answer(track: Track | None, *, connected_ms: int | None, reported_ms: int, now_ms: int) -> bool:
     """Whether the site's last answer may be later than its last full report, which is from `reported_ms`."""
     if track is None or track.attempt is None or not track.attempt.is_answered:
         return False
     ended_ms = track.attempt.ended_ms
-    return now_ms < ended_ms + REPORT_LAG_MS if online else reported_ms <= ended_ms
+    if connected_ms is None:
+        return reported_ms <= ended_ms
+    return connected_ms <= ended_ms and now_ms < ended_ms + REPORT_LAG_MS
 
 
 def retry_at_ms(failure: Failure, site: Site) -> float:

@@ -197,7 +197,8 @@ class Reconciler:
             rollout_of=self._rollout_of,
         )
         track = self._brought_up_to_date(site, subject, track, heard)
-        if attempts.trusts_answer(track, online=heard.report.online, reported_ms=heard.reported_ms, now_ms=now_ms):
+        connected_ms = heard.connected_ms if heard.report.online else None
+        if attempts.trusts_answer(track, connected_ms=connected_ms, reported_ms=heard.reported_ms, now_ms=now_ms):
             assert track is not None
             assert track.attempt is not None
             site = replace(site, trusts_answer=True)
