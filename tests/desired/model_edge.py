@@ -24,6 +24,7 @@ class Card:
     refusal: str = ""
     accounts: dict = field(default_factory=dict)
     accounts_changed_ms: int = 0
+    requires_login: bool = False
     version: str = IMAGE_VERSION
     upgrade: UpgradeReport = field(default_factory=lambda: UpgradeReport(state="idle"))
 
@@ -56,7 +57,7 @@ class ModelEdge:
             metered=self.metered,
             settings_version=card.document.version,
             settings_trouble=card.refusal,
-            accounts="present" if card.accounts else "none",
+            accounts="present" if card.accounts or card.requires_login else "none",
             accounts_digest=digest_of(card.accounts),
             upgrade=card.upgrade,
         )
@@ -116,7 +117,8 @@ class ModelEdge:
             self.card = replace(self.card, accounts=accounts, accounts_changed_ms=command.time_ms)
         changed_ms = self.card.accounts_changed_ms if self.reports_change_time else 0
         answer = AccountReport(digest=digest_of(accounts), count=len(accounts), changed_ms=changed_ms)
-        return command.outcome(Status.ANSWERED, now_ms, answer=answer.encode())
+        payload = answer.encode() if self.reports_change_time else answer.encode().replace(b',"changed_ms":0', b"")
+        return command.outcome(Status.ANSWERED, now_ms, answer=payload)
 
     def _take_upgrade(self, command, now_ms):
         request, last = UpgradeRequest.decode(command.payload), self.card.upgrade

@@ -8,6 +8,7 @@ from tests.desired.model_edge import BAD_SETTING, Card
 from tests.desired.model_gateway import ModelGateway
 from tidegate_admin.accounts.changes import Target
 from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.desired.folder_records import AccountChange
 from tidegate_runtime.desired.declarations import Layer, Waves, id_at
 from tidegate_runtime.desired.lease import EXPIRES_MS, HELD_MS, RENEW_MS, Lease
 from tidegate_runtime.desired.progress import State
@@ -173,6 +174,20 @@ def test_a_new_card_gets_its_accounts_before_a_trial_can_delay_them(gateway):
     (edge := gateway.edges["a"]).restart(gateway.now_ms, Card())
     gateway.run(20_000)
     assert (set(edge.card.accounts), edge.trial_ends_ms is not None) == ({"pump"}, True)
+
+
+@pytest.mark.parametrize(("is_timed", "is_replaced", "names"), [(1, 0, {"pump"}), (0, 1, {"pump"}), (0, 0, set())])
+def test_an_edge_that_requires_a_login_and_has_no_accounts_is_new_only_if_that_is_known(
+    gateway, is_timed, is_replaced, names
+):
+    (edge := gateway.edges["a"]).reports_change_time = is_timed
+    add(gateway, "a/pump")
+    gateway.run(HOUR_MS)
+    gateway.publish({"a": AccountChange(is_replacement=bool(is_replaced))})
+    gateway.run(HOUR_MS)
+    edge.restart(gateway.now_ms, Card(requires_login=True))
+    gateway.run(HOUR_MS)
+    assert set(edge.card.accounts) == names
 
 
 def test_a_metered_site_and_a_later_image_are_left_alone(gateway):

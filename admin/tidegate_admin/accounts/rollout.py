@@ -208,7 +208,7 @@ class AccountRollout:
 
     def _is_older(self, job: Declaring, site: str, report: AccountReport) -> bool:
         status = job.fleet.site(site).report
-        seen = AccountsSeen(digest=report.digest, count=report.count, changed_ms=report.changed_ms, started_ms=0)
+        seen = AccountsSeen.of(report)
         return is_older(seen, status.accounts if status else "", _track(job, site), self._inventory.history(site))
 
     def _newer(self, site: str) -> str:

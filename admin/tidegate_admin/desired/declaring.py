@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from logging import getLogger
 from pathlib import Path
@@ -74,16 +74,13 @@ class Declaring:
         time_ms = max(time.time_ns() // 1_000_000, time_of(self.store.state.newest_id) + 1)
         return id_at(time_ms, secrets.randbits(16))
 
-    async def publish(
-        self, inventory: Inventory, changes: Mapping[str, AccountChange] | None = None, compare: Iterable[str] = ()
-    ) -> None:
+    async def publish(self, inventory: Inventory, changes: Mapping[str, AccountChange] | None = None) -> None:
         """Write what the cluster lacks of the CA's folder. Hold the folder's lock, so that changes keep their order."""
-        sites = list(compare)
         for _ in range(2):  # the second time for the stand-in, which begins with nothing
             was_kept = self.stand_in is None
             if was_kept:
                 await self.store.read_on()
-            records = folder_records(inventory, self.state, time.time_ns() // 1_000_000, changes, sites)
+            records = folder_records(inventory, self.state, time.time_ns() // 1_000_000, changes)
             await self._write(ACCOUNT_PAGES_STREAM, records.pages)
             if was_kept is (self.stand_in is None):
                 await self._write(DESIRED_STREAM, records.desired)

@@ -27,6 +27,7 @@ class AccountChange:
     accounts: Mapping[str, Account | None] = field(default_factory=dict)
     """By user name. None removes an account."""
     overwrites: bool = False
+    is_replacement: bool = False
     channel: str = ""
 
     def payloads(self) -> list[bytes]:
@@ -111,6 +112,7 @@ def _add_accounts(
         change_pages=len(only_change),
         change_from=change.before if change else "",
         overwrite_ms=stamp_ms if change and change.overwrites else old.overwrite_ms if old else 0,
+        replaced_ms=stamp_ms if change and change.is_replacement else old.replaced_ms if old else 0,
         lacking=lacking,
         channel=change.channel if change else old.channel if old else "",
     )

@@ -13,6 +13,7 @@ from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.configuration.rollout import keep_sent_document
 from tidegate_admin.contexts.lookup import check_same_gateway
 from tidegate_admin.desired.declaring import declaring
+from tidegate_admin.desired.folder_records import AccountChange
 from tidegate_admin.desired.publishing import NO_STREAMS
 from tidegate_admin.notices import Notice
 from tidegate_admin.rollout.engine import Cluster
@@ -44,7 +45,7 @@ async def replace_site(
     async with declaring(replace(cluster, ca_dir=directory)) as job:  # nothing is revoked unless the cluster answers
         token = await asyncio.to_thread(registry.open_replacement, site, hosts=hosts, hours=hours)
         with inventory.locked():
-            await job.publish(inventory, compare=[site])
+            await job.publish(inventory, {site: AccountChange(is_replacement=True, channel=job.channel)})
         await keep_sent_document(job, site)
     history, report = inventory.history(site), job.fleet.site(site).report
     if report and report.accounts_digest not in ("", NO_ACCOUNTS, history.digest, *history.earlier):

@@ -17,6 +17,8 @@ from tidegate_runtime.desired.progress import AccountsSeen, AccountsTrack, State
 from tidegate_wire.uplink.device_accounts import ACCOUNTS_HANDLER, AccountReport, AccountUpdate, digest_of
 
 ANSWER_VALID_MS: Final = 60_000
+REPLACEMENT_MS: Final = 30 * 86_400_000
+"""For this long after `site replace`, even an edge of 0.3.0 without accounts counts as new."""
 _NOTES_MAX: Final = 5
 _NOTE_LENGTH_MAX: Final = 600
 _NEWER: Final = "its accounts may be newer than the gateway's"
@@ -46,10 +48,7 @@ class AccountsJudge:
     def answered(self, site: Site, track: AccountsTrack, answers: Sequence[bytes]) -> AccountsTrack:
         """See `Judge`."""
         reports = [AccountReport.decode(answer) for answer in answers]
-        last, started_ms = reports[-1], site.report.started_ms
-        seen = AccountsSeen(
-            digest=last.digest[:64], count=last.count, changed_ms=last.changed_ms, started_ms=started_ms
-        )
+        seen = AccountsSeen.of(reports[-1], site.report.started_ms)
         if track.attempt is None or track.attempt.is_question:
             return replace(track, found=seen)
         notes = dict.fromkeys(note[:_NOTE_LENGTH_MAX] for report in reports for note in report.notes)
@@ -81,8 +80,9 @@ def _compare(
     if found is None or found.digest != digest or attempt is None or attempt.target != track.target:
         return track, Request(payloads=[b""], after=track, is_question=True)
     is_overruled = max(track.overwritten_ms, found.changed_ms) < wanted.overwrite_ms
+    is_replacement = not (found.count or found.changed_ms) and site.now_ms < wanted.replaced_ms + REPLACEMENT_MS
     has_had_change = track.delivered == track.target or track.aim == aim
-    if is_overruled or is_older(found, site.report.accounts, track, history):
+    if is_overruled or is_replacement or is_older(found, site.report.accounts, track, history):
         is_change = wanted.change_pages and found.digest == wanted.change_from and not is_damaged
         after = replace(track, aim=aim, left=None)
         request = Request(payloads=Pages(wanted, of_change=True) if is_change else everything, after=after)
@@ -97,7 +97,8 @@ def _compare(
 
 def is_older(found: AccountsSeen, reported: str, track: AccountsTrack, history: AccountHistory) -> bool:
     """Whether a site that differs has lost its accounts, or has older ones. `reported` is its report's `accounts`."""
-    if not (found.count or found.changed_ms or reported == "present"):
+    # A new edge that has joined with a login requirement reports `present`, as does one whose accounts were removed.
+    if not (found.count or found.changed_ms) and (found.is_timed or reported != "present"):
         return True
     history = replace(history, confirmed_ms=max(history.confirmed_ms, track.confirmed_ms))
     if track.aim and track.left and (track.left.digest, track.left.changed_ms) == (found.digest, found.changed_ms):

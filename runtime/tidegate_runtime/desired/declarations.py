@@ -177,6 +177,8 @@ class SiteAccounts:
     """The last change alone, and the digest to which it applies."""
     overwrite_ms: int = 0
     """When the operator last chose these accounts over whatever the site had."""
+    replaced_ms: int = 0
+    """When `site replace` last prepared the site for a new edge."""
     lacking: tuple[str, ...] = ()
     """The shared accounts for which the site has no password."""
     channel: str = ""

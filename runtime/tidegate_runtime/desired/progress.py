@@ -9,6 +9,7 @@ from typing import Final, Self
 
 from tidegate_runtime.desired.records import Subject
 from tidegate_wire.uplink.desired_config import Document
+from tidegate_wire.uplink.device_accounts import AccountReport
 
 LEASE_KEY: Final = "/lease"
 """Every other key is a site's name."""
@@ -127,7 +128,14 @@ class AccountsSeen:
     digest: str
     count: int
     changed_ms: int
+    is_timed: bool = False
     started_ms: int
+
+    @classmethod
+    def of(cls, report: AccountReport, started_ms: int = 0) -> Self:
+        """Return what is kept of an answer."""
+        facts = {"count": report.count, "changed_ms": report.changed_ms, "started_ms": started_ms}
+        return cls(digest=report.digest[:64], is_timed=report.is_timed, **facts)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -172,6 +172,8 @@ class AccountReport:
     """What the operator should know, such as an account that the site's own password file overrides."""
     changed_ms: int = 0
     """The time of the command that last changed the accounts, or 0 if that is not known."""
+    is_timed: bool = True
+    """False for the answer of an edge up to 0.3.0, which has no `changed_ms`."""
     exported: Mapping[str, Account] = field(default_factory=dict)
     """The answer to `export_from`. It is empty after the last account."""
 
@@ -194,6 +196,7 @@ class AccountReport:
             count=get(given, "count", int),
             notes=notes,
             changed_ms=get(given, "changed_ms", int, 0),
+            is_timed="changed_ms" in given,
             exported=accounts_from_fields(get(given, "exported", dict, {})),
         )
 
