@@ -190,6 +190,14 @@ def test_an_edge_that_requires_a_login_and_has_no_accounts_is_new_only_if_that_i
     assert set(edge.card.accounts) == names
 
 
+def test_accounts_of_many_pages_arrive_in_one_attempt(gateway):
+    accounts = {f"pump-{number}": Account(deny=("x" * 9_000,)) for number in range(8)}
+    gateway.inventory().save_accounts("a", accounts)
+    gateway.publish()
+    gateway.run(20_000)
+    assert (gateway.edges["a"].card.accounts, gateway.track("a", "accounts").state) == (accounts, State.IN_SYNC)
+
+
 def test_a_metered_site_and_a_later_image_are_left_alone(gateway):
     gateway.upgrade(EVERY_SITE, "2.0")
     gateway.join("metered", metered=True)

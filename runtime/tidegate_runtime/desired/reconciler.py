@@ -39,6 +39,8 @@ JUDGES: Final[Mapping[Subject, Judge[Any]]] = {
 }
 """An edge runs its commands in order. Accounts go first, because devices wait for them and a trial takes minutes."""
 _OUTCOMES_PER_COMMAND_MAX: Final = 4
+_PAGES_MAX: Final = 2_100
+"""A site's accounts have at most 16 MiB, and two consecutive pages more than 16 KiB."""
 
 
 class Sending(NamedTuple):
@@ -130,7 +132,7 @@ class Reconciler:
             if track and track.attempt and known[0].id.startswith(f"{track.attempt.id}."):
                 return  # this one is from an attempt that was given up
             known.clear()
-        if len(known) < _OUTCOMES_PER_COMMAND_MAX * min(int(number[:9]) + 1, 2_000):
+        if len(known) < _OUTCOMES_PER_COMMAND_MAX * (_PAGES_MAX if subject == Subject.ACCOUNTS else 1):
             known.append(outcome)
             self._due[outcome.edge] = None
 
