@@ -11,13 +11,14 @@ import time
 import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import closing
 from typing import Any
 
 import aiokafka
 import confluent_kafka.admin
 import pytest
 from aiokafka.admin import AIOKafkaAdminClient
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from kafka import KafkaConsumer, KafkaProducer
 
@@ -36,6 +37,12 @@ VALUES = [f"value-{number}".encode() for number in range(COUNT)]
 KILL_AT = COUNT // 3
 PAUSE_S = 0.004
 """Between two messages, so that the node dies in the middle of them."""
+
+COORDINATOR_MOVES = (
+    KafkaError.NOT_COORDINATOR,
+    KafkaError.COORDINATOR_NOT_AVAILABLE,
+    KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
+)
 
 _numbers = itertools.count()
 
@@ -183,9 +190,14 @@ def _produce_all(cluster: Cluster, topic: str, values: list[bytes] = VALUES) -> 
 
 
 def _kill_coordinator(cluster: Cluster, group: str) -> int:
+    """A node that an earlier test has killed may be taking its groups back, and librdkafka asks only once."""
     admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
-    described = admin.describe_consumer_groups([group])[group].result(15)
-    coordinator = int(described.coordinator.id)
+    deadline = time.monotonic() + TIMEOUT_S
+    while error := (answer := admin.describe_consumer_groups([group])[group]).exception(15):
+        assert error.args[0].code() in COORDINATOR_MOVES, error
+        assert time.monotonic() < deadline, error
+        time.sleep(0.2)
+    coordinator = int(answer.result().coordinator.id)
     cluster.kill(coordinator)
     return coordinator
 
@@ -237,8 +249,8 @@ def test_a_group_of_confluent_goes_on_when_its_coordinator_dies(cluster: Cluster
             else:
                 return
 
-    _group_reads_over_death(cluster, topic, group, read, commit)
-    consumer.close()
+    with closing(consumer):
+        _group_reads_over_death(cluster, topic, group, read, commit)
 
 
 def test_a_group_of_kafka_python_goes_on_when_its_coordinator_dies(cluster: Cluster, topic: str) -> None:
@@ -260,8 +272,8 @@ def test_a_group_of_kafka_python_goes_on_when_its_coordinator_dies(cluster: Clus
                 values += [record.value for record in records]
         return values
 
-    _group_reads_over_death(cluster, topic, group, read, consumer.commit)
-    consumer.close()
+    with closing(consumer):
+        _group_reads_over_death(cluster, topic, group, read, consumer.commit)
 
 
 async def test_a_group_of_aiokafka_goes_on_when_its_coordinator_dies(cluster: Cluster, topic: str) -> None:
