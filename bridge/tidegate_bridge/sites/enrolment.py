@@ -508,15 +508,17 @@ class Sites:
 
     def _renewing_signer(self, shown: Certificate, certificate: x509.Certificate) -> Signer | None:
         """Return the CA that renews a certificate, or None if no renewal is due."""
-        if self._own_file is None or (signer := _issuer_among(self._own_file.sites, certificate)) is None:
+        is_old = shown.ends < datetime.now(UTC) + self._lifetime * 2 / 3
+        if self._own_file is None or not (is_old or len(self._own_file.sites) > 1):
+            return None  # finding the issuer costs a signature check, which is a tenth of a TLS handshake
+        if (signer := _issuer_among(self._own_file.sites, certificate)) is None:
             return None
         name, hosts, newest = shown.name or "", hosts_of(certificate), self._own_file.sites[0]
         key = cast("PublicKey", certificate.public_key())
         # Devices verify a certificate that has hosts, so it stays with the old CA until that is retired.
         if signer is not newest and not hosts and self._has_followed(name) and self._join_of(shown, key):
             return newest
-        is_due = shown.ends < min(datetime.now(UTC) + self._lifetime * 2 / 3, signer.certificate.not_valid_after_utc)
-        return signer if is_due else None
+        return signer if is_old and shown.ends < signer.certificate.not_valid_after_utc else None
 
     def _has_followed(self, site: str) -> bool:
         return self._progress.steps.get(site) == self._step
