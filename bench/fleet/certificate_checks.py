@@ -111,7 +111,7 @@ class CertificateChecks:
         self._uplink = None
         if self._state == "on the uplink":
             self.start()
-        elif stage != "open" and reason != TIMED_OUT:
+        elif stage != "open" and reason not in (TIMED_OUT, ConnectionResetError.__name__):
             self._is_expected &= reason == PORT_CLOSED
             self._stop_waiting(self._began_s)
 

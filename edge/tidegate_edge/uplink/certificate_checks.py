@@ -16,13 +16,16 @@ from typing import Any, Final
 from tidegate_edge.uplink.broker_client import BrokerClient, BrokerUnreachable
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S, WAIT_S
-from tidegate_runtime.enrolment.renewal import RETRY_S_MAX, Ask
+from tidegate_runtime.enrolment.renewal import Ask
 from tidegate_runtime.tasks import first_of
 from tidegate_wire.uplink.certificate_check import OFFER, Check, CheckAnswer
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
-UPLINK_WAIT_S: Final = RETRY_S_MAX
-"""How long a check waits for an uplink whose attempts time out. A second handshake would slow a busy bridge further."""
+UPLINK_WAIT_S: Final = 300.0
+"""How long a check waits for an uplink whose attempts time out.
+
+It outlasts the return of 10,000 sites, because a second handshake would slow their bridge further.
+"""
 
 Answer = Mapping[str, Any]
 
@@ -60,11 +63,12 @@ class CertificateChecks:
         """Note a failed attempt to connect.
 
         A closed port sends only the waiting check to the join port. Usually that is closed too, because the bridge
-        restarts, and the next check should then wait for the uplink again.
+        restarts, and the next check should then wait for the uplink again. A reset counts as a timeout, because that
+        is how a busy bridge's kernel ends the connections for which its queue had no room.
         """
         if isinstance(error.__cause__, ConnectionRefusedError):
             self._closed_ports += 1
-        elif not isinstance(error.__cause__, TimeoutError):
+        elif not isinstance(error.__cause__, TimeoutError | ConnectionResetError):
             self._is_expected = False
         self._changed.set()
 
