@@ -108,6 +108,8 @@ def test_all_report_a_site_beyond_one_threshold_with_one_severity(name, tmp_path
     assert (alert.cause.alerts, len(in_doctor(own)), in_prometheus(own, tmp_path)) == ((name,), 1, [name])
     severity = re.search(rf"- alert: Tidegate{name}\n.*?severity: (\w+)", RULES.read_text(), re.DOTALL)[1]
     assert alert.health is {"critical": Health.DOWN, "warning": Health.WARNING}[severity]
+    fails = severity == "critical" and name != "DiskNearlyFull"  # gigabytes may be left, so the edge can run
+    assert in_doctor(own)[0].verdict is (Verdict.FAILED if fails else Verdict.WARNING)
 
 
 @pytest.mark.peer("promtool")

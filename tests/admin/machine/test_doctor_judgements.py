@@ -110,6 +110,11 @@ def test_file_systems_that_do_not_keep_what_they_are_given_are_warned_of(kind: s
     assert_helps(finding)
 
 
+def test_ram_fails_the_check_of_an_edge_that_does_not_allow_it() -> None:
+    found = replace(data_dir(mount=mount("tmpfs")), volatile="/data is a RAM file system (tmpfs)")
+    assert judge_file_system(found, must_last=True).verdict is Verdict.FAILED
+
+
 def test_a_file_system_that_is_not_known_is_not_spoken_of() -> None:
     assert judge_file_system(data_dir(mount=None)) is None
 

@@ -237,7 +237,8 @@ def _data_dir_checks(plan: Plan) -> Iterator[Check]:
         data_dir = measure_data_dir(path)
         found.append(data_dir)
         room = judge_room(data_dir, free_bytes_min=plan.free_bytes_min, backlog_bytes_max=plan.backlog_bytes_max)
-        file_system = judge_file_system(data_dir)
+        must_last = plan.component == "edge" and not plan.settings.get("allow_volatile_storage")
+        file_system = judge_file_system(data_dir, must_last=must_last)
         foreign = None if data_dir.problem else judge_owner(plan.component, path, plan.settings, plan.config)
         return [foreign or judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
 

@@ -148,7 +148,7 @@ def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | 
     return ok("disk space", words)
 
 
-def judge_file_system(found: DataDir) -> Finding | None:
+def judge_file_system(found: DataDir, *, must_last: bool = False) -> Finding | None:
     """Report whether the file system is durable. Return None if its type is unknown."""
     if found.mount is None:
         return None
@@ -156,7 +156,8 @@ def judge_file_system(found: DataDir) -> Finding | None:
     elsewhere = "choose a directory on a local disk with --data-dir"
     if found.volatile:
         remedy = VOLATILE_STORAGE.remedy if found.mount.kind == "overlay" else elsewhere
-        return warning("file system", f"{found.volatile}: a power cut loses every acknowledged event", remedy)
+        report = failed if must_last else warning
+        return report("file system", f"{found.volatile}: a power cut loses every acknowledged event", remedy)
     if found.mount.kind in NETWORK_KINDS:
         return warning(
             "file system", f"{words} is a network file system: its locks and syncs are unreliable", elsewhere

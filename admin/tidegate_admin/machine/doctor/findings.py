@@ -65,7 +65,7 @@ def warning(check: str, found: str, remedy: str) -> Finding:
 
 
 def failed(check: str, found: str, remedy: str, exit_code: int = EXIT_REFUSED) -> Finding:
-    """Report a problem that stops the component."""
+    """Report a problem that stops the component, or that loses events."""
     return Finding(check=check, verdict=Verdict.FAILED, found=found, remedy=remedy, exit_code=exit_code)
 
 

@@ -85,7 +85,8 @@ def judge_running(
         yield warning("clock offset", found, "run `sudo timedatectl set-ntp true` here, or on the bridge's machine")
     for cause in causes.CAUSES:
         if cause.summary and cause.kind in details.get("problems", ()) and cause not in checked:
-            yield warning(cause.kind, f"the edge {cause.summary}", cause.remedy)
+            report = failed if cause.severity is causes.Severity.CRITICAL else warning
+            yield report(cause.kind, f"the edge {cause.summary}", cause.remedy)
     if details.get("link_sent_bytes_day") is not None:
         sent, received = (details[f"link_{way}_bytes_day"] / 1e6 for way in ("sent", "received"))
         yield ok("link", f"{sent:,.2f} MB sent and {received:,.2f} MB received a day")
