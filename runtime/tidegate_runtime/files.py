@@ -84,7 +84,10 @@ def decode_text(content: bytes, *, source: str, code_page: str | None = None, en
 def _as_utf8(content: bytes, encoding: str, source: str) -> bytes:
     examples = "such as cp1252 for Excel in Western Europe and the Americas, or cp1250 in Central Europe"
     try:
-        return content.decode(encoding).encode()
+        text = content.decode(encoding)
+        if "\x1b" in text:  # ISO 2022 switches character sets with escapes, and looks like ASCII
+            raise UnicodeDecodeError(encoding, content, content.find(b"\x1b"), 0, "escape")
+        return text.encode()
     except UnicodeDecodeError as error:
         line = len(content[: error.start + 1].splitlines())
         raise ConfigError(
