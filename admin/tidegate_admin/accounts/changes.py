@@ -79,10 +79,13 @@ class AccountEditor:
         """Hashing takes long, so `save` does it after all checks have passed."""
 
     def add(self, target: Target, new: Account, *, password: bytes = b"", has_certificate: bool = False) -> None:
-        """Create the account at each selected site that lacks it. With `has_certificate`, it gets no password."""
+        """Create the account at each selected site that lacks it. With `has_certificate`, it gets no password.
+
+        If all of them have it, the command still counts for later sites, unless a rule already gives it to those.
+        """
         devices = self._devices(target)
         missing = [device for device in devices if device.name not in self._saved(device.site)]
-        if devices and not missing:
+        if devices and not missing and (target.is_one or self._inventory.shares(target.name, scope_of(target.labels))):
             raise ConfigError(
                 f"the account {target.name} already exists",
                 hint="change it with `tidegate device passwd` or `tidegate device acl`",

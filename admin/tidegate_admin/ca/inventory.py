@@ -24,6 +24,7 @@ from tidegate_runtime.desired.declarations import (
     shared_accounts,
 )
 from tidegate_runtime.desired.records import encode, split
+from tidegate_runtime.desired.scope import Scope
 from tidegate_runtime.desired.state import DesiredState
 from tidegate_runtime.files import read_text, replace_file
 from tidegate_wire.errors import ConfigError
@@ -183,6 +184,11 @@ class Inventory:
     def has_rule_for(self, names: Collection[str]) -> bool:
         """Whether one of these accounts was added for all sites or for a label."""
         return any(rule.name in names and rule.action == "add" for rule in self._rules())
+
+    def shares(self, name: str, scope: Scope) -> bool:
+        """Whether every later site in the scope gets this account, as the rules stand."""
+        rules = [rule for rule in self._rules() if rule.name == name and rule.action in ("add", "remove")]
+        return next((rule.action == "add" for rule in reversed(rules) if rule.scope.includes(scope)), False)
 
     def has_desired_state(self) -> bool:
         """Whether a gateway needs anything of this folder. Labels alone have no effect on sites."""

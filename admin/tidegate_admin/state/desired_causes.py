@@ -26,7 +26,8 @@ _AGAIN: Final = {
 }
 _HINTS: Final = {
     (Subject.ACCOUNTS, State.NEWER): (
-        "If the server was restored or rolled back, keep them with `tidegate device adopt {site}`."
+        "If the server was restored or rolled back, keep them with `tidegate device adopt {site}`. "
+        "Otherwise run `tidegate device sync {site}`."
     ),
     (
         Subject.ACCOUNTS,
