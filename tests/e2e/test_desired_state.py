@@ -105,6 +105,11 @@ def test_a_login_that_may_only_send_commands_changes_a_site_and_the_gateway_leav
     reaches(root, ({"keepalive_s": 77}, {"meter"}))
     edge.kill()
 
+    operate(gateway, "site", "replace", "mill", *anna)
+    commands = in_process("command", "list", *admin).stdout.splitlines()
+    queued = "".join(line for line in commands if " mill " in line and "desired-" not in line)
+    assert ('"keepalive_s":77' in queued, '"meter"' in queued) == (True, True), commands
+
 
 @pytest.mark.long
 def test_another_bridge_takes_over(gateway, tmp_path):

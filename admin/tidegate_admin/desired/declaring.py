@@ -24,7 +24,7 @@ from tidegate_admin.rollout.outcomes import SiteOutcome, Status
 from tidegate_runtime.desired.declarations import Declaration, id_at, time_of
 from tidegate_runtime.desired.progress import SiteProgress
 from tidegate_runtime.desired.reconciler import JUDGES
-from tidegate_runtime.desired.records import ACCOUNT_PAGES_STREAM, DESIRED_STREAM, PART_BYTES, PARTS_MAX
+from tidegate_runtime.desired.records import ACCOUNT_PAGES_STREAM, DESIRED_STREAM, PART_BYTES, PARTS_MAX, Subject
 from tidegate_runtime.desired.state import DesiredState
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import commands_stream
@@ -147,12 +147,18 @@ class Declaring:
                 break
             await asyncio.sleep(LOOK_INTERVAL_S)
         if self.stand_in is not None:
-            await self._queue(goal, following, to_queue)
+            await self._queue_for_offline(goal, following, to_queue)
         return [following.outcomes[site] for site in sorted(following.outcomes)]
 
-    async def _queue(self, goal: Goal, following: Following, to_queue: Callable[[str], Sequence[bytes]]) -> None:
+    async def queue(self, subject: Subject, payloads: Mapping[str, Sequence[bytes]]) -> None:
+        """Send ordinary commands, which wait for 30 days, to the sites that a stand-in can't reach."""
+        await Rollout(self.fleet, Request(JUDGES[subject].handler, payloads), Pace(0)).start()
+
+    async def _queue_for_offline(
+        self, goal: Goal, following: Following, to_queue: Callable[[str], Sequence[bytes]]
+    ) -> None:
         waiting = (Status.QUEUED, Status.REVOKED, Status.NO_ANSWER)
         sites = (site for site, one in following.outcomes.items() if one.status in waiting)
         if payloads := {site: some for site in sites if site not in following.reached and (some := to_queue(site))}:
-            await Rollout(self.fleet, Request(JUDGES[goal.subject].handler, payloads), Pace(0)).start()
+            await self.queue(goal.subject, payloads)
         _log.warning("warning: sites that join or are replaced later don't get this, because %s", NO_STREAMS)

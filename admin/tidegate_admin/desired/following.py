@@ -166,7 +166,7 @@ class Following:
         wait_s, known = self._goal.wait_s, self.fleet.site(site)
         if not wait_s:
             return SiteOutcome(site, Status.NO_ANSWER, "the site is online, and has not answered yet")
-        facts = [f"it has not finished within {wait_s:g} s, and the gateway goes on"]
+        facts = [f"it has not finished within {wait_s:g} s, and goes on"]
         facts += [self._last_step(site)] if self._goal.subject is Subject.VERSION else []
         facts += [] if known.online else [why_not_online(known)]
         return SiteOutcome(site, Status.NO_ANSWER, "; ".join(facts))

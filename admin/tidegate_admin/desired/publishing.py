@@ -42,7 +42,7 @@ def publish_folder(
             thread.submit(asyncio.run, _publish(inventory, address, login.resolve(), everything=everything)).result()
     except (TidegateError, OSError) as error:
         text = f"sites don't get the changes in {directory} yet: {error}"
-        return [Notice("warning", f"{text}; when the core runs, deliver them with `tidegate site desired --publish`")]
+        return [Notice("warning", f"{text}; deliver them later with `tidegate site desired --publish`")]
     return []
 
 

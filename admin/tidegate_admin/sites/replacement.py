@@ -13,7 +13,7 @@ from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.configuration.rollout import keep_sent_document
 from tidegate_admin.contexts.lookup import check_same_gateway
 from tidegate_admin.desired.declaring import declaring
-from tidegate_admin.desired.folder_records import AccountChange
+from tidegate_admin.desired.folder_records import AccountChange, all_pages
 from tidegate_admin.desired.publishing import NO_STREAMS
 from tidegate_admin.notices import Notice
 from tidegate_admin.rollout.engine import Cluster
@@ -21,6 +21,7 @@ from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.desired.account_history import NO_ACCOUNTS
 from tidegate_runtime.desired.declarations import DeclaredSettings, DeclaredVersion
 from tidegate_runtime.desired.progress import SiteProgress
+from tidegate_runtime.desired.records import Subject
 
 
 class Replacement(NamedTuple):
@@ -47,15 +48,22 @@ async def replace_site(
         with inventory.locked():
             await job.publish(inventory, {site: AccountChange(is_replacement=True, channel=job.channel)})
         await keep_sent_document(job, site)
+        labels = inventory.sites([site])[site]
+        settings, upgrade = (job.state.latest(kind, site, labels) for kind in (DeclaredSettings, DeclaredVersion))
+        if job.stand_in is not None:
+            upgrade = None
+            if accounts := inventory.accounts(site):
+                await job.queue(Subject.ACCOUNTS, {site: all_pages(accounts)})
+            if isinstance(settings, DeclaredSettings):
+                await job.queue(Subject.SETTINGS, {site: [settings.document(site, labels, settings.revision).encode()]})
     history, report = inventory.history(site), job.fleet.site(site).report
     if report and report.accounts_digest not in ("", NO_ACCOUNTS, history.digest, *history.earlier):
         text = "the old edge had other device accounts than this server, and they may have been newer; "
         registry.notices.append(Notice("warning", f"{text}check `tidegate device list {site}`"))
-    if job.stand_in is not None:
-        text = f"{NO_STREAMS}; so when the new edge is online, run `tidegate device sync` and `tidegate config apply`"
+    if job.stand_in is not None and job.fleet.site(site).online:
+        text = f"the old edge was online and may take what is queued, so run this again when it is not: {NO_STREAMS}"
         registry.notices.append(Notice("warning", text))
-    labels, progress = inventory.sites([site])[site], job.progress.get(site, SiteProgress())
-    settings, upgrade = (job.state.latest(kind, site, labels) for kind in (DeclaredSettings, DeclaredVersion))
+    progress = job.progress.get(site, SiteProgress())
     given = progress.settings.given if progress.settings else None
     versions = [given.version] if given else []
     versions += [settings.revision] if isinstance(settings, DeclaredSettings) else []

@@ -27,7 +27,7 @@ _AGAIN: Final = {
 _HINTS: Final = {
     (Subject.ACCOUNTS, State.NEWER): (
         "If the server was restored or rolled back, keep them with `tidegate device adopt {site}`. "
-        "Otherwise run `tidegate device sync {site}`."
+        "Otherwise run `tidegate device sync {site} --overwrite`."
     ),
     (
         Subject.ACCOUNTS,
