@@ -274,7 +274,7 @@ def sites_run(operator):
     stolen = f"--tls-certificate {state}/site.crt --tls-key {state}/site.key --tls-authorities {state}/authority.crt"
     assert operator.fleet.type(f"tidegate acl list --core gw.example.com:9092 {stolen}", "plant-1")[0] != 0
     operator.look("journalctl -u tidegate-core", lambda log: "(it names 'plant-1')" in log, "server")
-    doctor = "tidegate doctor edge --config /etc/tidegate/edge.toml"
+    doctor = "env TIDEGATE_EDGE_SD_CARD_BYTES=32000000000 tidegate doctor edge --config /etc/tidegate/edge.toml"
     operator.look(doctor, lambda told: "MB received a day" in told and "a new SD card" in told, "plant-2")
     later = json.loads(operator.fleet.must(KCAT.replace("-C -e -q", "-L -J -t plant-2")))["topics"][0]
     assert {len(partition["replicas"]) for partition in later["partitions"]} == {3}
