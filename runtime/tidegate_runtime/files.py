@@ -85,17 +85,19 @@ def _as_utf8(content: bytes, encoding: str, source: str) -> bytes:
     examples = "such as cp1252 for Excel in Western Europe and the Americas, or cp1250 in Central Europe"
     try:
         text = content.decode(encoding)
-        if "\x1b" in text:  # ISO 2022 switches character sets with escapes, and looks like ASCII
-            raise UnicodeDecodeError(encoding, content, content.find(b"\x1b"), 0, "escape")
-        return text.encode()
     except UnicodeDecodeError as error:
-        line = len(content[: error.start + 1].splitlines())
-        raise ConfigError(
-            f"{source}:{line}: is not {encoding}, and guessing the encoding could change names and passwords",
-            hint=f'save the file as "CSV UTF-8", or name its encoding with --encoding, {examples}',
-        ) from error
+        wrong_at = error.start
     except (LookupError, ValueError) as error:
         raise ConfigError(f"{encoding!r} is not a known text encoding", hint=f"give one {examples}") from error
+    else:
+        if "\x1b" not in text:  # ISO 2022 switches character sets with escapes, and looks like ASCII
+            return text.encode(errors="surrogatepass")
+        wrong_at = content.find(b"\x1b")
+    line = len(content[: wrong_at + 1].splitlines())
+    raise ConfigError(
+        f"{source}:{line}: is not {encoding}, and guessing the encoding could change names and passwords",
+        hint=f'save the file as "CSV UTF-8", or name its encoding with --encoding, {examples}',
+    )
 
 
 def _wide_encoding(content: bytes) -> str | None:
