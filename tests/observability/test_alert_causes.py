@@ -762,13 +762,6 @@ class Cause(NamedTuple):
 
 CAUSES = [
     Cause(the_sink_stops, "sink of group copy is stopped", "tidegate group delete copy", "PartDown"),
-    Cause(
-        the_sinks_destination_rejects_an_event,
-        "has set 1 event aside",
-        "journalctl",
-        "SinkSetsEventsAside",
-        is_long=True,
-    ),
     Cause(the_sinks_destination_is_down, "sink of group copy is stuck", "journalctl", "SinkStuck", is_long=True),
     Cause(a_site_uses_up_its_series, "series at site plant", "mapping try", "SinkLeavesValuesOut", is_long=True),
     Cause(a_group_falls_behind_retention, "to retention", "tidegate stream alter events", "GroupLosesEvents"),
@@ -788,6 +781,14 @@ CAUSES = [
     Cause(the_node_dies, "be reached", "tidegate doctor", "PartDown", is_long=True),
     Cause(
         the_cluster_loses_its_site_list, "refuses every site", "tidegate site sync", "BridgeRefusesSites", is_long=True
+    ),
+    # This comes last, because the site resends the rejected event whenever the core loses it.
+    Cause(
+        the_sinks_destination_rejects_an_event,
+        "has set 1 event aside",
+        "journalctl",
+        "SinkSetsEventsAside",
+        is_long=True,
     ),
 ]
 
