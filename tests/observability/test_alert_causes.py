@@ -779,18 +779,12 @@ CAUSES = [
     ),
     Cause(a_bridge_is_taken_away, "spare has been offline", "tidegate bridge forget spare", "PartDown", is_long=True),
     Cause(the_node_dies, "be reached", "tidegate doctor", "PartDown", is_long=True),
-    Cause(
-        the_cluster_loses_its_site_list, "refuses every site", "tidegate site sync", "BridgeRefusesSites", is_long=True
-    ),
-    # This comes last, because the site resends the rejected event whenever the core loses it.
-    Cause(
-        the_sinks_destination_rejects_an_event,
-        "has set 1 event aside",
-        "journalctl",
-        "SinkSetsEventsAside",
-        is_long=True,
-    ),
 ]
+CAUSES_ALONE = [
+    Cause(the_sinks_destination_rejects_an_event, "has set 1 event aside", "journalctl", "SinkSetsEventsAside"),
+    Cause(the_cluster_loses_its_site_list, "refuses every site", "tidegate site sync", "BridgeRefusesSites"),
+]
+"""A site resends what the core loses. So a rejected event would return, and one that it has dropped would be missed."""
 
 
 @pytest.fixture(scope="module")
@@ -806,6 +800,20 @@ def operated(tmp_path_factory):
     "cause", [pytest.param(one, id=one.provoke.__name__, marks=[pytest.mark.long] * one.is_long) for one in CAUSES]
 )
 def test_status_the_monitor_and_a_rule_name_the_cause_until_it_is_repaired(operated, cause):
+    assert_is_named_until_repaired(operated, cause)
+
+
+@pytest.mark.long
+@pytest.mark.peer("mosquitto")
+@pytest.mark.parametrize("cause", CAUSES_ALONE, ids=lambda one: one.provoke.__name__)
+def test_a_cause_that_needs_its_own_gateway_is_named_until_it_is_repaired(tmp_path, cause):
+    with ExitStack() as stack:
+        gateway = Operated(tmp_path, stack)
+        gateway.well = gateway.settled()
+        assert_is_named_until_repaired(gateway, cause)
+
+
+def assert_is_named_until_repaired(operated, cause):
     before, steps = operated.well, cause.provoke(operated)
     is_visible = next(steps)
     try:
