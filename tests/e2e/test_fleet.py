@@ -396,8 +396,8 @@ def mistakes_are_named(operator):
             "a certificate that has expired": {"tls_certificate": expired.certificate, "tls_key": expired.key},
             "an edge id that differs from the certificate's name": {"id": "plant-19"},
             "another edge's data": {"data_dir": home / "plant-8/var/lib/tidegate/edge"},
-            "a disk that is nearly full": {"data_dir": small.path},
-            "a read-only disk": {"data_dir": frozen.path},
+            "a disk that is nearly full": {"data_dir": small.path, "allow_volatile_storage": "true"},
+            "a read-only disk": {"data_dir": frozen.path, "allow_volatile_storage": "true"},
         }.items():
             file = home / f"mistake-{len(cases)}.toml"
             file.write_text("".join(f'{name} = "{value}"\n' for name, value in (right | wrong).items()))
