@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tests.e2e.test_one_image import DATA, boot, card, new_token, operate, run_edge
+from tests.e2e.test_one_image import DATA, boot, card, is_online, new_token, operate, run_edge
 from tests.support.certificates import tls_options
 from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway
@@ -97,6 +97,7 @@ def test_a_login_that_may_only_send_commands_changes_a_site_and_the_gateway_leav
     assert in_process("acl", "add", "anna", "--role", "commander", *admin).exit_code == 0
     anna = ["--core", gateway.nodes[0], *tls_options(gateway.authority.identity("anna"))]
     (file := tmp_path / "fleet.toml").write_text("[all]\nkeepalive_s = 77\n")
+    wait_until(lambda: is_online(gateway, "mill"), PATIENCE_S, "the site has reported after its restart")
     done = in_process("config", "apply", str(file), "--site", "mill", "--hold-s", "0.1", *anna)
     assert (done.exit_code, ": applied" in done.stdout) == (0, True), done.stderr
     assert "replaced later don't get this" in caplog.text + done.stderr

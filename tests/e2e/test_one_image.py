@@ -70,6 +70,11 @@ def token_entry(gateway):
     return json.loads(operate(gateway, "site", "token", "list", "--json").stdout)[-1]
 
 
+def is_online(gateway, site):
+    sites = json.loads(operate(gateway, "status", "--json", with_core=True).stdout)["sites"]
+    return any((one["name"], one["state"]) == (site, "online") for one in sites)
+
+
 def needs_attention(gateway, words):
     wait_until(lambda: words in operate(gateway, "status", "--json", with_core=True).stdout, PATIENCE_S, words)
 
@@ -221,9 +226,11 @@ def used_card(gateway, tmp_path_factory):
     publish.single(
         "sensors/pump", "1", 1, hostname="127.0.0.1", port=Address.parse(edge.wait_ready(PATIENCE_S)["listen"]).port
     )
-    operate(gateway, "device", "add", "first/pump", with_core=True)
     (fleet := root / "fleet.toml").write_text("[sites.first.devices.pump]\nspeed = 3\n")
-    operate(gateway, "config", "apply", str(fleet), "--site", "first", with_core=True)
+    # The account comes last, because the first password restarts the edge.
+    for command in (("config", "apply", str(fleet), "--site", "first"), ("device", "add", "first/pump")):
+        wait_until(lambda: is_online(gateway, "first"), PATIENCE_S, "the site is online, so a command waits for it")
+        operate(gateway, *command, with_core=True)
     edge.kill()
     return root
 
