@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cache
@@ -160,6 +160,63 @@ class Event(_LazyHeaders):
     """What `sparkplug()` needs to resolve aliases. A consumer with `sparkplug=True` sets it in Sparkplug events."""
     mappings: TopicMappings | None = field(default=None, repr=False, compare=False)
     """The gateway's mappings when the event was read, which `values_of` applies. A consumer sets them."""
+
+    @classmethod
+    def of(
+        cls,
+        payload: object = b"",
+        *,
+        topic: str = "sensors/device-1",
+        edge: str = "site-1",
+        device: str = "device-1",
+        time: datetime | int | None = None,
+        received: datetime | int | None = None,
+        stream: str = "events",
+        sequence: int = 1,
+        partition: int = 0,
+        offset: int | None = None,
+        headers: Mapping[str, str | bytes] | None = None,
+        mappings: TopicMappings | None = None,
+    ) -> Event:
+        """Make an event as a consumer would deliver it, for a unit test: `Event.of({"celsius": -18}, edge="shop-1")`.
+
+        Args:
+            payload: Bytes stay as they are, text is encoded as UTF-8, and anything else as JSON.
+            topic: The MQTT topic.
+            edge: The edge's id.
+            device: The device's name.
+            time: The event time, as an aware datetime or in ms since the Unix epoch. The default is `received`, or now.
+            received: When the edge received the event. The default is `time`.
+            stream: The stream's name.
+            sequence: The edge's number for the event. Events with different numbers have different ids.
+            partition: The stream's partition.
+            offset: The position in the partition. The default is `sequence - 1`.
+            headers: More headers, such as `content-type`, `mqtt-retain` or a user property.
+            mappings: The mappings that `values_of` applies.
+
+        Raises:
+            ConfigError: an argument has a value that no event can have.
+        """
+        received_ms = None if received is None else _time_ms("received", received)
+        if time is None:
+            time = datetime.now(UTC) if received_ms is None else received_ms
+        time_ms = _time_ms("time", time)
+        if not _number(str(sequence).encode()):
+            raise ConfigError(f"sequence: {sequence!r} is not a sequence number", hint="count from 1")
+        own = {HEADER_EDGE: edge, HEADER_TOPIC: topic, HEADER_SEQUENCE: str(sequence)}
+        own[HEADER_RECEIVED] = str(time_ms if received_ms is None else received_ms)
+        if taken := sorted(own.keys() & (headers or {})):
+            raise ConfigError(f"headers: {taken[0]} has an argument of its own", hint=f"pass {taken[0]}=...")
+        return cls(
+            stream=stream,
+            partition=partition,
+            offset=sequence - 1 if offset is None else offset,
+            device=device,
+            event_time_ms=time_ms,
+            payload=_encoded("payload", payload),
+            headers=[(name, _encoded(name, value)) for name, value in {**own, **(headers or {})}.items()],
+            mappings=mappings,
+        )
 
     @property
     def id(self) -> str:
@@ -354,6 +411,29 @@ def require_protobuf() -> None:
     """Raise `ConfigError` unless Sparkplug B payloads can be decoded."""
     if not has_protobuf():
         raise ConfigError("decoding Sparkplug B needs protobuf", hint=install_command("sparkplug"))
+
+
+def _time_ms(argument: str, time: object) -> int:
+    if isinstance(time, datetime):
+        if time.utcoffset() is None:
+            raise ConfigError(f"{argument}: {time} has no time zone", hint="add one, such as tzinfo=UTC")
+        if time >= _EPOCH:
+            return (time - _EPOCH) // timedelta(milliseconds=1)
+    elif (time_ms := _number(str(time).encode())) is not None:
+        return time_ms
+    raise ConfigError(
+        f"{argument}: {time!r} is not a time that an event can have",
+        hint="pass a datetime from 1970 on, or a whole number of ms since the Unix epoch",
+    )
+
+
+def _encoded(argument: str, value: object) -> bytes:
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    try:
+        return (value if isinstance(value, str) else json.dumps(value)).encode()
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"{argument}: {error}", hint="pass bytes, text, or a value that JSON can hold") from error
 
 
 def _number(text: bytes) -> int | None:
