@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from pathlib import Path
 from typing import Any, Self
@@ -13,6 +14,7 @@ from tidegate_runtime.kafka_client.login import Login, bootstrap_servers
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink import commands
+from tidegate_wire.uplink.bridge_report import SITE_KEY_STREAMS_MAX
 
 
 class BridgeSettings(BaseModel):
@@ -145,6 +147,12 @@ class BridgeSettings(BaseModel):
     streams: tuple[str, ...] = Field(
         default=("*",),
         description="The streams that edges may write to, as patterns with * and ?. tidegate.losses is always allowed.",
+    )
+    site_key_streams: tuple[str, ...] = Field(
+        default=(),
+        max_length=SITE_KEY_STREAMS_MAX,
+        description="The streams whose record key is SITE/DEVICE instead of DEVICE, as patterns with * and ?. Give all "
+        "bridges the same list.",
     )
     command_channels: tuple[str, ...] = Field(
         default=(),
@@ -283,6 +291,16 @@ class BridgeSettings(BaseModel):
     @classmethod
     def _check_broker(cls, value: str | None) -> str | None:
         return None if value is None else MqttUrl.parse(value).secret_text
+
+    @field_validator("site_key_streams")
+    @classmethod
+    def _check_site_key_streams(cls, patterns: tuple[str, ...]) -> tuple[str, ...]:
+        for pattern in patterns:
+            if re.fullmatch(r"[A-Za-z0-9._*?-]{1,249}", pattern) is None:
+                raise ValueError(f"{pattern!r} can't match a stream: use letters, digits, `.`, `_`, `-`, `*` and `?`")
+            if pattern.startswith("tidegate."):
+                raise ValueError(f"the keys of Tidegate's own streams can't be changed: remove {pattern}")
+        return patterns
 
     @field_validator("command_channels")
     @classmethod

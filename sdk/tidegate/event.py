@@ -31,6 +31,7 @@ from tidegate_wire.uplink.event import (
     HEADER_TOPIC,
     HEADER_WILL,
     MQTT_HEADERS,
+    SITE_KEY_HEADER,
     property_name,
 )
 
@@ -143,7 +144,7 @@ class Event(_LazyHeaders):
     offset: int
     """The event's position in its partition, from 0."""
     device: str
-    """The device's name, which is the record's key.
+    """The device's name, which is the record's key, without the site if a bridge has put that into the key.
 
     It is the MQTT client id, or the name that `device_topic` took from the topic. Bytes that are not UTF-8 show as
     `\\xNN`.
@@ -281,7 +282,7 @@ class Event(_LazyHeaders):
         """The device's MQTT 5 user properties in their order, under the names it gave them, `topic` included."""
         ours = set(_OWN_HEADERS)
         properties = []
-        for name, value in self.headers:
+        for name, value in self.headers[1 if has_site_key(self) else 0 :]:
             if name in ours:
                 ours.remove(name)  # a second one is the device's: older edges did not rename it
             else:
@@ -470,6 +471,13 @@ class _Draft(_LazyHeaders):
     mappings: TopicMappings | None
 
 
+def has_site_key(event: _LazyHeaders) -> bool:
+    """Return whether the key of the event's record is `EDGE/DEVICE`."""
+    by_name = event._by_name or event._index_by_name()
+    headers = event._source if isinstance(event._source, tuple) else by_name.items()
+    return next(iter(headers), None) == SITE_KEY_HEADER
+
+
 def metadata_bytes(event: Event) -> int:
     """Return the size of an event's key and headers. A device can make them as large as a payload."""
     by_name = event._by_name or event._index_by_name()
@@ -495,6 +503,8 @@ def to_event(
     draft.deleted = value is None
     draft.sparkplug_context = None
     draft.mappings = mappings
+    if "/" in draft.device and has_site_key(draft):
+        draft.device = draft.device.partition("/")[2]
     draft.__class__ = Event
     event: Event = draft
     return event

@@ -37,7 +37,7 @@ PARTS_MAX: Final = 64
 _PROBE_S: Final = 5.0
 
 SHARED_SETTINGS: Final = (
-    *("streams", "command_channels", "stream_partitions", "edges_without_role", "edge_streams_max"),
+    *("streams", "site_key_streams", "command_channels", "stream_partitions", "edges_without_role", "edge_streams_max"),
     *("site_certificate_days", "batch_bytes_max", "records_bytes_max", "in_flight_bytes_max", "partition_batches_max"),
 )
 """A new bridge copies these settings, so that an edge is treated in the same way after a failover."""

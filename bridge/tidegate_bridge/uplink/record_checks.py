@@ -10,8 +10,9 @@ from collections.abc import Generator
 from functools import lru_cache
 from typing import Final
 
-from tidegate_bridge.uplink.batch_checks import MALFORMED, TIMESTAMP_MS_MAX, CheckedBatch, refuse
+from tidegate_bridge.uplink.batch_checks import MALFORMED, TIMESTAMP_MS_MAX, TOO_LARGE, CheckedBatch, refuse
 from tidegate_bridge.uplink.record_pattern import TIME_DELTA_MS_MAX, match_records
+from tidegate_bridge.uplink.site_keys import NO_SITE_KEYS, SiteKeys
 from tidegate_wire.records import (
     HEADER_BYTES,
     NO_HEADERS,
@@ -65,24 +66,31 @@ class _WrongEdgeError(MalformedRecords):
     """A record claims to come from another edge."""
 
 
-def check_records(batch: CheckedBatch) -> Generator[None, None, CheckedBatch | AckError]:
+def check_records(
+    batch: CheckedBatch, site_keys: SiteKeys = NO_SITE_KEYS
+) -> Generator[None, None, CheckedBatch | AckError]:
     """Complete the batch and return it if it may be produced, or return the reason to refuse it.
 
-    The batch keeps its bytes, with two exceptions. Released bridges accepted both, and a refusal would lose events:
+    Unless its stream has site keys, the batch keeps its bytes, with two exceptions. Released bridges accepted both, and
+    a refusal would lose events:
 
     - Edges of the first release pass a device's user property `edge` on as a second header of that name, and many
       readers take the last one. That header is renamed to `user.edge`, as later edges do themselves.
     - A program that speaks the uplink protocol itself may send records without headers. They get the header `edge`.
     """
+    keys = site_keys if site_keys.applies_to(batch.stream) else None
     try:
         payload = memoryview(batch.record_batch)[HEADER_BYTES:]
         is_compressed = batch.header.compression is Compression.ZSTD
         data = decompress_portable_zstd(payload) if is_compressed else bytes(payload)
-        records = _Records(batch, data)
+        records = _Records(batch, data, HEADERS_MAX - 1 if keys else HEADERS_MAX)
         yield from records.check()
     except BatchError as error:
         return refuse(WRONG_EDGE if isinstance(error, _WrongEdgeError) else MALFORMED, str(error))
-    if (rewritten := records.rewritten()) is not None:
+    rewritten = records.rewritten()
+    if keys and (rewritten := (yield from keys.rewrite(batch.edge, rewritten or data))) is None:
+        return refuse(TOO_LARGE, f"with site keys, the batch exceeds the records_bytes_max of {keys.records_bytes_max}")
+    if rewritten is not None:
         batch.record_batch = replace_records(batch.header, rewritten)
         batch.header = BatchHeader.parse(batch.record_batch)
     batch.last_sequence, batch.may_have_births = records.last_sequence, b"BIRTH/" in data
@@ -92,8 +100,9 @@ def check_records(batch: CheckedBatch) -> Generator[None, None, CheckedBatch | A
 class _Records:
     """Walks once through the decompressed records of a batch."""
 
-    def __init__(self, batch: CheckedBatch, data: bytes) -> None:
+    def __init__(self, batch: CheckedBatch, data: bytes, headers_max: int) -> None:
         self.last_sequence = 0
+        self._headers_max = headers_max
         self._batch = batch
         self._edge = batch.edge.encode()
         self._may_be_bare = batch.stream != LOSS_STREAM and not batch.stream.startswith(LATEST_PREFIX)
@@ -165,8 +174,8 @@ class _Records:
     def _check_headers(self, end: int) -> Generator[None, None, list[int]]:
         """Return the positions of the headers that must be renamed."""
         count, self._position = decode_varint(self._data, self._position)
-        if not 0 <= count <= HEADERS_MAX:
-            raise MalformedRecords(f"it has {count} headers; the limit is {HEADERS_MAX}")
+        if not 0 <= count <= self._headers_max:
+            raise MalformedRecords(f"it has {count} headers; the limit is {self._headers_max}")
         first: dict[bytes, bytes | None] = {}
         to_rename: list[int] = []
         for number in range(1, count + 1):

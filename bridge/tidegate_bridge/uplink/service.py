@@ -54,6 +54,7 @@ from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.receipt_checks import ReceiptChecks
 from tidegate_bridge.uplink.record_pattern import record_pattern
 from tidegate_bridge.uplink.rollback_fence import MUST_CHECK, Host, RollbackFence
+from tidegate_bridge.uplink.site_keys import SiteKeys
 from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.kafka_client.rights import principal
@@ -169,7 +170,7 @@ class UplinkService:
         self.stats = UplinkStats()
         self._publish = publish
         self._batch_bytes_max, self._records_bytes_max = settings.batch_bytes_max, settings.records_bytes_max
-        self._verifier = Verifier()
+        self._verifier = Verifier(SiteKeys(settings.site_key_streams, self._records_bytes_max))
         record_pattern()  # compiled now, so that it does not delay the first batch
         self._window = InFlightWindow(
             batches_max=settings.in_flight_batches_max,
@@ -586,6 +587,7 @@ class UplinkService:
             uplink_address=self._advertised[0],
             join_address=self._advertised[1],
             shared_address=self._advertised[2],
+            site_key_streams=self._verifier.site_keys.patterns,
             warnings=self._streams.warnings + self._retention.warnings,
             closed_because=self.closed_because(),
             refused_edges=len(refused),

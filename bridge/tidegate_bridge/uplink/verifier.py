@@ -10,6 +10,7 @@ from typing import Final
 
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.record_checks import check_records
+from tidegate_bridge.uplink.site_keys import NO_SITE_KEYS, SiteKeys
 from tidegate_wire.uplink.messages import AckError
 
 TURN_S: Final = 0.002
@@ -37,7 +38,8 @@ class _Check:
 class Verifier:
     """Checks each edge's batches in their order. The edges take turns, one step at a time."""
 
-    def __init__(self) -> None:
+    def __init__(self, site_keys: SiteKeys = NO_SITE_KEYS) -> None:
+        self.site_keys = site_keys
         self._loop = asyncio.get_running_loop()
         self._queues: OrderedDict[str, deque[_Check]] = OrderedDict()
         self._held_bytes = 0
@@ -70,7 +72,7 @@ class Verifier:
             if self._held_bytes >= HELD_BYTES_MAX and check.batch.records_bytes > SMALL_BYTES:
                 return
             self._held_bytes += check.batch.records_bytes
-            check.steps = check_records(check.batch)
+            check.steps = check_records(check.batch, self.site_keys)
         try:
             next(check.steps)
         except StopIteration as finished:

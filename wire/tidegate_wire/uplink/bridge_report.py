@@ -20,6 +20,7 @@ NAME_MAX: Final = 256
 
 WARNINGS_MAX: Final = 5
 WARNING_LENGTH_MAX: Final = 1_500
+SITE_KEY_STREAMS_MAX: Final = 64
 REFUSALS_MAX: Final = 5
 UNREPORTED_SITES_MAX: Final = 200
 
@@ -95,6 +96,8 @@ class BridgeReport:
     """The host of `advertise` with the port of `join_listen`, or empty unless both are set."""
     shared_address: str = ""
     """The same for `shared_listen`."""
+    site_key_streams: tuple[str, ...] = ()
+    """The setting of that name, in which all bridges must agree."""
     warnings: tuple[str, ...] = ()
     """Problems that an operator must act on, each with its remedy."""
     closed_because: str = ""
@@ -147,6 +150,7 @@ class BridgeReport:
             uplink_address=text_in(fields, "uplink_address"),
             join_address=text_in(fields, "join_address"),
             shared_address=text_in(fields, "shared_address"),
+            site_key_streams=_texts(fields.get("site_key_streams"), SITE_KEY_STREAMS_MAX, NAME_MAX),
             warnings=_texts(fields.get("warnings"), WARNINGS_MAX, WARNING_LENGTH_MAX),
             closed_because=text_in(fields, "closed_because", WARNING_LENGTH_MAX),
             refused_edges=number_in(fields, "refused_edges", 0),

@@ -1,6 +1,6 @@
 """How an event is laid out as a Kafka record. The edge writes it, the SDK reads it, everyone else moves bytes.
 
-key        the device (its MQTT client id, or what the stream's settings find), UTF-8
+key        the device (its MQTT client id, or what the stream's settings find), UTF-8; see also `SITE_KEY_HEADER`
 value      the MQTT payload, untouched
 timestamp  event time, ms since the Unix epoch
 headers    `edge` the edge's id, `topic` the MQTT topic, `sequence` the edge's number for the event in its stream,
@@ -37,6 +37,12 @@ HEADER_WILL: Final = "mqtt-will"
 HEADER_EXPIRY: Final = "mqtt-expiry-s"
 MQTT_HEADERS: Final = frozenset({HEADER_RETAIN, HEADER_WILL, HEADER_EXPIRY})
 """They describe the PUBLISH packet. A stream can turn them off."""
+
+SITE_KEY_HEADER: Final = ("key-format", b"edge/device")
+"""The first header of a record whose key a bridge has changed to `EDGE/DEVICE`.
+
+It counts only in the first place, where no user property can be.
+"""
 
 USER_PREFIX: Final = "user."
 _TAKEN: Final = re.compile(
