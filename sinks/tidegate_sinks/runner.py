@@ -26,13 +26,13 @@ from tidegate.errors import (
 from tidegate.gap import Gap
 from tidegate.mapping_follower import MappingUse
 from tidegate.sink_report import CLIENT_ID, MAPPINGS_UNREAD, SinkNotice, SinkReport
+from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_runtime.observability.metric import Histogram, Readiness, Reading
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_sinks import metrics
 from tidegate_sinks.registration import register
-from tidegate_sinks.selection import StreamSelection
 from tidegate_sinks.settings import SinkSettings
 from tidegate_sinks.status import UNAVAILABLE_S, SinkStatus
 from tidegate_sinks.target import (

@@ -22,13 +22,13 @@ import structlog
 from tidegate import CompletenessTracker, StreamPartition
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_sinks.postgres.core_losses import recreated_streams, store_unknown_periods
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.gaps import LossCopier
 from tidegate_sinks.postgres.marker import Marker
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.selection import StreamSelection
 from tidegate_sinks.target import Source, TargetUnavailableError
 
 INTERVAL_S: Final = 2.0

@@ -17,6 +17,7 @@ from tidegate.jump_lookup import used_ranges
 from tidegate.kafka_admin import LATEST, KafkaAdmin
 from tidegate.kafka_admin.jumps import Jumps, read_jumps
 from tidegate.kafka_admin.user_streams import OWN_PREFIXES
+from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_admin.state.model import LossView
 from tidegate_admin.state.reports import decode_loss
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
@@ -26,7 +27,6 @@ from tidegate_sinks.postgres.holes import note_sequences, source_key
 from tidegate_sinks.postgres.rows import storable_text
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.selection import StreamSelection
 from tidegate_sinks.target import Batch
 from tidegate_sinks.values import SEQUENCE_MAX, storable_time_ms
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN

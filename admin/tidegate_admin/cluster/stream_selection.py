@@ -1,4 +1,4 @@
-"""Turns the setting `stream` into the names of the streams to copy now."""
+"""Turns the setting `stream` into the names of the streams to read now."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from collections.abc import Collection
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.groups import describe_group
 from tidegate.kafka_admin.user_streams import DEFAULT_STREAM, UserStreams
-from tidegate_sinks.settings import ALL_STREAMS, SinkSettings
+from tidegate_admin.settings.reader_settings import ALL_STREAMS, ReaderSettings
 from tidegate_wire.kafka.acls import Operation
 
 
 class StreamSelection:
-    """The streams of one sink process. Its methods raise `TidegateError` if the core does not answer, or refuses."""
+    """The streams of one service. Its methods raise `TidegateError` if the core does not answer, or refuses."""
 
-    def __init__(self, settings: SinkSettings) -> None:
+    def __init__(self, settings: ReaderSettings) -> None:
         self.is_all = ALL_STREAMS in settings.stream
-        """Whether the sink copies all of the users' streams. Without the setting, the destination decides that."""
+        """Whether it reads all of the users' streams. Without the setting, a sink's destination decides that."""
         self.names: tuple[str, ...] = ()
-        """The streams that the sink is reading. There are none before the first `update`."""
+        """The streams that the service is reading. There are none before the first `update`."""
         self._named = set(settings.stream) - {ALL_STREAMS}
         self._admin = KafkaAdmin(",".join(settings.core), login=settings.login())
         self._user_streams = UserStreams(self._admin)
@@ -34,7 +34,7 @@ class StreamSelection:
         self.names = await self.find()
 
     async def deleted(self, names: Collection[str]) -> set[str]:
-        """Return those of the streams that don't exist. One that ACLs hide from the sink may exist."""
+        """Return those of the streams that don't exist. One that ACLs hide from the service may exist."""
         return set(names) - (await self._admin.allowed(names)).topics.keys() if names else set()
 
     async def has_offsets(self, group: str) -> bool:

@@ -1,0 +1,84 @@
+"""The alarm service's settings."""
+
+from __future__ import annotations
+
+from collections import Counter
+from fnmatch import fnmatchcase
+from typing import Self
+
+from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator, model_validator
+
+from tidegate.alarms import STATUS_RULE
+from tidegate_admin.settings.reader_settings import ALL_STREAMS, ReaderSettings
+from tidegate_admin.sites.labels import nearest
+from tidegate_alarms.destination import Destination
+from tidegate_alarms.rules import Duration, Rule, Texts
+
+
+class Notify(BaseModel):
+    """One `[[notify]]` table."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    url: SecretStr = Field(
+        examples=["https://ops.example/alarms"], description="A webhook, or an Apprise URL for mail or chat."
+    )
+    rules: Texts = Field(
+        default=("*",), description="The rules whose alarms it gets. * matches any text. The gateway's own is status."
+    )
+    messages_per_hour_max: int | None = Field(
+        default=None,
+        ge=1,
+        examples=[60],
+        description="Beyond this rate, alarms wait and share a message. Unset: 3,600 for a webhook, otherwise 60.",
+    )
+
+    def wants(self, rule: str) -> bool:
+        """Whether this destination gets the alarms of a rule."""
+        return any(_is_named(rule, pattern) for pattern in self.rules)
+
+    @field_validator("url")
+    @classmethod
+    def _check_url(cls, url: SecretStr) -> SecretStr:
+        Destination(url.get_secret_value())
+        return url
+
+
+class AlarmSettings(ReaderSettings):
+    """The settings of `tidegate alarms`."""
+
+    stream: tuple[str, ...] = Field(
+        default=(ALL_STREAMS,),
+        min_length=1,
+        description="The streams that the rules apply to. * stands for all of your streams, also later ones.",
+    )
+    status_after: Duration = Field(
+        default="5m",
+        description="A problem that `tidegate status` finds becomes an alarm once it has lasted this long.",
+    )
+    forget_after: Duration = Field(
+        default="30d", description="A sensor that is silent this long, beyond its rules' times, has its alarms closed."
+    )
+    series_max: int = Field(
+        default=1_000_000, ge=2, description="The most fields of sensors that are watched. One site may have half."
+    )
+    alarm: tuple[Rule, ...] = Field(default=(), max_length=10_000, description="The rules.")
+    notify: tuple[Notify, ...] = Field(default=(), max_length=100, description="Where notifications go.")
+
+    @model_validator(mode="after")
+    def _check_names(self) -> Self:
+        names = Counter([STATUS_RULE, *(rule.name for rule in self.alarm)])
+        if twice := [name for name, count in names.items() if count > 1]:
+            raise ValueError(f"two rules are named {twice[0]!r}: give each its own name")
+        if len({one.url for one in self.notify}) < len(self.notify):
+            raise ValueError("two [[notify]] tables have the same url: list all of its rules in one")
+        for pattern in (pattern for one in self.notify for pattern in one.rules):
+            if not any(_is_named(name, pattern) for name in names):
+                raise ValueError(
+                    f"[[notify]] names the rule {pattern!r}, which does not exist{nearest(pattern, names)}"
+                )
+        return self
+
+
+def _is_named(rule: str, pattern: str) -> bool:
+    return rule == pattern or fnmatchcase(rule, pattern)

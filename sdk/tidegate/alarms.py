@@ -1,0 +1,72 @@
+"""Defines `Alarm`, the record that the alarm service writes when it raises or clears an alarm."""
+
+from __future__ import annotations
+
+from typing import Final, Literal, Self
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from tidegate.errors import PayloadError
+
+ALARMS_STREAM: Final = "tidegate.alarms"
+"""Has a record for each raise and each clear. The key is the alarm's id."""
+OPEN_ALARMS_STREAM: Final = "tidegate.alarms.open"
+"""A compacted stream with the raise of each open alarm. A clear deletes the key."""
+ALARMS_STATE_STREAM: Final = "tidegate.alarms.state"
+"""Only the service reads this."""
+ALARMS_GROUP: Final = "tidegate-alarms"
+"""The consumer group of the service's instances. The member that is assigned `ALARMS_STREAM` is the active one."""
+STATUS_RULE: Final = "status"
+"""The rule of the alarms that are about the gateway itself."""
+
+
+class Alarm(BaseModel):
+    """The raise or the clear of an alarm. Times are in ms since the Unix epoch. Its texts may come from a device."""
+
+    model_config = ConfigDict(frozen=True)
+
+    id: str
+    """The same in the raise and the clear, whichever instance of the service writes them."""
+    state: Literal["raised", "cleared"]
+    rule: str
+    text: str
+    """What is wrong, such as `celsius is above -15`."""
+    site: str = ""
+    topic: str = ""
+    device: str = ""
+    """Empty if the topic alone identifies the sensor."""
+    field: str = ""
+    """The value's name. For the rule `status`, it is the subject and the kind of the problem."""
+    value: bool | int | float | str | None = None
+    """The sensor's value when the alarm was raised or cleared."""
+    peak: float | None = None
+    """The value that was furthest beyond the limit."""
+    began_ms: int
+    """When the condition began."""
+    raised_ms: int
+    """When it had lasted for as long as the rule asks."""
+    ended_ms: int | None = None
+    """When it ended. In a clear, None means that no end was seen, and `reason` says why the alarm was closed."""
+    reason: str = ""
+    late: bool = False
+    """Whether the service learned of it only afterwards, usually because the site was offline."""
+    written_ms: int = 0
+
+    def encode(self) -> bytes:
+        """Return the record's value, which is JSON."""
+        return self.model_dump_json().encode()
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Self:
+        """Read a record's value.
+
+        Raises:
+            PayloadError: it is not an alarm.
+        """
+        try:
+            return cls.model_validate_json(payload)
+        except ValidationError as error:
+            first = error.errors()[0]
+            raise PayloadError(
+                f"the record is not an alarm: {'.'.join(map(str, first['loc']))} {first['msg']}"
+            ) from error
