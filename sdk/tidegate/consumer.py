@@ -186,6 +186,7 @@ class Consumer:
     # --- opening and closing
 
     async def __aenter__(self) -> Self:
+        await kafka_settings.prepare_login(self._options)
         assert self._thread is None, "a consumer can be opened only once; create a new one"
         thread = self._thread = self._new_thread()
         self._committed_s = time.monotonic()

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import ssl
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Final, Literal
@@ -153,6 +155,15 @@ def login_of(options: ReaderOptions) -> Login:
     return options.login.or_identity(options.tls) if options.login else Login(identity=options.tls)
 
 
+async def prepare_login(options: ReaderOptions) -> None:
+    """Find out in which form a token server expects the secret. Call this before `login_settings`."""
+    if (login := login_of(options)).token_url:
+        from tidegate_runtime.kafka_client import oauth  # noqa: PLC0415 # slow to load, and few clients need it
+
+        with suppress(TimeoutError):  # the login itself reports a token server that does not answer
+            await asyncio.wait_for(asyncio.to_thread(oauth.probe_credentials, login), options.timeout_s)
+
+
 def login_settings(login: Login) -> dict[str, Any]:
     """Translate a login into librdkafka's settings, including secrets. Plain text without a login needs none.
 
@@ -171,11 +182,14 @@ def login_settings(login: Login) -> dict[str, Any]:
             settings |= {"ssl.certificate.pem": shown.certificates(), "ssl.key.pem": shown.key()}
             settings["ssl.key.password"] = shown.key_password
     if login.token_url:
+        from tidegate_runtime.kafka_client import oauth  # noqa: PLC0415 # as above
+
+        client_id, secret = oauth.accepted_credentials(login)
         settings |= {
             "sasl.oauthbearer.method": "oidc",
             "sasl.oauthbearer.token.endpoint.url": login.token_url,
-            "sasl.oauthbearer.client.id": login.username,
-            "sasl.oauthbearer.client.secret": login.secret(),
+            "sasl.oauthbearer.client.id": client_id,
+            "sasl.oauthbearer.client.secret": secret,
             "sasl.oauthbearer.scope": login.scope,
             "sasl.oauthbearer.extensions": ",".join(f"{name}={value}" for name, value in login.extensions),
             "https.ca.location": system_authorities,

@@ -23,6 +23,7 @@ from tidegate_admin.state.cluster import StreamTracker
 from tidegate_admin.state.feed import TailFrom
 from tidegate_admin.state.integrity import AuditResult, Integrity
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.oauth import probe_credentials
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.topics import EDGE_ID_MAX_LENGTH
@@ -100,6 +101,7 @@ POLL_S: Final = 0.2
 
 LIMITS: Final = ConsumerLimits(buffered_bytes_max=8 * 1024 * 1024, fetch_bytes_max=1024 * 1024)
 _OFFSETS_TIMEOUT_S: Final = 2.0
+_TOKEN_RETRY_S: Final = 2.0
 _DIGITS_MAX: Final = 19
 
 Found = Callable[[tuple[AuditResult, ...]], None]
@@ -151,6 +153,8 @@ class Auditor:
             await asyncio.shield(working)
 
     def _audit(self, hand_over: Found) -> _Audit:
+        while self._login and not probe_credentials(self._login) and not self._stop.wait(_TOKEN_RETRY_S):
+            pass  # librdkafka keeps the credentials that it starts with
         return _Audit(self._core, self._commands, self._stop, hand_over, login=self._login)
 
 

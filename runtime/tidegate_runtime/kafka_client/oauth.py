@@ -7,7 +7,6 @@ import json
 import re
 import ssl
 from base64 import b64encode
-from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -25,6 +24,9 @@ FRESH_SHARE: Final = 0.5
 """A token is refreshed after this share of its lifetime. The rest is a reserve for token server outages."""
 
 _CREDENTIALS_REJECTED: Final = (400, 401, 403)
+
+_accepted: dict[tuple[str, str], tuple[str, str]] = {}
+"""The credentials that last got a token, by token URL and client id."""
 
 _log = structlog.get_logger()
 
@@ -67,12 +69,12 @@ class Tokens:
 
 def _fetch(login: Login) -> tuple[str, float]:
     """Fetch a token and its lifetime in seconds. An unstated lifetime is 0, so that each session gets a new token."""
-    _, status, answer = _request_token(login)
+    status, answer = _request_token(login)
     token, life_s = answer.get("access_token"), str(answer.get("expires_in"))
     if status == 200 and isinstance(token, str) and re.fullmatch(r"[!-~]+", token):
         return token, float(life_s) if re.fullmatch(r"[0-9]{1,9}(\.[0-9]+)?", life_s) else 0.0
     said = f"HTTP {status} {str(answer.get('error', ''))[:100]}".strip()
-    if status == 429 or status >= 500:
+    if _is_unavailable(status):
         raise CoreUnreachable(f"{login.token_url} can't issue a token at the moment: {said}")
     raise LoginRefused(
         f"{login.token_url} issued no token for {login.username} ({said}): check the URL, the client id, its secret "
@@ -81,30 +83,55 @@ def _fetch(login: Login) -> tuple[str, float]:
 
 
 def accepted_credentials(login: Login) -> tuple[str, str]:
-    """Client id and secret in the form that the token server accepts, for a client that fetches its own tokens.
+    """Return client id and secret for librdkafka, which fetches its own tokens and sends both as it gets them.
 
-    The server is asked only if the forms differ. If it does not answer, the result is the standard's form.
+    They have the form that the token server last accepted, or else the standard's. Call `probe_credentials` first.
 
     Raises:
         ConfigError: the secret can't be read.
     """
-    forms = login.client_credentials()
-    if len(forms) > 1:
-        with suppress(CoreUnreachable):
-            return _request_token(login)[0]
-    return forms[0]
+    return _likeliest_first(login)[0]
 
 
-def _request_token(login: Login) -> tuple[tuple[str, str], int, dict[str, Any]]:
-    """The credentials that were sent last, and the status and body of the answer to them.
+def probe_credentials(login: Login) -> bool:
+    """Ask the token server which form of the credentials it accepts, unless that is known. This call blocks.
+
+    Returns:
+        False if the token server is unavailable. The login itself reports that, and rejected credentials too.
+
+    Raises:
+        ConfigError: the secret can't be read.
+    """
+    forms = login.client_credentials() if login.token_url else []
+    if len(forms) < 2 or _accepted.get((login.token_url, login.username)) in forms:
+        return True
+    try:
+        return not _is_unavailable(_request_token(login)[0])
+    except CoreUnreachable:
+        return False
+
+
+def _likeliest_first(login: Login) -> list[tuple[str, str]]:
+    accepted = _accepted.get((login.token_url, login.username))
+    return sorted(login.client_credentials(), key=lambda form: form != accepted)
+
+
+def _is_unavailable(status: int) -> bool:
+    return status == 429 or status >= 500
+
+
+def _request_token(login: Login) -> tuple[int, dict[str, Any]]:
+    """Try each form of the credentials, and return the status and body of the last answer.
 
     RFC 6749 has servers decode client id and secret, but many compare them as they arrive.
     """
-    for credentials in login.client_credentials():
+    for credentials in _likeliest_first(login):
         status, answer = _post(login, *credentials)
+        if status == 200:
+            _accepted[login.token_url, login.username] = credentials
         if status not in _CREDENTIALS_REJECTED:
             break
-    return credentials, status, answer
+    return status, answer
 
 
 def _post(login: Login, client_id: str, secret: str) -> tuple[int, dict[str, Any]]:
