@@ -329,7 +329,8 @@ class KafkaClient(ClusterClient[ProducerConnection]):
             (StreamOptions(settings=dict([one])),) for one in spec.configs_if_known.items()
         ]
         if defaults is not None:
-            safeguards += topic_settings.safeguards(name, asked, node=defaults, nodes=len(self.nodes()))
+            # The spec's own settings come last, so that they take precedence.
+            safeguards[:0] = topic_settings.safeguards(name, asked, node=defaults, nodes=len(self.nodes()))
         code, message, settings = await create_with_safeguards(create, asked, safeguards)
         if code is ErrorCode.none:
             self.limits.created(name, spec, defaults, settings)

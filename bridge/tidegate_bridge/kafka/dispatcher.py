@@ -139,9 +139,9 @@ class Dispatcher:
         entry.may_be_duplicate |= finding.may_be_duplicate
         if finding.result is None:
             batch = entry.batch.record_batch
-            if entry.may_be_padded:
-                batch = self._client.limits.to_store(stream, batch)
-                entry.may_be_padded = batch is not entry.batch.record_batch
+            if entry.may_be_rewritten:
+                batch = self._client.limits.to_store(stream, entry.batch.converted or batch)
+                entry.may_be_rewritten = batch is not entry.batch.record_batch
             future = connection.produce(stream, partition, batch, self._produce_timeout_ms)
         else:
             future = self._loop.create_future()
@@ -224,8 +224,8 @@ class Dispatcher:
         if verdict is Verdict.STORED:
             known = code is ErrorCode.none and result.base_offset >= 0
             return Answer(verdict=verdict, offset=result.base_offset if known else None)
-        if code is ErrorCode.message_too_large and entry.may_be_padded:  # the topic's limit was lowered
-            verdict, entry.may_be_padded = Verdict.RETRY, False
+        if code is ErrorCode.message_too_large and entry.may_be_rewritten:  # the edge's own bytes may still fit
+            verdict, entry.may_be_rewritten = Verdict.RETRY, False
         if tells_of_another_leader(code):
             self._client.forget_leader(stream, partition)
         details: dict[str, Any] = {"stream": stream, "partition": partition, "producer_id": producer_id}

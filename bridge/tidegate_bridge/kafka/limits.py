@@ -20,6 +20,7 @@ from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.conversation import ApiMissing
 from tidegate_runtime.kafka_client.topic_settings import (
+    COMPRESSION,
     MESSAGE_BYTES,
     PRODUCER_EXPIRATION,
     REPLICATION,
@@ -28,7 +29,9 @@ from tidegate_runtime.kafka_client.topic_settings import (
 )
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
+from tidegate_wire.records import Compression
 from tidegate_wire.records.expansion import padded
+from tidegate_wire.records.recompression import recompressed_if_fits
 
 BATCH_BYTES_MIN: Final = 1024
 """The lowest batch size limit that the bridge gives an edge."""
@@ -37,6 +40,9 @@ TOPICS_TOLD_MAX: Final = 1000
 
 _KAFKA_EXPIRATION_MS: Final = 86_400_000
 """Kafka's default, which is assumed if the cluster does not reveal its own."""
+
+_CODECS: Final = {"gzip": Compression.GZIP, "zstd": Compression.ZSTD}
+"""The values of `compression.type` that the bridge applies itself. The cluster applies the others."""
 
 _TOPIC, _BROKER = 2, 4
 
@@ -55,6 +61,7 @@ class ClusterLimits:
         self._wanted_bytes = batch_bytes_max
         self._topics: dict[str, int] = {}
         """The largest batch that each topic accepts, capped at the bridge's setting."""
+        self._codecs: dict[str, Compression | None] = {}
         self._problems: dict[str, list[Problem]] = {}
         self._expected: set[str] = set()
         self._not_created: set[str] = set()
@@ -83,9 +90,24 @@ class ClusterLimits:
                 affected.setdefault(problem.text, []).append(name)
         return affected
 
+    def codec(self, topic: str) -> Compression | None:
+        """Return the codec that the bridge gives a topic's batches. If it is outdated, the cluster corrects it."""
+        return self._codecs.get(topic)
+
+    def note_codec(self, topic: str, settings: Mapping[str, str]) -> None:
+        """Follow the `compression.type` of a topic that this bridge uses."""
+        if topic in self._topics:
+            self._codecs[topic] = _CODECS.get(settings.get(COMPRESSION, ""))
+
     def to_store(self, topic: str, batch: bytes | memoryview) -> bytes | memoryview:
-        """Return a batch as it is to be produced. Only the built-in core limits what a Fetch response expands to."""
-        return batch if self.producer_expiration_ms is None else padded(batch, self._topics.get(topic, 0))
+        """Return a batch as it is to be produced. Only the built-in core limits what a Fetch response expands to.
+
+        Apache Kafka keeps the padding only if the batch already has the topic's codec.
+        """
+        bytes_max = self._topics.get(topic, 0)
+        if (codec := self.codec(topic)) is not None:
+            batch = recompressed_if_fits(batch, codec, bytes_max)
+        return batch if self.producer_expiration_ms is None else padded(batch, bytes_max)
 
     def uses(self, topic: str) -> bool:
         """Whether this bridge, or one of its edges, uses a topic."""
@@ -113,6 +135,7 @@ class ClusterLimits:
                     remedy=f"raise {MESSAGE_BYTES} to {self._wanted_bytes}, or set batch_bytes_max = {size_bytes}",
                 )
             self._topics[topic] = size_bytes
+            self.note_codec(topic, settings[topic])
             if not is_built_in:
                 self.judge(topic, settings[topic], replicas[topic])
 
@@ -123,6 +146,7 @@ class ClusterLimits:
 
     def judge(self, topic: str, settings: Mapping[str, str], replicas: int) -> None:
         """Warn about the new problems of a topic, if this bridge uses it. The settings may have changed."""
+        self.note_codec(topic, settings)
         if not self.uses(topic):
             return
         self._problems.setdefault(topic, [])

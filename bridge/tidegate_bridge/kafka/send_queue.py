@@ -123,8 +123,8 @@ class QueuedBatch:
     """The callbacks for the result. There are several if an edge resent the batch while it was queued."""
     may_be_duplicate: bool = False
     """Whether it was sent although the cluster may have stored it before, and forgotten its producer since."""
-    may_be_padded: bool = True
-    """False once the batch is known to need no padding, or to be too large with it."""
+    may_be_rewritten: bool = True
+    """False once the batch is known to need neither padding nor another codec, or to be too large with them."""
 
     @property
     def key(self) -> tuple[int, int]:

@@ -18,12 +18,14 @@ from kio.schema.describe_configs.v1 import request as describe_configs
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import TOPIC, CompactedWriter, StreamReader
+from tidegate_bridge.kafka.limits import change_topic_setting
 from tidegate_bridge.kafka.retention import TOPICS_ASKED_MAX
 from tidegate_bridge.kafka.retention_store import RetentionStore
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.conversation import ApiMissing
 from tidegate_runtime.kafka_client.metadata import TopicInfo
+from tidegate_runtime.kafka_client.topic_settings import ANY_CLIENT, COMPRESSION
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.kafka.retention_records import RETENTION_STREAM
@@ -153,6 +155,31 @@ class StreamCatalog:
                 _log.warning("stream_created_again", stream=name, retention=record.retention, earlier=earlier)
         self._created -= created & found.keys()
         self._replaced -= replaced
+        for name in found.keys() & set(streams):
+            if found[name].settings and COMPRESSION not in found[name].settings:
+                await self._choose_codec(name, found[name].partitions, is_built_in=is_built_in)
+
+    async def _choose_codec(self, name: str, partitions: int, *, is_built_in: bool) -> None:
+        """Give the codec of new streams to one that has none and was never written.
+
+        A consumer that subscribes before the first site connects creates such a stream. On another cluster than the
+        built-in core, other tools may manage the topic, so the bridge only warns.
+        """
+        if self._client.limits.codec(name) is not None:  # the cluster's default
+            return
+        with suppress(CoreRefused):
+            for partition in range(partitions):
+                if await self._client.end_offset(name, partition):
+                    return
+            if is_built_in:
+                await change_topic_setting(self._client.call_any, name, COMPRESSION, ANY_CLIENT[COMPRESSION])
+                self._client.limits.note_codec(name, ANY_CLIENT)
+                return
+        _log.warning(
+            "stream_without_codec",
+            reason=f"{name} has no {COMPRESSION}, so consumers without a zstd library may stop at a site's backlog",
+            hint=f"run `tidegate stream alter {name} --set {COMPRESSION}=gzip`",
+        )
 
     async def _describe(self, names: list[str] | None) -> dict[str, TopicInfo]:
         topics = (await self._client.describe_with_ids(names)).topics
@@ -187,6 +214,9 @@ class StreamCatalog:
             response = await self._client.call_any(schema.DescribeConfigsRequest(resources=resources))
         except ApiMissing:
             return {name: {} for name in names}
+        for result in response.results:
+            if result.error_code is ErrorCode.none:
+                self._client.limits.note_codec(result.resource_name, {one.name: one.value for one in result.configs})
         return {
             result.resource_name: kept_settings(
                 {

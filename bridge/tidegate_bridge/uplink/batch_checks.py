@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from typing import Final
 
 from tidegate_bridge.kafka.api import TopicSpec
-from tidegate_runtime.kafka_client.topic_settings import ANY_EVENT_TIME
+from tidegate_runtime.kafka_client.topic_settings import ANY_CLIENT, ANY_EVENT_TIME
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, CorruptBatch, check_batch
 from tidegate_wire.records.compression import portable_zstd_bytes
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -60,7 +60,7 @@ class StreamPolicy:
         The loss stream has one partition, which keeps its few records in order.
         """
         partitions = 1 if stream == LOSS_STREAM else self._partitions
-        return TopicSpec(partitions=partitions, configs={}, configs_if_known=ANY_EVENT_TIME)
+        return TopicSpec(partitions=partitions, configs={}, configs_if_known=ANY_EVENT_TIME | ANY_CLIENT)
 
 
 MALFORMED: Final = "malformed_batch"
@@ -84,6 +84,8 @@ class CheckedBatch:
     """When the batch was sent, by the edge's clock."""
     records_bytes: int
     """The size of the records after decompression."""
+    converted: bytes | None = None
+    """The batch in its stream's codec, if the record checks have prepared that."""
     last_sequence: int = 0
     """The header `sequence` of the last record. It is known once the records are checked."""
     may_have_births: bool = False

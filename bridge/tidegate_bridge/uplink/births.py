@@ -22,6 +22,7 @@ from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Compression, RecordBatchBuilder, read_records
+from tidegate_wire.records.recompression import for_any_client
 from tidegate_wire.sparkplug.births import BIRTHS_STREAM, HEADER_STREAM
 from tidegate_wire.sparkplug.topics import parse_topic
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_RECEIVED, HEADER_SEQUENCE, HEADER_TOPIC
@@ -138,7 +139,7 @@ class Births:
                 builder.append(time.time_ns() // 1_000_000, key, payload, headers)
                 keys.append(key)
             try:
-                await self._client.produce(BIRTHS_STREAM, 0, builder.build())
+                await self._client.produce(BIRTHS_STREAM, 0, for_any_client(builder.build()))
             except CoreRefused as error:
                 payload, headers = self._unwritten[keys[0]]
                 if error.code is not ErrorCode.message_too_large or len(keys) > 1 or not payload:

@@ -18,6 +18,7 @@ from tidegate_runtime.tasks import spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Compression, RecordBatchBuilder, read_records
+from tidegate_wire.records.recompression import for_any_client
 from tidegate_wire.uplink.event import HEADER_TOPIC, partition_for
 from tidegate_wire.uplink.latest import BATCH_BYTES_MAX, LATEST_PREFIX, STREAM_LENGTH_MAX, latest_key
 from tidegate_wire.uplink.messages import AckError
@@ -81,7 +82,7 @@ class LatestValues:
             if number % _RECORDS_A_STEP == 0:
                 await asyncio.sleep(0)
         try:
-            await self._client.produce(batch.stream, partition_for(batch.edge, found), builder.build())
+            await self._client.produce(batch.stream, partition_for(batch.edge, found), for_any_client(builder.build()))
         except TidegateError:
             await self._client.ensure_topics(specs)  # in case it was deleted
             raise

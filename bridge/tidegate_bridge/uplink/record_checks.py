@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Generator
+from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
@@ -20,10 +21,12 @@ from tidegate_wire.records import (
     BatchHeader,
     Compression,
     MalformedRecords,
+    RecordsTooLarge,
     encode_headers,
     replace_records,
 )
-from tidegate_wire.records.compression import decompress_portable_zstd
+from tidegate_wire.records.compression import decompress_portable_zstd, gzip_pieces
+from tidegate_wire.records.recompression import with_codec
 from tidegate_wire.records.varint import VARLONG_BYTES_MAX, decode_varint, encode_varint
 from tidegate_wire.uplink.event import (
     HEADER_EDGE,
@@ -50,6 +53,10 @@ _STEP_RECORDS: Final = 16
 _STEP_HEADERS: Final = 256
 """One step matches that many bytes with the fast path, and then parses that many records or headers in Python."""
 
+_GZIP_GROWTH_MAX: Final = 3
+_GZIP_SPARE_BYTES: Final = 4096
+"""The bridge's memory limits count a batch as it arrived. One that would grow more is converted when it is sent."""
+
 _EDGE, _TOPIC, _SEQUENCE, _RECEIVED = map(str.encode, (HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED))
 _NUMBER: Final = re.compile(rb"[0-9]{1,18}")
 _LOSS_FIELDS: Final = {
@@ -67,7 +74,7 @@ class _WrongEdgeError(MalformedRecords):
 
 
 def check_records(
-    batch: CheckedBatch, site_keys: SiteKeys = NO_SITE_KEYS
+    batch: CheckedBatch, site_keys: SiteKeys = NO_SITE_KEYS, *, to_gzip: bool = False
 ) -> Generator[None, None, CheckedBatch | AckError]:
     """Complete the batch and return it if it may be produced, or return the reason to refuse it.
 
@@ -77,6 +84,8 @@ def check_records(
     - Edges of the first release pass a device's user property `edge` on as a second header of that name, and many
       readers take the last one. That header is renamed to `user.edge`, as later edges do themselves.
     - A program that speaks the uplink protocol itself may send records without headers. They get the header `edge`.
+
+    With `to_gzip`, this also prepares `batch.converted`, because gzip is too slow to be done in one step.
     """
     keys = site_keys if site_keys.applies_to(batch.stream) else None
     try:
@@ -94,7 +103,20 @@ def check_records(
         batch.record_batch = replace_records(batch.header, rewritten)
         batch.header = BatchHeader.parse(batch.record_batch)
     batch.last_sequence, batch.may_have_births = records.last_sequence, b"BIRTH/" in data
+    if to_gzip:
+        yield from _convert_to_gzip(batch, rewritten or data)
     return batch
+
+
+def _convert_to_gzip(batch: CheckedBatch, records: bytes) -> Generator[None, None, None]:
+    pieces: list[bytes] = []
+    bytes_max = _GZIP_GROWTH_MAX * len(batch.record_batch) + _GZIP_SPARE_BYTES
+    with suppress(RecordsTooLarge):
+        for piece in gzip_pieces(records, bytes_max):
+            if pieces:
+                yield
+            pieces.append(piece)
+        batch.converted = with_codec(batch.header, Compression.GZIP, b"".join(pieces))
 
 
 class _Records:

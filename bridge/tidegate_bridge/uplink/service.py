@@ -170,7 +170,6 @@ class UplinkService:
         self.stats = UplinkStats()
         self._publish = publish
         self._batch_bytes_max, self._records_bytes_max = settings.batch_bytes_max, settings.records_bytes_max
-        self._verifier = Verifier(SiteKeys(settings.site_key_streams, self._records_bytes_max))
         record_pattern()  # compiled now, so that it does not delay the first batch
         self._window = InFlightWindow(
             batches_max=settings.in_flight_batches_max,
@@ -180,6 +179,9 @@ class UplinkService:
         self._nodes = KnownNodes(settings)
         connect = partial(KafkaClient, self._nodes.bootstrap, chance=chance, login=settings.login())
         self.client = connect(request_timeout_ms=settings.request_timeout_ms, batch_bytes_max=settings.batch_bytes_max)
+        self._verifier = Verifier(
+            SiteKeys(settings.site_key_streams, self._records_bytes_max), self.client.limits.codec
+        )
         self.convergence: Convergence = Convergence(
             self.client, settings.name, settings.command_channels, lambda: self._edge_reports.has_read, chance
         )

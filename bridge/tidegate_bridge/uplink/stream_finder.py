@@ -100,8 +100,10 @@ class StreamFinder:
     def _spec(self, record: StreamRecord, default: TopicSpec) -> TopicSpec:
         """Another cluster's settings may not fit this one, so only its retention is taken."""
         settings = record.settings if record.cluster == self._client.cluster_id else record.retention
-        optional = {name: value for name, value in default.configs_if_known.items() if name not in settings}
-        return TopicSpec(partitions=record.partitions, configs=settings, configs_if_known=optional)
+        # The others are optional, so that one which the cluster no longer accepts does not cost the retention.
+        others = {name: value for name, value in settings.items() if name not in record.retention}
+        optional = {**default.configs_if_known, **others}
+        return TopicSpec(partitions=record.partitions, configs=record.retention, configs_if_known=optional)
 
     def _may_create(self, edge: str, stream: str) -> bool:
         if stream == LOSS_STREAM:

@@ -11,6 +11,7 @@ from typing import Final
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.record_checks import check_records
 from tidegate_bridge.uplink.site_keys import NO_SITE_KEYS, SiteKeys
+from tidegate_wire.records import Compression
 from tidegate_wire.uplink.messages import AckError
 
 TURN_S: Final = 0.002
@@ -38,7 +39,10 @@ class _Check:
 class Verifier:
     """Checks each edge's batches in their order. The edges take turns, one step at a time."""
 
-    def __init__(self, site_keys: SiteKeys = NO_SITE_KEYS) -> None:
+    def __init__(
+        self, site_keys: SiteKeys = NO_SITE_KEYS, codec_of: Callable[[str], Compression | None] = lambda _stream: None
+    ) -> None:
+        self._codec_of = codec_of
         self.site_keys = site_keys
         self._loop = asyncio.get_running_loop()
         self._queues: OrderedDict[str, deque[_Check]] = OrderedDict()
@@ -72,7 +76,8 @@ class Verifier:
             if self._held_bytes >= HELD_BYTES_MAX and check.batch.records_bytes > SMALL_BYTES:
                 return
             self._held_bytes += check.batch.records_bytes
-            check.steps = check_records(check.batch, self.site_keys)
+            to_gzip = self._codec_of(check.batch.stream) is Compression.GZIP
+            check.steps = check_records(check.batch, self.site_keys, to_gzip=to_gzip)
         try:
             next(check.steps)
         except StopIteration as finished:

@@ -21,11 +21,14 @@ from tidegate_wire.records import (
     BatchError,
     BatchHeader,
     CorruptBatch,
+    RecordsTooLarge,
     TornBatch,
     check_batch,
     iter_batches,
     read_records,
 )
+from tidegate_wire.records.reader import RECORDS_BYTES_MAX
+from tidegate_wire.records.recompression import recompressed
 
 
 def check_new_batch(batch: memoryview, config: LogConfig, now_ms: int) -> BatchHeader:
@@ -67,6 +70,25 @@ def check_new_batch(batch: memoryview, config: LogConfig, now_ms: int) -> BatchH
     if config.compacts:
         _check_keys(batch)
     return header
+
+
+def batch_to_store(batch: memoryview, header: BatchHeader, config: LogConfig) -> memoryview:
+    """Return a validated batch in the topic's codec, and writable.
+
+    Raises MessageTooLarge if it then exceeds `max.message.bytes`, and InvalidRecord if it can't be decompressed.
+    """
+    if config.codec is None or config.codec is header.compression:
+        return memoryview(bytearray(batch)) if batch.readonly else batch
+    try:
+        return memoryview(bytearray(recompressed(batch, config.codec, config.max_message_bytes)))
+    except RecordsTooLarge as error:
+        raise MessageTooLarge(
+            f"with compression.type={config.compression_type}, the batch exceeds max.message.bytes "
+            f"({config.max_message_bytes}), or it decompresses to more than {RECORDS_BYTES_MAX} bytes",
+            hint="send smaller batches, or change one of these settings of the topic",
+        ) from error
+    except BatchError as error:
+        raise InvalidRecord(str(error)) from error
 
 
 def _check_timestamps(header: BatchHeader, config: LogConfig, now_ms: int) -> None:

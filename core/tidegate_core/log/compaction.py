@@ -17,14 +17,12 @@ import hashlib
 import os
 import threading
 import time
-import zlib
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NamedTuple
 
-import cramjam
 from crc32c import crc32c
 
 from tidegate_core.log.config import UNLIMITED
@@ -34,7 +32,7 @@ from tidegate_core.log.segment import OFFSET_DELTA_MAX, Segment, crc_fits, read_
 from tidegate_core.log.swap import CleanedSegment, CompactionState, cleaned_path, load_state
 from tidegate_wire.identifiers import Offset, ProducerId
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, MalformedRecords
-from tidegate_wire.records.compression import compress_zstd, decompress
+from tidegate_wire.records.compression import compress, decompress
 from tidegate_wire.records.header import ATTRIBUTE_COMPRESSION, CRC_START, HEADER, LENGTH_PREFIX_BYTES
 from tidegate_wire.records.reader import RECORDS_BYTES_MAX
 from tidegate_wire.records.varint import VARLONG_BYTES_MAX, decode_varint
@@ -351,7 +349,7 @@ def keep_records(batch: memoryview, header: BatchHeader, keep: Callable[[StoredR
     payload, compression = b"", Compression.NONE
     if kept:
         payload, compression = b"".join(record.encoded for record in kept), header.compression
-        payload = _COMPRESS[compression](payload)
+        payload = compress(compression, payload)
     fields = header._replace(
         batch_length=HEADER_BYTES - LENGTH_PREFIX_BYTES + len(payload),
         attributes=header.attributes & ~ATTRIBUTE_COMPRESSION | compression,
@@ -360,17 +358,3 @@ def keep_records(batch: memoryview, header: BatchHeader, keep: Callable[[StoredR
     )
     crc = crc32c(payload, crc32c(HEADER.pack(*fields)[CRC_START:]))
     return HEADER.pack(*fields._replace(crc=crc)) + payload
-
-
-def _gzip(payload: bytes) -> bytes:
-    compressor = zlib.compressobj(wbits=31)
-    return compressor.compress(payload) + compressor.flush()
-
-
-_COMPRESS: dict[Compression, Callable[[bytes], bytes]] = {
-    Compression.NONE: lambda payload: payload,
-    Compression.GZIP: _gzip,
-    Compression.SNAPPY: lambda payload: bytes(cramjam.snappy.compress_raw(payload)),
-    Compression.LZ4: lambda payload: bytes(cramjam.lz4.compress(payload)),
-    Compression.ZSTD: compress_zstd,
-}

@@ -9,12 +9,15 @@ from typing import Any, Final, Literal
 
 from tidegate_core.errors import InvalidLogConfig
 from tidegate_runtime.enrolment.erasure import ERASED, Erasure
+from tidegate_wire.records import Compression
+from tidegate_wire.records.recompression import COMPRESSION_TYPES
 
 TimestampType = Literal["CreateTime", "LogAppendTime"]
 UNLIMITED: Final = -1
 _INT32_MAX: Final = 2**31 - 1
 _INT64_MAX: Final = 2**63 - 1
 _DAY_MS: Final = 24 * 60 * 60 * 1000
+_CHOICES: Final = {"message.timestamp.type": ("CreateTime", "LogAppendTime"), "compression.type": (*COMPRESSION_TYPES,)}
 
 SEGMENTS_PER_RETENTION_MS: Final = 10
 SEGMENTS_PER_RETENTION_BYTES: Final = 4
@@ -57,6 +60,9 @@ class LogConfig:
     max_message_bytes: int = _setting("max.message.bytes", 1_048_588, high=_INT32_MAX)
     """The largest record batch, header included."""
 
+    compression_type: str = _setting("compression.type", "producer")
+    """The codec in which new batches are stored."""
+
     min_cleanable_dirty_ratio: float = _setting("min.cleanable.dirty.ratio", 0.5)
     """Compact once this share of the log's bytes was never compacted."""
 
@@ -81,6 +87,11 @@ class LogConfig:
 
     erased: frozenset[Erasure] = _setting(ERASED, frozenset())
     """The removed sites whose events must be erased. Kafka has no such setting, so it is reported only if set."""
+
+    @cached_property
+    def codec(self) -> Compression | None:
+        """The codec of new batches, or None if they keep the producer's."""
+        return COMPRESSION_TYPES[self.compression_type]
 
     @property
     def compacts(self) -> bool:
@@ -155,9 +166,9 @@ def _parse(name: str, text: str, low: int, high: int) -> object:
         if not policies <= {"delete", "compact"}:
             raise InvalidLogConfig(f"{name} = {text!r}: use delete, compact, or compact,delete")
         return policies
-    if name == "message.timestamp.type":
-        if text not in ("CreateTime", "LogAppendTime"):
-            raise InvalidLogConfig(f"{name} = {text!r}: use CreateTime or LogAppendTime")
+    if choices := _CHOICES.get(name):
+        if text not in choices:
+            raise InvalidLogConfig(f"{name} = {text!r}: use {', '.join(choices[:-1])} or {choices[-1]}")
         return text
     is_ratio = name == "min.cleanable.dirty.ratio"
     try:

@@ -26,7 +26,7 @@ from tidegate_core.errors import (
     StorageError,
     StorageFailed,
 )
-from tidegate_core.log.admission import check_new_batch, check_replicated_batches
+from tidegate_core.log.admission import batch_to_store, check_new_batch, check_replicated_batches
 from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.control import ControlRecord, leader_change, read_voters
 from tidegate_core.log.damage import SetAside, find_set_aside
@@ -233,8 +233,7 @@ class Partition:
             if written is not None:
                 return duplicate_of(written, self.leader_epoch, log)
         base_offset = log.log_end_offset
-        if batch.readonly:
-            batch = memoryview(bytearray(batch))
+        batch = batch_to_store(batch, header, log.config)  # after the check: a duplicate may no longer fit
         stamp(batch, base_offset, self.leader_epoch)
         append_time_ms = -1
         if log.config.message_timestamp_type == "LogAppendTime":

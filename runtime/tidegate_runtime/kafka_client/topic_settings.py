@@ -21,6 +21,7 @@ RETENTION_NEARLY_USED: Final = 0.8
 MIN_IN_SYNC: Final = "min.insync.replicas"
 MESSAGE_BYTES: Final = "max.message.bytes"
 TIMESTAMP_TYPE: Final = "message.timestamp.type"
+COMPRESSION: Final = "compression.type"
 REPLICATION: Final = "replication factor"
 PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
 
@@ -51,11 +52,14 @@ ANY_EVENT_TIME: Final = {_AHEAD: _NO_LIMIT}
 """Apache Kafka 4 refuses a whole batch for one event that is an hour ahead, and devices' clocks are often wrong.
 Until 3.5 it had no such setting, and no such limit."""
 
+ANY_CLIENT: Final = {COMPRESSION: "gzip"}
+"""What a new stream gets, because gzip is the only codec that every Kafka client reads without a further library."""
+
 STREAM_SETTINGS: Final = (
-    *(RETENTION, MIN_IN_SYNC, MESSAGE_BYTES, TIMESTAMP_TYPE),
+    *(RETENTION, MIN_IN_SYNC, MESSAGE_BYTES, TIMESTAMP_TYPE, COMPRESSION),
     *(_AHEAD, _BEHIND, _EITHER_WAY, _POLICY, _FLUSH, _UNCLEAN),
 )
-"""The topic settings that `stream_problems` reads."""
+"""The topic settings that the bridge and `stream_problems` read."""
 
 _DEFAULT_RETENTION: Final = {"log.retention.ms": 1, "log.retention.minutes": 60_000, "log.retention.hours": 3_600_000}
 _DEFAULT_REPLICAS: Final = "default.replication.factor"

@@ -38,7 +38,15 @@ from tidegate_runtime.kafka_client.stream_creation import (
     create_topic_request,
     create_with_safeguards,
 )
-from tidegate_runtime.kafka_client.topic_settings import ANY_EVENT_TIME, FOREVER, RETENTION, Problem, StreamOptions
+from tidegate_runtime.kafka_client.topic_settings import (
+    ANY_CLIENT,
+    ANY_EVENT_TIME,
+    COMPRESSION,
+    FOREVER,
+    RETENTION,
+    Problem,
+    StreamOptions,
+)
 from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode, milliseconds
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
@@ -318,6 +326,8 @@ async def create_stream(
     if not await admin.is_built_in_core():
         nodes = len((await admin.describe_cluster()).nodes)
         safeguards = topic_settings.safeguards(name, asked, node=await read_defaults(admin), nodes=nodes)
+    if topic_settings.has_event_times(name) and COMPRESSION not in settings:
+        safeguards.append((StreamOptions(settings=ANY_CLIENT),))
     if retention_ms is not None:
         await _prepare_records(admin)
     answer = await create_with_safeguards(create, asked, safeguards)

@@ -1,4 +1,4 @@
-"""Decompresses record batches with every Kafka codec, and compresses them with zstd.
+"""Compresses and decompresses record batches with every Kafka codec.
 
 The input is untrusted, so each codec stops at a limit on its output before allocating memory for it. zstandard is
 always installed, and gzip is in the standard library. snappy and LZ4 need cramjam, which an edge does not install.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from types import ModuleType
 from typing import Final
 
@@ -30,6 +30,10 @@ _SNAPPY_RATIO_MAX: Final = 22
 """Three bytes of snappy stand for at most 64."""
 _CHUNK_BYTES: Final = 256 * 1024
 _GZIP_WBITS: Final = 31
+_GZIP_LEVEL: Final = 2
+"""On sensor readings, this is twice as fast as zlib's default level, and its output is a seventh larger."""
+_GZIP_HEADER_BYTES: Final = 10
+_GZIP_EMPTY_BLOCK: Final = b"\0\0\0\xff\xff"
 _GZIP_MEMBERS_MAX: Final = 16
 """The most gzip members.
 
@@ -58,6 +62,49 @@ def compress_zstd(data: bytes, level: int = ZSTD_LEVEL_DEFAULT) -> bytes:
     """`data` as one zstd frame with its content size."""
     # A compressor for each call: sharing one between threads is not safe, and making one takes 10 us a batch.
     return zstandard.ZstdCompressor(level=level).compress(data)
+
+
+def compress(codec: Compression, data: bytes, bytes_max: int = 2**31 - 1) -> bytes:
+    """Compress a batch's records in the form that Kafka's clients read.
+
+    Raises:
+        RecordsTooLarge: the result takes more than `bytes_max` bytes.
+        CodecMissing: the codec's package is not installed.
+    """
+    if codec is Compression.GZIP:
+        data = b"".join(gzip_pieces(data, bytes_max))
+    elif codec is Compression.ZSTD:
+        data = compress_zstd(data)
+    elif codec is Compression.SNAPPY:
+        data = bytes(_cramjam("snappy").snappy.compress_raw(data))
+    elif codec is Compression.LZ4:
+        compressor = _cramjam("LZ4").lz4.Compressor(level=0, block_linked=False)  # Java refuses linked blocks
+        compressor.compress(data)
+        data = bytes(compressor.finish())
+    if len(data) > bytes_max:
+        raise _too_large(bytes_max)
+    return data
+
+
+def gzip_pieces(data: bytes, bytes_max: int) -> Iterator[bytes]:
+    """Yield one gzip member in pieces, each after about a millisecond of work.
+
+    Raises RecordsTooLarge as soon as the pieces exceed `bytes_max` bytes.
+    """
+    compressor, view, room = zlib.compressobj(_GZIP_LEVEL, wbits=_GZIP_WBITS), memoryview(data), bytes_max
+    for start in range(0, len(data) or 1, _CHUNK_BYTES):
+        piece = compressor.compress(view[start : start + _CHUNK_BYTES])
+        if start + _CHUNK_BYTES >= len(data):
+            piece += compressor.flush()
+        if (room := room - len(piece)) < 0:
+            raise _too_large(bytes_max)
+        yield piece
+
+
+def pad_gzip(member: Buffer, extra_bytes: int) -> bytes:
+    """Lengthen what `gzip_pieces` wrote by up to `extra_bytes` of empty stored blocks (RFC 1951, 3.2.4)."""
+    padding = _GZIP_EMPTY_BLOCK * (extra_bytes // len(_GZIP_EMPTY_BLOCK))
+    return b"".join((member[:_GZIP_HEADER_BYTES], padding, member[_GZIP_HEADER_BYTES:]))
 
 
 def pad_zstd(frame: Buffer, extra_bytes: int) -> bytes:

@@ -6,7 +6,7 @@ import struct
 from typing import Final
 
 from tidegate_wire.records.builder import replace_payload
-from tidegate_wire.records.compression import decompressed_bytes_max, pad_zstd
+from tidegate_wire.records.compression import decompressed_bytes_max, pad_gzip, pad_zstd
 from tidegate_wire.records.header import (
     ATTRIBUTE_COMPRESSION,
     HEADER_BYTES,
@@ -22,6 +22,7 @@ EXPANSION_MAX: Final = 32
 """How many times its stored size a padded batch decompresses to. A Fetch of 4 MiB then holds about 128 MiB at most."""
 
 _HEAD: Final = struct.Struct(">8xi9xh34xi")  # batch length, attributes and record count
+_PAD: Final = {Compression.ZSTD: pad_zstd, Compression.GZIP: pad_gzip}
 
 
 def leading_batches(batches: bytes, room_bytes: int) -> tuple[bytes, int]:
@@ -41,13 +42,13 @@ def leading_batches(batches: bytes, room_bytes: int) -> tuple[bytes, int]:
 
 
 def padded(batch: bytes | memoryview, bytes_max: int) -> bytes | memoryview:
-    """Pad a verified zstd batch that expands more than `EXPANSION_MAX` times, but not beyond `bytes_max`.
+    """Pad a verified zstd or gzip batch that expands more than `EXPANSION_MAX` times, but not beyond `bytes_max`.
 
     Apache Kafka limits a Fetch response by its stored size, and clients decompress a whole response at once. So only
     the stored size can limit their memory. The records, the producer and the sequence stay the same.
     """
-    if _HEAD.unpack_from(batch)[1] & ATTRIBUTE_COMPRESSION != Compression.ZSTD:
+    if (codec := _HEAD.unpack_from(batch)[1] & ATTRIBUTE_COMPRESSION) not in _PAD:
         return batch
     frame = memoryview(batch)[HEADER_BYTES:]
-    extra_bytes = min(decompressed_bytes_max(Compression.ZSTD, frame) // EXPANSION_MAX, bytes_max) - len(batch)
-    return replace_payload(BatchHeader.parse(batch), pad_zstd(frame, extra_bytes)) if extra_bytes > 0 else batch
+    extra_bytes = min(decompressed_bytes_max(codec, frame) // EXPANSION_MAX, bytes_max) - len(batch)
+    return replace_payload(BatchHeader.parse(batch), _PAD[codec](frame, extra_bytes)) if extra_bytes > 0 else batch

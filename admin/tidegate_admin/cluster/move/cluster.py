@@ -22,6 +22,7 @@ from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.moves import MOVES_STREAM, MoveRecord
 from tidegate_wire.records import Compression, Record, RecordBatchBuilder, read_fetched_records
+from tidegate_wire.records.recompression import for_any_client
 
 REQUEST_TIMEOUT_MS: Final = 30_000
 RETRY_S: Final = 30.0
@@ -109,7 +110,7 @@ class Cluster:
             if builder is not None and (
                 partition != stream_partition.partition or builder.size_bytes + size_bytes > _BATCH_BYTES
             ):
-                await self.call(_produce, stream_partition, builder.build())
+                await self.call(_produce, stream_partition, for_any_client(builder.build()))
                 builder = None
             if builder is None:
                 builder, stream_partition = (
@@ -118,7 +119,7 @@ class Cluster:
                 )
             builder.append(record.timestamp_ms, record.key, record.value, record.headers)
         if builder is not None:
-            await self.call(_produce, stream_partition, builder.build())
+            await self.call(_produce, stream_partition, for_any_client(builder.build()))
 
     async def last_move(self) -> MoveRecord | None:
         """Return the last record of `tidegate.moves`."""

@@ -27,7 +27,7 @@ from tidegate_wire.moves import MOVES_SETTINGS, MOVES_STREAM
 SETTLE_S: Final = 2.0
 """How long a changed setting may take from the node that shows it to the partition's leader."""
 
-_ALWAYS_CARRIED: Final = ("cleanup.policy", "retention.ms", "retention.bytes", "max.message.bytes")
+_ALWAYS_CARRIED: Final = ("cleanup.policy", "retention.ms", "retention.bytes", "max.message.bytes", "compression.type")
 """These are carried even if they are defaults, because the new cluster's defaults could keep fewer events."""
 _NEVER_CARRIED: Final = (
     *("tidegate.", "flush.", "message.timestamp.", "min.insync.", "unclean."),

@@ -42,7 +42,12 @@ from tidegate_core.cluster.metadata.image import (
 )
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
 from tidegate_core.cluster.metadata.restored import access_changes, later_topics
-from tidegate_core.cluster.metadata.topic_settings import check_min_insync_replicas, check_topic_name
+from tidegate_core.cluster.metadata.topic_settings import (
+    check_honoured,
+    check_min_insync_replicas,
+    check_topic_name,
+    settings_in_effect,
+)
 from tidegate_core.errors import NotLeader
 from tidegate_core.log.leaps import first_producer_id
 from tidegate_core.protocol.error_codes import KafkaError
@@ -155,6 +160,7 @@ class Controller:
         check_topic_name(wanted.name)
         if wanted.name in self.image.topics:
             raise KafkaError(ErrorCode.topic_already_exists, f"topic {wanted.name!r} exists")
+        check_honoured(wanted.settings)
         config_of(wanted.settings, self.rules.default_settings)
         topic = Topic(name=wanted.name, topic_id=self._new_id(), replicas=(), settings=dict(wanted.settings))
         factor = wanted.replication_factor
@@ -267,7 +273,8 @@ class Controller:
 
     def _plan_settings(self, name: str, settings_of: Callable[[Mapping[str, str]], Mapping[str, str]]) -> Topic:
         topic = self._known(name)
-        topic = replace(topic, settings=dict(settings_of(topic.settings)))
+        topic = replace(topic, settings=dict(settings_of(settings_in_effect(topic.settings))))
+        check_honoured(topic.settings)
         config_of(topic.settings, self.rules.default_settings)
         check_min_insync_replicas(topic.settings, min(map(len, topic.replicas)))
         return topic

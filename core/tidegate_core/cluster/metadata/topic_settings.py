@@ -1,7 +1,8 @@
 """Validates topic names and Kafka's topic settings, and selects the settings that affect a log.
 
-Some Kafka settings have no effect here. Such a setting is accepted only with a value that the core already honours. Any
-other value is refused with the reason, so that nobody relies on a setting that does nothing.
+The behaviour behind some Kafka settings is fixed here. Such a setting is accepted only with a value that the core
+honours. Any other value is refused with the reason, so that nobody relies on a setting that does nothing. Earlier
+releases stored such values. Those topics still open, and are described with the value that is in effect.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from tidegate_core.cluster.groups.records import OFFSETS_TOPIC
 from tidegate_core.errors import InvalidLogConfig
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.identity import METADATA_TOPIC
+from tidegate_core.log.segment import INDEX_INTERVAL_BYTES
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -50,7 +52,7 @@ class FixedSetting(NamedTuple):
     value: str
     """The value that describes what the core does."""
     note: str
-    """Why no other value is accepted, or why the value has no effect."""
+    """What the core does, and which values agree with that."""
 
 
 def _matches(pattern: str) -> Callable[[str], bool]:
@@ -59,17 +61,17 @@ def _matches(pattern: str) -> Callable[[str], bool]:
 
 
 _NUMBER: Final = _matches(r"[0-9]{1,19}")
-_BOOLEAN: Final = _matches(r"(?i:true|false)")
+_FALSE: Final = _matches("(?i:false)")
 _LONG_MAX: Final = str(2**63 - 1)
+_INDEX_BYTES_MAX: Final = 2 * 1024 * 1024
+"""The largest segment has 2 GiB, and its index has 24 bytes for each `INDEX_INTERVAL_BYTES`."""
+_THROTTLED_REPLICAS: Final = FixedSetting(
+    _matches(""), "", "single replicas can't be throttled; set recovery_bytes_per_s on the nodes instead"
+)
 
 FIXED_SETTINGS: Final[Mapping[str, FixedSetting]] = {
-    "compression.type": FixedSetting(
-        _matches("producer|uncompressed|gzip|snappy|lz4|zstd"),
-        "producer",
-        "no effect: batches keep the producer's compression",
-    ),
     "unclean.leader.election.enable": FixedSetting(
-        _matches("(?i:false)"), "false", "a leader has every acknowledged record; only 'false' is possible"
+        _FALSE, "false", "a leader has every acknowledged record; only 'false' is possible"
     ),
     "message.timestamp.before.max.ms": FixedSetting(
         _matches(_LONG_MAX),
@@ -77,27 +79,33 @@ FIXED_SETTINGS: Final[Mapping[str, FixedSetting]] = {
         f"old events are accepted however late they arrive; only {_LONG_MAX} is possible",
     ),
     "remote.storage.enable": FixedSetting(
-        _matches("(?i:false)"), "false", "logs are kept on the nodes' own disks; only 'false' is possible"
+        _FALSE, "false", "logs are kept on the nodes' own disks; only 'false' is possible"
     ),
-    "flush.messages": FixedSetting(_NUMBER, "1", "no effect: every acknowledged record is synced"),
-    "flush.ms": FixedSetting(_NUMBER, "0", "no effect: every acknowledged record is synced"),
-    "file.delete.delay.ms": FixedSetting(_NUMBER, "0", "files are removed in the background, at once"),
-    "index.interval.bytes": FixedSetting(_NUMBER, "4096", "no effect: the index has a fixed density"),
-    "segment.index.bytes": FixedSetting(_NUMBER, "10485760", "no effect: the index grows with its segment"),
-    "segment.jitter.ms": FixedSetting(_NUMBER, "0", "no effect: segments are rolled without jitter"),
-    "preallocate": FixedSetting(_BOOLEAN, "false", "no effect: segments grow as they are written"),
+    "flush.messages": FixedSetting(_NUMBER, "1", "every acknowledged record is synced, which meets any number"),
+    "flush.ms": FixedSetting(_NUMBER, "0", "every acknowledged record is synced, which meets any number"),
+    "file.delete.delay.ms": FixedSetting(_matches("0"), "0", "files are removed at once; only 0 is possible"),
+    "index.interval.bytes": FixedSetting(
+        _matches(str(INDEX_INTERVAL_BYTES)),
+        str(INDEX_INTERVAL_BYTES),
+        f"the index has a fixed density; only {INDEX_INTERVAL_BYTES} is possible",
+    ),
+    "segment.index.bytes": FixedSetting(
+        lambda text: _NUMBER(text) and int(text) >= _INDEX_BYTES_MAX,
+        "10485760",
+        f"the index grows with its segment; only a limit of {_INDEX_BYTES_MAX} or more is possible",
+    ),
+    "segment.jitter.ms": FixedSetting(_matches("0"), "0", "segments are rolled without jitter; only 0 is possible"),
+    "preallocate": FixedSetting(_FALSE, "false", "segments grow as they are written; only 'false' is possible"),
     "message.downconversion.enable": FixedSetting(
-        _BOOLEAN, "false", "no effect: only the newest record format is served"
+        _FALSE, "false", "older record formats are not served; only 'false' is possible"
     ),
     "message.format.version": FixedSetting(
-        _matches(r"[0-9][0-9.]*(-IV[0-9]+)?"), "3.0-IV1", "no effect: only the newest record format is stored"
+        _matches(r"(0\.11|[1-9][0-9]*)(\.[0-9]+)*(-IV[0-9]+)?"),
+        "3.0-IV1",
+        "older record formats are not stored; only 0.11.0 or later is possible",
     ),
-    "leader.replication.throttled.replicas": FixedSetting(
-        _matches(r"[0-9:,*]*"), "", "no effect: recovery is throttled by recovery_bytes_per_s"
-    ),
-    "follower.replication.throttled.replicas": FixedSetting(
-        _matches(r"[0-9:,*]*"), "", "no effect: recovery is throttled by recovery_bytes_per_s"
-    ),
+    "leader.replication.throttled.replicas": _THROTTLED_REPLICAS,
+    "follower.replication.throttled.replicas": _THROTTLED_REPLICAS,
 }
 
 
@@ -106,18 +114,31 @@ def majority(replication_factor: int) -> int:
     return replication_factor // 2 + 1
 
 
+def _is_honoured(name: str, text: str) -> bool:
+    """Return False if this is a fixed setting with a value that the core does not implement."""
+    return name not in FIXED_SETTINGS or FIXED_SETTINGS[name].is_allowed(text)
+
+
+def check_honoured(settings: Mapping[str, str]) -> None:
+    """Raise InvalidLogConfig for a value that the core does not implement."""
+    for name, text in settings.items():
+        if not _is_honoured(name, text):
+            raise InvalidLogConfig(f"{name} = {text!r}: {FIXED_SETTINGS[name].note}")
+
+
+def settings_in_effect(stored: Mapping[str, str]) -> dict[str, str]:
+    """Return a topic's settings without the values that an earlier release accepted and ignored."""
+    return {name: text for name, text in stored.items() if _is_honoured(name, text)}
+
+
 def log_settings(settings: Mapping[str, str]) -> dict[str, str]:
-    """Validate the fixed settings, and return the others. Raise InvalidLogConfig for an unsupported value."""
+    """Return the settings that affect a log. Raise InvalidLogConfig if `min.insync.replicas` is malformed."""
     own: dict[str, str] = {}
     for name, text in settings.items():
-        fixed = FIXED_SETTINGS.get(name)
-        if fixed is not None:
-            if not fixed.is_allowed(text):
-                raise InvalidLogConfig(f"{name} = {text!r}: {fixed.note}")
-        elif name == MIN_INSYNC_REPLICAS:
+        if name == MIN_INSYNC_REPLICAS:
             if not _NUMBER(text) or int(text) < 1:
                 raise InvalidLogConfig(f"{name} = {text!r} is not a number of replicas")
-        else:
+        elif name not in FIXED_SETTINGS:
             own[name] = text
     return own
 
@@ -141,8 +162,8 @@ def describe_settings(config: LogConfig, settings: Mapping[str, str], replicatio
 
 
 def note_on(name: str) -> str | None:
-    """Return the explanation for a setting that has no effect."""
+    """Return the explanation for a setting whose behaviour is fixed."""
     if name == MIN_INSYNC_REPLICAS:
-        return "no effect: an acknowledged record is always on the disks of a majority of the replicas"
+        return "an acknowledged record is always on the disks of a majority of the replicas"
     fixed = FIXED_SETTINGS.get(name)
     return None if fixed is None else fixed.note

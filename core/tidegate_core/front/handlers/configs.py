@@ -10,7 +10,12 @@ from importlib.metadata import version
 from typing import TYPE_CHECKING, Any, Final
 
 from tidegate_core.cluster.metadata.assignments import config_of
-from tidegate_core.cluster.metadata.topic_settings import check_not_internal, describe_settings, note_on
+from tidegate_core.cluster.metadata.topic_settings import (
+    check_not_internal,
+    describe_settings,
+    note_on,
+    settings_in_effect,
+)
 from tidegate_core.front.node import Client, Node
 from tidegate_core.log.config import LogConfig
 from tidegate_core.partition.data_dir import restored_ms
@@ -141,15 +146,15 @@ def _topic_configs(node: Node, resource: Any, request: DescribeConfigsRequest) -
     topic = node.image.topics.get(name)
     if topic is None:
         raise KafkaError(ErrorCode.unknown_topic_or_partition, f"there is no topic {name!r}")
-    node_defaults = node.settings.topic_defaults
-    config = config_of(topic.settings, node_defaults)
+    node_defaults, own = node.settings.topic_defaults, settings_in_effect(topic.settings)
+    config = config_of(own, node_defaults)
     defaults = describe_settings(LogConfig(), {}, len(topic.replicas[0]))
     configs = []
-    for setting, value in describe_settings(config, topic.settings, len(topic.replicas[0])).items():
+    for setting, value in describe_settings(config, own, len(topic.replicas[0])).items():
         layers = [
             (source, text)
             for source, text in (
-                (_Source.DYNAMIC_TOPIC, topic.settings.get(setting)),
+                (_Source.DYNAMIC_TOPIC, own.get(setting)),
                 (_Source.STATIC_BROKER, node_defaults.get(setting)),
                 (_Source.DEFAULT, defaults.get(setting)),
             )
