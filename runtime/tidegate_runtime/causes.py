@@ -280,6 +280,7 @@ BRIDGE_WITHOUT_BROKER: Final = Cause("no broker", _CRITICAL, ("BridgeWithoutEdge
 BRIDGE_CLOSED: Final = Cause("closed", _CRITICAL, ("BridgeRefusesSites",))
 EDGE_REFUSED: Final = Cause("refuses", _CRITICAL, ("EdgeRefused",))
 BATCHES_REFUSED: Final = Cause("batches refused", _WARNING, ("BatchesRefused",))
+KEYS_DIFFER: Final = Cause("keys differ", _WARNING)
 BRIDGE_WARNING: Final = Cause("retention", _WARNING)
 
 # The core.

@@ -200,6 +200,17 @@ def bridge_warnings(snapshot: Snapshot) -> Iterator[Finding]:
         yield Finding(causes.BRIDGE_WARNING, f"bridge:{name}", f"Bridge {name}: {text}.", hint)
 
 
+def differing_keys(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report the running bridges that lack an entry of another's `site_key_streams`."""
+    running = [bridge for bridge in snapshot.bridges if bridge.health is not Health.DOWN]
+    patterns = {pattern for bridge in running for pattern in bridge.site_key_streams}
+    for bridge in running:
+        if missing := ", ".join(sorted(patterns.difference(bridge.site_key_streams))):
+            text = f"Bridge {bridge.name} lacks {missing} in site_key_streams, so a device's key depends on its bridge."
+            hint = "Give all bridges the same site_key_streams in /etc/tidegate/bridge.toml, and restart them."
+            yield Finding(causes.KEYS_DIFFER, f"bridge:{bridge.name}", text, hint)
+
+
 # The core.
 
 
@@ -377,6 +388,7 @@ FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     gone_bridges,
     refusing_bridges,
     bridge_warnings,
+    differing_keys,
     streams,
     nodes,
     certificates,

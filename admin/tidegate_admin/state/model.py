@@ -289,6 +289,7 @@ class BridgeView:
     batches_in_flight: int = 0
     refused_batches: int = 0
     produce_p50_ms: float | None = None
+    site_key_streams: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     """The problems that the bridge reports, each with its remedy."""
     closed_because: str = ""

@@ -147,6 +147,7 @@ def _view(bridge: _Bridge, now_ms: int) -> BridgeView:
         batches=report.batches,
         batches_in_flight=0 if gone else report.batches_in_flight,
         refused_batches=report.refused_batches,
+        site_key_streams=report.site_key_streams,
         warnings=() if gone else report.warnings,
         closed_because="" if gone else report.closed_because,
         is_admission_unknown=not gone and report.through_broker is None and report.started_ms is not None,
