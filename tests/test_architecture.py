@@ -26,6 +26,7 @@ PACKAGES = (
     "devtools/tidegate_devtools",
     "tui/tidegate_tui",
     "sinks/tidegate_sinks",
+    "alarms/tidegate_alarms",
     "firmware-sim/tidegate_sim",
 )
 
@@ -161,7 +162,7 @@ def test_every_file_that_a_page_names_is_there() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "ARCHITECTURE.md", *ROOT.glob("docs/**/*.md")))
     named = set(
         re.findall(
-            r"`((?:wire|runtime|broker|sinks|core|edge|bridge|sdk|admin|cli|devtools|tui|firmware-sim|tests|docs|bench)/[\w./-]*[./]\w*)`",
+            r"`((?:wire|runtime|broker|sinks|alarms|core|edge|bridge|sdk|admin|cli|devtools|tui|firmware-sim|tests|docs|bench)/[\w./-]*[./]\w*)`",
             text,
         )
     )

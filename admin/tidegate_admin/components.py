@@ -1,4 +1,4 @@
-"""Lists the components (core, bridge, edge, sim and the sinks), without importing any of them."""
+"""Lists the components (core, bridge, edge, sim, the sinks and alarms), without importing any of them."""
 
 from __future__ import annotations
 
@@ -26,6 +26,11 @@ class Component:
     def is_sink(self) -> bool:
         """Whether it is a sink. A sink's service module also has `make_target(settings)`."""
         return self.words[0] == "sink"
+
+    @property
+    def is_reader(self) -> bool:
+        """Whether it reads streams as a client, and so takes its cluster and login from the current context."""
+        return self.is_sink or self.name == "alarms"
 
 
 COMPONENTS: Final = (
@@ -95,6 +100,13 @@ COMPONENTS: Final = (
         summary="Republish events to your own MQTT broker as EDGE/TOPIC.",
         examples=("tidegate sink mqtt --core 127.0.0.1:9092 --stream events --broker mqtt://127.0.0.1:1883",),
     ),
+    Component(
+        name="alarms",
+        package="tidegate_alarms",
+        settings_name="AlarmSettings",
+        summary="Raise alarms by rules, and send notifications.",
+        examples=("tidegate alarms --config alarms.toml", "sudo tidegate alarms install alarms.toml"),
+    ),
 )
 
 
@@ -108,6 +120,7 @@ class ComponentName(Enum):
     SINK_POSTGRES = "sink-postgres"
     SINK_PARQUET = "sink-parquet"
     SINK_MQTT = "sink-mqtt"
+    ALARMS = "alarms"
 
 
 def component_named(name: ComponentName) -> Component:

@@ -52,7 +52,7 @@ def forever() -> Coroutine[Any, Any, Any]:
 def test_components_start_tasks_only_through_the_tasks_module():
     """A TaskGroup is allowed, because it raises its tasks' errors in the task that owns it."""
     found = []
-    for folder in ("bridge", "broker", "core", "edge", "runtime", "sinks"):
+    for folder in ("alarms", "bridge", "broker", "core", "edge", "runtime", "sinks"):
         for path in (ROOT / folder).rglob("*.py"):
             if path.parent.name == "tidegate_runtime" and path.stem in ("tasks", "signals"):  # signals: the main task
                 continue

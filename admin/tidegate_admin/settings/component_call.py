@@ -42,7 +42,7 @@ class ComponentCall:
             flags=self.flags,
             environment=os.environ,
             file=self.file,
-            from_context=partial(self._from_context, notices) if self.component.is_sink else None,
+            from_context=partial(self._from_context, notices) if self.component.is_reader else None,
         )
         return replace(gathered, notices=notices)
 

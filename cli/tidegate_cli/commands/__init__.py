@@ -79,6 +79,7 @@ _SERVICE: Final = {
 }
 COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "core": _SERVICE,
+    "alarms": {**_SERVICE, "install": ("machine.install_alarms", "Install the systemd service, or replace its rules.")},
     "bridge": {**_SERVICE, "forget": ("bridge_forget.forget", "Stop reporting a bridge that was removed.")},
     "edge": {
         "join": ("machine.join", "Enrol this machine as a site, using a join token."),

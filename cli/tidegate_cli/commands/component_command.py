@@ -137,7 +137,7 @@ def make_function(
         call = ComponentCall(component=component, model=model, flags=flags, file=file, context_name=context_name)
         act(call, **mine)
 
-    sections = dict.fromkeys(LOGIN_OPTIONS, LOGIN_SECTION) if component.is_sink else {}
+    sections = dict.fromkeys(LOGIN_OPTIONS, LOGIN_SECTION) if component.is_reader else {}
     settings = [
         _option(name, field, section=sections.get(name))
         for name, field in model.model_fields.items()
@@ -150,7 +150,7 @@ def make_function(
             keyword("context", typer.Context, None),
             keyword("config", Annotated[Path | None, config_option], None),
             *_needed([option for option in settings if option is not None], called),
-            *([keyword("context_name", ContextName, None)] if component.is_sink else []),
+            *([keyword("context_name", ContextName, None)] if component.is_reader else []),
             *own.values(),
         ]
     )

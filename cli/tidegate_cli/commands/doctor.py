@@ -89,7 +89,7 @@ def doctor(
     is_about_this_machine = any(value is not None for value in (config, uplink, listen, data_dir, edge_id, node_id))
     if component is None and (core or login.context_name or not is_about_this_machine):
         core, login = _cluster(core, login)
-    elif login.context_name and component is not None and component_named(component).is_sink:
+    elif login.context_name and component is not None and component_named(component).is_reader:
         core, login = find_cluster(core, login)
     elif login.context_name:
         raise ConfigError("--context is for clusters and sinks, and this component has its own settings")

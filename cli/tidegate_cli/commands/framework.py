@@ -25,7 +25,7 @@ MAPPING_SECTION: Final = "Mapping settings"
 
 HEADINGS: Final = {
     "Try it": ("demo", "dev", "sim", "verify"),
-    "Run a component": ("server", "edge", "bridge", "core", "sink", "init"),
+    "Run a component": ("server", "edge", "bridge", "core", "sink", "alarms", "init"),
     "Read events and send commands": ("tail", "tui", "command", "stream", "group", "mapping"),
     "Operate": (
         "status",

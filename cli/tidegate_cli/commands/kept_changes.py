@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 _PROBES: Final = ("status", "doctor")
-_CHANGE_THE_CORE: Final = ("reader", "user", "acl", "stream", "sink")
+_CHANGE_THE_CORE: Final = ("reader", "user", "acl", "stream", "sink", "alarms")
 _LEFT_OUT: Final = (["server", "restore"], ["server", "backup-changes"], ["completion"])
 
 

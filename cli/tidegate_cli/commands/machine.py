@@ -38,6 +38,18 @@ The command succeeds only once the service works. `--set NAME=` removes a settin
 A sink without a login reads from the current context's cluster, for which the command gives it a reader's login.
 """
 
+INSTALL_ALARMS_HELP = """\b
+Examples:
+  sudo tidegate alarms install alarms.toml
+  sudo tidegate alarms install --set status_after=15m
+
+Check the file, copy it to /etc/tidegate/alarms.toml, and start a systemd service that runs at every boot. Run the
+command again to replace all [[alarm]] and [[notify]] tables with those of a file. Other installed settings stay, unless
+the file or --set has them. Without a file, the installed rules stay too. `--set NAME=` removes a setting.
+
+Unless the settings have a login, the service reads from the current context's cluster, and gets a login of its own.
+"""
+
 UNINSTALL_HELP = """\b
 Examples:
   sudo tidegate {component} uninstall
@@ -120,6 +132,21 @@ def install(context: typer.Context, *, values: Values = None, root: Root = SYSTE
         from tidegate_admin.machine.edge import check_uplink
 
         show_notices(check_uplink(installation))
+
+
+def install_alarms(
+    context: typer.Context,
+    file: Annotated[Path | None, typer.Argument(help="A TOML file with the rules.", show_default=False)] = None,
+    *,
+    values: Values = None,
+    root: Root = SYSTEM,
+) -> None:
+    """Install the alarm service."""
+    installation = _installation(context, root)
+    from tidegate_admin.machine import alarms
+
+    show_notices(alarms.install(installation, file, parse_settings(values)))
+    _start(installation)
 
 
 def uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:

@@ -86,7 +86,7 @@ class ServerLayout:
         """The server's installed components, in the order in which they start. An edge is not one of them."""
         return [
             name
-            for name in ("core", "bridge", *(one.name for one in COMPONENTS if one.is_sink))
+            for name in ("core", "bridge", *(one.name for one in COMPONENTS if one.is_reader))
             if self.has_service(name)
         ]
 
