@@ -1,12 +1,14 @@
-"""Reads text files in the encodings that editors save, replaces files atomically, and raises the open-file limit."""
+"""Reads text files in the encodings that editors save, replaces files atomically, and locks folders."""
 
 from __future__ import annotations
 
 import codecs
+import errno
 import os
-import resource
 import stat
-from contextlib import suppress
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -125,24 +127,52 @@ def file_stamp(path: Path) -> tuple[int, int, int] | None:
 def replace_file(path: Path, content: bytes, *, mode: int) -> None:
     """Replace a file atomically and durably. Its content is never visible with wider permissions than intended.
 
-    An existing file keeps its owner and mode, so that the component that uses it can still read it.
+    An existing file keeps its owner and mode, so that the component that uses it can still read it. On Windows, the
+    file has the access rights of its folder.
     """
     new = path.with_name(f"{path.name}.new")
     new.unlink(missing_ok=True)
     with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as stream:
-        with suppress(FileNotFoundError):
-            status = path.stat()
-            os.fchown(stream.fileno(), status.st_uid, status.st_gid)
-            os.fchmod(stream.fileno(), stat.S_IMODE(status.st_mode))
+        if sys.platform != "win32":
+            with suppress(FileNotFoundError):
+                status = path.stat()
+                os.fchown(stream.fileno(), status.st_uid, status.st_gid)
+                os.fchmod(stream.fileno(), stat.S_IMODE(status.st_mode))
         stream.write(content)
         stream.flush()
         os.fsync(stream.fileno())
     new.replace(path)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+    if sys.platform != "win32":  # Windows can't open a folder
+        directory = os.open(path.parent, os.O_RDONLY)
+        try:
+            os.fsync(directory)
+        finally:
+            os.close(directory)
+
+
+@contextmanager
+def locked_folder(path: Path) -> Iterator[None]:
+    """Wait for a folder's exclusive lock, and hold it. Windows locks only files, so there the folder gets a `.lock`."""
+    with ExitStack() as stack:
+        if sys.platform == "win32":
+            import msvcrt  # noqa: PLC0415 # only Windows has it
+
+            descriptor = stack.enter_context((path / ".lock").open("ab")).fileno()
+            while True:
+                try:
+                    msvcrt.locking(descriptor, msvcrt.LK_LOCK, 1)
+                    break
+                except OSError as error:
+                    if error.errno != errno.EDEADLOCK:  # each call gives up after ten seconds
+                        raise
+            stack.callback(msvcrt.locking, descriptor, msvcrt.LK_UNLCK, 1)
+        else:
+            import fcntl  # noqa: PLC0415 # Windows does not have it
+
+            descriptor = os.open(path, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
 
 
 def allow_open_files() -> int:
@@ -150,6 +180,8 @@ def allow_open_files() -> int:
 
     The usual soft limit of 1,024 protects programs that call select(), which Tidegate does not.
     """
+    import resource  # noqa: PLC0415 # Windows does not have it
+
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
     return most

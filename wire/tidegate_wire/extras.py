@@ -33,14 +33,17 @@ def install_command(extra: str | None) -> str:
         if any(Path("/etc/apt/sources.list.d").glob("tidegate.*")):
             return "sudo apt install tidegate-server"
         return "sudo apt install ./tidegate-server*.deb"
-    return _pip_command(f"'tidegate{wanted}'", installer)
+    return _pip_command(f"tidegate{wanted}", installer)
 
 
 def _pip_command(requirement: str, installer: str) -> str:
     """Tidegate is in no package index, so the command must run in this environment, and must not upgrade."""
-    python = shlex.quote(sys.executable)
-    needs_root = Path(sys.prefix).stat().st_uid == 0 and (os.geteuid() != 0 or "SUDO_USER" in os.environ)
-    sudo = "sudo " * needs_root
+    if sys.platform == "win32":  # cmd.exe knows only double quotes, and PowerShell runs no quoted path without `&`
+        python = f'"{sys.executable}"' if " " in sys.executable else sys.executable
+        requirement, sudo = f'"{requirement}"', ""
+    else:
+        needs_root = Path(sys.prefix).stat().st_uid == 0 and (os.geteuid() != 0 or "SUDO_USER" in os.environ)
+        python, requirement, sudo = shlex.quote(sys.executable), f"'{requirement}'", "sudo " * needs_root
     if find_spec("pip"):
         return f"{sudo}{python} -m pip install {requirement}"
     if installer == "uv":

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
-import os
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -26,7 +24,7 @@ from tidegate_runtime.desired.declarations import (
 from tidegate_runtime.desired.records import encode, split
 from tidegate_runtime.desired.scope import Scope
 from tidegate_runtime.desired.state import DesiredState
-from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.files import locked_folder, read_text, replace_file
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.desired_config import Document
 from tidegate_wire.uplink.device_accounts import Account, accounts_from_fields, accounts_to_fields
@@ -64,12 +62,8 @@ class Inventory:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Make other commands that change this folder wait."""
-        descriptor = os.open(self.directory, os.O_RDONLY)
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+        with locked_folder(self.directory):
             yield
-        finally:
-            os.close(descriptor)
 
     def sites(self, reported: Iterable[str] = ()) -> dict[str, Labels]:
         """Return every site that exists, with its labels.

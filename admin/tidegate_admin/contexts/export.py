@@ -6,6 +6,7 @@ import base64
 import json
 import re
 import shutil
+import sys
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -90,7 +91,7 @@ def delete_imported(file: ContextFile, name: str) -> None:
 
 
 def _folder(file: ContextFile, name: str) -> Path:
-    return file.path.parent / "imported" / name
+    return file.path.parent / "imported" / (name.replace(":", "%3A") if sys.platform == "win32" else name)
 
 
 def _parse(text: str) -> tuple[Context, dict[str, bytes]]:

@@ -5,9 +5,9 @@ It writes its core's addresses into a file in its data directory, and holds a lo
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
+import sys
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -37,6 +37,8 @@ def running_core() -> RunningCore | None:
     If TIDEGATE_DEV_DATA_DIR is set, only that directory counts. Otherwise the default directory comes first, and then
     the others, the last one started first.
     """
+    if sys.platform != "linux":  # `tidegate dev` needs Linux
+        return None
     if chosen := os.environ.get(DATA_DIR_VARIABLE):
         return _core_in(Path(chosen))
     links: list[Path] = []
@@ -48,6 +50,8 @@ def running_core() -> RunningCore | None:
 @contextmanager
 def announced(data_dir: Path, core: RunningCore) -> Iterator[None]:
     """While the block runs, let `running_core` find the core of the `tidegate dev` that uses this directory."""
+    import fcntl  # noqa: PLC0415 # Windows does not have it
+
     partial = data_dir / f"{_ANNOUNCEMENT}.partial"
     with partial.open("w", encoding="utf-8") as file, _linked(data_dir):
         fcntl.flock(file, fcntl.LOCK_EX)
@@ -82,6 +86,8 @@ def _links() -> Path:
 
 
 def _core_in(data_dir: Path) -> RunningCore | None:
+    import fcntl  # noqa: PLC0415 # as above
+
     with suppress(OSError, ValueError, TypeError), (data_dir / _ANNOUNCEMENT).open(encoding="utf-8") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

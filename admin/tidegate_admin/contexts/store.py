@@ -9,9 +9,9 @@ The files hold paths and no secrets. A running `tidegate dev` is the context `de
 from __future__ import annotations
 
 import difflib
-import fcntl
 import os
 import re
+import sys
 import tomllib
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -22,7 +22,7 @@ from typing import Any, Final, Self
 from tidegate_admin.contexts.option_names import FILE_OPTIONS, LOGIN_OPTIONS
 from tidegate_admin.contexts.running_dev import running_core
 from tidegate_runtime.address import Address, AddressError
-from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.files import locked_folder, read_text, replace_file
 from tidegate_runtime.kafka_client.login import PASSWORD_VARIABLE
 from tidegate_wire.errors import ConfigError, UnreachableError
 
@@ -74,7 +74,10 @@ class Context:
         """Raise ConfigError if this user may not read one of the context's files, as is usual without sudo."""
         for path in paths:
             try:
-                os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
+                if sys.platform == "win32":  # it can't open a folder, and has no sudo to suggest
+                    path.stat()
+                else:
+                    os.close(os.open(path, os.O_RDONLY | os.O_NONBLOCK))
             except PermissionError as error:
                 hint = "run the command with sudo"
                 if path != self.ca_dir:
@@ -185,9 +188,7 @@ class ContextFile:
     def _edited(self) -> Iterator[Saved]:
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True)
-            lock = os.open(self.path.parent, os.O_RDONLY)
-            try:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+            with locked_folder(self.path.parent):
                 before = self.read()
                 after = Saved(before.current, dict(before.contexts))
                 yield after
@@ -196,8 +197,6 @@ class ContextFile:
                 replace_file(self.path.resolve(), _with_changes(text, before, after).encode(), mode=self.mode)
                 if is_new:
                     self.path.chmod(self.mode)  # whatever the umask is
-            finally:
-                os.close(lock)
         except OSError as error:
             hint = "run the command with sudo" if isinstance(error, PermissionError) else ""
             raise ConfigError(f"{self.path} can't be written: {error.strerror}", hint=hint) from error

@@ -14,6 +14,7 @@ from typer.core import TyperCommand
 from tidegate_admin.components import Component
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.loading import compiled_on_use
+from tidegate_cli.commands.platforms import PORTABLE, require_linux
 from tidegate_wire.errors import ConfigError
 
 SINK_HELP: Final = """\b
@@ -34,6 +35,9 @@ def add_runner(
 
     With `at_once`, build its options and the subcommands of `group` now.
     """
+    if " ".join(called[:2]) in PORTABLE:  # this subcommand does not need the component
+        app.add_typer(group, name=component.words[-1], short_help=component.summary)
+        return
     if at_once and group.registered_commands:
         with suppress(ConfigError):  # its packages are missing, which the lazy command below reports
             run = _runner(component)
@@ -86,6 +90,7 @@ def add_component_command(
 
 
 def _runner(component: Component, called: Sequence[str] = ()) -> Callable[..., None]:
+    require_linux(component.words)
     os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "1")  # otherwise pydantic reads every package's metadata
     with compiled_on_use():
         from tidegate_cli.commands import component_command  # noqa: PLC0415 # pydantic and the component: `--help` needs neither

@@ -5,6 +5,7 @@ The exit codes are 0 success, 1 bug, 2 usage, 3 unreachable, 4 refused, 5 integr
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import sys
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 EXIT_INTERRUPTED: Final = 130
 """The exit code that shells report for a program stopped by Ctrl-C."""
 
+_PIPE_CLOSED: Final = (errno.EPIPE, errno.EINVAL if os.name == "nt" else errno.ESHUTDOWN)
 
 USAGE_ERROR: Final[type[Any]] = next(kind for kind in typer.BadParameter.__mro__ if kind.__name__ == "UsageError")
 """The exception that Typer raises for invalid arguments. Typer has no public name for it."""
@@ -46,7 +48,9 @@ class _Stdout(io.FileIO):
     def write(self, data: Buffer, /) -> int:
         try:
             return super().write(data)
-        except BrokenPipeError:
+        except OSError as error:
+            if error.errno not in _PIPE_CLOSED:
+                raise
             _silence(self.fileno())
             if self.is_only_output:
                 raise ReaderLeftError from None
@@ -66,9 +70,15 @@ def prepare_stdout() -> None:
     """
     stdout = sys.__stdout__
     if stdout is not None and stdout is sys.stdout:
+        encoding = stdout.encoding
+        if sys.platform == "win32":
+            if stdout.isatty():  # a console shows Unicode only through Python's own stream
+                return
+            if "PYTHONIOENCODING" not in os.environ:  # the default code page can't encode most device names
+                encoding = "utf-8"
         is_prompt = bool(stdout.line_buffering) or isinstance(stdout.buffer, io.RawIOBase)
         whole = io.BufferedWriter(_Stdout(stdout.fileno(), "w", closefd=False))
-        sys.stdout = io.TextIOWrapper(whole, stdout.encoding, stdout.errors, line_buffering=is_prompt)
+        sys.stdout = io.TextIOWrapper(whole, encoding, stdout.errors, line_buffering=is_prompt)
 
 
 @contextmanager

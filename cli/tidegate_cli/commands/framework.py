@@ -16,6 +16,7 @@ from typer.core import TyperCommand, TyperGroup
 from tidegate_admin.extras import extra_required
 from tidegate_cli.commands.failures import failures_reported
 from tidegate_cli.commands.kept_changes import changes_kept
+from tidegate_cli.commands.platforms import check_platform
 
 HELP_FLAGS: Final = ("-h", "--help")
 
@@ -143,6 +144,12 @@ class Group(TyperGroup):
         super().__init__(*arguments, **keywords)
         if self.invoke_without_command:
             self.params.append(_debug_option())
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the subcommand. If it can't run on this system, report that before its options are checked."""
+        if args[0] in self.commands and not ctx.resilient_parsing:
+            check_platform([*_words(ctx), args[0]])
+        return super().resolve_command(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the group or its subcommand, and report its errors. They include those of the subcommand's options."""

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -33,6 +34,8 @@ def changes_kept(words: Sequence[str], root: Path | None) -> Iterator[None]:
 
 
 def _keep(words: Sequence[str], root: Path) -> None:
+    if sys.platform != "linux":  # a server needs Linux
+        return
     etc = root / "etc/tidegate"
     has_backup = os.access(etc / "last-backup.json", os.F_OK)
     if not (has_backup or (words[0] in _CHANGE_THE_CORE and os.access(etc / "core.toml", os.F_OK))):

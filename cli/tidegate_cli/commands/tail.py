@@ -172,11 +172,13 @@ def _json_line(event: Event) -> str:
 def _ended_with_stdout() -> Iterator[None]:
     """Cancel this task when the reader of stdout has gone, even while there is nothing to write.
 
+    Other systems than Linux notice that only at the next write.
+
     Raises:
         ReaderLeftError: in place of the cancellation.
     """
     descriptor = sys.stdout.fileno()
-    if not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
+    if sys.platform != "linux" or not stat.S_ISFIFO(os.fstat(descriptor).st_mode):
         yield
         return
     loop = asyncio.get_running_loop()

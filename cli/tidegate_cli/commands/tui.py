@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
+import subprocess
 import sys
 from dataclasses import dataclass
 from enum import StrEnum
@@ -122,7 +123,7 @@ class _Options:
         words += ["--write"] if self.write else []
         words += ["--ascii"] if self.ascii_only else []
         words += self.login.words()
-        return shlex.join(words)
+        return subprocess.list2cmdline(words) if sys.platform == "win32" else shlex.join(words)
 
 
 def _knows_unicode() -> bool:

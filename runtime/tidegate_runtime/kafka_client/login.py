@@ -10,11 +10,12 @@ import os
 import re
 import shlex
 import ssl
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from tempfile import TemporaryFile
+from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any, Final
 from urllib.parse import quote_plus
 
@@ -244,12 +245,19 @@ class Login:
 
 
 def _load_identity(context: ssl.SSLContext, store: KeyStore) -> None:
-    """Load the key through an in-memory file, because Python's ssl loads keys only from files."""
-    has_memfd = hasattr(os, "memfd_create")  # not in a Python built for old kernels
-    with os.fdopen(os.memfd_create("identity"), "w") if has_memfd else TemporaryFile("w", dir="/dev/shm") as file:
-        file.write(store.certificates() + store.key())
-        file.flush()
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=store.key_password)
+    """Load the key through a file, because Python's ssl loads keys only from files. On Linux it stays in memory."""
+    pem = store.certificates() + store.key()
+    if sys.platform == "linux":
+        has_memfd = hasattr(os, "memfd_create")  # not in a Python built for old kernels
+        with os.fdopen(os.memfd_create("identity"), "w") if has_memfd else TemporaryFile("w", dir="/dev/shm") as file:
+            file.write(pem)
+            file.flush()
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password=store.key_password)
+    else:
+        with TemporaryDirectory(prefix="tidegate-") as private:
+            path = Path(private, "identity.pem")
+            path.write_bytes(pem.encode())
+            context.load_cert_chain(path, password=store.key_password)
 
 
 def bootstrap_servers(client_properties: Path) -> list[str]:

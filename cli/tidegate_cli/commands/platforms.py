@@ -1,0 +1,35 @@
+"""Lists the commands that also run on Windows and macOS. Every other command reports there that it needs Linux."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from tidegate_wire.errors import ConfigError
+
+PORTABLE: Final = (
+    *("acl", "command", "completion", "context", "group", "mapping", "node", "quorum", "status", "stream"),
+    *("tail", "tui", "user", "verify", "version", "bridge forget", "cluster health", "cluster restart"),
+    *("site desired", "site devices", "site doctor", "site list", "site logs"),
+    *("site resend", "site restart", "site upgrade"),
+)
+"""The first words of the commands that only talk to a gateway."""
+
+
+def check_platform(words: Sequence[str]) -> None:
+    """Raise `ConfigError` if this is not Linux, and all commands that start with these words need Linux."""
+    if not any(one[: len(words)] == list(words[: len(one)]) for one in map(str.split, PORTABLE)):
+        require_linux(words)
+
+
+def require_linux(words: Sequence[str]) -> None:
+    """Raise `ConfigError` for the command with these words, unless this is Linux."""
+    if (system := sys.platform) == "linux":
+        return
+    name = {"win32": "Windows", "darwin": "macOS"}.get(system, system)
+    raise ConfigError(
+        f"`tidegate {' '.join(words)}` needs Linux, and this is {name}",
+        hint=f"run it on a Linux machine, or in {'WSL' if system == 'win32' else 'a container'}; "
+        "commands that only talk to a gateway, such as status, tail and tui, also work here",
+    )
