@@ -55,7 +55,7 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
+def _load(name: str) -> Any:
     """Import a name on first use, so that the command can print its help without loading a Kafka client."""
     if name not in _MODULES:
         raise AttributeError(f"module 'tidegate' has no attribute {name!r}")
@@ -71,3 +71,7 @@ def __getattr__(name: str) -> Any:
         raise ModuleNotFoundError(
             f"tidegate.{name} needs confluent-kafka: {install_command('sdk')}", name=error.name
         ) from error
+
+
+if not TYPE_CHECKING:  # a type checker that sees `__getattr__` accepts every misspelt name
+    __getattr__ = _load

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from datetime import datetime
+from typing import TYPE_CHECKING, Self, TypeVar, Unpack
 
 from tidegate.consumer import Consumer
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_settings import Position
+from tidegate.options import BatchOptions, ConsumerOptions
 
 if TYPE_CHECKING:
     from tidegate.mappings import TopicMappings
@@ -28,8 +30,10 @@ class BlockingConsumer:
     A loop over it opens and closes it. To use it before or after the loop as well, open it with `with`.
     """
 
-    def __init__(self, *streams: str, core: str, **options: Any) -> None:
+    def __init__(self, *streams: str, core: str, **options: Unpack[ConsumerOptions]) -> None:
         self._consumer = Consumer(*streams, core=core, **options)
+        self.until_end = options.get("until_end", False)
+        """Whether a loop over the consumer ends by itself."""
         self._runner: asyncio.Runner | None = None
 
     def __enter__(self) -> Self:
@@ -60,7 +64,7 @@ class BlockingConsumer:
         while (event := consumer._next_buffered() or self._run(anext(consumer, None))) is not None:
             yield event
 
-    def batches(self, events_max: int | None = None, **limits: Any) -> Iterator[list[Event]]:
+    def batches(self, events_max: int | None = None, **limits: Unpack[BatchOptions]) -> Iterator[list[Event]]:
         """See `Consumer.batches`."""
         if self._runner is None:
             with self:
@@ -81,6 +85,10 @@ class BlockingConsumer:
     def stop(self) -> None:
         """See `Consumer.stop`."""
         self._consumer.stop()
+
+    def complete_up_to(self) -> dict[str, datetime | None]:
+        """See `Consumer.complete_up_to`."""
+        return self._run(self._consumer.complete_up_to())
 
     def lag(self) -> dict[StreamPartition, int]:
         """See `Consumer.lag`."""

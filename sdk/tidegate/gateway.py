@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import AsyncExitStack, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, Self
+from typing import Final, Self, Unpack
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
@@ -23,6 +23,7 @@ from tidegate.errors import ConfigError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
 from tidegate.kafka_errors import NOT_AUTHORIZED, Client, MissingRightError, translated
 from tidegate.kafka_settings import login_settings
+from tidegate.options import CommandOptions
 from tidegate.site_state import LastReports, SiteStatus
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import Right, grant_hint, principal
@@ -216,7 +217,13 @@ class Gateway:
             await asyncio.gather(self._following, return_exceptions=True)
 
     async def command(
-        self, edge: str, device: str | None, payload: object = b"", *, timeout_s: float | None = None, **options: Any
+        self,
+        edge: str,
+        device: str | None,
+        payload: object = b"",
+        *,
+        timeout_s: float | None = None,
+        **options: Unpack[CommandOptions],
     ) -> Outcome:
         """Send a command to one edge, and return its final outcome. Check the outcome's `ok` or `status`.
 
@@ -477,5 +484,5 @@ class Gateway:
 def _user_at_host() -> str:
     try:
         return f"{getpass.getuser()}@{socket.gethostname()}"
-    except (KeyError, OSError):  # a container's user may have no name
+    except (KeyError, OSError, ImportError):  # a container's user may have no name
         return socket.gethostname()
