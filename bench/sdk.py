@@ -31,8 +31,8 @@ in batches."""
 def run(directory: Path) -> list[Measurement]:
     with bench_gateway(directory) as gateway:
         gateway.start("core")
-        _fill(gateway.core, STREAM)
-        _fill(gateway.core, TIMED_STREAM)
+        fill(gateway.core, STREAM)
+        fill(gateway.core, TIMED_STREAM)
         command = [sys.executable, "-m", "bench.sdk_loops", gateway.core]
         rounds = json.loads(subprocess.check_output(command, cwd=CHECKOUT, env=os.environ | TidegatePart.source))
     return medians([_rows(seconds) for seconds in rounds])
@@ -48,11 +48,11 @@ def _rows(seconds: dict[str, list[float]]) -> list[Measurement]:
     return rows
 
 
-def _fill(core: str, stream: str) -> None:
+def fill(core: str, stream: str, events: int = EVENTS) -> None:
     # With further, empty partitions, the first fetch may wait half a second for those.
     create_stream(Core(core), stream)
-    producer = confluent_kafka.Producer({"bootstrap.servers": core, "queue.buffering.max.messages": EVENTS})
-    for number in range(1, EVENTS + 1):
+    producer = confluent_kafka.Producer({"bootstrap.servers": core, "queue.buffering.max.messages": events})
+    for number in range(1, events + 1):
         time_s = START_S + number
         reading: dict[str, float | str] = {"starts": number, "celsius": 20 + number % 97 / 10, "bar": 3.61, "rssi": -70}
         if stream == TIMED_STREAM:

@@ -15,6 +15,7 @@ from bench import (
     failover,
     fanout,
     fleet,
+    frames,
     kafka,
     latency,
     link,
@@ -36,7 +37,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     for module in (
         *(puback, sustained, fanout, drain, wear, link),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
-        *(latency, commands, sdk, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
+        *(latency, commands, sdk, frames, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
     )
 }
 """The benchmark modules.

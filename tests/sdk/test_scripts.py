@@ -81,7 +81,7 @@ def test_a_column_never_shows_one_sensors_number_for_another(caplog: pytest.LogC
     sources = [{"model": "TH", "id": 41, "c": 1}, {"model": "TH", "id": 42, "c": 2}]
     assert columns(sources[:1], "c", "TH,41/c") == [("boiler", 1, 1)]
     assert columns(sources, "c", "TH,41/c") == [("boiler", 1, 1), ("boiler", 2, None)]
-    assert "ask for a field such as 'TH,41/c'" in caplog.text
+    assert "ask for a field such as 'TH,42/c'" in caplog.text
 
 
 async def test_a_table_warns_once_when_it_merges_two_sites(core: Core, caplog: pytest.LogCaptureFixture) -> None:

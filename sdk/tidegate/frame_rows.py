@@ -1,0 +1,236 @@
+"""Decides which rows of a frame an event becomes, and reports the samples that are in none of them."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+from tidegate.errors import ConfigError
+from tidegate.event import Event
+from tidegate.sources import SourceTracker
+from tidegate.values import PayloadValues, Value, read_values
+from tidegate_wire.mqtt.errors import MalformedPacketError
+from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
+
+Row = tuple[object, ...]
+
+_TIMES_MS: Final = range(-62_135_596_800_000, 253_402_300_800_000)
+"""The range of times in the years 1 to 9999."""
+_SEQUENCES: Final = range(2**63)
+
+_log = logging.getLogger("tidegate.frames")
+
+
+class Selection:
+    """The fields, topics and period that a frame covers.
+
+    Raises:
+        ConfigError: a topic filter or a time is not valid.
+    """
+
+    def __init__(
+        self, fields: Sequence[str], topics: Sequence[str] | None, start: datetime | None, end: datetime | None
+    ) -> None:
+        self.fields = _listed(fields)
+        self._filters = None if topics is None else [_levels(text) for text in _listed(topics)]
+        self.period_ms = range(
+            -(2**63) if start is None else _ms("start", start), 2**63 if end is None else _ms("end", end)
+        )
+        if self.period_ms.stop < self.period_ms.start:
+            raise ConfigError(f"end: {end} is before the start, {start}")
+
+    def has_topic(self, event: Event) -> bool:
+        """Whether an event's topic is selected."""
+        return self._filters is None or any(filter_matches(one, event.topic.split("/")) for one in self._filters)
+
+
+class _Rows:
+    def __init__(self, selection: Selection) -> None:
+        self._period_ms = selection.period_ms
+        self._wanted = frozenset(selection.fields)
+        self._sources = SourceTracker()
+        self._problems: Counter[str] = Counter()
+        self._examples: dict[str, tuple[str, str, str]] = {}
+        """The edge, topic and description of the first problem of each kind."""
+
+    def _note(self, event: Event, found: PayloadValues) -> None:
+        self._sources.note(event, found)
+        for problem in found.problems:
+            self._problems[problem.kind] += 1
+            self._examples.setdefault(problem.kind, (event.edge, event.topic, problem.detail))
+
+    def warn(self) -> None:
+        """Log what the rows do not show, once for each cause."""
+        for kind, count in self._problems.items():
+            _log.warning(
+                "%d of the payloads could not be read in full, such as one from %r on %r: %s",
+                count,
+                *self._examples[kind],
+            )
+
+
+class ValueRows(_Rows):
+    """Makes one row for each sample."""
+
+    def __init__(self, selection: Selection) -> None:
+        super().__init__(selection)
+        self.columns = {
+            "time": "time",
+            **dict.fromkeys(("edge", "device", "field"), "string"),
+            "value": "float64",
+            **dict.fromkeys(("text", "unit", "quality", "source", "topic", "stream", "id"), "string"),
+        }
+
+    def rows_of(self, event: Event) -> list[Row]:
+        """Return the rows of the selected samples, in the order of `columns`."""
+        found, period_ms, wanted = read_values(event), self._period_ms, self._wanted
+        values = [value for value in found.values if value.time_ms in period_ms]
+        if not values and event.event_time_ms not in period_ms:
+            return []
+        self._note(event, found)
+        edge, origin = event.edge, (found.source or None, event.topic, event.stream, event.id)
+        return [
+            (one.time_ms, edge, one.device or event.device, one.name, one.number, _text(one), one.unit, one.quality)  # noqa: RUF005 # faster than unpacking
+            + origin
+            for one in values
+            if not wanted or not wanted.isdisjoint(_choices(one, found.source))
+        ]
+
+    def series_name(self, field: str, source: str | None, *origin: str) -> str:
+        """Return a field's name as the PostgreSQL sink has it: `SOURCE/FIELD` if its topic carries several sensors.
+
+        The origin is the edge, stream, device and topic.
+        """
+        return f"{source}/{field}" if source and self._sources.is_shared(*origin) else field
+
+
+class EventRows(_Rows):
+    """Makes one row for each event, with a column for each selected field.
+
+    Raises:
+        ConfigError: a field has the name of another column.
+    """
+
+    def __init__(self, selection: Selection) -> None:
+        super().__init__(selection)
+        self.columns = {
+            **dict.fromkeys(("id", "edge", "device", "topic", "stream"), "string"),
+            "partition": "int32",
+            **dict.fromkeys(("offset", "sequence"), "int64"),
+            **dict.fromkeys(("event_time", "receive_time"), "time"),
+            "payload": "large_binary",
+        }
+        for name in selection.fields:
+            if name in self.columns:
+                raise ConfigError(f"fields: the table already has a column {name!r}", hint='read it with rows="values"')
+            self.columns[name] = "float64"
+        self._fields = selection.fields
+        self._unclear: dict[str, str] = {}
+        """The fields that fit several sensors, each with a hint."""
+        self._mixed: dict[str, str] = {}
+        """The fields whose rows come from several sources of one device, each with the field of one source."""
+        self._left_out: Counter[str] = Counter()
+
+    def rows_of(self, event: Event) -> list[Row]:
+        """Return the event's row, in the order of `columns`, if it is in the period."""
+        if event.event_time_ms not in self._period_ms:
+            return []
+        device, numbers = self._device_and_numbers(event)
+        position = event.stream, event.partition, event.offset, _within(event.sequence, _SEQUENCES)
+        times = _within(event.event_time_ms, _TIMES_MS), _within(event.receive_time_ms, _TIMES_MS)
+        cells = map(numbers.get, self._fields)
+        return [(event.id, event.edge, device, event.topic, *position, *times, event.payload, *cells)]
+
+    def warn(self) -> None:
+        """Also log what the columns of fields do not show."""
+        super().warn()
+        for name, count in self._left_out.items():
+            _log.warning(
+                'the column %r has only the newest sample of each event, and leaves out %d; pass rows="values" for all',
+                name,
+                count,
+            )
+        for name, hint in self._unclear.items():
+            _log.warning("the column %r is null where it fits several sensors; %s", name, hint)
+        for name, example in self._mixed.items():
+            _log.warning("the column %r has several sensors of one device; ask for a field such as %r", name, example)
+
+    def _device_and_numbers(self, event: Event) -> tuple[str, dict[str, float | None]]:
+        if not self._fields and (event.mappings is None or event.mappings.find(event.topic) is None):
+            return event.device, {}
+        found = read_values(event)
+        if self._fields:
+            self._note(event, found)
+        numbers = {value.name: value.number for value in found.values}
+        if not found.is_mapped and not found.source and len(numbers) == len(found.values):
+            return event.device, numbers
+        devices = {value.device or event.device for value in found.values}
+        device = devices.pop() if len(devices) == 1 else event.device
+        return device, self._kept_apart(event, found, device)
+
+    def _kept_apart(self, event: Event, found: PayloadValues, row_device: str) -> dict[str, float | None]:
+        by_name: dict[str, list[Value]] = {}
+        for value in found.values:
+            device, name = value.device or event.device, value.name
+            choices = _choices(value, found.source, needs_device=device != row_device)
+            if name in self._wanted and self._sources.is_shared(event.edge, event.stream, device, event.topic):
+                self._mixed.setdefault(name, choices[-1])
+            if device != row_device:
+                for plain in self._wanted.intersection(_choices(value, found.source)).difference(choices):
+                    self._unclear.setdefault(plain, f"ask for a field such as {f'{device}/{plain}'!r}")
+            for choice in self._wanted.intersection(choices):
+                by_name.setdefault(choice, []).append(value)
+        return {name: self._newest(name, values) for name, values in by_name.items()}
+
+    def _newest(self, name: str, values: Sequence[Value]) -> float | None:
+        newest_ms = max(value.time_ms for value in values)
+        numbers = {value.number for value in values if value.time_ms == newest_ms}
+        if len(numbers) > 1 or len({value.unit for value in values if value.number is not None}) > 1:
+            self._unclear.setdefault(name, 'pass rows="values" to get them all')
+            return None
+        if len(values) > 1:
+            self._left_out[name] += len(values) - 1
+        return numbers.pop()
+
+
+def _choices(value: Value, source: str, *, needs_device: bool = False) -> list[str]:
+    """Return the names by which `fields` can ask for a value."""
+    names = [value.name, f"{source}/{value.name}"] if source else [value.name]
+    with_device = [f"{value.device}/{name}" for name in names] if value.device else []
+    return with_device if needs_device else with_device + names
+
+
+def _text(value: Value) -> str | None:
+    """Return what the device sent, unless the number says the same."""
+    return None if value.raw is None or value.raw == value.number else str(value.raw)
+
+
+def _listed(names: Sequence[str]) -> list[str]:
+    return [names] if isinstance(names, str) else list(names)
+
+
+def _levels(topic_filter: str) -> list[str]:
+    hint = "write a filter such as 'freezers/+' or 'plant/#'"
+    try:
+        check_topic_filter(topic_filter)
+    except MalformedPacketError as error:
+        raise ConfigError(f"topics: {error}", hint=hint) from error
+    if topic_filter.startswith("$share/"):
+        raise ConfigError(f"topics: {topic_filter!r} is a shared subscription, which matches no event", hint=hint)
+    return topic_filter.split("/")
+
+
+def _ms(argument: str, time: object) -> int:
+    """Return the first whole millisecond that is not before a time."""
+    if not isinstance(time, datetime) or time.tzinfo is None:
+        raise ConfigError(
+            f"{argument}: {time!r} is not a datetime with a time zone", hint="give one such as datetime.now(UTC)"
+        )
+    return -((datetime.fromtimestamp(0, UTC) - time) // timedelta(milliseconds=1))
+
+
+def _within(number: int | None, allowed: range) -> int | None:
+    return number if number is not None and number in allowed else None
