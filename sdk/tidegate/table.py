@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Hashable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Self
+from weakref import WeakKeyDictionary
 
 from tidegate.consumer import Consumer
 from tidegate.errors import ConfigError, IntegrityError, RefusedError, UnknownStreamError, UnreachableError
-from tidegate.event import Event
+from tidegate.event import Event, has_site_key
 from tidegate.latest import Arrival, is_copy, original_of, replaces
+from tidegate_wire.uplink.event import HEADER_EDGE
 from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 
 _DEVICE: Final = attrgetter("device")
@@ -27,6 +29,39 @@ _log = logging.getLogger("tidegate.table")
 
 class _RewoundError(Exception):
     """The table may hold events that the core has lost."""
+
+
+class _Changes:
+    """Counts a table's changes, and remembers how many of them each task has been notified of."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._last_notified = 0
+        """The count at which any task last woke. A new task starts here, so that old changes do not wake it."""
+        self._notified: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
+        self._wake = asyncio.Event()
+
+    def add(self) -> None:
+        self._count += 1
+        self._wake.set()
+
+    def subscribe(self) -> asyncio.Task[Any] | None:
+        """Return the running task, if there is one. From now on, no other task can take a change away from it."""
+        try:
+            task = asyncio.current_task()
+        except RuntimeError:  # this thread has no event loop
+            return None
+        if task is not None:
+            self._notified.setdefault(task, self._last_notified)
+        return task
+
+    async def wait(self, task: asyncio.Task[Any] | None) -> None:
+        if self._count == (self._last_notified if task is None else self._notified[task]):
+            self._wake.clear()
+            await self._wake.wait()
+        self._last_notified = self._count
+        if task is not None:
+            self._notified[task] = self._count
 
 
 class Table(Mapping[Any, Event]):
@@ -81,10 +116,11 @@ class Table(Mapping[Any, Event]):
         self._key = key
         self._keys_max = keys_max
         self._warns_of_merging = key is _DEVICE
+        self._has_site_keys = False
         self._last: dict[Hashable, Event] = {}
         self._newest: Consumer | None = None
         """The consumer whose mappings every event gets, however long ago it was read."""
-        self._changed = asyncio.Event()
+        self._changes = _Changes()
         self._following: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -92,7 +128,7 @@ class Table(Mapping[Any, Event]):
         copies_start = await self._read_copies({}, until_end=True)
         self._last = {key: event for key, event in self._last.items() if not event.deleted}
         self._following = asyncio.create_task(self._follow(start, copies_start), name="tidegate-table")
-        self._following.add_done_callback(lambda _: self._changed.set())
+        self._following.add_done_callback(lambda _: self._changes.add())
         return self
 
     async def _load(self) -> Mapping[int, str]:
@@ -113,13 +149,19 @@ class Table(Mapping[Any, Event]):
         self._following.cancel()
         await asyncio.gather(self._following, return_exceptions=True)
 
-    async def changed(self) -> None:
-        """Wait until events have arrived since the last call, or since the table was entered."""
+    def changed(self) -> Coroutine[Any, Any, None]:
+        """Wait until events have arrived since this task's last call. Any number of tasks may wait.
+
+        A task's first call returns for every event that has arrived since the task first read the table.
+        """
+        # This is no `async def`, because `wait_for` and `create_task` may run the coroutine in another task.
+        return self._wait_for_change(self._changes.subscribe())
+
+    async def _wait_for_change(self, task: asyncio.Task[Any] | None) -> None:
         self._current()
         if self._following is None or self._following.done():
             raise RuntimeError("the table is not open: use `async with Table(...) as table`")
-        await self._changed.wait()
-        self._changed.clear()
+        await self._changes.wait(task)
         self._current()
 
     async def _follow(self, start: Mapping[int, str], copies_start: Mapping[int, str]) -> None:
@@ -143,10 +185,10 @@ class Table(Mapping[Any, Event]):
                         key = self._file(event, self._last)
                         if self._last[key].deleted:
                             del self._last[key]
-                        self._changed.set()
+                        self._changes.add()
             start = await self._load()
             self._last = {key: event for key, event in self._last.items() if not event.deleted}
-            self._changed.set()
+            self._changes.add()
 
     async def _follow_copies(self, start: Mapping[int, str]) -> None:
         while self._uses_copies:
@@ -166,7 +208,7 @@ class Table(Mapping[Any, Event]):
                     if not record.deleted:
                         self._file(self._mapped(original_of(record)), self._last)
                         if not until_end:
-                            self._changed.set()
+                            self._changes.add()
                 return _checkpoints(consumer)
         except (UnknownStreamError, UnreachableError, IntegrityError) as error:
             _log.info("the latest values can't be read now: %s", error)
@@ -176,6 +218,9 @@ class Table(Mapping[Any, Event]):
         return {}
 
     def _file(self, event: Event, last: dict[Hashable, Event]) -> Hashable:
+        self._has_site_keys = self._has_site_keys or has_site_key(event)
+        if self._has_site_keys and event.deleted and not event.edge:
+            event = self._tombstone_of_device(event, last)
         key = self._key(event)
         known = last.get(key)
         if known is None and len(last) >= self._keys_max:
@@ -194,6 +239,15 @@ class Table(Mapping[Any, Event]):
             last[key] = event
         return key
 
+    def _tombstone_of_device(self, tombstone: Event, last: dict[Hashable, Event]) -> Event:
+        """No edge writes tombstones, so only the event that one deletes can show that its key is `EDGE/DEVICE`."""
+        edge, _, device = tombstone.device.partition("/")
+        if not device:
+            return tombstone
+        split = replace(tombstone, device=device, headers=[(HEADER_EDGE, edge.encode()), *tombstone.headers])
+        known = last.get(self._key(split))
+        return split if known is not None and known.edge == edge and has_site_key(known) else tombstone
+
     def _mapped(self, event: Event) -> Event:
         mappings = None if self._newest is None else self._newest.mappings
         return event if event.mappings is mappings else replace(event, mappings=mappings)
@@ -201,6 +255,7 @@ class Table(Mapping[Any, Event]):
     def _current(self) -> dict[Hashable, Event]:
         if self._following is not None and self._following.done() and not self._following.cancelled():
             self._following.result()
+        self._changes.subscribe()
         return self._last
 
     def __getitem__(self, key: Hashable) -> Event:

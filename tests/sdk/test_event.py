@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tidegate import Event
-from tidegate.errors import PayloadError, TidegateError
+from tidegate.errors import ConfigError, PayloadError, TidegateError
 
 
 def make(payload: bytes = b"{}", headers: tuple[tuple[str, bytes | None], ...] = (), time_ms: int = 0) -> Event:
@@ -95,3 +95,36 @@ def test_a_user_property_with_one_of_our_names_stays_readable(header: str) -> No
 def test_the_content_type_is_that_of_the_publish() -> None:
     event = make(headers=(*OWN_HEADERS, ("content-type", b"application/cbor"), ("user.content-type", b"x")))
     assert (event.content_type, event.user_properties) == ("application/cbor", [("content-type", "x")])
+
+
+@pytest.mark.parametrize(
+    ("given", "payload"), [(b"\xff", b"\xff"), ("21 °C", "21 °C".encode()), ({"a": 1}, b'{"a": 1}')]
+)
+def test_an_event_for_a_unit_test_takes_bytes_text_or_json(given, payload) -> None:
+    assert Event.of(given).payload == payload
+
+
+def test_an_event_for_a_unit_test_has_what_it_was_given() -> None:
+    time = datetime(2026, 3, 2, 8, 0, 0, 123_000, UTC)
+    event = Event.of(topic="a/b", edge="shop", device="door", time=time, sequence=7, headers={"unit": "C"})
+    assert (event.topic, event.device_id, event.sequence, event.offset) == ("a/b", ("shop", "door"), 7, 6)
+    assert (event.event_time, event.receive_time, event.user_properties) == (time, time, [("unit", "C")])
+    assert Event.of(received=time).event_time == time
+    late = Event.of(time=0, received=5)
+    assert (late.event_time_ms, late.receive_time_ms) == (0, 5)
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("time", datetime.fromisoformat("2026-03-02T08:00")),
+        ("time", 1_700_000_000.5),
+        ("received", -1),
+        ("sequence", 0),
+        ("payload", {1, 2}),
+        ("headers", {"edge": "shop"}),
+    ],
+)
+def test_an_event_for_a_unit_test_rejects_what_no_event_can_have(name, value) -> None:
+    with pytest.raises(ConfigError, match=f"^{name}: "):
+        Event.of(**{name: value})
