@@ -2,7 +2,8 @@
 
 A report proves that the events which an edge received before some time are in the core. Those events therefore precede
 the end offsets that are measured after the report was read, and a reader that has passed those offsets has them all.
-This rule holds for any number of partitions and streams, and does not need to inspect the events.
+This rule holds for any number of partitions and streams, and does not need to inspect the events. A reader that
+has not passed those offsets is complete up to the earliest event that is left before them, which `UnreadTimes` finds.
 
 The rule fails if the core loses events in between. So a loss withdraws every time that no reader has reached yet.
 """
@@ -15,6 +16,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from tidegate.event import StreamPartition
 from tidegate.lost_periods import Doubt, LostPeriod, ReceiptHistory, UnknownPeriod, reported_ms
+from tidegate.unread_times import UnreadTimes
 from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -187,20 +189,37 @@ class CompleteTimes:
         if not self._checkpoints or self._checkpoints[-1].times != times:
             self._checkpoints = _thinned([*self._checkpoints, _Checkpoint(end_offsets, times)])
 
-    def at(self, offsets: Mapping[StreamPartition, int], *, may_advance: bool = True) -> Times:
+    def reached(self, offsets: Mapping[StreamPartition, int]) -> Times:
+        """Return the last result of `at`, unless the reader has since gone back or taken over a lagging partition."""
+        return self._passed.times if self._passed.is_passed(offsets) else {}
+
+    def at(
+        self, offsets: Mapping[StreamPartition, int], *, may_advance: bool = True, unread: UnreadTimes | None = None
+    ) -> Times:
         """Return for each edge the time up to which all its events precede the given next offsets.
 
         Without `may_advance`, the offsets pass no further checkpoint. Use that while a rollback can't be ruled out.
         """
-        times = self._passed.times if self._passed.is_passed(offsets) else {}
         for index, checkpoint in reversed(list(enumerate(self._checkpoints if may_advance else ()))):
             if checkpoint.is_passed(offsets):
-                reached = checkpoint.times
-                times = {edge: max(times.get(edge) or 0, reached.get(edge) or 0) or None for edge in self._edges}
-                self._passed = _Checkpoint(checkpoint.end_offsets, times)
+                self._reach(offsets, checkpoint)
                 del self._checkpoints[: index + 1]
                 break
+        for ends, proven in reversed(self._checkpoints if may_advance else []):
+            if unread is not None and (earliest := unread.earliest(offsets, ends)) is not None:
+                limited = {edge: ms and min(ms, earliest.get(edge, ms)) for edge, ms in proven.items()}
+                read = {partition: min(end, offsets.get(partition, 0)) for partition, end in ends.items()}
+                self._reach(offsets, _Checkpoint(read, limited))
+                break
+        times = self.reached(offsets)
         return {edge: times.get(edge) for edge in self._edges}
+
+    def _reach(self, offsets: Mapping[StreamPartition, int], new: _Checkpoint) -> None:
+        old = self._passed if self._passed.is_passed(offsets) else _Checkpoint({}, {})
+        self._passed = _Checkpoint(
+            {partition: max(end, old.end_offsets.get(partition, 0)) for partition, end in new.end_offsets.items()},
+            {edge: max(old.times.get(edge) or 0, new.times.get(edge) or 0) or None for edge in self._edges},
+        )
 
 
 def _may_predate(edge: _Edge, report: StatusReport, lost: LostPeriod) -> bool:
@@ -220,7 +239,8 @@ def _prove(edge: _Edge, report: StatusReport, written_ms: int) -> None:
         return
     statuses = {status.name: status for status in report.streams}
     edge_ms = report.time_ms - COMMIT_MARGIN_MS if report.complete_ms is None else report.complete_ms
-    edge_ms = min(edge_ms, written_ms)
+    ahead_ms = max(0, report.clock_offset_ms or 0)  # once a fast clock is set right, waiting events are corrected
+    edge_ms = min(edge_ms - ahead_ms, written_ms)
     losses = statuses.get(LOSS_STREAM)  # a dropped event counts as freed before its loss record is in the core
     losses_stored, losses_freed = (losses.stored, losses.freed) if losses else (0, 0)
     for name, stream in edge.streams.items():
@@ -230,7 +250,7 @@ def _prove(edge: _Edge, report: StatusReport, written_ms: int) -> None:
         if status is None:
             awaited += [_Claim(edge_ms, 0, 0)] if statuses or report.backlog_events == 0 else []
         elif report.complete_ms is not None:
-            time_ms = edge_ms if status.complete_ms is None else min(edge_ms, status.complete_ms)
+            time_ms = edge_ms if status.complete_ms is None else min(edge_ms, status.complete_ms - ahead_ms)
             awaited.append(_Claim(time_ms, 0, losses_stored))
         else:  # an older edge
             awaited.append(_Claim(edge_ms, status.stored, losses_stored))

@@ -7,25 +7,25 @@ hands events to the application, and decides when they count as handled. `event_
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, get_args
+from typing import TYPE_CHECKING, Final, Self, TypeVar, get_args
 
 from tidegate import kafka_settings, sigterm
 from tidegate.batching import BatchIterator, BatchLimits, BatchMeter
-from tidegate.checkpoint import Rewind
 from tidegate.cluster_identity import ClusterIdentity
 from tidegate.errors import CommitRefusedError, ConfigError, TidegateError, UnreachableError
 from tidegate.event import Event, StreamPartition, metadata_bytes, require_protobuf
 from tidegate.event_buffer import EventBuffer
 from tidegate.gap import Gap
 from tidegate.handler_watch import Activity, watch_handler
+from tidegate.hooks import AssignHook, Hooks, RevokeHook, RewindHook
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
 from tidegate.mapping_follower import MappingUse
@@ -34,17 +34,12 @@ from tidegate.reader_thread import NOT_OPEN, ReaderThread
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
-from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, count_offsets
 
 if TYPE_CHECKING:
+    from tidegate.completeness_thread import CompletenessThread
     from tidegate.mappings import TopicMappings
 
 T = TypeVar("T")
-
-Starts = Mapping[StreamPartition, Position] | None
-AssignHook = Callable[[list[StreamPartition]], Awaitable[Starts] | Starts]
-RevokeHook = Callable[[list[StreamPartition]], object]
-RewindHook = Callable[[list[Rewind]], object]
 
 _log = logging.getLogger("tidegate.consumer")
 
@@ -97,6 +92,7 @@ class Consumer:
         mappings: What to do if the gateway has mappings that can't be read. `"optional"`: deliver events without them,
             log a warning and set `mappings_problem`. `"required"`: raise the error. `"ignored"`: never read mappings.
         wait_for_streams: Treat a stream that does not exist yet as empty, and read it once it is created.
+        completeness: Follow the sites' status reports for `complete_up_to`, and ask unmetered sites for fresh ones.
         handler_timeout_s: In a group, give up the partitions if the application spends this long on one event.
             With None, keep them however long it takes, and log the event every `max.poll.interval.ms`.
         timeout_s: How long the core may take to answer at the start, and to a commit. Later the consumer waits for a
@@ -129,6 +125,7 @@ class Consumer:
         sparkplug: bool = False,
         mappings: MappingUse = "optional",
         wait_for_streams: bool = False,
+        completeness: bool = False,
         handler_timeout_s: float | None = None,
         timeout_s: float = 10.0,
         limits: ConsumerLimits | None = None,
@@ -166,13 +163,11 @@ class Consumer:
         )
         self._auto_commit = auto_commit
         self._handler_timeout_s = handler_timeout_s
-        self._on_assign = on_assign
-        self._on_revoke = on_revoke
-        self._on_rewind = on_rewind
-        self._unannounced_rewinds: list[Rewind] = []
+        self._hooks = Hooks(on_assign, on_revoke, on_rewind)
         self._identity = ClusterIdentity(self._options)
-        self._buffer = EventBuffer()
-        self._unannounced_revoked: list[StreamPartition] = []
+        self._buffer = EventBuffer(streams, group)
+        self._wants_completeness = completeness
+        self._completeness: CompletenessThread | None = None
         self._stopping = self._is_closed = False
         self._refill_at_s = 0.0
         self._thread: ReaderThread | None = None
@@ -192,6 +187,12 @@ class Consumer:
         self._committed_s = time.monotonic()
         try:
             await thread.open()
+            if self._wants_completeness:
+                from tidegate.completeness_thread import CompletenessThread  # noqa: PLC0415 # slow to load
+
+                self._completeness = CompletenessThread(self._options)
+                thread.suspicions = self._completeness.suspicions
+                await self._completeness.open()
         except BaseException:
             await self._close()
             raise
@@ -219,6 +220,8 @@ class Consumer:
             self._identity.close()
             if self._reading is not None and not self._reading.cancelled():
                 self._reading.exception()  # retrieve it, because nobody awaits it any more
+            if self._completeness is not None:
+                await self._completeness.close()
 
     def _last_commit(self) -> Callable[[], None]:
         reader, buffer = self._open_reader(), self._buffer
@@ -396,19 +399,11 @@ class Consumer:
             thread, is_idle = self._open_thread(), not self._buffer.events
             self._reading = thread.start_call(lambda: thread.read(events_max, timeout_s, commits, is_idle=is_idle))
         held = await self._finish_reading()
-        if self._unannounced_revoked and self._on_revoke is not None:
-            await _result(self._on_revoke(list(self._unannounced_revoked)))
-        self._unannounced_revoked.clear()
-        if self._unannounced_rewinds and self._on_rewind is not None:
-            await _result(self._on_rewind(list(self._unannounced_rewinds)))
-        self._unannounced_rewinds.clear()
-        if held and self._on_assign is not None:
-            starts: Starts = await _result(self._on_assign(list(held)))
-            for position in (starts or {}).values():
-                kafka_settings.check_position(position)
+        starts = await self._hooks.call(held)
+        if held:
             if self._options.group is not None:
-                self._buffer.notes.track(partition for partition in held if partition in (starts or {}))
-            await self._call(lambda: self._open_reader().begin(held, starts or {}))
+                self._buffer.notes.track(partition for partition in held if partition in starts)
+            await self._call(lambda: self._open_reader().begin(held, starts))
 
     def _check_not_awaited(self) -> None:
         if self._awaited:
@@ -427,13 +422,13 @@ class Consumer:
         done, self._reading = self._reading, None
         reading = done.result()
         self._buffer.take(reading)
-        self._unannounced_revoked += sorted(set(reading.revoked))
-        self._unannounced_rewinds += reading.rewinds
+        self._hooks.revoked += sorted(set(reading.revoked))
+        self._hooks.rewinds += reading.rewinds
         if len(self._buffer.events) == len(reading.events):
             self._polled_bytes = 0
         self._finished = reading.finished
         self._polled_s = time.monotonic()
-        is_due = self._buffer.notes or self._unannounced_rewinds  # then no event may bypass `_refill`
+        is_due = self._buffer.notes or self._hooks.rewinds  # then no event may bypass `_refill`
         self._refill_at_s = 0.0 if is_due else self._polled_s + _POLL_INTERVAL_S
         return reading.held
 
@@ -530,6 +525,18 @@ class Consumer:
         """
         return self._buffer.checkpoints()
 
+    async def complete_up_to(self) -> dict[str, datetime | None]:
+        """For each site, a receive time before which the application has every event of this consumer's partitions.
+
+        A time is None while nothing is certain, and stands still while the site or the core is offline. It can go back
+        when the consumer gets further partitions, seeks or rewinds. See docs/data/completeness.md.
+        """
+        if not self._wants_completeness:
+            raise ConfigError("complete_up_to needs Consumer(..., completeness=True)")
+        if self._completeness is None or self._is_closed:
+            raise RuntimeError(NOT_OPEN)
+        return await self._completeness.at(self._buffer, is_last=self._finished and not self._buffer.waiting)
+
     async def cluster_id(self) -> str:
         """The id of the cluster that answers now. Stored offsets are only valid on the cluster that they came from.
 
@@ -580,16 +587,4 @@ class Consumer:
         Raises:
             UnreachableError: the core did not answer in time.
         """
-        reader, lag = self._open_reader(), {}
-        ends = await self._call(reader.ends)
-        waiting = self._buffer.first_waiting()
-        for partition, (position, end) in ends.items():
-            start = waiting.get(partition, position)
-            jumps = await self._call(partial(reader.jumps.between, partition, start, end)) if end >= JUMPED_MIN else ()
-            lag[partition] = count_offsets(jumps, start, end)
-        return lag
-
-
-async def _result(returned: Any) -> Any:
-    """Return the result of a hook, awaiting it if the hook is async."""
-    return await returned if inspect.isawaitable(returned) else returned
+        return await self._open_thread().lag(self._buffer.first_waiting)

@@ -8,13 +8,15 @@ from tidegate.checkpoint import Checkpoint, checkpoints_at
 from tidegate.delivery_notes import DeliveryNotes
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_reader import Reading
+from tidegate.next_offsets import NextOffsets
 from tidegate.progress import Progress
 
 
 class EventBuffer:
     """The consumer advances `yielded` and `handled` itself, because a call for each event would be slow."""
 
-    def __init__(self) -> None:
+    def __init__(self, streams: tuple[str, ...] = (), group: str | None = None) -> None:
+        self._streams, self._group = streams, group
         self.events: list[Event] = []
         self.yielded = 0
         """How many of the events were handed to the application."""
@@ -22,6 +24,8 @@ class EventBuffer:
         """How many of those it has handled, which it signals by asking for more."""
         self.read_up_to: dict[StreamPartition, int] = {}
         """`Reading.positions`, which lie after `events`."""
+        self.checked: int | None = None
+        """See `Reading.checked`."""
         self.progress = Progress()
         self.notes = DeliveryNotes()
         self._recorded = 0  # how many of the events are recorded in `progress`
@@ -51,7 +55,7 @@ class EventBuffer:
             self.notes.rewind(rewind)
         self.yielded = self.handled = self._recorded = 0
         self.events = waiting + reading.events
-        self.read_up_to, self._evidence = reading.positions, reading.evidence
+        self.read_up_to, self._evidence, self.checked = reading.positions, reading.evidence, reading.checked
 
     def move(self, partition: StreamPartition, offset: int) -> None:
         """Drop a partition's events, because reading continues at `offset`. That is negative if it is unknown."""
@@ -63,17 +67,19 @@ class EventBuffer:
         self.handled = self._recorded = 0
         self.events, self.yielded = in_hand + waiting, len(in_hand)
         self.progress.release([partition])
-        self.read_up_to[partition] = offset
+        self.read_up_to[partition], self.checked = offset, None
 
     def first_waiting(self) -> dict[StreamPartition, int]:
         """Return the offset of each partition's first event that the application has not received."""
         offsets = {(event.stream, event.partition): event.offset for event in reversed(self.events[self.yielded :])}
         return {StreamPartition(*partition): offset for partition, offset in offsets.items()}
 
-    def next_offsets(self) -> dict[StreamPartition, int]:
+    def next_offsets(self) -> NextOffsets:
         """See `Consumer.next_offsets`."""
         offsets = self.read_up_to | self.first_waiting()
-        return {partition: offset for partition, offset in offsets.items() if offset >= 0}
+        known = NextOffsets({partition: offset for partition, offset in offsets.items() if offset >= 0})
+        known.streams, known.group, known.assigned = self._streams, self._group, frozenset(offsets)
+        return known
 
     def checkpoints(self) -> dict[StreamPartition, str]:
         """See `Consumer.checkpoints`."""

@@ -54,6 +54,8 @@ class Reading:
     rewinds: list[Rewind] = field(default_factory=list)
     """Where the reader has gone back since the last `Reading`. `events` has no event of the old history."""
     evidence: dict[StreamPartition, Checkpoint] = field(default_factory=dict)
+    checked: int | None = None
+    """The count that `KafkaReader.check_positions` last got, or None while a position is being checked."""
 
 
 class KafkaReader:
@@ -74,6 +76,7 @@ class KafkaReader:
         self._recovery = Recovery(connection, self._assignment, self._guard, self.skips, self._replace_client)
         connection.on_lost = lambda: self._recovery.suspect(self._assignment.positions)
         self._revoke_commits: Mapping[StreamPartition, int] = {}
+        self._suspicions = 0
 
     def open(self) -> None:
         """Find the streams, and join the group or assign all partitions.
@@ -163,9 +166,14 @@ class KafkaReader:
             p: offset if self._assignment.has_begun(p) else OFFSET_STORED
             for p, offset in self._assignment.positions.items()
         }
-        return Reading(
-            events, revoked, sorted(self._assignment.held), positions, finished, rewinds, dict(self._guard.evidence)
-        )
+        held, checked = sorted(self._assignment.held), None if self._guard.open_checks else self._suspicions
+        return Reading(events, revoked, held, positions, finished, rewinds, dict(self._guard.evidence), checked)
+
+    def check_positions(self, suspicions: int) -> None:
+        """Check all positions if another client has counted a further sign of a rollback."""
+        if suspicions != self._suspicions:
+            self._suspicions = suspicions
+            self._recovery.suspect(self._assignment.positions)
 
     def begin(self, partitions: Iterable[StreamPartition], starts: Mapping[StreamPartition, Position]) -> None:
         """Start to deliver held partitions.

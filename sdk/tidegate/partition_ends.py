@@ -41,6 +41,10 @@ class PartitionEnds(NamedTuple):
             for partition, then in earlier.partitions.items()
         )
 
+    def with_events(self, streams: Collection[str]) -> dict[StreamPartition, int]:
+        """Return the end offsets of these streams' partitions, without the empty ones."""
+        return {key: one.end for key, one in self.partitions.items() if key.stream in streams and one.end > one.first}
+
     def contains(self, offsets: Mapping[StreamPartition, int]) -> bool:
         """Whether a reader can have got these next offsets from these partitions."""
         return all(

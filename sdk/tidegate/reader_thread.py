@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from typing import TypeVar
 
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.mapping_follower import MappingFollower, MappingUse
+from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, count_offsets
 
 T = TypeVar("T")
 
@@ -33,6 +35,8 @@ class ReaderThread:
         if mappings != "ignored":
             self.follower = MappingFollower(options, self.reader, is_required=mappings == "required")
         self.executor = ThreadPoolExecutor(1, thread_name_prefix="tidegate-consumer")
+        self.suspicions: Callable[[], int] = lambda: 0
+        """See `KafkaReader.check_positions`."""
         self._leaving: Future[None] | None = None
 
     async def open(self) -> None:
@@ -59,9 +63,21 @@ class ReaderThread:
         """See `KafkaReader.read`. The events get their mappings and their Sparkplug context. The call blocks."""
         if self.follower is not None:
             self.follower.refresh(is_idle=is_idle)
+        self.reader.check_positions(self.suspicions())
         reading = self.reader.read(events_max, timeout_s, commits)
         self._annotate(reading.events)
         return reading
+
+    async def lag(self, first_waiting: Callable[[], Mapping[StreamPartition, int]]) -> dict[StreamPartition, int]:
+        """See `Consumer.lag`. `first_waiting` returns the offsets of the events that the application gets next."""
+        reader, lag = self.reader, {}
+        ends = await self.call(reader.ends)
+        waiting = first_waiting()
+        for partition, (position, end) in ends.items():
+            start = waiting.get(partition, position)
+            jumps = await self.call(partial(reader.jumps.between, partition, start, end)) if end >= JUMPED_MIN else ()
+            lag[partition] = count_offsets(jumps, start, end)
+        return lag
 
     def start_leaving(self, last_call: Callable[[], None]) -> Future[None]:
         """Queue `last_call`, and then leave the group and close the clients. A repeated call queues nothing."""

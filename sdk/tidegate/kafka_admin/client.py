@@ -100,13 +100,22 @@ class KafkaAdmin:
         self._client = ClusterClient(
             Address.parse_list(core),
             self._login,
-            connect=lambda address: KafkaConnection.open(address, options),
+            connect=lambda address: self._connect(address, options),
             pause_s=lambda _: RETRY_INTERVAL_S,
             is_patient=False,
         )
         self.request_timeout_ms = request_timeout_ms
         self.cluster: ClusterInfo | None = None
         """The newest answer to `describe_cluster`."""
+        self.reconnects = 0
+        """How often a node was connected to again. It may have restarted with other data."""
+        self._connected: set[Address] = set()
+
+    async def _connect(self, address: Address, options: ClientOptions) -> KafkaConnection:
+        connection = await KafkaConnection.open(address, options)
+        self.reconnects += address in self._connected
+        self._connected.add(address)
+        return connection
 
     async def __aenter__(self) -> Self:
         return self

@@ -350,10 +350,12 @@ class Watch:
     edges: tuple[str, ...] = ()
     """The edges to watch. If it is empty, all edges are watched."""
     for_ms: int = WATCH_MS
+    brief: bool = False
+    """Ask each named edge for only one report, without devices. An older bridge watches for `for_ms` instead."""
 
     def encode(self) -> bytes:
         """The JSON value of the record."""
-        return to_json(asdict(self))
+        return _request_json(self)
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self:
@@ -366,6 +368,7 @@ class Watch:
         return cls(
             edges=tuple(strings(get(fields, "edges", list, []), "edges")),
             for_ms=_duration_ms(get(fields, "for_ms", int, WATCH_MS)),
+            brief=get(fields, "brief", bool, False),
         )
 
 
@@ -380,10 +383,12 @@ class Call:
     watched_for_ms: int
     twin_address: str = ""
     """The address of another edge with the same id, which is connected to another bridge."""
+    brief: bool = False
+    """Asks for one report without devices. `watched_for_ms` is then 0, so an older edge sends one full report."""
 
     def encode(self) -> bytes:
         """The JSON payload."""
-        return to_json(asdict(self))
+        return _request_json(self)
 
     @classmethod
     def decode(cls, payload: bytes | memoryview) -> Self | None:
@@ -394,7 +399,13 @@ class Call:
         """
         fields = from_json(payload, "call")
         for_ms, twin = get_optional(fields, "watched_for_ms", int), get(fields, "twin_address", str, "")
-        return None if for_ms is None else cls(watched_for_ms=_duration_ms(for_ms), twin_address=twin)
+        if for_ms is None:
+            return None
+        return cls(watched_for_ms=_duration_ms(for_ms), twin_address=twin, brief=get(fields, "brief", bool, False))
+
+
+def _request_json(request: Watch | Call) -> bytes:
+    return to_json({name: value for name, value in asdict(request).items() if value or name != "brief"})
 
 
 def _duration_ms(asked_ms: int) -> int:
