@@ -9,13 +9,14 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, Self
+from typing import Any, Final, Self, Unpack
 from weakref import WeakKeyDictionary
 
 from tidegate.consumer import Consumer
 from tidegate.errors import ConfigError, IntegrityError, RefusedError, UnknownStreamError, UnreachableError
 from tidegate.event import Event, has_site_key
 from tidegate.latest import Arrival, is_copy, original_of, replaces
+from tidegate.options import TableOptions
 from tidegate_wire.uplink.event import HEADER_EDGE
 from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 
@@ -84,11 +85,12 @@ class Table(Mapping[Any, Event]):
 
     Args:
         stream: The stream's name; it need not be compacted.
+        core: The cluster, as `HOST:PORT[,HOST:PORT...]`.
         key: Returns an event's key. The default is the device's name, which merges devices of the same name at
             different sites, with a warning. `lambda event: event.device_id` keeps them apart.
         keys_max: How many keys are held in memory at most.
         latest: Whether to use those copies. A client that may not read the side stream works without them.
-        **options: `core` and the other arguments of `Consumer`, except for a group, a start or an end.
+        **options: The other arguments of `Consumer`, except for a group, a start or an end.
 
     Raises:
         ConfigError: the arguments do not fit together, or the stream has more than `keys_max` keys.
@@ -99,19 +101,20 @@ class Table(Mapping[Any, Event]):
         self,
         stream: str,
         *,
+        core: str,
         key: Callable[[Event], Hashable] = _DEVICE,
         keys_max: int = 1_000_000,
         latest: bool = True,
-        **options: Any,
+        **options: Unpack[TableOptions],
     ) -> None:
         if refused := sorted(_NOT_FOR_TABLES & options.keys()):
             raise ConfigError(
                 f"{refused[0]}: a table does not take this option, because it reads its whole stream without a group"
             )
-        self._consumer = partial(Consumer, stream, **options)
+        self._consumer = partial(Consumer, stream, core=core, **options)
         options["wait_for_streams"] = True  # a side stream is created when its stream first falls behind
         options["mappings"] = "ignored"  # the copies get those of the stream's own consumer
-        self._copies = partial(Consumer, latest_stream(stream), **options)
+        self._copies = partial(Consumer, latest_stream(stream), core=core, **options)
         self._uses_copies = latest and len(stream) <= STREAM_LENGTH_MAX and not stream.startswith(("tidegate.", "__"))
         self._key = key
         self._keys_max = keys_max
