@@ -11,6 +11,7 @@ from bench import (
     cluster,
     cluster_kafka,
     commands,
+    compression,
     drain,
     failover,
     fanout,
@@ -35,7 +36,7 @@ from bench import (
 BENCHMARKS: Final[dict[str, ModuleType]] = {
     module.__name__.removeprefix("bench.").replace("_", "-"): module
     for module in (
-        *(puback, sustained, fanout, drain, wear, link),
+        *(puback, sustained, fanout, drain, compression, wear, link),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
         *(latency, commands, sdk, frames, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
     )
