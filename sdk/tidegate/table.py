@@ -21,7 +21,7 @@ from tidegate_wire.uplink.event import HEADER_EDGE
 from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 
 _DEVICE: Final = attrgetter("device")
-_NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end", "on_rewind"})
+_NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end", "on_rewind", "completeness"})
 
 _RETRY_S: Final = 5.0
 
