@@ -7,6 +7,7 @@ from types import ModuleType
 from typing import Final
 
 from bench import (
+    alarms,
     apache_kafka,
     cluster,
     cluster_kafka,
@@ -37,7 +38,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
     module.__name__.removeprefix("bench.").replace("_", "-"): module
     for module in (
         *(puback, sustained, fanout, drain, compression, wear, link),
-        *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart),
+        *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart, alarms),
         *(latency, commands, sdk, frames, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
     )
 }

@@ -15,7 +15,8 @@ These modules do no I/O:
 These modules talk to the cluster or to a destination:
 
     service.py              elects the active instance, which runs the others
-    evaluation.py           feeds the engine, from now on or from stored history
+    evaluation.py           feeds the engine with new events, and history.py with stored ones
+    sites.py                gives the engine the sites' labels, restarts and progress
     findings.py             turns the gateway's own problems into alarms
     journal.py              writes each raise and clear once, and saves the engine's state
     notifier.py             sends the journal to one destination, with retries and a rate limit

@@ -54,7 +54,7 @@ class Rule(BaseModel):
         default=None,
         min_length=1,
         examples=["celsius"],
-        description="The value's name, in which * matches any text. Unset: a bare payload, or for silent_for any message.",
+        description="The value's name. * matches any text. Unset: a bare payload, or for silent_for any message.",
     )
     above: float | None = Field(default=None, strict=True, examples=[-15], description="A greater value is alarming.")
     below: float | None = Field(default=None, strict=True, examples=[-30], description="A smaller value is alarming.")

@@ -2,28 +2,21 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
-from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.client import try_again
-from tidegate.kafka_admin.errors import CoreUnreachable
+from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.cluster.stream_tail import StreamTail
 from tidegate_runtime.desired.progress import LEASE_KEY, SiteProgress
 from tidegate_runtime.desired.records import DESIRED_STREAM, PROGRESS_STREAM, STREAMS, decode
 from tidegate_runtime.desired.state import DesiredState
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 Records = Mapping[str, bytes | None]
 """Values by key, in the order in which they are written. None deletes a key."""
-
-_BATCH_BYTES: Final = 128 * 1024
 
 
 class ProgressReader:
@@ -78,29 +71,9 @@ class DesiredStore:
 
     async def write(self, stream: str, records: Records) -> None:
         """Append records to a stream."""
-        for batch in _batches(records):
-            await try_again(partial(self._produce, stream, batch))
-
-    async def _produce(self, stream: str, batch: bytes) -> None:
-        await self._admin.describe_cluster()  # the leader may have changed since the last attempt
-        try:
-            timeout_ms = self._admin.request_timeout_ms * 4 // 5
-            await self._admin.produce_batch(StreamPartition(stream, 0), batch, timeout_ms=timeout_ms)
-        except RequestRefused as error:
-            if error.code.retriable:
-                raise CoreUnreachable(str(error)) from error
-            raise
+        await append_records(self._admin, stream, records.items())
 
 
 def is_denied(error: RequestRefused) -> bool:
     """Whether an ACL is missing."""
     return error.code is ErrorCode.topic_authorization_failed
-
-
-def _batches(records: Records) -> Iterator[bytes]:
-    batch, now_ms = RecordBatchBuilder(), time.time_ns() // 1_000_000
-    for number, (key, value) in enumerate(records.items(), 1):
-        batch.append(now_ms, key.encode(), value)
-        if batch.size_bytes > _BATCH_BYTES or number == len(records):
-            yield batch.build()
-            batch = RecordBatchBuilder()

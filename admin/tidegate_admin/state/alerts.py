@@ -70,13 +70,18 @@ class AlertTracker:
         return tuple(alerts)
 
 
-def _edges_to_list(snapshot: Snapshot) -> tuple[list[EdgeView], int]:
+def all_findings(snapshot: Snapshot) -> Iterator[Finding]:
+    """Yield everything that needs attention, without the limit of a screen."""
+    return _findings(snapshot, _edges_to_list(snapshot, len(snapshot.edges))[0])
+
+
+def _edges_to_list(snapshot: Snapshot, edges_max: int = ALERTS_MAX) -> tuple[list[EdgeView], int]:
     """Return the worst edges that have alerts of their own, and how many alerts the other edges have."""
     if snapshot.link.state is LinkState.LOST:
         return [], 0
     no_bridge = has_no_bridge(snapshot)
     edges = [edge for edge in snapshot.edges if edge.health is not Health.OK and not (no_bridge and edge.silent)]
-    listed = worst_edges(edges, ALERTS_MAX)
+    listed = worst_edges(edges, edges_max)
     return listed, _alert_count(edges) - _alert_count(listed)
 
 

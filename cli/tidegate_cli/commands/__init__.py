@@ -146,6 +146,10 @@ def _add_component(app: typer.Typer, component: Component, completed: Container[
             from tidegate_cli.commands import sink_postgres  # noqa: PLC0415 # as those of the table
 
             sink_postgres.add_commands(group, component, at_once=is_completed)
+        elif component.name == "alarms":
+            from tidegate_cli.commands import alarms  # noqa: PLC0415 # as above
+
+            alarms.add_commands(group, component, at_once=is_completed)
     components.add_runner(
         app, component, group, at_once=is_completed or is_called, called=() if is_completed else called
     )

@@ -1,0 +1,29 @@
+"""The service's connection to the gateway."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from tidegate import Consumer
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.settings.reader_settings import ReaderSettings
+
+
+class Cluster:
+    """Makes the clients. The caller closes `admin`, with `async with`."""
+
+    def __init__(self, settings: ReaderSettings) -> None:
+        self.core, self.login = ",".join(settings.core), settings.login()
+        self.admin = KafkaAdmin(self.core, login=self.login)
+
+    def consumer(self, *streams: str, **options: Any) -> Consumer:
+        """Return a consumer that neither a missing stream nor a damaged batch stops."""
+        return Consumer(
+            *streams, core=self.core, login=self.login, wait_for_streams=True, skip_unreadable=True, **options
+        )
+
+
+def wall_ms() -> int:
+    """The service's clock."""
+    return time.time_ns() // 1_000_000

@@ -1,0 +1,183 @@
+"""Reads the events, applies the rules, and writes the alarms to the journal."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import aclosing
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final, Literal
+
+import structlog
+from pydantic import TypeAdapter, ValidationError
+
+from tidegate import Consumer, ConsumerLimits, StreamPartition
+from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate_admin.cluster.stream_selection import StreamSelection
+from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.engine import SiteState
+from tidegate_alarms.findings import Problem
+from tidegate_alarms.history import new_engine, replay
+from tidegate_alarms.journal import Journal
+from tidegate_alarms.series import Change, alarm_id
+from tidegate_alarms.settings import AlarmSettings
+
+TICK_S: Final = 1.0
+SNAPSHOT_S_MIN: Final = 10.0
+SNAPSHOT_BYTES_PER_S: Final = 5_000
+"""A large snapshot is saved less often, and a new active instance then reads more events again."""
+LIMITS: Final = ConsumerLimits(batch_events_max=5_000, partition_fetch_bytes_max=1024 * 1024)
+
+_log = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """The engine's state after the events before some checkpoints."""
+
+    version: Literal[1]
+    rules: str
+    """A digest of the rules and the streams."""
+    positions: list[tuple[StreamPartition, int, str]]
+    sites: dict[str, SiteState]
+
+
+SNAPSHOT_FORMAT: Final = TypeAdapter(Snapshot)
+
+
+class Evaluation:
+    """The rules' part of the active instance."""
+
+    def __init__(self, cluster: Cluster, settings: AlarmSettings, journal: Journal) -> None:
+        self.engine, self._sites = new_engine(cluster, settings)
+        self.events = 0
+        self.working = asyncio.Event()
+        """It is set once the rules are being applied."""
+        self._cluster, self._settings, self._journal = cluster, settings, journal
+        self._digest = alarm_id(settings.stream, [rule.model_dump() for rule in settings.alarm])
+        self._offsets: dict[StreamPartition, int] = {}
+        self._checkpoints: dict[StreamPartition, str] = {}
+        self._consumer: Consumer | None = None
+        self._save_at_s = 0.0
+
+    async def run(self) -> None:
+        """Work until cancelled. Raises `TidegateError`."""
+        if not self._settings.alarm:  # then it reads no events, and asks no site for its progress
+            await self._journal.publish(self._abandoned())
+            await self._journal.save_snapshot(b"")
+            self.working.set()
+            return
+        async with aclosing(StreamSelection(self._settings)) as streams:
+            await streams.update()
+            await self._resume(streams.names)
+            while True:
+                await self._consume(streams)
+                await streams.update()
+
+    def problems(self) -> Iterator[Problem]:
+        """Yield the reasons why some sensors are not watched."""
+        if self._consumer is None:
+            return
+        for name, reason in self.engine.unmatched().items():
+            yield Problem(f"rule:{name} matches nothing", f"The rule {name!r} matches nothing: {reason}.")
+        for site in self.engine.full_sites:
+            text = f"Some sensors of {site} are not watched. Raise series_max, or narrow the rules' topics and fields."
+            yield Problem(f"alarms:{site} too many series", text, site)
+        if problem := self._consumer.mappings_problem:
+            yield Problem("alarms: mappings", f"The alarm service does not have all mappings: {problem}")
+        if missed := self._consumer.expired_events + self._consumer.skipped_events:
+            text = f"The alarm service has missed {missed:,} expired or damaged events. Restart it to dismiss this."
+            yield Problem("alarms: missed events", text)
+
+    async def _resume(self, streams: tuple[str, ...]) -> None:
+        """Load the snapshot. New rules learn their sensors from recent events, and raise only what is still wrong."""
+        await self._sites.read_labels()
+        if saved := _decode(self._journal.snapshot()):
+            self.engine.load(saved.sites)
+            self._offsets = {partition: offset for partition, offset, _ in saved.positions}
+            self._checkpoints = {partition: checkpoint for partition, _, checkpoint in saved.positions}
+        if saved is None or saved.rules != self._digest:
+            recent = await replay(self._cluster, self._settings, streams, before=self._offsets if saved else None)
+            for series in recent.engine.series():
+                series.silences = ()
+            self.engine.load(recent.engine.state())
+            if saved is None:
+                self._offsets, self._checkpoints = recent.offsets, recent.checkpoints
+        raised = (alarm for series in self.engine.series() for alarm in series.raised())
+        self.engine.changes += [Change(alarm, alarm.raised_ms) for alarm in raised]
+
+    async def _consume(self, streams: StreamSelection) -> None:
+        """Return when a stream is created or deleted."""
+        async with self._cluster.consumer(
+            *streams.names,
+            on_assign=lambda assigned: {one: self._checkpoints[one] for one in assigned if one in self._checkpoints},
+            completeness=True,
+            sparkplug=True,
+            limits=LIMITS,
+        ) as consumer:
+            self._consumer, tick_at_s, ticks = consumer, 0.0, 0
+            progress: Mapping[str, datetime | None] = {}
+            async for events in consumer.batches(wait_s=0.2, yield_empty=True):
+                self.engine.take(events, wall_ms())
+                self.events += len(events)
+                if time.monotonic() < tick_at_s:
+                    continue
+                await self._sites.read_reports()
+                self._sites.advance(progress)  # that of the last tick, so that the reports up to then have arrived
+                progress = await consumer.complete_up_to()
+                await self._publish()
+                await self._save(consumer)
+                self.working.set()
+                if (ticks := ticks + 1) % 5 == 0:
+                    await self._sites.read_labels()
+                    await self._publish()
+                    await self._journal.publish(self._abandoned())
+                    if await streams.find() != streams.names:
+                        return
+                tick_at_s = time.monotonic() + TICK_S
+
+    async def _publish(self) -> None:
+        changes, self.engine.changes, now_ms = self.engine.changes, [], wall_ms()
+        await self._journal.publish(
+            one.alarm.model_copy(update={"late": self._sites.is_late(one, now_ms)}) for one in changes
+        )
+
+    async def _save(self, consumer: Consumer) -> None:
+        """All changes must be in the journal, because the events before a snapshot are not read again."""
+        self._offsets |= consumer.next_offsets
+        self._checkpoints |= consumer.checkpoints
+        if time.monotonic() >= self._save_at_s:
+            positions = [(one, self._offsets[one], text) for one, text in self._checkpoints.items()]
+            text = SNAPSHOT_FORMAT.dump_json(Snapshot(1, self._digest, positions, self.engine.state()))
+            content = await asyncio.to_thread(zlib.compress, text, 3)
+            await self._journal.save_snapshot(content)
+            self._save_at_s = time.monotonic() + max(SNAPSHOT_S_MIN, len(content) / SNAPSHOT_BYTES_PER_S)
+
+    def _abandoned(self) -> Iterator[Alarm]:
+        """Close the open alarms that no series has, unless the events that are read again may still raise them."""
+        alarms = [alarm for alarm in self._journal.open.values() if alarm.rule != STATUS_RULE]
+        held = {one.id for series in (self.engine.series() if alarms else ()) for one in series.episodes.values()}
+        rules = {rule.name for rule in self._settings.alarm}
+        for alarm in alarms:
+            if alarm.id in held:
+                continue
+            if alarm.rule not in rules:
+                reason = "its rule was removed"
+            elif alarm.site not in self._sites.known:
+                reason = "its site was removed"
+            elif self._sites.complete_ms.get(alarm.site, 0) > alarm.written_ms:
+                reason = "its rule no longer applies, or its sensor has been silent for forget_after"
+            else:
+                continue
+            yield alarm.model_copy(update={"state": "cleared", "reason": reason, "late": False})
+
+
+def _decode(content: bytes | None) -> Snapshot | None:
+    try:
+        return None if content is None else SNAPSHOT_FORMAT.validate_json(zlib.decompress(content))
+    except (zlib.error, ValidationError) as error:
+        _log.error("alarms_snapshot_unreadable", reason=str(error)[:300], action="starting from the recent events")
+        return None

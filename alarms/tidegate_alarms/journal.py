@@ -1,0 +1,155 @@
+"""Writes each raise and clear once, and keeps what the next active instance needs.
+
+That instance starts from the last snapshot and reads some events again. They give alarms with the same ids, which the
+journal recognises.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+import structlog
+
+from tidegate import StreamPartition
+from tidegate.alarms import ALARMS_GROUP, ALARMS_STATE_STREAM, ALARMS_STREAM, OPEN_ALARMS_STREAM, Alarm
+from tidegate.errors import PayloadError
+from tidegate.kafka_admin import KafkaAdmin, RequestRefused
+from tidegate.kafka_admin.streams import create_stream
+from tidegate_admin.cluster.stream_append import append_records
+from tidegate_admin.settings.reader_settings import ReaderSettings
+from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.messages import describe
+from tidegate_runtime.desired.records import split
+from tidegate_wire.kafka.messages import ErrorCode
+
+_COMPACTED: Final = {"cleanup.policy": "compact", "segment.bytes": str(64 * 2**20), "segment.ms": str(86_400_000)}
+_STREAMS: Final = {
+    ALARMS_STATE_STREAM: _COMPACTED,
+    OPEN_ALARMS_STREAM: _COMPACTED,
+    ALARMS_STREAM: {"retention.ms": str(90 * 86_400_000), "retention.bytes": str(2**30)},
+}
+_SNAPSHOT: Final = "snapshot"
+"""The key of the record that lists the parts of the current snapshot. It is written after them."""
+_CLEARED_MAX: Final = 500_000
+
+_log = structlog.get_logger()
+
+
+async def create_streams(admin: KafkaAdmin) -> None:
+    """Create the service's streams, unless they exist."""
+    topics = (await admin.describe_cluster()).topics
+    for name in _STREAMS.keys() - topics.keys():
+        try:
+            await create_stream(admin, name, partitions=1, replicas=None, settings=_STREAMS[name])
+        except RequestRefused as error:
+            if error.code is not ErrorCode.topic_already_exists:
+                raise
+
+
+async def list_alarms(settings: ReaderSettings, since: datetime | None) -> tuple[list[Alarm], bool]:
+    """Return the last record of each alarm that is open or has changed since a time, and whether the service runs."""
+    cluster = Cluster(settings)
+    async with cluster.admin as admin:
+        alarms = await _read_open(cluster)
+        if since is not None:
+            async with cluster.consumer(ALARMS_STREAM, start=since, until_end=True) as history:
+                async for event in history:
+                    with suppress(PayloadError):
+                        alarms[event.device] = Alarm.decode(event.payload)
+        groups = await admin.list_groups()
+    return list(alarms.values()), any(one.name == ALARMS_GROUP and one.state not in ("Empty", "Dead") for one in groups)
+
+
+async def _read_open(cluster: Cluster) -> dict[str, Alarm]:
+    """Return the open alarms by id."""
+    alarms = {}
+    for key, payload in (await _read_compacted(cluster, OPEN_ALARMS_STREAM)).items():
+        with suppress(PayloadError):
+            alarms[key] = Alarm.decode(payload)
+    return alarms
+
+
+class Journal:
+    """The active instance's three streams. After a `TidegateError`, only a new journal knows what was stored.
+
+    Args:
+        cluster: The gateway.
+        confirm_active: Raises an error if another instance has taken over.
+    """
+
+    def __init__(self, cluster: Cluster, confirm_active: Callable[[], Awaitable[None]]) -> None:
+        self.open: dict[str, Alarm] = {}
+        self.state: dict[str, bytes] = {}
+        self.loaded_end = "earliest"
+        """The checkpoint of the stream of alarms after `load`."""
+        self._cluster, self._confirm_active = cluster, confirm_active
+        self._cleared: dict[str, None] = {}
+        self._lock = asyncio.Lock()
+
+    async def load(self) -> None:
+        """Read the streams, and repair the list of open alarms if the last instance failed between two writes."""
+        self.state, listed = await _read_compacted(self._cluster, ALARMS_STATE_STREAM), await _read_open(self._cluster)
+        self.open = dict(listed)
+        async with self._cluster.consumer(ALARMS_STREAM, until_end=True) as history:
+            async for event in history:
+                with suppress(PayloadError):
+                    self._apply(Alarm.decode(event.payload))
+            self.loaded_end = history.checkpoints.get(StreamPartition(ALARMS_STREAM, 0), "earliest")
+        await self._list(listed.keys() ^ self.open.keys())
+
+    async def publish(self, alarms: Iterable[Alarm]) -> None:
+        """Write those of the raises and clears that are new."""
+        async with self._lock:
+            stamped = [alarm.model_copy(update={"written_ms": wall_ms()}) for alarm in alarms]
+            if new := [alarm for alarm in stamped if self._apply(alarm)]:
+                await self._confirm_active()
+                records = [(alarm.id, alarm.encode()) for alarm in new]
+                await append_records(self._cluster.admin, ALARMS_STREAM, records, may_repeat=False)
+                await self._list({alarm.id for alarm in new})
+            for alarm in new:
+                _log.info(f"alarm_{alarm.state}", id=alarm.id, text=describe(alarm))
+
+    async def store(self, values: dict[str, bytes | None]) -> None:
+        """Change keys of `state`, in this order. None deletes a key."""
+        await self._confirm_active()
+        await append_records(self._cluster.admin, ALARMS_STATE_STREAM, values.items())
+        self.state = {key: value for key, value in (self.state | values).items() if value}
+
+    def snapshot(self) -> bytes | None:
+        """Return what `save_snapshot` was last given."""
+        keys = self.state.get(_SNAPSHOT, b"").decode(errors="replace").split()
+        return b"".join(self.state.get(key, b"") for key in keys) if keys else None
+
+    async def save_snapshot(self, content: bytes) -> None:
+        """Replace the snapshot as a whole, or not at all."""
+        parts = split(f"{_SNAPSHOT}/{uuid.uuid4().hex[:12]}", content)
+        outdated = dict.fromkeys(key for key in self.state if key.startswith(f"{_SNAPSHOT}/"))
+        await self.store({**parts, _SNAPSHOT: " ".join(parts).encode(), **outdated})
+
+    def _apply(self, alarm: Alarm) -> bool:
+        """Return whether the record is new."""
+        if alarm.state == "raised":
+            return alarm.id not in self._cleared and self.open.setdefault(alarm.id, alarm) is alarm
+        if len(self._cleared) >= _CLEARED_MAX:
+            self._cleared = dict.fromkeys(list(self._cleared)[_CLEARED_MAX // 2 :])
+        self._cleared[alarm.id] = None
+        return self.open.pop(alarm.id, None) is not None
+
+    async def _list(self, ids: Collection[str]) -> None:
+        records = [(one, self.open[one].encode() if one in self.open else None) for one in ids]
+        await append_records(self._cluster.admin, OPEN_ALARMS_STREAM, records)
+
+
+async def _read_compacted(cluster: Cluster, stream: str) -> dict[str, bytes]:
+    values = {}
+    async with cluster.consumer(stream, until_end=True) as consumer:
+        async for event in consumer:
+            values[event.device] = event.payload
+            if event.deleted:
+                del values[event.device]
+    return values

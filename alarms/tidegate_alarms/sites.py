@@ -1,0 +1,72 @@
+"""Gives an engine what the gateway knows of its sites: their labels, restarts and progress."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.cluster.stream_tail import StreamTail
+from tidegate_admin.desired.label_reader import LabelReader
+from tidegate_alarms.engine import Engine
+from tidegate_alarms.series import Change
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
+
+LATE_MS: Final = 120_000
+
+
+class Sites:
+    """Follows the sites for one engine. Its methods raise `TidegateError`."""
+
+    def __init__(self, admin: KafkaAdmin, engine: Engine, *, needs_labels: bool) -> None:
+        self.known: set[str] = set()
+        """The sites that have reported, and were not removed."""
+        self.complete_ms: dict[str, int] = {}
+        self._engine = engine
+        self._reports, self._labels = StreamTail(admin, EDGES_STREAM), LabelReader(admin) if needs_labels else None
+        self._offline_ms: dict[str, int] = {}
+        self._returned_ms: dict[str, int] = {}
+
+    async def read_labels(self) -> None:
+        """Bring the engine's labels up to date."""
+        if self._labels is not None:
+            self._engine.relabel(await self._labels.read_on())
+
+    async def read_reports(self) -> None:
+        """Take the new status reports."""
+        removed = set()
+        async for record in self._reports.read_on():
+            site = (record.key or b"").decode(errors="replace")
+            if record.value is None:
+                removed.add(site)
+                self.known.discard(site)
+                continue
+            with suppress(UplinkMessageError):
+                self._take(site, StatusReport.decode(record.value, with_devices=False), record.timestamp_ms)
+        for site in removed - self.known:
+            self._engine.remove(site)
+
+    def advance(self, times: Mapping[str, datetime | None]) -> None:
+        """Pass on the sites' progress. A site that returns must first report whether it has restarted."""
+        for site, time in times.items():
+            if time is not None and site in self.known:
+                time_ms = round(1000 * time.timestamp())
+                self.complete_ms[site] = min(time_ms, self._offline_ms.get(site, time_ms))
+                self._engine.advance(site, self.complete_ms[site])
+
+    def is_late(self, change: Change, now_ms: int) -> bool:
+        """Whether a raise or a clear has happened long ago, or while its site was offline."""
+        site = change.alarm.site
+        return site in self._offline_ms or change.known_ms < max(now_ms - LATE_MS, self._returned_ms.get(site, 0))
+
+    def _take(self, site: str, report: StatusReport, written_ms: int) -> None:
+        self.known.add(site)
+        if report.started_ms:
+            self._engine.note_start(site, report.started_ms)
+        if not report.online:
+            self._offline_ms.setdefault(site, written_ms)
+        elif self._offline_ms.pop(site, None) is not None:
+            self._returned_ms[site] = report.time_ms

@@ -1,0 +1,142 @@
+"""The commands of `tidegate alarms` that try rules, test destinations and list alarms."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import Callable, Iterable
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final, cast
+
+import typer
+
+from tidegate_admin.components import Component
+from tidegate_admin.units import number_of, parse_time
+from tidegate_cli.commands.components import add_component_command
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.notices import show_notices
+from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
+
+if TYPE_CHECKING:
+    from tidegate.alarms import Alarm
+    from tidegate_admin.settings.component_call import ComponentCall
+    from tidegate_alarms.settings import AlarmSettings
+
+# ruff: noqa: PLC0415 # `--help` needs neither pydantic nor the service
+
+TRY_HELP: Final = """\b
+Examples:
+  tidegate alarms try --config alarms.toml
+  tidegate alarms try --config alarms.toml --since 7d --json
+
+Apply the rules to stored events, and print the alarms that they would have raised. No alarm is stored or sent. The exit
+code is 4 if a rule matches nothing.
+"""
+
+TEST_HELP: Final = """\b
+Examples:
+  tidegate alarms test --config alarms.toml
+
+Send a test message to each destination. The exit code is 3 if one of them does not confirm it.
+"""
+
+LIST_HELP: Final = """\b
+Examples:
+  tidegate alarms list
+  tidegate alarms list --since 7d --json
+
+Print the open alarms. With --since, also print those that have been cleared since then. The exit code is 3 if the alarm
+service is not running, because the list may then be out of date.
+"""
+
+
+def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> None:
+    """Add the commands. With `at_once`, build the options that come from the service's settings now."""
+    for name, summary, make in (
+        ("try", "Apply rules to stored events, without raising alarms.", partial(_make, _try, TRY_HELP, "1d")),
+        ("test", "Send a test message to each destination.", partial(_make, _test, TEST_HELP, None)),
+        ("list", "Print the open alarms, or their history.", partial(_make, _list, LIST_HELP, "")),
+    ):
+        completed = [component.name] if at_once else []
+        add_component_command(group, component, summary, make, prefix="tidegate alarms", completed=completed, name=name)
+
+
+def _make(act: Callable[..., None], help_text: str, since: str | None, component: Component) -> Callable[..., None]:
+    from tidegate_cli.commands.component_command import keyword, make_function
+
+    time = typer.Option("--since", metavar="TIME", help="A duration such as 7d, or an ISO 8601 time.")
+    as_json = typer.Option("--json", help="Print one JSON object for each alarm.")
+    own = {
+        "--since": keyword("since", Annotated[str, time], since),
+        "--json": keyword("as_json", Annotated[bool, as_json], False),
+    }
+    return make_function(component, act, help_text=help_text, own=None if since is None else own)
+
+
+def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
+    from tidegate_alarms.history import try_rules
+
+    if not (settings := _settings(call)).alarm:
+        raise ConfigError("there is no rule to try", hint="give --config a file with [[alarm]] tables")
+    engine, events, *_ = asyncio.run(try_rules(settings, _time(since)))
+    alarms = {change.alarm.id: change.alarm for change in engine.changes}.values()
+    _print(alarms, as_json=as_json)
+    raised = Counter(alarm.rule for alarm in alarms)
+    watched = Counter(rule.name for series in engine.series() for rule in series.plan.rules)
+    say(f"Read {number_of(events, 'events')}.")
+    for rule in settings.alarm:
+        say(f"{rule.name}: {number_of(raised[rule.name], 'alarms')} from {number_of(watched[rule.name], 'sensors')}")
+    problems = [f"the rule {name!r} matches nothing: {reason}" for name, reason in engine.unmatched().items()]
+    problems += [f"some sensors of {site} are left out: raise series_max" for site in sorted(engine.full_sites)]
+    if problems:
+        raise RefusedError("\n".join(problems), hint="correct the rules, or read further back with --since")
+
+
+def _test(call: ComponentCall) -> None:
+    from tidegate_alarms.notifier import Notifier
+
+    notifiers = [Notifier(number, one) for number, one in enumerate(_settings(call).notify, 1)]
+    if not notifiers:
+        raise ConfigError("there is no destination to test", hint="give --config a file with [[notify]] tables")
+    failures = []
+    for notifier in notifiers:
+        try:
+            notifier.send_test()
+            typer.echo(f"{notifier.name}: sent")
+        except UnreachableError as error:
+            failures.append(f"{notifier.name}: {error}")
+    if failures:
+        raise UnreachableError("\n".join(failures), hint="check the url of that [[notify]] table, counted from 1")
+
+
+def _list(call: ComponentCall, *, since: str, as_json: bool) -> None:
+    from tidegate_alarms.journal import list_alarms
+
+    alarms, is_running = asyncio.run(list_alarms(_settings(call), _time(since) if since else None))
+    _print(alarms, as_json=as_json)
+    if not is_running:
+        hint = "run `systemctl status tidegate-alarms`, or install it with `sudo tidegate alarms install`"
+        raise UnreachableError("the alarm service is not running, so alarms may be missing", hint=hint)
+    if not alarms:
+        say("No alarm is open.")
+
+
+def _settings(call: ComponentCall) -> AlarmSettings:
+    gathered = call.gather()
+    show_notices(gathered.notices)
+    return cast("AlarmSettings", gathered.valid())
+
+
+def _time(text: str) -> datetime:
+    if (time := parse_time(text, datetime.now(UTC))) is None:
+        raise ConfigError(f"--since: {text!r} is not a time", hint="give a duration such as 7d, or 2026-05-01T06:00")
+    return time
+
+
+def _print(alarms: Iterable[Alarm], *, as_json: bool) -> None:
+    from tidegate_alarms.messages import describe
+
+    for alarm in sorted(alarms, key=lambda alarm: alarm.began_ms):
+        typer.echo(json.dumps(alarm.model_dump()) if as_json else describe(alarm))

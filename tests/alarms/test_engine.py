@@ -1,0 +1,265 @@
+"""When rules raise and clear alarms. Times are in minutes."""
+
+import random
+
+import pytest
+
+from tests.alarms.oracle import excursions, silences
+from tidegate import Event
+from tidegate_alarms.engine import Engine
+from tidegate_alarms.evaluation import SNAPSHOT_FORMAT, Snapshot
+from tidegate_alarms.rules import Rule
+
+START_MS, MINUTE_MS = 1_790_000_000_000, 60_000
+WARM = {"name": "warm", "topic": "freezers/+", "field": "celsius", "above": -15, "for": "10m"}
+SILENT = {"name": "silent", "topic": "freezers/+", "silent_for": "30m"}
+DOOR = {"name": "door", "topic": "#", "state": "open"}
+
+
+def at(minute):
+    return START_MS + round(minute * MINUTE_MS)
+
+
+class Rig:
+    def __init__(self, *rules, series_max=1000):
+        self.rules, self.series_max, self.sequence, self.earlier = rules, series_max, 0, []
+        self.engine = self._engine()
+
+    def _engine(self):
+        rules = [Rule.model_validate(rule) for rule in self.rules]
+        return Engine(rules, forget_after_ms=100_000 * MINUTE_MS, series_max=self.series_max)
+
+    def save(self):
+        return SNAPSHOT_FORMAT.dump_json(Snapshot(1, "", [], self.engine.state()))
+
+    def restart(self, *rules, saved=None):
+        saved, self.rules, self.earlier = saved or self.save(), rules or self.rules, self.records()
+        self.engine = self._engine()
+        self.engine.load(SNAPSHOT_FORMAT.validate_json(saved).sites)
+
+    def send(self, minute, payload, **fields):
+        self.sequence += 1
+        payload = {"celsius": payload} if isinstance(payload, int | float) else payload
+        fields = {"topic": "freezers/1", "edge": "shop", "sequence": self.sequence, "received": at(minute)} | fields
+        self.engine.take([Event.of(payload, **fields)], at(10**6))
+
+    def advance(self, minute, site="shop"):
+        self.engine.advance(site, at(minute))
+
+    def records(self):
+        return [*self.earlier, *(change.alarm for change in self.engine.changes)]
+
+    def alarms(self, **fields):
+        last = {one.id: one for one in self.records() if fields.items() <= one.model_dump().items()}
+        times = [(one.began_ms, one.raised_ms, one.ended_ms) for one in last.values()]
+        return sorted(tuple(ms and (ms - START_MS) / MINUTE_MS for ms in one) for one in times)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_alarms_and_their_ids_depend_on_neither_progress_nor_crashes(seed):
+    chance, lasts = random.Random(seed), seed % 3 * 5
+    rig = Rig(WARM | {"for": f"{lasts}m", "hysteresis": seed % 2 * 2}, SILENT)
+    history = [
+        (minute, f"freezers/{chance.randrange(3)}", chance.randint(-19, -11))
+        for minute in sorted(chance.sample(range(900), 200))
+    ]
+    index, saved = 0, (0, rig.save())
+    while index < len(history):
+        minute, topic, value = history[index]
+        if chance.random() < 0.3:
+            rig.advance(minute)
+        rig.send(minute, value, topic=topic, sequence=(index := index + 1))
+        if chance.random() < 0.1:
+            saved = index, rig.save()
+        if chance.random() < 0.03:
+            index = saved[0]
+            rig.restart(saved=saved[1])
+    rig.advance(2000)
+    for topic in ("freezers/0", "freezers/1", "freezers/2"):
+        samples = [(minute, value) for minute, own, value in history if own == topic]
+        expected = excursions(samples, above=-15, lasts_ms=lasts, hysteresis=seed % 2 * 2)
+        assert rig.alarms(rule="warm", topic=topic) == expected != []
+        assert rig.alarms(rule="silent", topic=topic) == silences([minute for minute, _ in samples], 30)
+
+
+def test_a_value_that_a_deadband_holds_steady_lasts_as_far_as_its_own_site_is_complete():
+    rig = Rig(WARM)
+    rig.send(0, -9)
+    rig.send(0, -9, edge="other")
+    rig.advance(9.9)
+    rig.advance(60, "other")
+    assert rig.alarms(site="shop") == []
+    rig.advance(10)
+    assert rig.alarms(site="shop") == rig.alarms(site="other") == [(0, 10, None)]
+
+
+def test_a_band_reports_its_peak_and_clears_only_after_a_calm_time():
+    rig = Rig(WARM | {"below": -30, "for": "0s", "clear_after": "5m"})
+    for minute, value in enumerate([-30, -31, -40, -20, -32, -20]):
+        rig.send(minute, value)
+    rig.advance(9)
+    assert rig.alarms() == [(1, 1, None)]
+    rig.advance(10)
+    assert (rig.alarms(), rig.records()[-1].peak) == ([(1, 1, 5)], -40)
+
+
+@pytest.mark.parametrize(
+    ("state", "bad", "good"),
+    [
+        ("open", "OPEN", "closed"),
+        (False, "false", "true"),
+        (["jammed", 7], "Jammed", "ok"),
+        (["jammed", 7], "7.0", "8"),
+    ],
+)
+def test_states(state, bad, good):
+    rig = Rig(DOOR | {"state": state})
+    for minute, payload in enumerate([good, good, bad, bad, good]):
+        rig.send(minute, payload)
+    assert rig.alarms() == [(2, 2, 4)]
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        {"celsius": None},
+        {"celsius": "unavailable"},
+        {"battery": 3},
+        b'{"celsius":NaN}',
+        b"\xff\0",
+        b"",
+        {"celsius": 10**400},
+    ],
+)
+def test_a_message_without_a_number_clears_nothing(payload):
+    rig = Rig(WARM)
+    rig.send(0, -9)
+    rig.send(11, payload)
+    rig.restart()
+    rig.send(20, -20)
+    assert rig.alarms() == [(0, 10, 20)]
+
+
+def test_overlapping_lists_of_samples_count_once_in_the_order_of_their_times():
+    rig, values = Rig(WARM), [-20, -9, -9, -9, -20, -20, -20, -20]
+    for last in (5, 6, 7):
+        rig.send(
+            5 * last, [{"n": "celsius", "t": at(5 * n) // 1000, "v": values[n]} for n in range(last, last - 6, -1)]
+        )
+    assert rig.alarms() == [(5, 15, 20)]
+
+
+@pytest.mark.parametrize("clock", [lambda m: m - 10**6, lambda m: m + 600, lambda m: 0, lambda m: m - 60 * (m > 3)])
+def test_a_wrong_device_clock_neither_hastens_nor_delays_an_alarm(clock):
+    rig = Rig(WARM)
+    for minute in range(12):
+        rig.advance(minute)
+        rig.send(minute, -9 if minute else -20, time=at(clock(minute)))
+        assert len(rig.alarms()) == (minute == 11), minute
+
+
+def test_old_samples_and_resent_events_do_not_clear_an_alarm():
+    rig = Rig(WARM)
+    rig.send(0, -20)
+    rig.send(1, -9)
+    rig.send(12, -9)
+    rig.send(0, -20, sequence=1)
+    rig.send(13, -20, time=at(-100))
+    assert rig.alarms() == [(1, 11, None)]
+
+
+def test_a_power_cut_makes_only_the_sensor_silent_that_does_not_return():
+    rig = Rig(SILENT)
+    rig.send(0, -20)
+    rig.send(1, -20, topic="freezers/2")
+    rig.send(310, -20)
+    rig.engine.note_start("shop", at(300))
+    rig.advance(329)
+    assert rig.alarms() == []
+    rig.advance(331)
+    assert rig.alarms() == rig.alarms(topic="freezers/2") == [(1, 330, None)]
+
+
+def test_frequent_restarts_do_not_hide_a_dead_sensor():
+    rig = Rig(SILENT)
+    rig.send(0, -20)
+    for minute in range(1, 100):
+        rig.engine.note_start("shop", at(minute // 20 * 20))
+        rig.advance(minute)
+    assert rig.alarms() == [(0, 70, None)]
+
+
+def test_a_will_is_a_state_and_no_sign_of_life():
+    rig = Rig(SILENT, DOOR | {"state": "offline"})
+    rig.send(0, "online")
+    rig.send(20, "offline", headers={"mqtt-will": "1"})
+    rig.advance(31)
+    assert rig.alarms() == [(0, 30, None), (20, 20, None)]
+
+
+def test_a_sensor_with_a_new_client_id_for_each_message_is_one_sensor():
+    rig = Rig(WARM, SILENT)
+    for minute in range(60):
+        rig.send(minute, -9 if minute < 15 else -20, device=f"auto-{minute}")
+    rig.advance(60)
+    assert rig.alarms() == [(0, 10, 15)]
+
+
+@pytest.mark.parametrize(("per_client", "began"), [(True, 0), (False, 2)])
+def test_clients_that_share_a_topic_are_separate_sensors(per_client, began):
+    rig = Rig(WARM | {"per_client": per_client})
+    for minute in range(20):
+        rig.send(minute, [-9, -20][minute % 2], device="ab"[minute % 2])
+        rig.restart()
+    assert rig.alarms() == rig.alarms(device="a") == [(began, began + 10, None)]
+
+
+def test_sensors_that_a_hub_names_in_its_payloads_are_separate():
+    rig = Rig(WARM)
+    for minute in range(20):
+        rig.send(minute, {"model": "Nexus-TH", "id": 41 + minute % 2, "celsius": [-9, -20][minute % 2]})
+    assert [one.field for one in rig.records()] == ["Nexus-TH,41/celsius"]
+
+
+def test_labels_choose_sites_also_after_a_change():
+    rig = Rig(DOOR | {"labels": {"Region": ["north", "east"]}, "exclude": "spare/#"})
+    rig.engine.relabel({"shop": {"region": "North"}})
+    for site in ("shop", "other"):
+        rig.send(0, "open", edge=site)
+        rig.send(0, "open", edge=site, topic="spare/1")
+    rig.engine.relabel({"other": {"region": "east"}})
+    rig.send(1, "open", edge="other")
+    assert [(one.site, one.began_ms) for one in rig.records()] == [("shop", at(0)), ("other", at(1))]
+    assert [one.site for one in rig.engine.series()] == ["other"]
+
+
+def test_a_changed_limit_applies_to_the_last_value():
+    rig = Rig(WARM)
+    rig.send(0, -16)
+    rig.restart(WARM | {"above": -17})
+    rig.advance(10)
+    assert rig.alarms() == [(0, 10, None)]
+    rig.restart(WARM)
+    assert rig.records()[-1].state == "cleared"
+
+
+def test_each_way_to_match_nothing_is_explained():
+    changes = [{}, {"topic": "freezer/+"}, {"field": "celcius"}, {"field": "mode"}, {"sites": "plant-*"}]
+    rig = Rig(*(WARM | change | {"name": str(number)} for number, change in enumerate(changes)))
+    rig.send(0, {"celsius": -20, "mode": "eco"})
+    assert rig.engine.unmatched() == {
+        "1": "no event has had a topic that matches freezer/+",
+        "2": "no event on freezers/+ has a good value named celcius; they have 'celsius', 'mode'",
+        "3": "its field mode holds no number",
+        "4": "no site fits its sites and labels",
+    }
+
+
+def test_a_site_with_endless_topics_leaves_room_for_others_until_they_are_forgotten():
+    rig = Rig(DOOR, series_max=10)
+    for number in range(50):
+        rig.send(0, "closed", topic=f"doors/{number}")
+    rig.send(0, "open", edge="other")
+    assert (rig.engine.series_count, rig.engine.full_sites, len(rig.alarms())) == (6, {"shop"}, 1)
+    rig.advance(100_000)
+    assert (rig.engine.series_count, rig.engine.full_sites) == (1, set())

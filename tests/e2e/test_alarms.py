@@ -1,0 +1,182 @@
+"""The alarm service as real processes, with real sites, a webhook and a mail server."""
+
+import json
+import signal
+import subprocess
+import sys
+import time
+from collections import Counter, defaultdict
+from contextlib import ExitStack
+
+import pytest
+from paho.mqtt import publish
+
+from tests.alarms.oracle import excursions, silences
+from tests.alarms.receivers import mail_server, webhook
+from tests.support.gateway import Gateway, Wiring
+from tests.support.processes import TidegatePart, wait_until
+from tests.support.relay import Relay
+from tidegate.alarms import ALARMS_STREAM
+from tidegate_admin.units import utc
+from tidegate_sim.ledger import read_ledger
+
+WARM = '[[alarm]]\nname = "warm"\ntopic = "#"\nabove = -15\nfor = "3s"\nhysteresis = 2\n'
+SILENT = '[[alarm]]\nname = "silent"\ntopic = "#"\nsilent_for = "8s"\n'
+PROMPT = ["--presence-interval-s", "1"]
+
+
+class Rig:
+    def __init__(self, folder, stack):
+        self.folder, self.stack, self.config = folder, stack, folder / "alarms.toml"
+        self.hook, self.box = stack.enter_context(webhook()), stack.enter_context(mail_server())
+        self.gateway = stack.enter_context(Gateway(folder, Wiring(options={"edge": list(PROMPT)})))
+
+    def configure(self, rules):
+        notify = "".join(
+            f'[[notify]]\nurl = "{one.url}"\nmessages_per_hour_max = 3600\n' for one in (self.hook, self.box)
+        )
+        self.config.write_text(f'core = "{self.gateway.address("core")}"\nstatus_after = "3s"\n{rules}{notify}')
+
+    def start(self, name):
+        return self.stack.enter_context(TidegatePart(["alarms", "--config", str(self.config)], self.folder, name=name))
+
+    def run(self, *words):
+        command = [sys.executable, "-m", "tidegate", "alarms", *words, "--config", str(self.config)]
+        return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+
+    def notified(self, **fields):
+        return [one for one in self.hook.records() if fields.items() <= one.items()]
+
+    def wait_for(self, **fields):
+        wait_until(lambda: self.notified(**fields), 90, f"a notification with {fields}")
+        return self.notified(**fields)[0]
+
+    def wait_for_news(self):
+        now_ms = 1000 * time.time()
+        wait_until(lambda: any(one["raised_ms"] > now_ms for one in self.notified(rule="warm")), 90, "a new alarm")
+
+
+@pytest.fixture
+def rig(tmp_path):
+    with ExitStack() as stack:
+        yield Rig(tmp_path, stack)
+
+
+def alarms_of_ledger(site):
+    """The ledger says which events exist, and the stream has their payloads."""
+    stored = {
+        (one.device, one.json()["sequence"]): one for one in site.read("events") if one.edge == site.wiring.edge_id
+    }
+    ledger = read_ledger(site.directory / "ledger-d.jsonl")
+    by_topic = defaultdict(list)
+    for key in sorted({(one.device, one.sequence) for one in ledger if one.state == "acknowledged"} | stored.keys()):
+        by_topic[stored[key].topic].append(stored[key])
+    for topic, events in by_topic.items():
+        samples = [(one.json()["time_ms"], one.json()["value"]) for one in events]
+        for times in excursions(samples, above=-15, lasts_ms=3000, hysteresis=2):
+            yield "warm", site.wiring.edge_id, topic, *times
+        for times in silences([one.receive_time_ms for one in events], 8000):
+            yield "silent", site.wiring.edge_id, topic, *times
+
+
+def outcome(records):
+    cleared_last = sorted(records, key=lambda one: one["state"] == "cleared")
+    last = {one["id"]: one for one in cleared_last if one["rule"] != "status"}.values()
+    return Counter(
+        tuple(one[key] for key in ("rule", "site", "topic", "began_ms", "raised_ms", "ended_ms")) for one in last
+    )
+
+
+def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalances_and_an_outage(rig):
+    near, trace = rig.gateway, rig.folder / "celsius.csv"
+    trace.write_text("\n".join(map(str, ["value", *[-20] * 5, -9, *[-20] * 5, *[-10] * 20, -16, -14, -16])))
+    link = rig.stack.enter_context(Relay(near.ports["bridge"]))
+    (rig.folder / "far").mkdir()
+    wiring = Wiring(options={"edge": PROMPT}, uplink_port=link.port, cluster=near.address("core"), edge_id="far")
+    far = rig.stack.enter_context(Gateway(rig.folder / "far", wiring))
+    near.start("core", "bridge", "edge")
+    far.start("edge")
+    rig.configure(WARM + SILENT)
+    (first := rig.start("first")).wait_ready()
+    second = rig.start("second")
+    fleets = {site: site.start_fleet(devices=4, rate_hz=5, arguments=("--trace", str(trace))) for site in (near, far)}
+    second.wait_ready()
+    rig.wait_for(site="far", rule="warm")
+
+    link.cut()
+    cut_ms = 1000 * time.time()
+    notice = rig.wait_for(site="far", field="edge:far offline")
+    rig.hook.status = 503
+    wait_until(lambda: rig.hook.refused, 60, "the webhook refuses a message")
+    first.kill()
+    rig.hook.status = 200
+    rig.wait_for_news()
+    (third := rig.start("third")).wait_ready()
+    mended_ms = 1000 * time.time()
+    link.mend()
+    second.send_signal(signal.SIGSTOP)
+    wait_until(lambda: "alarm_raised" in third.output(), 90, "the standby takes over")
+    second.send_signal(signal.SIGCONT)
+    rig.wait_for(id=notice["id"], state="cleared")
+    assert third.terminate() == 0
+
+    for site, fleet in fleets.items():
+        site.end_fleet(fleet)
+    wait_until(lambda: len([one for one in outcome(rig.notified(rule="silent")) if not one[-1]]) == 8, 90, "silence")
+    expected = Counter([*alarms_of_ledger(near), *alarms_of_ledger(far)])
+    stored = [event.json() for event in near.read(ALARMS_STREAM)]
+    assert outcome(stored) == expected
+    assert len(expected) > 40
+    assert max(Counter((one["id"], one["state"]) for one in stored).values()) == 1
+    wait_until(lambda: outcome(rig.hook.records()) == expected, 60, "the webhook has all alarms")
+
+    def is_mailed():
+        lines = rig.box.text().splitlines()
+        wanted = [(f"{rule} at {site}. {topic}:", utc(began, "%H:%M:%S")) for rule, site, topic, began, *_ in expected]
+        return all(any(what in line and when in line for line in lines) for what, when in wanted)
+
+    wait_until(is_mailed, 60, "the mail server has all alarms")
+    raises = [one for one in stored if one["site"] == "far" and one["state"] == "raised"]
+    during = [one for one in raises if cut_ms + 2000 < one["raised_ms"] < mended_ms - 2000]
+    assert [one["id"] for one in during if not one["late"]] == [notice["id"]]
+    assert len(during) > 4
+    assert outcome(map(json.loads, rig.run("try", "--json").stdout.splitlines())) == expected
+    assert outcome(map(json.loads, rig.run("list", "--json").stdout.splitlines())) == Counter(
+        one for one in expected if not one[-1]
+    )
+
+
+def test_a_new_rule_finds_what_is_still_wrong_and_a_dead_core_is_reported(rig):
+    gateway, edge_config = rig.gateway, rig.folder / "edge.toml"
+    edge_config.write_text('[[streams]]\nname = "cold"\ntopics = ["#"]\ndeadband = { "." = 1 }\n')
+    gateway.wiring.options["edge"] += ["--config", str(edge_config)]
+    gateway.start("core", "bridge", "edge")
+
+    def send(topic, *payloads):
+        publish.multiple([(topic, one, 1) for one in payloads], "127.0.0.1", gateway.ports["edge"])
+
+    send("door", "open", "closed", "open")
+    send("freezer", "-9", "-9.1", "-9")
+    wait_until(lambda: len(gateway.read("cold")) == 4, 60, "the events arrive")
+    rig.configure(
+        '[[alarm]]\nname = "door"\ntopic = "door"\nstate = "open"\n[[alarm]]\nname = "typo"\ntopic = "dor"\nstate = 1\n'
+    )
+    service = rig.start("first")
+    rig.wait_for(field="rule:typo matches nothing")
+    assert [one["state"] for one in rig.notified(rule="door")] == ["raised"]
+    tried = rig.run("try")
+    assert (tried.returncode, len(tried.stdout.splitlines())) == (4, 2), tried.stderr
+    assert service.terminate() == 0
+    assert rig.run("list").returncode == 3
+
+    rig.configure(WARM.replace("#", "freezer"))
+    rig.start("second")
+    warm = rig.wait_for(rule="warm", value=-9)
+    rig.wait_for(rule="door", reason="its rule was removed", ended_ms=None)
+    gateway.kill("core")
+    send("freezer", "-20")
+    down = rig.wait_for(field="alarm service fails")
+    gateway.start("core")
+    rig.wait_for(id=down["id"], state="cleared")
+    rig.wait_for(id=warm["id"], state="cleared", value=-20)
+    assert rig.run("test").stdout == "destination 1 (webhook): sent\ndestination 2 (E-Mail): sent\n"
