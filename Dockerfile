@@ -1,5 +1,5 @@
 # Builds three images with only Python and Tidegate: `edge` (the default), `server` (adds core and bridge) and `sink`.
-# See docs/install/software.md.
+# The last one also has the alarm service. See docs/install/software.md.
 ARG BASE=docker.io/library/debian:bookworm-slim
 
 FROM ${BASE} AS build-edge
@@ -15,7 +15,7 @@ FROM build-edge AS build-server
 RUN sh /source/packaging/container/assemble.sh core,bridge
 
 FROM build-edge AS build-sink
-RUN sh /source/packaging/container/assemble.sh sink-postgres,sink-parquet,sink-mqtt
+RUN sh /source/packaging/container/assemble.sh sink-postgres,sink-parquet,sink-mqtt,alarms
 
 FROM scratch AS runtime
 ENV PATH=/opt/tidegate/bin:/usr/bin \
@@ -40,7 +40,8 @@ FROM runtime AS sink
 COPY --from=build-sink /image /
 ENV TIDEGATE_SINK_POSTGRES_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_POSTGRES_READY_FILE=/dev/shm/ready.json \
     TIDEGATE_SINK_PARQUET_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_PARQUET_READY_FILE=/dev/shm/ready.json \
-    TIDEGATE_SINK_MQTT_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_MQTT_READY_FILE=/dev/shm/ready.json
+    TIDEGATE_SINK_MQTT_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_MQTT_READY_FILE=/dev/shm/ready.json \
+    TIDEGATE_ALARMS_CONFIG=/etc/tidegate/alarms.toml TIDEGATE_ALARMS_READY_FILE=/dev/shm/ready.json
 USER 1883:1883
 VOLUME /var/lib/tidegate
 EXPOSE 9104

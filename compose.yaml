@@ -9,7 +9,7 @@ x-part: &part
   stop_grace_period: 30s
 
 # The gateway on the built-in core starts with every profile except kafka. Docker Compose selects "" if none is given.
-x-built-in: &built-in ["", core, postgres, parquet, mqtt]
+x-built-in: &built-in ["", core, postgres, parquet, mqtt, alarms]
 
 x-kafka: &kafka
   profiles: [kafka]
@@ -105,6 +105,15 @@ services:
     # Replace the broker with your own.
     command: [sink, mqtt, "--core=core:19092", "--broker=mqtt://broker:1883", --topic-prefix=sites]
     depends_on: [broker, core]
+
+  alarms:
+    <<: *part
+    profiles: [alarms]
+    build: {context: ., target: sink}
+    command: [alarms, "--core=core:19092"]
+    # Replace the file with your own. See docs/data/alarms.md.
+    volumes: ["./packaging/container/alarms.toml:/etc/tidegate/alarms.toml:ro"]
+    depends_on: [core]
 
   # The same gateway on three Apache Kafka nodes: docker compose --profile kafka up
   kafka-1:

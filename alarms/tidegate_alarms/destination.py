@@ -23,7 +23,10 @@ class Destination:
         asset = AppriseAsset(
             app_id="Tidegate", app_desc="Tidegate", app_url="", image_url_mask="", image_url_logo="", async_mode=False
         )
-        service = Apprise.instantiate(url, asset) or _webhook(url, asset)
+        try:
+            service = Apprise.instantiate(url, asset) or _webhook(url, asset)
+        except ValueError:  # its text can quote the URL
+            service = None
         if service is None:
             raise ValueError(
                 "this is neither a webhook (https://HOST/PATH) nor a complete Apprise URL, such as "

@@ -57,3 +57,4 @@ END
 cat >etc/tidegate/sink.toml <<END
 metrics_listen = "0.0.0.0:9104"
 END
+cp etc/tidegate/sink.toml etc/tidegate/alarms.toml

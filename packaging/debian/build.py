@@ -34,7 +34,7 @@ _DESCRIPTIONS: Final = {
     "edge": "store-and-forward MQTT broker for a site\n"
     " The edge receives MQTT messages from devices, stores them on disk, and\n"
     " forwards them to a Tidegate server.",
-    "server": "gateway from MQTT to Kafka: core node, bridge, sinks and monitor\n"
+    "server": "gateway from MQTT to Kafka: core node, bridge, sinks, alarms and monitor\n"
     " The server receives the events of Tidegate edges, and serves them over the\n"
     " Kafka protocol. This package also contains the edge.",
 }

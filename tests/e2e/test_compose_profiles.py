@@ -39,6 +39,7 @@ def run(*command, **options):
         ("postgres", {*BUILT_IN, "postgres", "sink-postgres"}),
         ("parquet", {*BUILT_IN, "sink-parquet"}),
         ("mqtt", {*BUILT_IN, "sink-mqtt"}),
+        ("alarms", {*BUILT_IN, "alarms"}),
         ("kafka", {*ON_KAFKA}),
     ],
 )

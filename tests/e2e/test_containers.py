@@ -33,7 +33,7 @@ COMPOSE = yaml.safe_load((ROOT / "compose.yaml").read_text())
 SERVICES = {name: service for name, service in COMPOSE["services"].items() if "" in service["profiles"]}
 SERVICES["sink-parquet"] = COMPOSE["services"]["sink-parquet"]
 SERVICES["sink-parquet"]["command"].append("--batch-wait-s=1")
-EXTRAS = ("edge", "core", "bridge", "sink-postgres", "sink-parquet", "sink-mqtt")
+EXTRAS = ("edge", "core", "bridge", "sink-postgres", "sink-parquet", "sink-mqtt", "alarms")
 PLACES = {name: place for place, name in enumerate(SERVICES, 1)}
 DEADLINE_S = 120
 
@@ -192,7 +192,10 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(images
             return sum(pyarrow.parquet.read_metadata(path).num_rows for path in archive.rglob("*.parquet"))
 
         wait_until(lambda: archived() == len(readings), DEADLINE_S, "the sink has archived the readings")
-        assert sink.execute("python", "-c", "import psycopg, paho.mqtt.client, google.protobuf") == 0
+        assert (
+            sink.execute("python", "-c", "import psycopg, paho.mqtt.client, google.protobuf, tidegate_alarms.service")
+            == 0
+        )
 
         resident_bytes = edge.first.memory_info().rss
         record_property("resident_bytes", resident_bytes)

@@ -22,7 +22,7 @@ from tests.support.processes import TidegatePart, wait_until
 from tidegate_core.settings import CoreSettings
 
 PARTS = ("bridge", "core", "edge")
-ALL = (*PARTS, "sink-mqtt", "sink-parquet", "sink-postgres")
+ALL = (*PARTS, "sink-mqtt", "sink-parquet", "sink-postgres", "alarms")
 TIDEGATE = (sys.executable, "-m", "tidegate")
 EXPOSURE_MAX = 2.0
 """By systemd's own marks, of 10; what is left is that a part talks over the network and reads its settings."""

@@ -67,6 +67,24 @@ def test_no_acknowledged_reading_is_lost_when_all_machines_lose_power(lab, pump)
     assert_table_is_complete(lab, pump)
 
 
+@pytest.mark.long
+def test_the_alarm_service_works_in_its_sandbox_and_after_a_power_cut(lab, pump):
+    server = lab["server"]
+    server.run("sudo tidegate site label plant-1 region=north")
+    rule = '[[alarm]]\nname = "pump runs"\ntopic = "sensors/pump"\nabove = 0\nlabels = {region = "north"}\n'
+    # The core's metrics port rejects a POST, which shows that the request has left the sandbox.
+    server.path("alarms.toml").write_text(f'{rule}[[notify]]\nurl = "http://127.0.0.1:9103/metrics"\n')
+    assert "tidegate-alarms is running" in server.run("sudo tidegate alarms install alarms.toml")
+    log = "sudo journalctl --boot --unit tidegate-alarms"
+    wait_until(lambda: "error=405" in server.run(log), 120, "a notification is attempted")
+    assert server.attempt("cat /etc/tidegate/alarms.toml").returncode
+    server.run("sudo tidegate doctor alarms")
+    lab.power_cycle("server")
+    wait_until(lambda: "alarms_ready" in server.run(log), 120, "the service works again")
+    assert "pump runs" in server.run("sudo tidegate alarms list")
+    server.run("sudo tidegate alarms uninstall && sudo tidegate group delete tidegate-alarms")
+
+
 READ_ONE = "tidegate tail events --client-properties dashboards.properties --from earliest --count 1"
 
 

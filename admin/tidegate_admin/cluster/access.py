@@ -18,6 +18,14 @@ from tidegate_wire.kafka.acls import (
     parse_pattern,
 )
 
+ALARMS_WRITES: Final = ("tidegate.alarms", "tidegate.alarms.open", "tidegate.alarms.state")
+ALARMS_READS: Final = (
+    *("tidegate.mappings", "tidegate.births", "tidegate.desired", "tidegate.sites"),  # for values and labels
+    *("tidegate.edges", "tidegate.losses", "tidegate.bridges"),  # for each site's progress
+    *("tidegate.convergence", "tidegate.streams", "tidegate.retention"),  # for the rest of what `status` finds
+)
+"""The alarm service also needs the users' streams, which its role leaves to the operator."""
+
 ROLES: Final = {
     "bridge": (
         ("write,create,describe-configs", "TOPIC", "*"),
@@ -44,8 +52,20 @@ ROLES: Final = {
         ("read", "TOPIC", "tidegate.edges"),
         ("read", "TOPIC", "tidegate.bridges"),
     ),
+    "alarms": (
+        *(("read,write,create", "TOPIC", stream) for stream in ALARMS_WRITES),
+        *(("read", "TOPIC", stream) for stream in ALARMS_READS),
+        ("write", "TOPIC", "tidegate.watches"),
+        ("read", "GROUP", "tidegate-alarms"),
+        ("describe,describe-configs", "TOPIC", "*"),
+        ("describe", "GROUP", "*"),
+        ("describe,describe-configs", "CLUSTER", ""),
+    ),
 }
 """The operations, resource type and name pattern of the ACLs that each kind of client needs."""
+
+_DENIED: Final = {"bridge": (("write,create", "TOPIC", "tidegate.alarms*"),)}
+"""What the wildcards of a role must leave out."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +91,7 @@ class Rules:
             hint = "for example --allow read --stream events, or --role bridge"
             raise ConfigError("give --allow or --deny, with --stream, --group or --cluster", hint=hint)
         rules = [("ALLOW", *rule) for rule in ROLES.get(self.role or "", ())]
+        rules += [("DENY", *rule) for rule in _DENIED.get(self.role or "", ())]
         rules += [verdict + resource for verdict in verdicts for resource in resources]
         return [acl for rule in rules for acl in _acls(principal(name), self.host, rule)]
 

@@ -23,7 +23,7 @@ _STREAMS: Final = (DESIRED_STREAM, SITES_STREAM)
 class LabelReader:
     """Follows the labels. A site that `tidegate.desired` does not know has those of the token that it joined with.
 
-    The tokens' signatures are not verified, because whoever may write the site list may also write the labels.
+    The tokens' signatures are not verified. Only a bridge could forge one, and it could forge the events too.
     """
 
     def __init__(self, admin: KafkaAdmin) -> None:

@@ -43,6 +43,8 @@ immediately.
 """
 _PASSWORD_IN_TEXT: Final = re.compile(r"(?m)://[^\s/:@]*:(?!PASSWORD@)[^\s\"]*@|password\s*=|^\s*proxy\s*=.*@")
 """The comments that `tidegate init` writes have the placeholder PASSWORD."""
+_NOTIFY_IN_TEXT: Final = re.compile(r"""(?m)^[ \t#\["']*notify["' \t]*[\]=]""")
+"""Any part of a notification URL may be a secret, also while its table is commented out."""
 _LISTENS: Final = ("listen", "join_listen", "shared_listen", "tls_listen", "listen_ws", "listen_wss")
 """If one of these has a port below 1024, the service gets the capability that it needs for that."""
 _IMAGE_PROGRAMS: Final = (Path("/usr/lib/tidegate/bin/tidegate"), Path("/opt/tidegate/bin/tidegate"))
@@ -77,7 +79,7 @@ def is_mounted_system(root: Path) -> bool:
 
 def holds_password(settings_text: str) -> bool:
     """Whether a settings file has to be private."""
-    return _PASSWORD_IN_TEXT.search(settings_text) is not None
+    return any(pattern.search(settings_text) for pattern in (_PASSWORD_IN_TEXT, _NOTIFY_IN_TEXT))
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,10 +172,12 @@ class Installation:
             self.model, component=self.component, flags={}, environment={}, file=file or self.config
         ).settings
 
-    def settings_with(self, values: Mapping[str, str | None], defaults: Mapping[str, str]) -> str:
+    def settings_with(
+        self, values: Mapping[str, str | None], defaults: Mapping[str, str], *, replacement: str | None = None
+    ) -> str:
         """Return the settings file's text with `values` applied, and `defaults` for unset keys.
 
-        None or an empty value removes its setting. The rest is unchanged.
+        None or an empty value removes its setting. The rest is unchanged. `replacement` is used instead of the file.
 
         Raises:
             ConfigError: the result would be invalid.
@@ -182,7 +186,9 @@ class Installation:
         if "data_dir" in self.model.model_fields:
             defaults = {"data_dir": str(self.on_machine(self.state)), **defaults}
         removable = set(self.model.model_fields)
-        if self.config.exists():
+        if replacement is not None:
+            text = replacement
+        elif self.config.exists():
             before = read_toml(self.config)
             if values.get("id", before.values.get("id")) != before.values.get("id", values.get("id")):
                 raise ConfigError(

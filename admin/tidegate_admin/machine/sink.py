@@ -1,4 +1,4 @@
-"""Completes the settings of a sink that is installed as a service, above all with a login of its own."""
+"""Completes the settings of an installed sink or alarm service, above all with a login of its own."""
 
 from __future__ import annotations
 
@@ -6,12 +6,15 @@ import asyncio
 import os
 import re
 import socket
+import tomllib
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.user_streams import DEFAULT_STREAM
+from tidegate_admin.cluster.access import Rules
 from tidegate_admin.contexts import store
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
@@ -22,7 +25,7 @@ from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.readers.properties import companion_paths
 from tidegate_admin.readers.registry import ReaderRegistry
-from tidegate_admin.readers.rights import principal, reader_acls
+from tidegate_admin.readers.rights import ALARMS_READER, principal, reader_acls
 from tidegate_admin.settings.loading import read_toml
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.files import replace_file
@@ -38,29 +41,36 @@ _LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
 def install_sink(sink: Installation, given: Mapping[str, str]) -> list[Notice]:
-    """Write a sink's settings and unit. Without a login, it gets one as a reader of the current context's cluster.
+    """As `install_reader`. A sink that has no settings on this machine yet copies all streams."""
+    if sink.config.exists() or "stream" in given:
+        return install_reader(sink, given)
+    note = Notice("note", "the sink copies all streams, also later ones; --set stream=NAME limits it")
+    return [note, *install_reader(sink, {**given, "stream": _ALL_STREAMS})]
 
-    A sink that has no settings on this machine yet copies all streams.
+
+def install_reader(service: Installation, given: Mapping[str, str], replacement: str | None = None) -> list[Notice]:
+    """Write a service's settings and unit. Without a login, it gets one as a reader of the current context's cluster.
+
+    `replacement` is a valid text that replaces the installed settings file.
 
     Raises:
         TidegateError, OSError: nothing was installed.
     """
+    settings_with = partial(service.settings_with, defaults={}, replacement=replacement)
     with Rollback() as rollback:
-        values, notices = _with_copies(sink, given, rollback), []
-        before = read_toml(sink.config).values if sink.config.exists() else {}
-        if not sink.config.exists() and "stream" not in values:
-            values["stream"] = _ALL_STREAMS
-            notices.append(Notice("note", "the sink copies all streams, also later ones; --set stream=NAME limits it"))
+        values, notices = _with_copies(service, given, rollback), []
+        is_kept = replacement is None and service.config.exists()
+        before = read_toml(service.config).values if is_kept else tomllib.loads(replacement or "")
         chosen = {name: value for name, value in {**before, **values}.items() if value != ""}
-        if context := _context_for(sink, chosen):
-            settings = dict(sink.parse(sink.settings_with(values | _cluster(context.core), {})))
+        if context := _context_for(service, chosen):
+            settings = dict(service.parse(settings_with(values | _cluster(context.core))))
             login = LoginOptions(context.completed({}))
             if login.given:
-                notices += asyncio.run(_provide_login(sink, settings, context, login))
-                values |= {"core": "", "client_properties": str(_own_login(sink))}
+                notices += asyncio.run(_provide_login(service, settings, context, login))
+                values |= {"core": "", "client_properties": str(_own_login(service))}
             else:
                 values |= _cluster(context.core)
-        rollback.install(sink, sink.settings_with(values, {}))
+        rollback.install(service, settings_with(values))
     return notices
 
 
@@ -68,22 +78,22 @@ def _cluster(core: str) -> dict[str, str]:
     return {"core": core, "client_properties": ""}
 
 
-def _own_login(sink: Installation) -> Path:
-    return sink.config.with_suffix(".properties")
+def _own_login(service: Installation) -> Path:
+    return service.config.with_suffix(".properties")
 
 
-def _with_copies(sink: Installation, given: Mapping[str, str], rollback: Rollback) -> dict[str, str]:
-    """Copy the files that the settings name in a home or temporary folder to /etc/tidegate/SINK/."""
-    values, folder = dict(given), sink.config.with_suffix("")
+def _with_copies(service: Installation, given: Mapping[str, str], rollback: Rollback) -> dict[str, str]:
+    """Copy the files that the settings name in a home or temporary folder to /etc/tidegate/COMPONENT/."""
+    values, folder = dict(given), service.config.with_suffix("")
     for name, value in given.items():
         source = Path(value)
-        is_personal = any(source.is_relative_to(sink.root / top) for top in _PERSONAL_FOLDERS)
-        if not is_personal or not source.is_file() or name not in sink.model.model_fields:
+        is_personal = any(source.is_relative_to(service.root / top) for top in _PERSONAL_FOLDERS)
+        if not is_personal or not source.is_file() or name not in service.model.model_fields:
             continue
         if name == "client_properties":
             copy_properties(source, copy := folder / "client.properties", rollback)
         else:
-            rollback.protect(copy := folder.with_name(f"{sink.component}.{name}"))
+            rollback.protect(copy := folder.with_name(f"{service.component}.{name}"))
             content = read_bytes(source)
             is_public = b"-BEGIN CERTIFICATE-" in content and b"PRIVATE KEY" not in content
             replace_file(copy, content, mode=0o644 if is_public else 0o600)
@@ -91,10 +101,10 @@ def _with_copies(sink: Installation, given: Mapping[str, str], rollback: Rollbac
     return values
 
 
-def _context_for(sink: Installation, chosen: Mapping[str, Any]) -> store.Context | None:
-    """Return the context that the sink is to read from, or None if its settings name another cluster or login."""
+def _context_for(service: Installation, chosen: Mapping[str, Any]) -> store.Context | None:
+    """Return the context that the service is to read from, or None if its settings name another cluster or login."""
     login = {name: chosen[name] for name in LOGIN_OPTIONS if name in chosen}
-    if login and login != {"client_properties": str(_own_login(sink))}:
+    if login and login != {"client_properties": str(_own_login(service))}:
         return None
     context = store.find()
     if context is None or context.name == store.DEV:
@@ -105,7 +115,7 @@ def _context_for(sink: Installation, chosen: Mapping[str, Any]) -> store.Context
     except (AddressError, TypeError):  # the check of the settings reports it
         return None
     known = Address.parse_list(context.core)
-    is_server = ServerLayout(sink.root).has_service("core") and context.source == store.ContextFile.of_machine().path
+    is_server = ServerLayout(service.root).has_service("core") and context.source == store.ContextFile.of_machine().path
     is_covered = all(
         context.covers(str(one)) or (is_server and one.host in _LOOPBACK and one.port == known[0].port)
         for one in addresses
@@ -113,20 +123,26 @@ def _context_for(sink: Installation, chosen: Mapping[str, Any]) -> store.Context
     return context if is_covered else None
 
 
-def _reader_name(sink: Installation) -> str:
-    """A sink on another machine has another name, because a new password would lock out the first."""
-    if ServerLayout(sink.root).record.exists():
-        return sink.component
-    return f"{sink.component}.{re.sub(r'[^A-Za-z0-9._]', '_', socket.gethostname())}"[:64]
+def _reader_name(service: Installation) -> str:
+    """A service on another machine has another name, because a new password would lock out the first."""
+    name = ALARMS_READER if service.component == "alarms" else service.component
+    if ServerLayout(service.root).record.exists():
+        return name
+    return f"{name}.{re.sub(r'[^A-Za-z0-9._]', '_', socket.gethostname())}"[:64]
 
 
 async def _provide_login(
-    sink: Installation, settings: Mapping[str, Any], context: store.Context, options: LoginOptions
+    service: Installation, settings: Mapping[str, Any], context: store.Context, options: LoginOptions
 ) -> list[Notice]:
-    """Add the reader, or extend its rights to the sink's streams. It keeps a password that this machine has."""
-    name, file, operator = _reader_name(sink), _own_login(sink), options.resolve()
-    groups = [settings["group"]] if settings["group"] else []
-    acls = _rights(name, settings["stream"] or [DEFAULT_STREAM], groups, completeness=sink.component == "sink-postgres")
+    """Add the reader, or extend its rights to the service's streams. It keeps a password that this machine has."""
+    name, file, operator = _reader_name(service), _own_login(service), options.resolve()
+    groups = [settings["group"]] if settings.get("group") else []
+    acls = _rights(
+        name, settings["stream"] or [DEFAULT_STREAM], groups, completeness=service.component == "sink-postgres"
+    )
+    noun = "sink"
+    if service.component == "alarms":
+        noun, acls = "service", list(dict.fromkeys([*acls, *Rules("alarms").acls(name)]))
     file.parent.mkdir(parents=True, exist_ok=True)
     try:
         async with KafkaAdmin(context.core, login=operator) as admin:
@@ -135,13 +151,15 @@ async def _provide_login(
             is_known = name in {reader.name for reader in await registry.readers()}
             written = await registry.add(name, acls, file, renew=not (is_known and file.exists()))
     except TidegateError as error:
-        error.args = (f"the sink's login could not be created in the context {context.name}: {error}",)
-        error.hint = "; ".join(filter(None, [error.hint, "--set client_properties=FILE gives the sink another login"]))
+        error.args = (f"the {noun}'s login could not be created in the context {context.name}: {error}",)
+        error.hint = "; ".join(
+            filter(None, [error.hint, f"--set client_properties=FILE gives the {noun} another login"])
+        )
         raise
     for path in written:  # they belong to the service, and not to the user who called sudo
         os.chown(path, os.geteuid(), os.getegid())
-    _trust_as_the_server(ServerLayout(sink.root).authorities, file)
-    made = [Notice("note", f"the sink logs in as the reader {name}, with {file}")] if written else []
+    _trust_as_the_server(ServerLayout(service.root).authorities, file)
+    made = [Notice("note", f"the {noun} logs in as the reader {name}, with {file}")] if written else []
     return [*registry.notices, *made]
 
 
@@ -156,7 +174,7 @@ def _rights(name: str, streams: Sequence[str], groups: Sequence[str], *, complet
 
 
 def _trust_as_the_server(authorities: Path, file: Path) -> None:
-    """Use the server's own file of CAs instead of a copy, so that the sink also learns of a new CA."""
+    """Use the server's own file of CAs instead of a copy, so that the service also learns of a new CA."""
     copy = companion_paths(file)[0]
     if (
         authorities.exists()

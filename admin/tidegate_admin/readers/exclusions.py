@@ -7,9 +7,10 @@ ACLs have no exceptions, and a deny outranks every allow. So the denies are plac
 from __future__ import annotations
 
 import string
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Final
 
+from tidegate.alarms import ALARMS_GROUP
 from tidegate_admin.readers.properties import group_prefix
 from tidegate_admin.readers.rights import OWN_PREFIXES, Reader, is_own_wildcard, own_groups, principal, readers_in
 from tidegate_wire.kafka.acls import CLUSTER, Acl, Operation, Permission, ResourceType, parse_pattern
@@ -18,8 +19,8 @@ from tidegate_wire.uplink.latest import LATEST_PREFIX, STREAM_LENGTH_MAX, latest
 REPAIR_HINT: Final = "run `tidegate reader repair`"
 
 _OWN_STREAMS: Final = {
-    "tidegate.": "arrivals batches births bridges commands edges losses mappings moves outcomes producers sites "
-    "watches",
+    "tidegate.": "alarms alarms.open alarms.state arrivals batches births bridges commands convergence desired "
+    "desired.accounts edges losses mappings moves outcomes producers retention sites streams watches",
     "__": "cluster_metadata consumer_offsets share_group_state transaction_state",
 }
 """The known names after each prefix. They are needed only to tell apart streams that begin with the same letter."""
@@ -37,14 +38,14 @@ _MONITOR: Final = (
 def exclusions(acls: Collection[Acl]) -> set[Acl]:
     """Return the denies that the readers among `acls` need.
 
-    A user whose ACLs were all added by hand gets none. Neither does a monitor.
+    A user whose ACLs were all added by hand gets none. Neither does a monitor, unless it is the alarm service.
     """
     readers = _added_readers(acls)
     allowed = {(a.principal, a.resource, a.name, a.operation) for a in acls if a.permission is Permission.ALLOW}
     return {
         Acl(resource, *parse_pattern(pattern), principal(name), "*", Operation.READ, Permission.DENY)
         for name, reader in readers.items()
-        if not all((principal(name), *right) in allowed for right in _MONITOR)
+        if ALARMS_GROUP in reader.groups or not all((principal(name), *right) in allowed for right in _MONITOR)
         for resource, patterns in (
             (ResourceType.TOPIC, _excluded_streams(reader.streams)),
             (ResourceType.GROUP, _excluded_groups(reader, readers)),
@@ -68,7 +69,7 @@ def shared_groups(acls: Collection[Acl]) -> set[tuple[str, str, str]]:
     readers, shared = _added_readers(acls), set()
     for name, reader in readers.items():
         for pattern in reader.groups:
-            if (owner := _owner(pattern, readers)) == name:
+            if (owner := _owner(pattern, readers)) == name or pattern == ALARMS_GROUP:
                 continue
             # A deny for the groups of `app` would also take away those of `app-2`.
             outer = {one for one in readers if _is_within(name, one) and _covers(pattern, f"{group_prefix(one)}*")}
@@ -101,12 +102,14 @@ def _owner(pattern: str, names: Iterable[str]) -> str:
     return max((name for name in names if pattern == name or _is_within(pattern, name)), key=len, default="")
 
 
-def _excluded_groups(reader: Reader, names: Collection[str]) -> Iterator[str]:
+def _excluded_groups(reader: Reader, readers: Mapping[str, Reader]) -> Iterator[str]:
     wildcards = [pattern for pattern in reader.groups if pattern.endswith("*")]
-    others = (name for name in names if name != reader.name and any(_covers(one, name) for one in wildcards))
+    others = (name for name in readers if name != reader.name and any(_covers(one, name) for one in wildcards))
     reached = [theirs for other in others for theirs in own_groups(other)]
     if any(_covers(wildcard, _SINK_GROUPS) for wildcard in wildcards):
         reached.append(_SINK_GROUPS)
+    if any(_covers(wildcard, ALARMS_GROUP) for wildcard in wildcards):  # a member could keep the service on standby
+        reached += {ALARMS_GROUP for other in readers.values() if ALARMS_GROUP in other.groups}
     return (theirs for theirs in reached if not any(_covers(theirs, own) for own in reader.groups))
 
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from tidegate.alarms import ALARMS_GROUP
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.access import list_acls, list_users, remove_acls, remove_user, set_password
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, LoginRefused
@@ -103,7 +104,7 @@ class ReaderRegistry:
                 f"the name {name} belongs to a site, whose edge would get the reader's rights",
                 hint="choose another name",
             )
-        if not before and self._ca_dir and GATEWAY_NAME.fullmatch(name):
+        if not before and (name == ALARMS_GROUP or (self._ca_dir and GATEWAY_NAME.fullmatch(name))):
             raise RefusedError(
                 f"the name {name} is reserved for the gateway's own certificates or logins", hint="choose another name"
             )

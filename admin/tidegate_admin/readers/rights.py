@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from tidegate_admin.cluster.access import ALARMS_WRITES
 from tidegate_admin.readers.properties import group_prefix
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_wire.errors import ConfigError
@@ -20,13 +21,17 @@ from tidegate_wire.uplink.status_report import WATCHES_STREAM
 OWN_PREFIXES: Final = ("tidegate.", "__")
 """Tidegate's and Kafka's own streams begin with these. They hold password hashes, and every group's offsets."""
 
+ALARMS_READER: Final = "alarm-service"
+"""The login of the alarm service on the server. On another machine, a dot and the host name follow."""
+
+_WRITABLE: Final = (WATCHES_STREAM, *ALARMS_WRITES)
 _STREAM_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,249}\*?|\*")
 _READING: Final = frozenset({Operation.READ, Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS})
 
 
 @dataclass(frozen=True, slots=True)
 class Reader:
-    """A user or certificate that may read streams and change none. A name that ends in * is a prefix."""
+    """A user or certificate that may read streams and write no events. A name that ends in * is a prefix."""
 
     name: str
     streams: list[str]
@@ -96,7 +101,7 @@ def readers_in(acls: Iterable[Acl]) -> dict[str, Reader]:
     readers = {}
     for name, own in sorted(allowed.items()):
         streams = _readable(own, ResourceType.TOPIC)
-        if name != "*" and streams and all(acl.operation in _READING or acl.name == WATCHES_STREAM for acl in own):
+        if name != "*" and streams and all(acl.operation in _READING or acl.name in _WRITABLE for acl in own):
             shown = [one for one in streams if one not in map(latest_stream, streams)]
             readers[name] = Reader(name, shown, _readable(own, ResourceType.GROUP))
     return readers

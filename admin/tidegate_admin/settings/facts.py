@@ -3,16 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from datetime import date, time
 from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
-from pydantic import BaseModel
+from pydantic import BaseModel, SecretStr
 from pydantic.fields import FieldInfo
 
 from tidegate_admin.settings.loading import GatheredSettings, Origin, Provenance, flag_for, variable_for
-from tidegate_admin.settings.shapes import SettingKind, former_names, shape_of, unit_of
+from tidegate_admin.settings.shapes import (
+    SettingKind,
+    fields_by_key,
+    former_names,
+    has_secrets,
+    holds_secret,
+    nested_model,
+    shape_of,
+    unit_of,
+)
+
+_HIDDEN: Final = "***"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,7 +67,21 @@ def setting_facts(
     model: type[BaseModel], gathered: GatheredSettings[BaseModel] | None, *, component: str
 ) -> list[SettingFacts]:
     """Describe each setting, in the model's order. Without `gathered`, describe the defaults."""
-    return [_facts(name, field, gathered, component) for name, field in model.model_fields.items()]
+    fields = fields_by_key(model)
+    if gathered is not None and has_secrets(model):
+        gathered = replace(gathered, values={key: _masked(one, fields[key]) for key, one in gathered.values.items()})
+    return [_facts(name, field, gathered, component) for name, field in fields.items()]
+
+
+def _masked(raw: Any, field: FieldInfo | None) -> Any:
+    """Hide the secrets in a value that has not been validated. An unknown key may be a misspelt or misplaced secret."""
+    if field is not None and (table := nested_model(field)) is not None:
+        if isinstance(raw, list):
+            return [_masked(one, field) for one in raw]
+        if isinstance(raw, dict):
+            fields = fields_by_key(table)
+            return {key: _masked(one, fields.get(key)) for key, one in raw.items()}
+    return _HIDDEN if field is None or holds_secret(field) else raw
 
 
 def former_facts(model: type[BaseModel], facts: Sequence[SettingFacts], *, component: str) -> list[dict[str, Any]]:
@@ -110,12 +136,14 @@ def _source(provenance: Provenance) -> str:
 def plain(value: Any) -> Any:
     """Convert a value to the types that JSON and TOML have."""
     if isinstance(value, BaseModel):
-        return {name: plain(getattr(value, name)) for name in type(value).model_fields}
+        return {field.alias or name: plain(getattr(value, name)) for name, field in type(value).model_fields.items()}
+    if isinstance(value, SecretStr):
+        return _HIDDEN
     if isinstance(value, Mapping):
         return {str(key): plain(item) for key, item in value.items()}
     if isinstance(value, Enum):
         return value.value
-    if isinstance(value, Path):
+    if isinstance(value, Path | date | time):
         return str(value)
     if isinstance(value, Sequence) and not isinstance(value, str | bytes):
         return [plain(item) for item in value]

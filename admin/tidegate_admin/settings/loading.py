@@ -25,7 +25,15 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from tidegate_admin.notices import Notice
-from tidegate_admin.settings.shapes import SettingKind, SettingShape, former_names, nested_model, shape_of
+from tidegate_admin.settings.shapes import (
+    SettingKind,
+    SettingShape,
+    fields_by_key,
+    former_names,
+    holds_secret,
+    nested_model,
+    shape_of,
+)
 from tidegate_runtime.address import hide_password
 from tidegate_runtime.files import read_text
 from tidegate_wire.errors import ConfigError
@@ -417,15 +425,19 @@ class _ErrorFormatter:
                 continue
             keys.append(step)
             if detail["type"] == "extra_forbidden":
-                return f"{self._place(keys)} is unknown{_suggestion(str(step), table.model_fields)}"
-            owner = table.model_fields[str(step)]
+                return f"{self._place(keys)} is unknown{_suggestion(str(step), fields_by_key(table))}"
+            owner = fields_by_key(table)[str(step)]
             shape = shape_of(owner)
         where = self._place(keys)
         if detail["type"] == "missing":
             return f"{where} is missing: {shape.allowed}"
         if detail["type"] in {"value_error", "assertion_error"}:
             return f"{where}: {_own_message(detail)}"
-        return f"{where}: {_shown(detail['input'])} is not {shape.allowed}"
+        shown = "the value" if holds_secret(owner) else _shown(detail["input"])
+        is_one_table = shape.kind is SettingKind.TABLES and shape.item and isinstance(detail["input"], dict)
+        return f"{where}: {shown} is not {shape.allowed}" + (
+            f"; write [[{name}]]" if is_one_table and keys == [name] else ""
+        )
 
     def _missing(self, name: str) -> str:
         what = self.model.model_fields[name].description or self.shapes[name].allowed

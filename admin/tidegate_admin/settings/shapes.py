@@ -9,7 +9,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
-from pydantic import AliasChoices, BaseModel
+from pydantic import AliasChoices, BaseModel, SecretStr
 from pydantic.fields import FieldInfo
 
 
@@ -41,6 +41,7 @@ _PLAIN: dict[type, tuple[str, str]] = {
     int: ("INTEGER", "an integer"),
     float: ("NUMBER", "a number"),
     str: ("TEXT", "text"),
+    SecretStr: ("TEXT", "text"),
     Path: ("PATH", "a path"),
 }
 
@@ -68,6 +69,21 @@ def former_names(model: type[BaseModel]) -> dict[str, str]:
         if isinstance(field.validation_alias, AliasChoices)
         for former in field.validation_alias.choices[1:]
     }
+
+
+def fields_by_key(model: type[BaseModel]) -> dict[str, FieldInfo]:
+    """The fields by their keys in a file. A key such as `for` can't be the name of a field."""
+    return {field.alias or name: field for name, field in model.model_fields.items()}
+
+
+def holds_secret(field: FieldInfo) -> bool:
+    """Whether the field, or one in its tables, has a value that must never be printed."""
+    return field.annotation is SecretStr or any(map(has_secrets, _models(field.annotation)))
+
+
+def has_secrets(model: type[BaseModel]) -> bool:
+    """Whether any field holds a secret."""
+    return any(map(holds_secret, model.model_fields.values()))
 
 
 def nested_model(field: FieldInfo) -> type[BaseModel] | None:

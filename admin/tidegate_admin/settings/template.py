@@ -15,7 +15,7 @@ from pydantic import BaseModel
 
 from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_admin.settings.facts import SettingFacts, setting_facts
-from tidegate_admin.settings.shapes import nested_model
+from tidegate_admin.settings.shapes import fields_by_key, nested_model
 from tidegate_runtime.toml_text import settings_lines
 from tidegate_wire.errors import ConfigError
 
@@ -70,13 +70,27 @@ _EXAMPLES: Final[Mapping[str, Mapping[str, Any]]] = {
         "status_file": "status.json",
         "ready_file": "sim.json",
     },
+    "alarms": _TLS
+    | {
+        "sasl_username": "alarm-service",
+        "sasl_password_file": "/etc/tidegate/alarms.password",
+        "ready_file": "/run/tidegate/alarms.json",
+        "metrics_listen": "127.0.0.1:9107",
+        "alarm": [{"name": "freezer too warm", "topic": "freezers/+", "field": "celsius", "above": -15, "for": "10m"}],
+        "notify": [{"url": "https://ops.example/alarms"}],
+    },
 }
 """Example values, by component, for settings that have neither a default nor `Field(examples=...)`."""
 
 _GIVEN: Final = frozenset({("bridge", "listen")})
 """Settings that the model does not require, but that the template fills in because the component needs them."""
 
-_INSTEAD_OF: Final = {("bridge", "broker"): "listen"}
+_INSTEAD_OF: Final = {
+    ("bridge", "broker"): "listen",
+    ("alarms", "core"): "the current context",
+    ("alarms", "state"): "above and below",
+    ("alarms", "silent_for"): "above, below and for",
+}
 """Settings that exclude another one."""
 
 
@@ -107,7 +121,7 @@ def config_template(model: type[BaseModel], *, component: str) -> str:
 
 
 def _examples(model: type[BaseModel]) -> dict[str, Any]:
-    return {name: field.examples[0] for name, field in model.model_fields.items() if field.examples}
+    return {name: field.examples[0] for name, field in fields_by_key(model).items() if field.examples}
 
 
 def _setting(fact: SettingFacts, component: str, example: Any) -> str:
@@ -148,6 +162,8 @@ def _further_settings(model: type[BaseModel], shown: Container[str], component: 
             yield from ("", *_comment(fact.description))
             if value is None:
                 yield f"# Unset by default: {fact.name} = ..."
+            elif instead_of := _INSTEAD_OF.get((component, fact.name)):
+                yield f"# Instead of {instead_of}: {settings_lines({fact.name: value}).rstrip()}"
             else:
                 yield from ["# Unset by default; an example:"] * (fact.default is None)
                 yield f"#{settings_lines({fact.name: value}).rstrip()}"
@@ -163,12 +179,14 @@ def _comment(text: str) -> list[str]:
     return [f"# {line}" for line in textwrap.wrap(text, _WIDTH, break_on_hyphens=False)]
 
 
-def write_template(path: Path, text: str, *, force: bool) -> None:
+def write_template(path: Path, text: str, *, force: bool, is_private: bool = False) -> None:
     """Create the file and its folder. Raises `ConfigError` if that fails, or if the file exists without `force`."""
     try:
         if not path.parent.exists():
             path.parent.mkdir(parents=True)
         with path.open("w" if force else "x", encoding="utf-8") as file:
+            if is_private and path.is_file():
+                path.chmod(0o600)
             file.write(text)
     except FileExistsError as error:
         raise ConfigError(

@@ -102,7 +102,9 @@ Groups = Annotated[list[str] | None, typer.Option(help="The consumer group that 
 Cluster = Annotated[bool, typer.Option("--cluster", help="Apply the rule to the cluster.")]
 Role = Annotated[
     str | None,
-    typer.Option(help="The full set of ACLs that this kind of client needs.", metavar="bridge|monitor|commander"),
+    typer.Option(
+        help="The full set of ACLs that this kind of client needs.", metavar="bridge|monitor|commander|fleet|alarms"
+    ),
 ]
 Host = Annotated[
     str, typer.Option(help="Apply the rule only to clients at this IP address.", metavar="ADDRESS", show_default=False)

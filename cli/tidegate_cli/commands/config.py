@@ -146,13 +146,15 @@ def init(
 ) -> None:
     """Write a commented configuration file."""
     from tidegate_admin.settings.models import settings_model  # noqa: PLC0415 # pydantic: `--help` does not need it
+    from tidegate_admin.settings.shapes import has_secrets  # noqa: PLC0415 # as above
     from tidegate_admin.settings.template import config_template, write_template  # noqa: PLC0415 # as above
 
-    text = config_template(settings_model(component_named(component)), component=component.value)
+    model = settings_model(component_named(component))
+    text = config_template(model, component=component.value)
     if output == "-":
         sys.stdout.write(text)
         sys.stdout.flush()
         return
     path = Path(output or f"{component.value}.toml")
-    write_template(path, text, force=force)
+    write_template(path, text, force=force, is_private=has_secrets(model))
     say(f"{path} written; review it, then run: tidegate {' '.join(component_named(component).words)} --config {path}")

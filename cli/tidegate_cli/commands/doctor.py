@@ -92,7 +92,7 @@ def doctor(
     elif login.context_name and component is not None and component_named(component).is_reader:
         core, login = find_cluster(core, login)
     elif login.context_name:
-        raise ConfigError("--context is for clusters and sinks, and this component has its own settings")
+        raise ConfigError("--context is for clusters, sinks and alarms, and this component has its own settings")
     given = {
         "id": edge_id,
         "node_id": None if node_id is None else str(node_id),

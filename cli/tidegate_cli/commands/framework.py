@@ -55,6 +55,7 @@ EXTRAS: Final = {
     **dict.fromkeys(("pki", "site"), "pki"),
     **dict.fromkeys(("demo", "dev"), "all"),
     "sink postgres": "sink-postgres",
+    "alarms": "alarms",
     "tui": "tui",
     "verify": "sdk",
     "version": "sdk",

@@ -41,11 +41,11 @@ A sink without a login reads from the current context's cluster, for which the c
 INSTALL_ALARMS_HELP = """\b
 Examples:
   sudo tidegate alarms install alarms.toml
-  sudo tidegate alarms install --set status_after=15m
+  sudo tidegate alarms install --set metrics_listen=127.0.0.1:9107
 
 Check the file, copy it to /etc/tidegate/alarms.toml, and start a systemd service that runs at every boot. Run the
-command again to replace all [[alarm]] and [[notify]] tables with those of a file. Other installed settings stay, unless
-the file or --set has them. Without a file, the installed rules stay too. `--set NAME=` removes a setting.
+command again after you change the file. Only the installed settings for the cluster, the login, the metrics and the log
+are then kept. Without a file, all installed settings and rules are kept. `--set NAME=` removes a setting.
 
 Unless the settings have a login, the service reads from the current context's cluster, and gets a login of its own.
 """

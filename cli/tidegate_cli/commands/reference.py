@@ -138,7 +138,8 @@ def _with_inner(command: Any, words: tuple[str, ...]) -> Iterator[tuple[tuple[st
 
 def metrics_page(page: str) -> str:
     """Return the text of docs/reference/metrics.md with each component's rows regenerated."""
-    for component, package in {"edge": "edge", "bridge": "bridge", "core": "core", "sink": "sinks"}.items():
+    for component in ("edge", "bridge", "core", "sink", "alarms"):
+        package = "sinks" if component == "sink" else component
         before, after = re.split(rf"(?:^\| `tidegate_{component}_.*\n)+", page, flags=re.MULTILINE)
         metrics = importlib.import_module(f"tidegate_{package}.metrics").METRICS
         page = before + "".join(map(_metric_row, metrics)) + after

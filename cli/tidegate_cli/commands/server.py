@@ -48,7 +48,8 @@ UNINSTALL_HELP = """\b
 Examples:
   sudo tidegate server uninstall
 
-Stop and remove this machine's bridge, core node, sinks and daily backup. The settings, the CA and the data are kept.
+Stop and remove this machine's bridge, core node, sinks, alarm service and daily backup. The settings, the CA and the
+data are kept.
 If the gateway has other servers, drain this machine's node first.
 """
 

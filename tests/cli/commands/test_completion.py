@@ -55,7 +55,7 @@ def test_bash_completes_the_options_of_a_part_though_no_other_command_loads_it()
 @pytest.mark.slow
 def test_bash_completes_parts_and_choices() -> None:
     sinks = ["sink-postgres", "sink-parquet", "sink-mqtt"]
-    assert completed_by_bash("tidegate", "config", "explain", "") == ["core", "bridge", "edge", "sim", *sinks]
+    assert completed_by_bash("tidegate", "config", "explain", "") == ["core", "bridge", "edge", "sim", *sinks, "alarms"]
     assert completed_by_bash("tidegate", "sink", "postgres", "--ta") == ["--table"]
     assert completed_by_bash("tidegate", "init", "br") == ["bridge"]
 

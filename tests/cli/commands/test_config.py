@@ -30,7 +30,8 @@ def template(component: Component) -> str:
 def load(component: Component, text: str, directory: Path) -> dict[str, Any]:
     file = directory / "component.toml"
     file.write_text(text)
-    loaded = load_settings(settings_model(component), component=component.name, flags={}, environment={}, file=file)
+    flags = {"core": "127.0.0.1:9092"} if component.name == "alarms" else {}  # as from a context
+    loaded = load_settings(settings_model(component), component=component.name, flags=flags, environment={}, file=file)
     values: dict[str, Any] = plain(loaded.settings)
     return values
 
@@ -47,7 +48,7 @@ def test_the_file_loads_as_it_is_written(component: Component, tmp_path: Path) -
     model = settings_model(component)
     values = load(component, template(component), tmp_path)
     defaults = {name: info.get_default(call_default_factory=True) for name, info in model.model_fields.items()}
-    given = set(tomllib.loads(template(component)))
+    given = set(tomllib.loads(template(component))) | {"core"}
     assert {name: values[name] for name in values.keys() - given} == {
         name: plain(defaults[name]) for name in defaults.keys() - given
     }
@@ -59,7 +60,7 @@ def test_the_file_loads_with_everything_uncommented_and_names_every_setting(
 ) -> None:
     text = uncommented(template(component))
     load(component, text, tmp_path)
-    exclusive = {"broker"} if component.name == "bridge" else set()
+    exclusive = {"bridge": {"broker"}, "alarms": {"core"}}.get(component.name, set())
     top = text.split("\n[[")[0]
     without_example = {line.split()[-3] for line in top.splitlines() if line.startswith("# Unset by default: ")}
     assert set(tomllib.loads(text)) | without_example | exclusive == set(settings_model(component).model_fields)

@@ -16,6 +16,7 @@ from contextlib import suppress
 from enum import Enum, IntEnum
 from typing import Final
 
+from tidegate.alarms import ALARMS_STATE_STREAM, ALARMS_STREAM, OPEN_ALARMS_STREAM
 from tidegate_runtime.desired.records import STREAMS as DESIRED_STREAMS
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_wire.kafka.stream_records import STREAMS_STREAM
@@ -41,11 +42,13 @@ class Kind(Enum):
     MAPPINGS = "mappings"
     DESIRED = "the desired state of sites"
     STREAMS = "recorded settings of streams"
+    ALARMS = "raised and cleared alarms"
+    ALARM_STATE = "the alarm service's state"
 
     @property
     def is_table(self) -> bool:
         """Whether only the last record of each key counts. In the other streams, every record does."""
-        return self in (Kind.EDGES, Kind.BIRTHS, Kind.LATEST, Kind.MAPPINGS, Kind.DESIRED, Kind.STREAMS)
+        return self not in (Kind.SITES, Kind.OUTCOMES, Kind.COMMANDS, Kind.LOSSES, Kind.ALARMS)
 
 
 FIXED_STREAMS: Final = {
@@ -58,6 +61,8 @@ FIXED_STREAMS: Final = {
     MAPPINGS_STREAM: Kind.MAPPINGS,
     **dict.fromkeys(DESIRED_STREAMS, Kind.DESIRED),
     STREAMS_STREAM: Kind.STREAMS,
+    ALARMS_STREAM: Kind.ALARMS,
+    **dict.fromkeys((OPEN_ALARMS_STREAM, ALARMS_STATE_STREAM), Kind.ALARM_STATE),
 }
 PREFIXES: Final = {f"{COMMANDS_STREAM}.": Kind.COMMANDS, LATEST_PREFIX: Kind.LATEST}
 
@@ -106,6 +111,8 @@ class Comparison:
         for record in map(_with_id, records) if kind is Kind.COMMANDS else records:
             if (record.key if kind.is_table else record.value) is None:  # no reader uses such a record
                 continue
+            if (side, stream) == (Side.OLD, ALARMS_STATE_STREAM) and (record.key or b"").startswith(b"sent/"):
+                continue  # with its offset in the old cluster, a destination would get all past alarms again
             digest = _digest(kind, record)
             slot = record.key if kind.is_table else digest
             before = self._last_full_report(side, stream, record) if kind is Kind.EDGES and _is_will(record) else None
@@ -137,7 +144,8 @@ class Comparison:
         for partition, record, before in self._select(stream, Side.OLD, is_needed):
             if since_ms is None or record.timestamp_ms >= since_ms:
                 yield from ((partition, one) for one in (before, record) if one is not None)
-        if kind_of(stream) in (Kind.EDGES, Kind.MAPPINGS, Kind.DESIRED):  # compaction has dropped a tombstone
+        # Compaction may have dropped a tombstone.
+        if kind_of(stream) in (Kind.EDGES, Kind.MAPPINGS, Kind.DESIRED, Kind.ALARM_STATE):
             for partition, record, _ in self._select(stream, Side.NEW, f"NOT is_deleted AND NOT EXISTS ({_SAME_SLOT})"):
                 yield partition, record._replace(timestamp_ms=now_ms, value=None, headers=())
 

@@ -10,7 +10,7 @@ from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.groups import GroupReport, commit_offsets, describe_all_groups, describe_group
 from tidegate.kafka_admin.streams import read_bounds
 from tidegate_admin.cluster.move.cluster import Cluster
-from tidegate_admin.readers.rights import readers_in
+from tidegate_admin.readers.rights import ALARMS_READER, readers_in
 from tidegate_admin.sites.sync import some_names
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.kafka.acls import Acl, AclFilter
@@ -80,6 +80,8 @@ async def login_notes(old: Cluster, new: Cluster, *, is_former: bool) -> list[st
         others = [group for group in reader.groups if group not in (reader.name, f"{reader.name}-*")]
         words += [word for group in others for word in ("--group", group)]
         command = shlex.join(["tidegate", "reader", "add", reader.name, *words, "--renew"])
+        if reader.name.partition(".")[0] == ALARMS_READER:
+            command = "sudo tidegate alarms install"
         notes.append(f"the reader {reader.name} has no login on the new cluster; after the switch, run `{command}`")
     if others_absent := absent - readers.keys():
         notes.append(f"{some_names(others_absent)} have ACLs only on the old cluster; `tidegate acl list` shows them")

@@ -1,18 +1,22 @@
-"""Describes the backups of the server on which `tidegate status` runs."""
+"""Describes the backups of the server on which `tidegate status` or the alarm service runs."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from tidegate_admin.contexts.store import Context, ContextFile
 from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, Problem, ca_digest
+from tidegate_admin.readers.rights import ALARMS_READER
 from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import Alert
 from tidegate_admin.units import age
 from tidegate_runtime.causes import BACKUP
+from tidegate_runtime.kafka_client.login import Login
+from tidegate_wire.errors import ConfigError
 
 OVERDUE_MS: Final = 2 * 86_400_000
 """A daily backup is overdue when it has missed a night."""
@@ -74,6 +78,15 @@ class BackupReport:
 
 def _capital(text: str) -> str:
     return text[:1].upper() + text[1:]
+
+
+def backup_alerts(login: Login, now_ms: int) -> list[Alert]:
+    """Return the backups' problems, if the login is that of the alarm service that is installed on the server."""
+    with suppress(ConfigError):  # a damaged file of contexts must not stop the other alarms
+        contexts = ContextFile.of_machine().read().contexts.values() if login.name() == ALARMS_READER else ()
+        for report in filter(None, map(backup_report, contexts)):
+            return report.alerts(now_ms)
+    return []
 
 
 def backup_report(context: Context | None) -> BackupReport | None:

@@ -18,6 +18,7 @@ from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable
 from tidegate.kafka_admin.streams import read_defaults, read_spans
 from tidegate.sink_report import CLIENT_ID
+from tidegate_admin.cluster.access import ALARMS_READS, ALARMS_WRITES
 from tidegate_admin.cluster.stream_fix import expiration_remedy
 from tidegate_admin.machine.doctor.findings import (
     EXIT_REFUSED,
@@ -46,6 +47,7 @@ _BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHE
 _OWN_STREAMS: Final[Mapping[str | None, tuple[str, ...]]] = {
     "bridge": _BRIDGE_STREAMS,
     "sink-postgres": (EDGES_STREAM, LOSS_STREAM, WATCHES_STREAM),
+    "alarms": (*ALARMS_READS, *ALARMS_WRITES, WATCHES_STREAM),
 }
 
 
@@ -109,7 +111,7 @@ async def measure_core(core: str, login: Login | None = None, *, component: str 
         heard = [node for node, answer in zip(nodes, answers, strict=True) if not isinstance(answer, BaseException)]
         damage = await read_damage(admin, heard)
         sees_all = len(heard) == len(nodes) and not cluster.missing_nodes and _DESCRIBE in allowed.cluster
-        losses = await _loss_reading(admin, cluster) if sees_all and component != "bridge" else None
+        losses = await _loss_reading(admin, cluster) if sees_all and component not in ("bridge", "alarms") else None
         acls = []
         if sees_all and component != "bridge":
             with suppress(TidegateError):  # the cluster has no ACLs
@@ -290,6 +292,14 @@ def _judge_access(reach: CoreReach) -> list[Finding]:
             )
             if operation not in allowed.topics.get(stream, {operation})
         ]
+    if reach.component == "alarms":
+        needed = (("read", _READ, (*ALARMS_READS, *ALARMS_WRITES)), ("write", _WRITE, (*ALARMS_WRITES, WATCHES_STREAM)))
+        lacking = ["describe the cluster"] * (_DESCRIBE not in allowed.cluster) + [
+            f"{verb} {some(denied)}"
+            for verb, operation, names in needed
+            if (denied := [name for name in names if operation not in allowed.topics.get(name, {operation})])
+        ]
+        return [failed("access", f"{user} may not {one}", grant(["--role", "alarms"]), EXIT_REFUSED) for one in lacking]
     if reach.component != "bridge":
         if _DESCRIBE in allowed.cluster or str(reach.component).startswith("sink-"):  # a sink needs only its streams
             return []

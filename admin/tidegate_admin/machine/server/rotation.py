@@ -14,6 +14,7 @@ from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.ca.lost_joins import joins_in_doubt
 from tidegate_admin.ca.rotation import FolderRotation, State
+from tidegate_admin.components import COMPONENTS
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.bridge_client import PAUSES_S
@@ -289,20 +290,18 @@ class Rotation:
         if step.retires:
             self._copy_pairs(servers=True)
         bridge = layout.installation("bridge")
-        sinks = sorted(
-            unit.stem.removeprefix("tidegate-") for unit in bridge.unit.parent.glob("tidegate-sink-*.service")
-        )
+        readers = [one.name for one in COMPONENTS if one.is_reader]
         # The bridge comes first, because the other nodes need it before this one can be part of a majority.
-        for component in ["bridge", *["core"] * step.retires, *sinks]:
+        for component in ["bridge", *["core"] * step.retires, *readers]:
             if bridge.has_systemd and layout.has_service(component):
                 try:
                     replace(bridge, component=component).start()
                 except TidegateError as error:
-                    if component not in sinks:
+                    if component not in readers:
                         raise
                     self._warn(f"tidegate-{component} has not started again: {error}")
         if not bridge.has_systemd:
-            self._on_instruction("systemd is not running, so restart this machine's bridge, core node and sinks now")
+            self._on_instruction("systemd is not running, so restart this machine's Tidegate services now")
         replace_file(done, step.signed.encode(), mode=0o644)
         return True
 

@@ -149,6 +149,8 @@ def _bridges_may(operation: Operation, resource: ResourceType, name: str | None)
         return name == PRODUCERS_STREAM
     if operation is WRITE and name in (DESIRED_STREAM, ACCOUNT_PAGES_STREAM):  # it would outlast the bridge
         return False
+    if operation in (WRITE, CREATE) and name is not None and name.startswith("tidegate.alarms"):
+        return False
     return operation in (WRITE, CREATE, DESCRIBE, Operation.DESCRIBE_CONFIGS)
 
 

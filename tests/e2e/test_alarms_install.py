@@ -1,0 +1,126 @@
+"""`alarms install` on a secured gateway, and the real service with the login that it gets."""
+
+import asyncio
+import json
+from contextlib import contextmanager
+
+import pytest
+from paho.mqtt import publish
+
+from tests.support.gateway import Gateway
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S, Machine
+from tidegate import Login
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.cluster.access import ALARMS_WRITES
+from tidegate_admin.desired.label_reader import LabelReader
+from tidegate_admin.machine.backup.last import LastBackup
+from tidegate_admin.settings.loading import read_toml
+from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.errors import RefusedError
+from tidegate_wire.kafka.acls import Operation
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+RULES = 'status_after = "1s"\n' + "".join(
+    f'[[alarm]]\nname = "{region}"\ntopic = "freezers/+"\nabove = -15\nlabels = {{region = "{region}"}}\n'
+    for region in ("north", "south")
+)
+
+
+@contextmanager
+def gateway_with_an_alarm(directory):
+    """Yield a server and a site, which has its label only from its token."""
+    with Machine(directory / "server") as server, Machine(directory / "plant") as plant:
+        server.must(*server.server_install())
+        token = server.must("site", "token", "--label", "region=north").stdout.split()[-1]
+        (server.home / "alarms.toml").write_text(RULES)
+        printed = server.must("alarms", "install", "alarms.toml").stderr
+        assert ("tidegate-alarms is running" in printed, printed.count("warning")) == (True, 1), printed
+        plant.etc.mkdir(parents=True)
+        (plant.root / "etc/hostname").write_text("plant-1\n")
+        plant.must(*plant.edge_join(token))
+        measure(plant, -3)
+        wait_until(lambda: logged(server, "alarm_raised", "freezers/1"), PATIENCE_S, "an alarm is raised")
+        yield server, plant
+
+
+def measure(plant, celsius):
+    publish.single("freezers/1", celsius, 1, hostname="127.0.0.1", port=plant.ports["devices"], client_id="freezer")
+
+
+def logged(server, *words, unit="alarms"):
+    lines = (server.root / f"tidegate-{unit}.log").read_text().splitlines()
+    return [line for line in lines if all(word in line for word in words)]
+
+
+def ask(server, login, job):
+    async def run():
+        async with KafkaAdmin(login.core or f"localhost:{server.ports['core']}", login=login) as admin:
+            return await job(admin)
+
+    return asyncio.run(run())
+
+
+def may(server, login, operation, streams):
+    allowed = ask(server, login, lambda admin: admin.allowed(streams)).topics
+    return {stream for stream in streams if operation in allowed[stream]}
+
+
+def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_it_needs(tmp_path):
+    with gateway_with_an_alarm(tmp_path) as (server, _):
+        (raised,) = logged(server, "alarm_raised", "freezers/1")
+        assert "north" in raised
+        LastBackup(failure="the disk is full").write(server.etc)
+        wait_until(lambda: logged(server, "alarm_raised", "the disk is full"), PATIENCE_S, "the backup is reported")
+        assert logged(server, "access_refused", unit="core") == logged(server, "ACL") == []
+        assert "may not" not in server.must("doctor", "alarms").stdout
+
+        own = Login.from_properties(server.etc / "alarms.properties")
+        secret = ["tidegate.commands", "tidegate.desired.accounts", "tidegate.producers"]
+        assert may(server, own, Operation.READ, ["events", *secret]) == {"events"}
+        streams = [*ALARMS_WRITES, "events"]
+        assert may(server, own, Operation.WRITE, [*streams, *secret, "tidegate.desired"]) == {*ALARMS_WRITES}
+        values = read_toml(server.etc / "bridge.toml").values
+        files = (server.root / values[f"tls_{name}"] for name in ("certificate", "key", "authorities"))
+        assert may(server, Login.from_settings({}, TlsIdentity.of(*files)), Operation.WRITE, streams) == {"events"}
+
+        server.must("site", "label", "plant-1", "region=south")
+        assert ask(server, own, lambda admin: LabelReader(admin).read_on()) == {"plant-1": {"region": "south"}}
+
+        # A reader's wildcards leave out the service's streams and group, and the roles change that.
+        server.must("reader", "add", "other", "--stream=events", "--group=*")
+        other = Login.from_properties(server.home / "other.properties")
+        acls = [line.split() for line in server.must("acl", "list").stdout.splitlines()]
+        assert ["other", "deny", "read", "group", "tidegate-alarms", "*"] in acls
+        with pytest.raises(RefusedError, match=r"may not read tidegate\.desired"):
+            ask(server, other, lambda admin: LabelReader(admin).read_on())
+        doctor = ("doctor", "alarms", "--client-properties=other.properties")
+        assert "acl add other --role alarms" in server.run(*doctor).stdout
+        server.must("acl", "add", "other", "--role=alarms")
+        server.must(*doctor)
+        server.must("acl", "add", "other", "--role=bridge")
+        assert may(server, other, Operation.WRITE, streams) == {"events"}
+
+
+@pytest.mark.long
+def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path):
+    with gateway_with_an_alarm(tmp_path) as (server, plant), Gateway(tmp_path / "new") as new:
+        (raised,) = logged(server, "alarm_raised", "freezers/1")
+        (backups := server.root / "mnt/backup").mkdir(parents=True)
+        server.must("server", "backup", backups)
+        assert "tidegate-alarms is running" in server.must("server", "restore", backups, "--replace").stderr
+        measure(plant, -4)
+
+        new.start("core")
+        (server.home / "new.properties").write_text(f"bootstrap.servers={new.address('core')}\n")
+        server.follow("```console\n$ systemctl stop tidegate-alarms tidegate-bridge\n```\n")
+        moved = server.must("cluster", "move", "--to-client-properties=new.properties")
+        assert "run `sudo tidegate alarms install`" in moved.stderr
+        server.must("server", "install", "--client-properties=new.properties")
+        server.must("alarms", "install", "--set=client_properties=", f"--set=core={new.address('core')}")
+        measure(plant, -20)
+        wait_until(lambda: logged(server, "alarm_cleared", "freezers/1"), PATIENCE_S, "the alarm is cleared")
+        records = [json.loads(line) for line in logged(server, '"alarm_', "freezers/1")]
+        assert [one["id"] for one in records] == [json.loads(raised)["id"]] * 2
+        assert "no longer applies" not in records[-1]["text"]
