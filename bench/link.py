@@ -45,7 +45,7 @@ def run(directory: Path) -> list[Measurement]:
 
 
 @contextmanager
-def _edge(gateway: BenchGateway, name: str, *options: str) -> Iterator[tuple[int, Relay]]:
+def edge_behind_relay(gateway: BenchGateway, name: str, *options: str) -> Iterator[tuple[int, Relay]]:
     port = free_port()
     with Relay(Address.parse(gateway.bridge).port) as relay:
         arguments = topology.edge(name, f"127.0.0.1:{port}", f"127.0.0.1:{relay.port}", gateway.directory / name)
@@ -55,7 +55,7 @@ def _edge(gateway: BenchGateway, name: str, *options: str) -> Iterator[tuple[int
             yield port, relay
 
 
-def _publish(port: int, device: int) -> None:
+def publish_reading(port: int, device: int) -> None:
     """A reading of 30 bytes."""
     reading = f'{{"value":{random.uniform(10, 30):.2f},"unit":"deg C"}}'
     with Device(port, f"sensor-{device:04}") as sensor:
@@ -63,21 +63,21 @@ def _publish(port: int, device: int) -> None:
         sensor.publish_acknowledged([reading.encode()], topic=f"sensors/{device}")
 
 
-def _carried(relay: Relay) -> int:
+def carried(relay: Relay) -> int:
     return relay.bytes_up + relay.bytes_down + SEGMENT_BYTES * relay.chunks
 
 
 def _lone_and_idle(who: str, port: int, relay: Relay, keepalive_s: int) -> list[Measurement]:
     for device in range(200):
-        _publish(port, device)
+        publish_reading(port, device)
     time.sleep(SETTLE_S)
-    before = _carried(relay)
+    before = carried(relay)
     for device in range(10):
-        _publish(port, device)
+        publish_reading(port, device)
         time.sleep(0.3)
-    lone = _carried(relay) - before
+    lone = carried(relay) - before
     time.sleep(keepalive_s + 3)
-    idle = _carried(relay) - before - lone
+    idle = carried(relay) - before - lone
     return [
         Measurement(subject=f"{who}: an event of 30 B alone", value=lone / 10, unit="B"),
         Measurement(
@@ -90,14 +90,14 @@ def _lone_and_idle(who: str, port: int, relay: Relay, keepalive_s: int) -> list[
 
 
 def _usual(gateway: BenchGateway) -> list[Measurement]:
-    with _edge(gateway, "usual") as (port, relay):
+    with edge_behind_relay(gateway, "usual") as (port, relay):
         rows = _lone_and_idle("Tidegate", port, relay, 45)
-        before = _carried(relay)
+        before = carried(relay)
         relay.cut()
         relay.mend()
         time.sleep(SETTLE_S)
         subject, note = "Tidegate: a reconnect", "without TLS; the handshake with its receipts, and the status reports"
-        return [*rows, Measurement(subject=subject, value=_carried(relay) - before, unit="B", note=note)]
+        return [*rows, Measurement(subject=subject, value=carried(relay) - before, unit="B", note=note)]
 
 
 def _mosquitto(gateway: BenchGateway) -> list[Measurement]:
@@ -115,23 +115,26 @@ def _mosquitto(gateway: BenchGateway) -> list[Measurement]:
 
 def _gathered(gateway: BenchGateway) -> list[Measurement]:
     options = ("--metered", "--uplink-linger-ms", "25000", "--keepalive-s", "20")
-    with _edge(gateway, "metered", *options) as (port, relay), closing(StreamEnd(gateway.core, "metered")) as end:
+    with (
+        edge_behind_relay(gateway, "metered", *options) as (port, relay),
+        closing(StreamEnd(gateway.core, "metered")) as end,
+    ):
         time.sleep(SETTLE_S)
-        before = _carried(relay)
+        before = carried(relay)
         for number in range(100):
-            _publish(port, number % 20)
+            publish_reading(port, number % 20)
             time.sleep(0.2)
         end.wait_for(100, 60)
         time.sleep(1)
         note = "20 devices with an event a minute, five minutes of linger; time runs 12 times as fast"
-        cost = (_carried(relay) - before) / 100
+        cost = (carried(relay) - before) / 100
     return [Measurement(subject="Tidegate, metered: an event of 30 B", value=cost, unit="B", note=note)]
 
 
 def _slow(gateway: BenchGateway) -> list[Measurement]:
     events, payload_bytes = 50, 1_000
     with (
-        _edge(gateway, "slow", *EAGER) as (port, relay),
+        edge_behind_relay(gateway, "slow", *EAGER) as (port, relay),
         closing(StreamEnd(gateway.core, "slow")) as end,
     ):
         relay.cut()
@@ -157,7 +160,7 @@ def _alarms(gateway: BenchGateway) -> list[Measurement]:
     config = gateway.directory / "alarms.toml"
     config.write_text('streams = [{ name = "alarms", topics = ["alarm"], priority = 9 }]')
     with (
-        _edge(gateway, "behind", *EAGER, "--config", str(config)) as (port, relay),
+        edge_behind_relay(gateway, "behind", *EAGER, "--config", str(config)) as (port, relay),
         closing(StreamEnd(gateway.core, "alarms")) as end,
         Device(port, "plc") as plc,
     ):

@@ -38,6 +38,8 @@ START_SPREAD_S = 5.0
 SETTLE_S = 6.0
 """The pause before a measured period. An edge sends its second status report five seconds after its start."""
 SERVED_S_MAX = 180.0
+FOLLOWED_S = 60.0
+"""A consumer with `completeness=True` runs this long before it is measured, and as long again."""
 _FIRST_SOURCE = IPv4Address("127.1.0.1")
 """Each edge connects from its own loopback address."""
 _SPARE_FILES = 200
@@ -61,6 +63,7 @@ def measure(
     seconds: float = SECONDS,
     *,
     with_monitor: bool = True,
+    completeness: bool = False,
     older_edges: bool = False,
     device_certificates: bool = False,
 ) -> Iterator[Measurement]:
@@ -81,6 +84,8 @@ def measure(
         stack.callback(fleet.close)
         yield from fleet.cold_start()
         yield from fleet.steady(seconds)
+        if completeness:
+            yield from fleet.followed()
         yield from fleet.kill_bridge()
         if with_monitor:
             yield from fleet.monitored(seconds)
@@ -167,6 +172,17 @@ class _Fleet:
         rows = self.steady(seconds, " with a monitor open")
         monitor.kill()
         return [opened, *rows, self._row("edges that report to the monitor", len(self._tally.watched), "edges")]
+
+    def followed(self) -> list[Measurement]:
+        consumer = self._gateway.start_consumer()
+        self._loop.run_for(FOLLOWED_S)
+        printed = len(consumer.output().splitlines())
+        rows = self.steady(FOLLOWED_S, " with completeness")
+        ages_s = [float(line[4:]) for line in consumer.output().splitlines()[printed:] if line.startswith("age ")]
+        assert ages_s, consumer.output()
+        consumer.kill()
+        del self._gateway.pids["consumer"]
+        return [*rows, self._row("greatest age of a site's complete time", max(ages_s), "s")]
 
     def verify(self) -> Measurement:
         for edge in self._edges:

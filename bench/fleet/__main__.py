@@ -23,11 +23,14 @@ def main() -> None:
     parser.add_argument("--on", choices=VARIANTS, default="core", help="the kind of gateway")
     parser.add_argument("--seconds", type=float, default=SECONDS, help="the length of each measured period")
     parser.add_argument("--no-monitor", action="store_true", help="leave out the period with a monitor open")
+    parser.add_argument("--completeness", action="store_true", help="add a period in which a consumer asks for reports")
     parser.add_argument("--older-edges", action="store_true", help="the edges behave like those of version 0.3.0")
     parser.add_argument("--device-certificates", action="store_true", help="with TLS, the edges wait for revocations")
     parser.add_argument("--keep", type=Path, metavar="DIR", help="a new folder in which logs and data are kept")
     parser.add_argument("--beside", metavar="COMMIT", help="also measure that commit's components, and compare")
     arguments = parser.parse_args()
+    if arguments.completeness and arguments.on == "tls":
+        parser.error("the consumer of --completeness has no login, so leave out --on tls")
     with tempfile.TemporaryDirectory(prefix="tidegate-bench-fleet-") as temporary:
         directory = (arguments.keep or Path(temporary, "run")).absolute()
         try:
@@ -56,6 +59,7 @@ def _measure(directory: Path, arguments: argparse.Namespace, *, older_edges: boo
         arguments.edges,
         arguments.seconds,
         with_monitor=not arguments.no_monitor,
+        completeness=arguments.completeness,
         older_edges=older_edges,
         device_certificates=arguments.device_certificates,
     ):

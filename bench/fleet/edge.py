@@ -330,7 +330,7 @@ class Edge:
         now_s = time.monotonic()
         self._watched_until_s = max(self._watched_until_s, now_s + call.watched_for_ms / 1000)
         if not call.watched_for_ms:
-            self._report()
+            self._report(is_brief=call.brief)
         elif self.name not in self._tally.watched:
             self._tally.watched.add(self.name)
             self._report_while_watched()
@@ -342,7 +342,7 @@ class Edge:
         else:
             self._tally.watched.discard(self.name)
 
-    def _report(self) -> None:
+    def _report(self, *, is_brief: bool = False) -> None:
         if self._connection is None or not self._is_welcomed:
             return
         is_watched, waiting = time.monotonic() < self._watched_until_s, BATCH_EVENTS * len(self.due_s)
@@ -362,6 +362,9 @@ class Edge:
                 {"name": STREAM, "stored": self.acknowledged_events + waiting, "freed": self.acknowledged_events}
             ],
         }
+        if is_brief:
+            waited_ms = round(1000 * (time.monotonic() - self.due_s[0])) if self.due_s else 0
+            fields |= {"devices": [], "brief": True, "complete_ms": _wall_ms() - waited_ms}
         payload = json.dumps(fields, separators=(",", ":")).encode()
         self._connection.publish(self._topics[UplinkKind.STATUS_REPORT], payload, retain=True)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import ssl
+import sys
 import time
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -75,6 +76,13 @@ class FleetGateway:
         monitor = self._stack.enter_context(Process(command, self._directory / "monitor.log"))
         self.pids["monitor"] = monitor.pid
         return monitor
+
+    def start_consumer(self) -> Process:
+        """Start a consumer that follows each site's complete time. It has no login."""
+        command = [sys.executable, "-m", "bench.completeness", self.core]
+        consumer = self._stack.enter_context(Process(command, self._directory / "consumer.log"))
+        self.pids["consumer"] = consumer.pid
+        return consumer
 
     def stored_events(self) -> dict[str, int]:
         """Count each edge's events in the stream, and check that they have no gap, no duplicate and are in order."""

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from tidegate.event import StreamPartition
 from tidegate.lost_periods import Doubt, LostPeriod, ReceiptHistory, UnknownPeriod, reported_ms
+from tidegate.next_offsets import NOT_OURS
 from tidegate.unread_times import UnreadTimes
 from tidegate_wire.uplink.event import LOSS_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
@@ -190,7 +191,7 @@ class CompleteTimes:
             self._checkpoints = _thinned([*self._checkpoints, _Checkpoint(end_offsets, times)])
 
     def reached(self, offsets: Mapping[StreamPartition, int]) -> Times:
-        """Return the last result of `at`, unless the reader has since gone back or taken over a lagging partition."""
+        """Return the last result of `at`, unless the reader has since gone back or taken over a partition."""
         return self._passed.times if self._passed.is_passed(offsets) else {}
 
     def at(
@@ -216,8 +217,9 @@ class CompleteTimes:
 
     def _reach(self, offsets: Mapping[StreamPartition, int], new: _Checkpoint) -> None:
         old = self._passed if self._passed.is_passed(offsets) else _Checkpoint({}, {})
+        needed = {partition: max(end, old.end_offsets.get(partition, 0)) for partition, end in new.end_offsets.items()}
         self._passed = _Checkpoint(
-            {partition: max(end, old.end_offsets.get(partition, 0)) for partition, end in new.end_offsets.items()},
+            needed | {partition: offset for partition, offset in offsets.items() if offset == NOT_OURS},
             {edge: max(old.times.get(edge) or 0, new.times.get(edge) or 0) or None for edge in self._edges},
         )
 

@@ -67,7 +67,9 @@ class CompletenessThread:
         try:
             await self._call(self._rounds.open())
         except RefusedError as error:
-            error.add_note("completeness=True needs the rights of `tidegate reader add NAME --completeness`")
+            error.hint = (
+                "completeness=True needs a reader from `tidegate reader add NAME --stream STREAM --completeness`"
+            )
             raise
 
     async def close(self) -> None:

@@ -7,7 +7,8 @@ from typing import Final
 
 from tidegate.event import StreamPartition
 
-_PAST_ANY_END: Final = 2**63
+NOT_OURS: Final = 2**63
+"""Stands for the offset of another member's partition. It is past any end."""
 
 
 class NextOffsets(dict[StreamPartition, int]):
@@ -28,4 +29,4 @@ class NextOffsets(dict[StreamPartition, int]):
         if self.group is None or not self.assigned:
             return self
         others = (one for one in shared_out if one.stream in self.streams and one not in self.assigned)
-        return dict.fromkeys(others, _PAST_ANY_END) | self
+        return dict.fromkeys(others, NOT_OURS) | self

@@ -14,12 +14,17 @@ from tidegate_wire.uplink.status_report import StatusReport, Watch
 
 FRESH_S: Final = 40.0
 """The age at which a report is renewed. That leaves time for one lost request within a minute."""
+ACTIVE_S: Final = 10.0
+"""The same, if the edge has delivered events since its report before."""
 DRAINING_S: Final = 5.0
-"""The same, while an edge delivers a backlog."""
+"""The same, if those events are from a backlog."""
+EAGER_PER_S_MAX: Final = 20
+"""In a larger fleet, those two intervals grow, so that they never cause more reports than this."""
 RETRY_S: Final = 10.0
 REQUESTS_PER_S_MAX: Final = 400
 """Spreads a large fleet's reports over time. It keeps 16,000 edges fresh."""
 
+_FULL_ANSWERS_MAX: Final = 2
 _BACKLOG_AGE_MS: Final = 5_000
 _EDGES_AT_ONCE: Final = 1000
 _PERIOD_DELAY_S: Final = 15.0
@@ -57,8 +62,9 @@ class PeriodRequests:
 @dataclass(slots=True)
 class _Asked:
     due_s: float
-    state: object
-    """What changes while the edge works off a backlog."""
+    freed: int
+    full_answers: int
+    """How many requests in a row got no brief report. An older edge or bridge always answers with a full one."""
     retry_s: float = RETRY_S
 
 
@@ -74,10 +80,13 @@ class FreshRequests:
         before = self._edges.pop(edge, None)
         if report is None or not report.online or report.metered or report.watched is None:
             return
-        age_ms = report.time_ms - (report.oldest_event_time_ms or report.time_ms)
-        state = report.session, sum(one.freed for one in report.streams)
-        is_draining = age_ms > (report.linger_ms or 0) + _BACKLOG_AGE_MS and (before is None or before.state != state)
-        self._edges[edge] = _Asked(at_s + (DRAINING_S if is_draining else FRESH_S), state)
+        freed, interval_s = sum(one.freed for one in report.streams), FRESH_S
+        full_answers = 0 if before is None or report.brief else before.full_answers + (before.retry_s > RETRY_S)
+        if freed != (before.freed if before else None) and full_answers < _FULL_ANSWERS_MAX:
+            age_ms = report.time_ms - (report.oldest_event_time_ms or report.time_ms)
+            eager_s = DRAINING_S if age_ms > (report.linger_ms or 0) + _BACKLOG_AGE_MS else ACTIVE_S
+            interval_s = min(FRESH_S, max(eager_s, len(self._edges) / EAGER_PER_S_MAX))
+        self._edges[edge] = _Asked(at_s + interval_s, freed, full_answers)
 
     def due(self, _times: Times, now_s: float) -> list[Watch]:
         """Return the requests to write now."""

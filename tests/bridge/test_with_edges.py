@@ -151,6 +151,18 @@ async def test_an_edge_reports_often_only_while_it_is_watched_and_counts_its_byt
             assert edge.uplink.condition.sent.total_bytes < 2 * relay.bytes_up
 
 
+async def test_a_consumers_request_gets_a_brief_report_and_starts_no_watch(site):
+    await site.bridge()
+    async with site.edge():
+        seen = [await site.report(lambda report: report.watched is False)]
+        async with asyncio.timeout(TIMEOUT_S):
+            while not any(one.brief and one.complete_ms for one in seen):  # a full report that is due answers too
+                await site.write(WATCHES_STREAM, "tracker", Watch(edges=(EDGE, "unknown"), brief=True).encode())
+                await asyncio.sleep(0.2)
+                seen = list(map(StatusReport.decode, await site.values(EDGES_STREAM)))
+        assert not any(one.watched for one in seen)
+
+
 async def test_a_will_that_another_bridge_writes_late_does_not_stay_the_last_word(site):
     await site.bridge()
     async with site.edge():

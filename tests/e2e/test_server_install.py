@@ -19,7 +19,8 @@ from tests.support.ports import free_port
 from tests.support.postgres import Postgres
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
-from tidegate import Consumer, Login
+from tidegate import BlockingConsumer, Consumer, Login
+from tidegate.errors import RefusedError
 from tidegate_admin.machine import systemd
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -108,6 +109,22 @@ def test_a_reader_keeps_its_password_until_it_is_renewed_or_removed(server):
     assert "already exists" in server.run("reader", "add", "eve", "--stream=events", "--output=ops.properties").stderr
     server.must("reader", "add", "ops", "--stream", "events")  # replaces the file of the removed reader
     assert "not a reader" in server.run("reader", "add", "bridge-1", "--stream", "events", "--renew").stderr
+
+
+def test_a_reader_with_completeness_learns_how_far_a_site_is_complete_and_another_gets_the_option(server, caplog):
+    def consumer_of(name):
+        login = Login.from_properties(server.home / f"{name}.properties")
+        return BlockingConsumer("events", core=login.core, login=login, group=f"{name}-hours", completeness=True)
+
+    with pytest.raises(RefusedError) as refused, consumer_of("dashboards"):
+        pass
+    assert "--completeness" in refused.value.hint
+    server.must("reader", "add", "hourly", "--stream", "events", "--completeness")
+    with consumer_of("hourly") as consumer:
+        batches = consumer.batches(yield_empty=True)
+        wait_until(lambda: not next(batches) and consumer.complete_up_to()["plant-1"], PATIENCE_S, "it is complete")
+    assert not [record for record in caplog.records if record.name == "tidegate.completeness"]
+    server.must("reader", "remove", "hourly")
 
 
 def test_a_wildcard_leaves_out_internal_streams_also_for_a_reader_of_an_earlier_version(server):

@@ -170,6 +170,22 @@ async def test_an_event_that_is_held_while_the_clock_is_set_gets_its_true_time(
         assert sent + await drain(log) == [*[(true_ms, true_ms, error_ms)] * 2, (now_ms, now_ms, 0)]
 
 
+async def test_the_complete_time_stays_before_a_held_event_when_a_fast_clock_is_set_right(tmp_path, pi):
+    async with opened(tmp_path, interval_s_min=999) as (store, log):
+        true_ms = await hold_one(pi, store) - HOUR_MS
+        await drain(log)
+        await store.append([message("later", client="other")], [])
+        pi.wall_ms -= HOUR_MS
+        set_right(log)
+        assert (await log.complete_times_ms())[1]["events"] <= true_ms
+        await store.release_held()
+        assert (await log.complete_times_ms())[1]["events"] <= true_ms
+        assert [received_ms for _, received_ms, _ in await drain(log)] == [true_ms + 60_000, true_ms]
+        held_ms = pi.wall_ms
+        await store.append([message("open", qos=1, packet_id=2)], [])
+        assert (await log.complete_times_ms())[1]["events"] == held_ms
+
+
 async def test_a_held_event_gets_its_true_time_after_two_jumps_while_its_stream_is_full(tmp_path, pi):
     async with opened(tmp_path, interval_s_min=999) as (store, log):
         true_ms = await hold_one(pi, store) - 2 * HOUR_MS
@@ -179,6 +195,7 @@ async def test_a_held_event_gets_its_true_time_after_two_jumps_while_its_stream_
             pi.wall_ms -= HOUR_MS
             await store.release_held()
             pi.wait(60_000)
+            assert (await log.complete_times_ms())[1]["events"] <= pi.wall_ms - 120_000
         assert not log.stats.events
         log.refusing = frozenset()
         set_right(log)

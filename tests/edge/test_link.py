@@ -47,6 +47,22 @@ def reports(schedule, seconds, status_report_at=lambda _: IDLE, slow_bytes_per_s
     return times
 
 
+@pytest.mark.parametrize(
+    ("metered", "slow_bytes_per_s", "expected"),
+    [(False, None, range(1, 60, 2)), (False, 1_000, [1, 21, 41]), (True, None, [])],
+)
+def test_brief_reports_are_limited_and_postpone_no_full_one(metered, slow_bytes_per_s, expected):
+    schedule, times = ReportSchedule(None, metered=metered), []
+    schedule.sent(0, IDLE, 20_000, 0)
+    for now_s in range(1, 60):
+        schedule.ask_brief(now_s)
+        if schedule.is_brief_due(now_s, slow_bytes_per_s):
+            schedule.sent(now_s, replace(IDLE, devices=(), brief=True), 1_000, 0)
+            times.append(now_s)
+    assert times == list(expected)
+    assert [schedule.is_due(now_s, IDLE, 0, None) for now_s in (60, DAY_S / 4)] == [False, True]
+
+
 def test_an_idle_day_with_200_devices_takes_less_than_half_a_megabyte_in_tls():
     ping_bytes = 3 * 52 + 2 * (2 + 22)  # three segments, two of them with a TLS record
     count = len(reports(ReportSchedule(None, metered=False), DAY_S))

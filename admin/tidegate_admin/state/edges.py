@@ -247,7 +247,8 @@ def _take(edge: _Edge, report: EdgeReport) -> None:
     edge.rate_in.read(sum(stream.stored for stream in status.streams), now_s)
     edge.rate_out.read(sum(stream.freed for stream in status.streams), now_s)
     edge.history = (*edge.history, edge.rate_in.per_s)[-HISTORY_REPORTS:]
-    edge.payloads = (*edge.payloads, (status.time_ms, report.payload))[-_RATE_REPORTS:]
+    if not status.brief:
+        edge.payloads = (*edge.payloads, (status.time_ms, report.payload))[-_RATE_REPORTS:]
 
 
 def _view(edge: _Edge, now_ms: int) -> EdgeView:

@@ -21,6 +21,7 @@ from tidegate_bridge.kafka import internal_streams
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
+from tidegate_bridge.status.brief_requests import BriefRequests
 from tidegate_bridge.status.edge_roster import EDGES_MAX, UNNAMED_WATCHED_MAX, EdgeRoster
 from tidegate_bridge.status.unchecked_reports import without_claims
 from tidegate_wire.errors import TidegateError
@@ -90,6 +91,7 @@ class EdgeReports:
         self._retained: dict[str, tuple[StatusReport, bytes]] = {}
         """The retained reports from the broker, which wait until the bridge has read what the core has."""
         self._has_read_watches = False
+        self._brief = BriefRequests()
 
     def put(self, edge_report: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
         """Queue a status report from an edge, or a retained one from a broker. Return False if too many are waiting."""
@@ -197,16 +199,24 @@ class EdgeReports:
 
     async def _read_watches(self) -> None:
         watches: list[Watch] = []
+        brief: list[str] = []
         async for records in self._watches.read_on():
             for record in records:
                 # The age of a record that existed at start-up is taken from its writer's clock.
                 age_s = 0.0 if self._has_read_watches else max(0.0, time.time() - record.timestamp_ms / 1000)
                 try:
-                    watches.append(Watch.decode(record.value or b""))
-                    self.roster.watch(watches[-1], time.monotonic() - age_s)
+                    watch = Watch.decode(record.value or b"")
                 except UplinkMessageError as error:
                     self._watches.skips.record(record, str(error), "watch_unreadable")
+                    continue
+                if not watch.brief:
+                    watches.append(watch)
+                    self.roster.watch(watch, time.monotonic() - age_s)
+                elif 1000 * age_s < watch.for_ms:
+                    brief += filter(self.roster.gives_brief_reports, watch.edges)
         self._has_read_watches = True
+        for edge in self._brief.due(brief, time.monotonic()):
+            self._call(edge, Call(watched_for_ms=0, brief=True))
         if watches:  # Only the edges that are named are called, so that one monitor does not renew all others' watches.
             edges = self.roster.edges
             named = {edge for watch in watches for edge in watch.edges or edges}

@@ -134,6 +134,11 @@ class EdgeRoster:
         """Return the state of an edge that has reported to this bridge."""
         return self._edges.get(edge)
 
+    def gives_brief_reports(self, edge: str) -> bool:
+        """Return whether to pass a consumer's request for a report on to this edge."""
+        state = self._edges.get(edge)
+        return state is not None and state.can_be_called and not state.last.metered and edge not in self._removed
+
     def with_receipts(self) -> list[str]:
         """Return the edges that have reported that they check receipts."""
         return [name for name, state in self._edges.items() if state.figures.has_receipts]

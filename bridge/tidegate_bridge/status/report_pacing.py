@@ -14,6 +14,10 @@ from typing import Final, NamedTuple
 REPORTS_PER_S: Final = 150
 """Enough for 750 watched edges. The reports of 10,000 edges that connect at once take about a minute."""
 
+BRIEF_WEIGHT: Final = 1 / 3
+"""A brief report has no devices to check, and counts as this much of a report."""
+_BRIEF_BYTES_MAX: Final = 4096
+
 REPORTS_BURST: Final = 1_000
 ROUND_S: Final = 0.1
 
@@ -27,6 +31,11 @@ class Report(NamedTuple):
     edge: str
     payload: bytes
     is_retained: bool
+
+    @property
+    def weight(self) -> float:
+        """How much of the limit it uses."""
+        return BRIEF_WEIGHT if len(self.payload) <= _BRIEF_BYTES_MAX and b'"brief":true' in self.payload else 1
 
 
 class ReportPacing:
@@ -73,5 +82,5 @@ class ReportPacing:
         while self._waiting and (self._allowed >= 1 or self._waiting_bytes > WAITING_BYTES_MAX):
             _, report = self._waiting.popitem(last=False)
             self._waiting_bytes -= len(report.payload)
-            self._allowed = max(0.0, self._allowed - 1)
+            self._allowed = max(0.0, self._allowed - report.weight)
             self._handle(report)

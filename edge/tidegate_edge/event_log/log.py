@@ -7,6 +7,7 @@ import sqlite3
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
+from itertools import pairwise
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -206,8 +207,20 @@ class EventLog:
         times_ms = {name: self._earliest_time_ms(name, *one, now_ms) for name, one in oldest.items()}
         for name in self.stats.streams:
             if (late_ms := self.oldest_late_ms(name)) is not None:
+                late_ms -= self._set_back_ms(name)
                 times_ms[name] = min(late_ms, times_ms.get(name, late_ms))
         return stored_ms, times_ms
+
+    def _set_back_ms(self, stream: str) -> int:
+        """The most that a correction may take off the receive time of an event that is held or waits in the log."""
+        state, spans = self.stats.streams[stream], self.stats.clock_spans
+        first, ahead_ms = state.next_sequence - state.events, self._backlog_clock.wall_ahead_ms()
+        waiting = [span for span, following in pairwise(spans) if following.first_sequences.get(stream, 0) > first]
+        back_ms = max(
+            max(span.wall_ahead_ms - ahead_ms, -(span.correction_ms or 0))
+            for span in (*waiting, spans[-1], self._held_span)
+        )
+        return back_ms if back_ms >= JUMP_MS_MIN else 0
 
     def _earliest_time_ms(self, stream: str, sequence: int, clock_ms: int, now_ms: int) -> int:
         """The steady clock, or a correction, gives an earlier time if the wall clock was ahead when the event came."""

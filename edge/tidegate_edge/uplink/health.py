@@ -260,7 +260,10 @@ class Reporter:
 
     def called(self, call: Call) -> None:
         """A bridge asks for reports."""
-        if self.schedule.called(time.monotonic(), call.watched_for_ms / 1000):
+        if call.brief:
+            self.schedule.ask_brief(time.monotonic())
+            self._report_now.set()
+        elif self.schedule.called(time.monotonic(), call.watched_for_ms / 1000):
             self._condition.note_duplicate_id(call.twin_address)
             self._report_now.set()
 
@@ -278,6 +281,8 @@ class Reporter:
             slow_bytes_per_s = self._flow.slow_bytes_per_s if self._has_batches() else None
             if self.schedule.is_due(time.monotonic(), report, self._condition.sent.total_bytes, slow_bytes_per_s):
                 await self._say(client, report, slow_bytes_per_s, broker_bytes_max)
+            elif self.schedule.is_brief_due(time.monotonic(), slow_bytes_per_s):
+                await self._say(client, replace(report, devices=(), brief=True), slow_bytes_per_s, broker_bytes_max)
 
     def offline(self, session: str) -> StatusReport:
         """Return the last status report of an edge that is stopping."""

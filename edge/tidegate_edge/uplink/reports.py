@@ -1,7 +1,8 @@
 """Decides when an edge sends a status report. No I/O: callers pass in the time in seconds.
 
 The connection's keep-alive and last will already show whether the edge is online. So reports are sent every few seconds
-only while a monitor is open, and otherwise when something has changed.
+only while a monitor is open, and otherwise when something has changed. A consumer can ask for a brief report in
+between, which does not postpone the full ones.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from typing import Final
 
 from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause, causes_in, has_overdue_events
 from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, LOSS_STREAM
-from tidegate_wire.uplink.status_report import StatusReport
+from tidegate_wire.uplink.status_report import BRIEF_INTERVAL_S_MIN, StatusReport
 
 LOOK_INTERVAL_S: Final = 5.0
 """How often an edge checks its status, and how often it reports while it is watched."""
@@ -45,6 +46,10 @@ class ReportSchedule:
         self._last_bytes = 0
         self._traffic_bytes = 0
         self._looks = 0
+        self._is_brief_wanted = False
+        self._brief: StatusReport | None = None  # unless a full report has followed it
+        self._brief_s = -math.inf
+        self._brief_bytes = 0
         self.problems: list[Cause] = []
         """The causes in the latest status that was checked, whether or not it was sent."""
 
@@ -59,6 +64,15 @@ class ReportSchedule:
         if is_news:
             self._last = None
         return is_news
+
+    def ask_brief(self, now_s: float) -> None:
+        """Note that a consumer asks for a brief report. Behind a broker, each bridge passes on the same request."""
+        self._is_brief_wanted |= not self._metered and now_s - self._brief_s >= BRIEF_INTERVAL_S_MIN / 2
+
+    def is_brief_due(self, now_s: float, slow_bytes_per_s: float | None) -> bool:
+        """Whether to send a brief report, if no full one is due."""
+        pause_s = self._brief_bytes / (TRAFFIC_SHARE * slow_bytes_per_s) if slow_bytes_per_s else 0.0
+        return self._is_brief_wanted and now_s - self._brief_s >= pause_s
 
     def watched(self, now_s: float) -> bool | None:
         """Whether a monitor is watching, or None if that does not affect the schedule."""
@@ -79,7 +93,7 @@ class ReportSchedule:
         self._looks += 1
         self.problems = causes_in(report)
         last, age_s = self._last, now_s - self._last_s
-        if last is None or _state(last) != _state(report) or _has_recovered(last, report):
+        if last is None or _state(last) != _state(report) or _has_recovered(self._brief or last, report):
             return True
         if age_s + self.look_interval_s / 2 >= self.interval_s(now_s, self._last_bytes, slow_bytes_per_s):
             return True
@@ -93,6 +107,10 @@ class ReportSchedule:
 
     def sent(self, now_s: float, report: StatusReport, size_bytes: int, traffic_bytes: int) -> None:
         """A report went out."""
+        self._is_brief_wanted, self._brief = False, report if report.brief else None
+        if report.brief:
+            self._brief_s, self._brief_bytes = now_s, size_bytes
+            return
         self._last, self._last_s, self._last_bytes, self._traffic_bytes = report, now_s, size_bytes, traffic_bytes
 
 

@@ -35,7 +35,7 @@ DEVICES_MAX: Final = 200
 _LEFT_OUT_IF_EMPTY: Final = (
     *("policy_trouble", "policy_note", "refused_streams"),
     *("budget_delay_ms", "disk_trouble", "volatile_storage", "evicted_messages", "evicted_sessions"),
-    *("checks", "check_trouble", "resends"),
+    *("checks", "check_trouble", "resends", "brief"),
 )
 
 
@@ -180,6 +180,8 @@ class StatusReport:
     streams: tuple[StreamStatus, ...] = ()
     devices: tuple[DeviceStatus, ...] = ()
     """The most recently seen devices first, as many as fit."""
+    brief: bool = False
+    """Whether the devices are left out, because a consumer has only asked how far the edge is complete."""
 
     @property
     def card_life_years(self) -> float | None:
@@ -277,6 +279,7 @@ class StatusReport:
             resends=tuple(map(Resend.from_fields, _list(fields, "resends"))),
             streams=tuple(_stream(stream) for stream in _list(fields, "streams")),
             devices=tuple(_device(device) for device in _list(fields, "devices")) if with_devices else (),
+            brief=get(fields, "brief", bool, False),
         )
 
 
@@ -338,6 +341,9 @@ WATCHES_STREAM: Final = "tidegate.watches"
 WATCH_MS: Final = 30_000
 WATCH_RENEWAL_MS: Final = 10_000
 """How often a monitor renews its watch. Two renewals may fail before edges stop reporting often."""
+
+BRIEF_INTERVAL_S_MIN: Final = 4.0
+"""Requests for a brief report that follow each other within this time get one answer."""
 
 WATCH_MS_MAX: Final = 600_000
 """The longest watch, which limits what one request can cost a metered link. A longer one is shortened to this."""
