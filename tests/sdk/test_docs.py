@@ -19,7 +19,7 @@ from tidegate import Consumer, ConsumerLimits, Event
 from tidegate_wire.uplink.status_report import StatusReport
 
 TEXT = manual("data/python")
-PROGRAMS = programs_of(TEXT)
+PROGRAMS = [*programs_of(TEXT), *programs_of(manual("data/completeness"))]
 
 
 @pytest.fixture(scope="module")
