@@ -99,7 +99,7 @@ class Refusals:
         if not lacks_partition:  # otherwise a stored row only shows that its own partition exists
             async with transaction(connection):
                 rows = await fetch(connection, self._schema.statement(_READ_CONTROLS))
-            controls += map(StoredEvent.of, dict.fromkeys(rows))
+            controls += map(StoredEvent.from_row, dict.fromkeys(rows))
         elif _has_plausible_time(refused):
             return None
         controls += random.sample(later, min(len(later), _CONTROLS_MAX))  # the next attempt tries others

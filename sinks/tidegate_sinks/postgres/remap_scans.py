@@ -119,7 +119,7 @@ class Scans:
     async def read(self, keys: Sequence[tuple[int, str]], mappings: TopicMappings) -> dict[int, StoredEvent]:
         """The events with these times and ids, by their position in `keys`. One may have been deleted meanwhile."""
         rows = await self._fetch(_GIVEN_EVENTS, *_event_arrays(keys)) if keys else []
-        return {row[-1] - 1: StoredEvent.of(row, mappings) for row in rows}
+        return {row[-1] - 1: StoredEvent.from_row(row, mappings) for row in rows}
 
     async def index_series(self, index: RemapIndex) -> None:
         """Add the selected series."""
@@ -198,7 +198,7 @@ def _event_arrays(keys: Iterable[tuple[int, str]]) -> list[EncodedArray]:
 
 def _entry(row: tuple[Any, ...]) -> EventEntry:
     event_id, stream, device, _, _, edge, topic, *_, time, size = row
-    event = StoredEvent.of(row)
+    event = StoredEvent.from_row(row)
     receive_ms = event.receive_time_ms
     return EventEntry(
         place=_digest(edge, topic),

@@ -26,7 +26,7 @@ STORED_COLUMNS: Final = f"""
     id, stream, device, payload, {in_ms("event_time")}, edge, topic, sequence, {in_ms("receive_time")},
     CASE WHEN topic LIKE 'spBv1.0/%' THEN json::text END
 """
-"""What a statement selects for `StoredEvent.of`."""
+"""What a statement selects for `StoredEvent.from_row`."""
 
 _content_of: Final = attrgetter(
     "edge", "stream", "device", "topic", "sequence", "event_time_ms", "receive_time_ms", "payload"
@@ -45,7 +45,7 @@ class StoredEvent(Event):
         return self.stored_id
 
     @classmethod
-    def of(cls, row: tuple[Any, ...], mappings: TopicMappings | None = None) -> StoredEvent:
+    def from_row(cls, row: tuple[Any, ...], mappings: TopicMappings | None = None) -> StoredEvent:
         """The event of a row that begins with `STORED_COLUMNS`."""
         stored_id, stream, device, payload, time_ms, edge, topic, sequence, receive_ms, decoded, *_ = row
         headers = {HEADER_EDGE: edge, HEADER_TOPIC: topic, HEADER_SEQUENCE: sequence, HEADER_RECEIVED: receive_ms}
@@ -66,7 +66,7 @@ class StoredEvent(Event):
 def as_stored(events: Sequence[Event], rows: Iterable[tuple[Any, ...]]) -> list[Event]:
     """The events of the rows, in the order of `events`. An unchanged one keeps its headers, such as a content type."""
     mappings = events[-1].mappings if events else None
-    stored = {row[0]: StoredEvent.of(row, mappings) for row in rows}
+    stored = {row[0]: StoredEvent.from_row(row, mappings) for row in rows}
     ordered = [
         event if _content_of(event) == _content_of(found) else found
         for event in events

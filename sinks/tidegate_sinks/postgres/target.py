@@ -390,7 +390,7 @@ class PostgresTarget:
             try:
                 async with transaction(connection):
                     rows = await fetch(connection, statement(_TAKE_REJECTED), event_id)
-                    events = [StoredEvent.of(row, mappings) for row in rows]
+                    events = [StoredEvent.from_row(row, mappings) for row in rows]
                     with_json = all([await self._refusals.is_jsonb(connection, event) for event in events])
                     inserted = await self._writer.insert(connection, events, with_json=with_json, is_retry=True)
             except psycopg.Error as error:

@@ -322,7 +322,7 @@ class Upkeep:
     async def _write_page(self, connection: Connection, template: str, *position: str) -> list[tuple[Any, ...]]:
         rows = await fetch(connection, self._statement(template), PAGE_EVENTS, *position)
         await connection.execute("SET LOCAL lock_timeout = '30s'")  # a writer may hold an hour
-        events = [StoredEvent.of(row, self._mappings) for row in rows]
+        events = [StoredEvent.from_row(row, self._mappings) for row in rows]
         await self._values.write(connection, events, expects_duplicates=True)
         return rows
 
