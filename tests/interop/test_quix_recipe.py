@@ -1,0 +1,89 @@
+"""Runs the recipe for Quix Streams as printed, with two real sites of which one delivers late."""
+
+import json
+import os
+import subprocess
+import sys
+import zlib
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from tests.interop.site_programs import installed
+from tests.support.device import Device
+from tests.support.gateway import Gateway, Wiring
+from tests.support.markdown import manual, programs_of
+from tests.support.processes import Process, wait_until
+from tests.support.relay import Relay
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer, pytest.mark.timeout(600)]
+
+RECIPE = manual("data/recipes", "Compute windows with Quix Streams")
+REQUIREMENTS = Path(__file__).with_name("quix-requirements.txt")
+START = datetime(2026, 3, 2, 8, tzinfo=UTC)
+EDGE = 'reconnect_delay_s_max = 0.2\n[[streams]]\nname = "events"\ntopics = ["#"]\ntime_field = "time"\n'
+
+
+@pytest.fixture
+def python():
+    def install(home):
+        uv = [sys.executable, "-m", "uv"]
+        env = {name: value for name, value in os.environ.items() if name != "UV_CONSTRAINT"}  # it pins our own versions
+        subprocess.check_call([*uv, "venv", "--allow-existing", "--python", sys.executable, home])
+        subprocess.check_call([*uv, "pip", "install", "--python", home, "--requirement", REQUIREMENTS], env=env)
+
+    return str(installed(f"quixstreams-{zlib.crc32(REQUIREMENTS.read_bytes()):08x}", install) / "bin/python")
+
+
+def reading(time, celsius):
+    return json.dumps({"time": time.isoformat(), "celsius": celsius}).encode()
+
+
+def publish(site, name, celsius):
+    """Publish 32 minutes of readings, among which are some that the recipe must skip. Return the expected lines."""
+    payloads = [reading(START + timedelta(minutes=minute), celsius + minute / 10) for minute in range(32)]
+    payloads[3:3] = [b"\xff", b"", b"[1]", reading(START, "NaN"), reading(datetime.now(UTC) + timedelta(hours=5), 0)]
+    with Device(site.ports["edge"], name) as device:
+        device.connect()
+        device.publish_acknowledged(payloads)
+    return [
+        f"{site.wiring.edge_id}/{name} 2026-03-02 08:{minute:02} mean={celsius + (minute + 2) / 10:.1f} count=5"
+        for minute in range(0, 30, 5)
+    ]
+
+
+def windows(quix, count):
+    def lines():
+        assert quix.running(), quix.output()
+        return [line for line in quix.output().splitlines() if " mean=" in line]
+
+    wait_until(lambda: len(lines()) >= count, 120, f"Quix Streams has closed {count} windows")
+    return lines()
+
+
+def test_a_late_site_gets_all_its_windows_and_none_of_another_sites_readings(tmp_path, python, monkeypatch):
+    (setting,), (program,), (printed,) = (programs_of(RECIPE, language) for language in ("toml", "python", "text"))
+    monkeypatch.chdir(tmp_path)  # Quix Streams keeps its state in the working directory
+    Path("bridge.toml").write_text(setting)
+    Path("edge.toml").write_text(EDGE)
+    Path("late").mkdir()
+    options = {part: [f"--config={tmp_path / part}.toml"] for part in ("bridge", "edge")}
+    with (
+        Gateway(tmp_path, Wiring(options=options, edge_id="shop-1")) as gateway,
+        Relay(gateway.ports["bridge"]) as link,
+        Gateway(tmp_path / "late", Wiring(options=options, edge_id="shop-3", uplink_port=link.port)) as late,
+    ):
+        link.cut()
+        late.start("edge")
+        gateway.start("core", "bridge", "edge")
+        on_time = publish(gateway, "freezer-1", -20) + publish(gateway, "freezer-10", -30)
+        delayed = publish(late, "freezer-1", -5)
+        gateway.wait_drained(90)
+        Path("means.py").write_text(program.replace("127.0.0.1:19092", gateway.address("core")))
+        with Process([python, "-I", "means.py"], tmp_path / "quix.log") as quix:
+            assert windows(quix, 12) == on_time
+            link.mend()
+            assert windows(quix, 18) == on_time + delayed
+        assert len({event.partition for event in gateway.read("events")}) == 1, "the sites must share a partition"
+    assert set(printed.splitlines()) <= {*on_time, *delayed}
