@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from tidegate.alarms import OPEN_ALARMS_STREAM, Alarm
 from tidegate_admin.state.model import (
     Alert,
     BridgeView,
@@ -32,6 +33,7 @@ from tidegate_admin.state.model import (
     Source,
     StreamView,
 )
+from tidegate_admin.state.open_alarms import AlarmTracker
 
 NOW_MS: Final = 1_777_886_280_000
 """2026-05-04 09:18:00 UTC."""
@@ -476,3 +478,30 @@ def large_picture(edges: int = 500, partitions: int = 200, *, moment: int = 0) -
         hops=hops(many, 5_000.0, 1_560),
         integrity=tuple(integrity(one) for one in many),
     )
+
+
+def alarm(number: int, **changes: object) -> Alarm:
+    """The alarm of a freezer. One with a higher number is older."""
+    began_ms = NOW_MS - (12 + number) * MINUTE_MS
+    return Alarm(
+        id=f"{number:016x}",
+        state="raised",
+        rule="freezer too warm",
+        text="celsius is above -15",
+        site=SITES[number % len(SITES)],
+        topic=f"freezers/freezer-{number}",
+        field="celsius",
+        value=-12.5,
+        began_ms=began_ms,
+        raised_ms=began_ms + 10 * MINUTE_MS,
+    ).model_copy(update=changes)
+
+
+def with_alarms(picture: Snapshot, alarms: Sequence[Alarm] = (), unknown_because: str = "") -> Snapshot:
+    """The same gateway with an alarm service."""
+    tracker = AlarmTracker()
+    tracker.has_caught_up = True
+    for one in alarms:
+        tracker.take(one.id, one.encode())
+    streams = (*picture.streams, stream(OPEN_ALARMS_STREAM, 1, rate=0.0))
+    return replace(picture, streams=streams, alarms=tracker.view(unknown_because))

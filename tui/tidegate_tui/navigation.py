@@ -29,6 +29,7 @@ SCREENS: Final = (
     ScreenEntry("8", "cluster", "Cluster", "ClusterScreen", "Nodes, controller, elections, disk"),
     ScreenEntry("9", "commands", "Commands", "CommandsScreen", "Pending commands and recent outcomes"),
     ScreenEntry("0", "sensors", "Sensors", "SensorsScreen", "The last value of each sensor, with search and plots"),
+    ScreenEntry("a", "alarms", "Alarms", "AlarmsScreen", "The open alarms of the alarm service"),
 )
 
 

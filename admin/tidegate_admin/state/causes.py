@@ -11,12 +11,14 @@ from shlex import quote
 from typing import Final
 
 from tidegate import sink_report
+from tidegate.alarms import ALARMS_GROUP
 from tidegate_admin.ca.revocations import REVOCATION_MS
+from tidegate_admin.state.alarm_causes import alarm_service
 from tidegate_admin.state.desired_causes import differing_sites, unpublished_accounts
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.state.resend_causes import core_losses, open_checks
-from tidegate_admin.state.sink_causes import left_out_streams, sink_notices
+from tidegate_admin.state.sink_causes import left_out_streams, possible_sinks, sink_notices
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_runtime import causes
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
@@ -285,7 +287,8 @@ def certificates(snapshot: Snapshot) -> Iterator[Finding]:
         if one.is_ca:
             hint = "Replace it with `tidegate pki rotate`; see docs/operate/certificates.md."
         elif of[0].startswith("group:"):
-            hint = f"Run `tidegate reader add {quote(one.name)}` again, and give the sink the new login."
+            reader = "alarm service" if of[0] == f"group:{ALARMS_GROUP}" else "sink"
+            hint = f"Run `tidegate reader add {quote(one.name)}` again, and give the {reader} the new login."
         yield Finding(causes.expiry_cause(left_ms), of[0], text, hint, word=f"expiry of {one.name}")
 
 
@@ -321,7 +324,7 @@ def _is_stopped_sink(group: GroupView) -> bool:
 def sinks(snapshot: Snapshot) -> Iterator[Finding]:
     """Report sinks that are stopped, are stuck, or have set events aside."""
     now_ms = snapshot.now_ms
-    for group in snapshot.groups:
+    for group in possible_sinks(snapshot):
         subject, reports = f"group:{group.name}", group.sink_reports
         if not reports:
             if _lags_far(group) and any(m.client_id == sink_report.CLIENT_ID for m in group.members):
@@ -396,6 +399,7 @@ FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     sinks,
     left_out_streams,
     sink_notices,
+    alarm_service,
     groups,
 )
 """The functions to call while the core answers. `alerts.py` adds `integrity`, and `of_edge` for the worst edges."""

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate import Event, Gateway
+from tidegate.alarms import OPEN_ALARMS_STREAM
 from tidegate.errors import ConfigError, TidegateError
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin, move_leader, reset_offsets
@@ -113,6 +114,7 @@ class KafkaFeed:
                 tasks.create_task(reader.run())
             if self._ca_dir is not None:
                 tasks.create_task(self._read_ca_folder(CaFolderReader(self._ca_dir)))
+            tasks.create_task(self._read_alarms(tasks))
             tasks.create_task(self._publish())
             await self._commands_wanted.wait()
             await self._read_commands(tasks)
@@ -121,6 +123,23 @@ class KafkaFeed:
         while True:
             self._state.ca_folder = await asyncio.to_thread(reader.read)
             await asyncio.sleep(CA_FOLDER_INTERVAL_S)
+
+    async def _read_alarms(self, tasks: asyncio.TaskGroup) -> None:
+        """Follow the open alarms while their stream exists. A failure is no alert, because the service is optional."""
+        state = self._state
+        while True:
+            if state.streams.has(OPEN_ALARMS_STREAM):
+                reader = InternalStreamReader(OPEN_ALARMS_STREAM, Source.ALARMS, state, self._take_alarm, self._login)
+                reading = tasks.create_task(reader.run())
+                while state.streams.has(OPEN_ALARMS_STREAM):
+                    reader.note_skipped()
+                    if state.link.state is LinkState.CONNECTED and reader.is_at_end:
+                        state.alarms.has_caught_up = True
+                        state.fresh(Source.ALARMS, wall_ms())
+                    await asyncio.sleep(LOOK_S)
+                reading.cancel()
+                state.forget_alarms()
+            await asyncio.sleep(LOOK_S)
 
     async def _read_commands(self, tasks: asyncio.TaskGroup) -> None:
         """Read the command streams. Each channel is a stream, and may be created at any time."""
@@ -210,6 +229,10 @@ class KafkaFeed:
 
     def _take_command(self, event: Event, _is_new: bool) -> None:
         self._state.commands.take(event.stream, event.offset, event.event_time_ms, event.device, event.payload)
+        self._changed.set()
+
+    def _take_alarm(self, event: Event, _is_new: bool) -> None:
+        self._state.alarms.take(event.device, event.payload)
         self._changed.set()
 
     # --- on demand

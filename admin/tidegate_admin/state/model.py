@@ -18,6 +18,7 @@ from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.sink_report import SinkReport
 from tidegate.site_state import SiteState
 from tidegate_admin.ca.revocations import Membership
+from tidegate_admin.state.open_alarms import AlarmsView
 from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause, Severity
 from tidegate_runtime.desired.account_history import AccountHistory
 from tidegate_runtime.desired.progress import State
@@ -88,6 +89,7 @@ class Source(StrEnum):
     LOSSES = "losses"
     AUDIT = "audit"
     COMMANDS = "commands"
+    ALARMS = "alarms"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -675,5 +677,7 @@ class Snapshot:
     repair: RepairView | None = None
     commands: tuple[CommandView, ...] = ()
     commands_on_their_way: int = 0
+    alarms: AlarmsView = field(default_factory=AlarmsView)
+    """Only the monitor reads them."""
     skipped_records: Mapping[str, int] = field(default_factory=dict)
     """For each internal stream, how many unreadable records the monitor has skipped."""

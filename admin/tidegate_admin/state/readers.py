@@ -119,7 +119,9 @@ class InternalStreamReader:
             catch_ups = {partition: CatchUp(end) for partition, end in ends.items()}
             if self._source is Source.LOSSES:
                 self._state.forget_losses()
-            if self._source in (Source.LOSSES, Source.COMMANDS):  # not compacted: every record counts
+            if self._source is Source.ALARMS:
+                self._state.forget_alarms()
+            if self._source not in (Source.EDGES, Source.BRIDGES):  # only status reports are skipped
                 catch_ups.clear()
             taken = 0
             async for event in consumer:
@@ -141,10 +143,12 @@ class InternalStreamReader:
     @property
     def is_at_end(self) -> bool:
         """Whether everything is read that the last poll of the cluster saw."""
-        streams = self._state.streams
+        if self._consumer is None:
+            return False
+        streams, read = self._state.streams, self._consumer.next_offsets  # compaction may have removed the last records
         begins = streams.beginnings(self.stream, latest=False)
-        return self._consumer is not None and all(
-            max(self.position(partition) or 0, begins[partition]) >= end
+        return all(
+            max(read.get(StreamPartition(self.stream, partition), 0), begins[partition]) >= end
             for partition, end in streams.beginnings(self.stream, latest=True).items()
         )
 

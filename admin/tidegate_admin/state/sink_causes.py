@@ -8,6 +8,7 @@ from shlex import quote
 from typing import Final
 
 from tidegate import sink_report
+from tidegate.alarms import ALARMS_GROUP
 from tidegate.kafka_admin.user_streams import OWN_PREFIXES
 from tidegate.sink_report import SinkNotice
 from tidegate_admin.state.finding import Finding, some
@@ -41,8 +42,15 @@ _NEXT_STEPS: Final = {
 """An empty text means that the notice's detail has the next step."""
 
 
+def possible_sinks(snapshot: Snapshot) -> list[GroupView]:
+    """Return all groups but that of the alarm service, which reports as a sink does, and keeps no events."""
+    return [group for group in snapshot.groups if group.name != ALARMS_GROUP]
+
+
 def sink_kind(group: GroupView) -> str:
     """Return the kind of sink, or an empty string for another group. A sink that has no offset yet has no report."""
+    if group.name == ALARMS_GROUP:
+        return ""
     if group.sink_reports:
         return group.sink_reports[0].sink
     is_sink = any(member.client_id == sink_report.CLIENT_ID for member in group.members)
@@ -67,7 +75,7 @@ def left_out_streams(snapshot: Snapshot) -> Iterator[Finding]:
     if any(_copies_all(group) and group.state != "Stable" for group in sinks):
         return  # it takes the new streams when it has joined its group, or at its next run
     of_users = snapshot.user_streams | {one.stream for edge in snapshot.edges for one in edge.streams}
-    unread = of_users.difference(*map(_streams_of, snapshot.groups))
+    unread = of_users.difference(*map(_streams_of, possible_sinks(snapshot)))
     names = [one.name for one in snapshot.streams if one.events and one.name in unread]
     if not (names := [name for name in names if not name.startswith(OWN_PREFIXES)]):
         return
@@ -87,7 +95,7 @@ def left_out_streams(snapshot: Snapshot) -> Iterator[Finding]:
 
 def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the notices of sinks. The processes of one group mostly have the same."""
-    for group in snapshot.groups:
+    for group in possible_sinks(snapshot):
         if not (reports := group.sink_reports):
             continue
         subject, sink = f"group:{group.name}", f"The {reports[0].sink} sink of group {group.name}"

@@ -9,6 +9,7 @@ from typing import Final
 
 from tidegate.event import Header
 from tidegate.site_state import BridgeRecord, unreported_sites
+from tidegate_admin.state.alarm_causes import why_alarms_are_unknown
 from tidegate_admin.state.alerts import AlertTracker
 from tidegate_admin.state.cluster import NodeTracker, StreamTracker
 from tidegate_admin.state.commands import CommandTracker
@@ -31,6 +32,7 @@ from tidegate_admin.state.model import (
     Snapshot,
     Source,
 )
+from tidegate_admin.state.open_alarms import AlarmTracker
 from tidegate_admin.state.reports import BridgeTracker, decode_edge, decode_loss
 from tidegate_admin.state.resend_sites import sites_of_restore
 from tidegate_admin.state.resends import net_losses, repair_of
@@ -61,6 +63,7 @@ class FeedState:
         self.edges = EdgeTracker(estimates_at_once)
         self.bridges = BridgeTracker()
         self.commands = CommandTracker()
+        self.alarms = AlarmTracker()
         self.losses: deque[LossView] = deque(maxlen=LOSSES_MAX)
         self.ca_folder = CaFolderView()
         self.differences: tuple[Difference, ...] = ()
@@ -146,6 +149,10 @@ class FeedState:
         self.losses.clear()
         self._losses_view = None
 
+    def forget_alarms(self) -> None:
+        """Forget the open alarms, because their stream is gone, or is read again from the beginning."""
+        self.alarms = AlarmTracker()
+
     # --- the snapshot
 
     def bridge_records(self) -> dict[str, BridgeRecord] | None:
@@ -195,7 +202,10 @@ class FeedState:
             skipped_records=dict(self.skipped_records),
             commands_on_their_way=self.commands.on_their_way,
         )
-        return replace(snapshot, hops=self._hops.hops(snapshot, now_s), alerts=self._alerts.look(snapshot))
+        alarms = self.alarms.view(why_alarms_are_unknown(snapshot))
+        return replace(
+            snapshot, hops=self._hops.hops(snapshot, now_s), alerts=self._alerts.look(snapshot), alarms=alarms
+        )
 
     def _losses(self) -> tuple[LossView, ...]:
         if self._losses_view is None:

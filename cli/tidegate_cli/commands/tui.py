@@ -39,7 +39,7 @@ nothing unless you pass --write.
 """
 _CHECK_TIMEOUT_S: Final = 3.0
 _LOOPBACK: Final = "127.0.0.1"
-_SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster, commands, sensors"
+_SCREENS: Final = "overview, edges, streams, groups, tail, trace, integrity, cluster, commands, sensors, alarms"
 
 
 class AuditFrom(StrEnum):

@@ -44,7 +44,7 @@ COPIED_SHOWN_CHARS: Final = 160
 """How much of the copied text is shown: enough to recognise it, without covering a small terminal."""
 
 _UNHELPFUL_KEYS: Final = frozenset(
-    {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *"1234567890"}
+    {"ctrl+q", "ctrl+c", "super+c", "shift+tab", "f1", "ctrl+pageup", "ctrl+pagedown", *(one.key for one in SCREENS)}
 )
 """Textual's own keys, which the help leaves out."""
 
@@ -225,8 +225,8 @@ class MonitorScreen(Screen[None]):
             if meaning and not meaning.startswith("Scroll ") and binding.key not in _UNHELPFUL_KEYS:
                 keys.setdefault(meaning, []).append(self.app.get_key_display(binding))
         own = [(" ".join(dict.fromkeys(shown)), meaning) for meaning, shown in keys.items()]
-        digits = [(entry.key, f"{entry.title}: {entry.about}") for entry in SCREENS]
-        self.app.push_screen(HelpDialog(f"{self.title_word}: keys", self.help_text, [*own, *digits]))
+        screens = [(entry.key, f"{entry.title}: {entry.about}") for entry in SCREENS]
+        self.app.push_screen(HelpDialog(f"{self.title_word}: keys", self.help_text, [*own, *screens]))
 
     def action_copy(self) -> None:
         """Copy the selection."""

@@ -18,6 +18,7 @@ from tidegate_tui.export import Export, edge_list_command
 from tidegate_tui.screens.base import MonitorScreen
 from tidegate_tui.symbols import Tone, health_tone, tone_style
 from tidegate_tui.text import safe_text
+from tidegate_tui.widgets.alarm_line import AlarmLine
 from tidegate_tui.widgets.panels import HistoryChart, WaitingPanel, WorstEdgesPanel
 from tidegate_tui.widgets.pipeline import HopBox, PipelineDiagram
 from tidegate_tui.widgets.rows import Cell, Column, Row
@@ -62,9 +63,10 @@ class OverviewScreen(MonitorScreen):
     AUTO_FOCUS = "#alerts-table"
 
     def compose_body(self) -> ComposeResult:
-        """Yield the most urgent alert, the pipeline, two panels and all alerts."""
+        """Yield the most urgent alert, the open alarms, the pipeline, two panels and all alerts."""
         symbols = self.context.symbols
         yield Static(id="headline")
+        yield AlarmLine(symbols)
         yield PipelineDiagram(symbols)
         with Horizontal(id="panels"):
             yield WorstEdgesPanel(symbols)
@@ -84,6 +86,8 @@ class OverviewScreen(MonitorScreen):
     def show(self, snapshot: Snapshot) -> None:
         """Draw it."""
         self._show_headline(snapshot)
+        self.query_one(AlarmLine).show(snapshot)
+        self.query_one("#panels").set_class(self.query_one(AlarmLine).display, "-below-alarms")
         self.query_one(PipelineDiagram).show(snapshot)
         self.query_one(HistoryChart).show(next((hop.history for hop in snapshot.hops if hop.name == "core"), ()))
         self.query_one(WaitingPanel).show(snapshot)
@@ -194,4 +198,5 @@ def _all_is_well(snapshot: Snapshot, listed: Sequence[EdgeView]) -> str:
     )
     if any(edge.quiet for edge in listed) or any(one and one.is_stale(snapshot.now_ms) for one in unread):
         return "No alerts so far. Waiting for fresh status reports."
-    return "All is well: every edge is online, and there are no alerts."
+    scope = " with the gateway" if snapshot.alarms.beyond_alerts else ""
+    return f"All is well{scope}: every edge is online, and there are no alerts."

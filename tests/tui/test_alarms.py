@@ -1,0 +1,82 @@
+"""Tests the Alarms screen, and the overview's line of open alarms."""
+
+import pytest
+
+from tests.support.waiting import until
+from tests.tui.driving import ROOMY, SMALL, feed_of, monitor, screen_text
+from tests.tui.pictures import alarm, healthy_picture, outage_picture, with_alarms
+
+pytestmark = pytest.mark.slow
+
+ALARMS = (
+    alarm(0),
+    alarm(1, late=True, value=-14.123456789),
+    alarm(2, rule="door open", topic="doors", device="gate-2", field="open", value=True, text="open is true"),
+    alarm(3, rule="meter silent", topic="plant/hall-4/line-2/meters/main", value=None, text="no message for 10m"),
+    alarm(6, rule="status", topic="", field="edge:oslo-3 offline", value=None, text="Edge oslo-3 is offline."),
+)
+
+
+async def shows(app, words):
+    await until(lambda: words in "".join(strip.text for strip in app.screen._compositor.render_strips()))
+
+
+@pytest.mark.parametrize(
+    ("size", "keys"), [(ROOMY, ["a"]), (SMALL, ["a", "down"]), (SMALL, [])], ids=["roomy", "small", "overview"]
+)
+def test_an_operator_sees_the_open_alarms(snap_compare, size, keys):
+    assert snap_compare(monitor(with_alarms(outage_picture(), ALARMS)), terminal_size=size, press=keys)
+
+
+async def test_unknown_is_never_shown_as_none():
+    app = monitor(healthy_picture())
+    async with app.run_test(size=SMALL) as pilot:
+        await shows(app, "All is well:")
+        assert "unknown" not in screen_text(app)
+        feed_of(app).show(with_alarms(healthy_picture(), (), "it is stopped"))
+        await shows(app, "Open alarms unknown (key a): it is stopped.")
+        await pilot.press("a")
+        await shows(app, "Open alarms unknown: it is stopped.")
+        assert "No alarm" not in screen_text(app)
+        assert "0 alarms" not in screen_text(app)
+        feed_of(app).show(with_alarms(healthy_picture(), ALARMS, "it is stopped"))
+        await shows(app, "last known")
+        feed_of(app).show(with_alarms(healthy_picture()))
+        await shows(app, "No alarm is open.")
+        await until(lambda: not app.screen.query_one("#alarms-unknown").display)
+
+
+async def test_the_overview_has_the_services_own_problems_and_repeats_no_alert():
+    unmatched = alarm(9, rule="status", field="rule:door matches nothing")
+    app = monitor(with_alarms(healthy_picture(), [ALARMS[-1], unmatched]))
+    async with app.run_test(size=SMALL):
+        await shows(app, "1 open alarm (key a): rule:door matches nothing")
+
+
+async def test_a_devices_text_stays_text():
+    text = "[/b]\x1b[2J\u202e"
+    odd = alarm(0, began_ms=2**62, **dict.fromkeys(("rule", "site", "topic", "device", "field", "value", "text"), text))
+    app = monitor(with_alarms(healthy_picture(), [odd]))
+    async with app.run_test(size=SMALL) as pilot:
+        for key, words in ("1", "1 open alarm "), ("a", "Began UTC"), ("enter", "Esc closes"):
+            await pilot.press(key)
+            await shows(app, words)
+            assert r"[/b]\x1b[2J\u202e" in screen_text(app)
+            assert not {"\x1b", "\u202e"} & set(screen_text(app))
+
+
+async def test_one_of_10_000_alarms_is_found_and_exported():
+    picture = with_alarms(healthy_picture(), [alarm(number) for number in range(10_000)])
+    app = monitor(picture)
+    async with app.run_test(size=SMALL) as pilot:
+        await shows(app, "10,000 open alarms")
+        await pilot.press("a")
+        await shows(app, "10,000 alarms")
+        rows = app.screen.table.rows
+        feed_of(app).show(picture)
+        assert app.screen.table.rows is rows, "a snapshot with the same alarms sorts nothing"
+        await pilot.press("slash", *"9876", "space", "a", "enter")
+        await shows(app, "1 of 10,000 alarms")
+        assert app.screen.table.filter_text == "9876 a"
+        export = app.screen.export()
+        assert [dict(zip(export.columns, row, strict=True)) for row in export.rows] == [alarm(9876).model_dump()]

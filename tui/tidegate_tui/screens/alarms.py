@@ -1,0 +1,167 @@
+"""Shows the Alarms screen: the alarms that the alarm service has raised and not cleared."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import ClassVar, Final
+
+from textual.app import ComposeResult
+from textual.content import Content
+from textual.widgets import Static
+
+from tidegate.alarms import ALARMS_STREAM, STATUS_RULE, Alarm
+from tidegate_admin import units
+from tidegate_admin.state.feed import TailFrom
+from tidegate_admin.state.model import Snapshot, Source
+from tidegate_tui.context import MonitorContext
+from tidegate_tui.dialogs import HelpDialog
+from tidegate_tui.export import Export, tail_command
+from tidegate_tui.screens.base import TableScreen
+from tidegate_tui.symbols import Tone
+from tidegate_tui.text import safe_text
+from tidegate_tui.widgets.alarm_line import sensor_of
+from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
+
+_COLUMNS: Final = (
+    Column(name="began_ms", title="Began UTC", width=11, descending=True),
+    Column(name="rule", title="Rule", width=16, grows=1),
+    Column(name="site", title="Site", width=10, grows=1),
+    Column(name="sensor", title="Sensor", width=23, grows=4, keep_end=True),
+    Column(name="value", title="Value", width=8, right=True, descending=True),
+    Column(name="text", title="Condition", width=20, grows=3, rank=1),
+    Column(name="late", title="Late", width=6, rank=2, descending=True),
+)
+_TIME: Final = "%Y-%m-%d %H:%M:%S UTC"
+
+
+class AlarmsScreen(TableScreen):
+    """Lists one row for each open alarm."""
+
+    title_word: ClassVar[str] = "Alarms"
+    sources: ClassVar[tuple[Source, ...]] = (Source.ALARMS, Source.GROUPS)
+    help_text: ClassVar[str] = (
+        "These are the alarms that the alarm service has raised and not cleared. Began is when the condition began, "
+        "and Value is the sensor's value when the alarm was raised. The service learned of a late alarm only "
+        "afterwards, usually because the site was offline. Alarms of the rule 'status' are about the gateway itself. "
+        "To set up the service and its rules, see docs/data/alarms.md."
+    )
+    noun: ClassVar[str] = "alarms"
+    columns: ClassVar[tuple[Column, ...]] = _COLUMNS
+    sort: ClassVar[str] = "-began_ms"
+    empty: ClassVar[str] = ""
+
+    def __init__(self, context: MonitorContext) -> None:
+        super().__init__(context)
+        self._drawn: tuple[tuple[Alarm, ...], str] | None = None
+        self._by_id: dict[str, tuple[Alarm, Row]] = {}
+
+    def compose_body(self) -> ComposeResult:
+        """Yield why the alarms are unknown, the table, and the selected alarm in words."""
+        yield Static(id="alarms-unknown")
+        yield from super().compose_body()
+        yield Static(id="alarm-text")
+
+    def show(self, snapshot: Snapshot) -> None:
+        """Draw the table only when the alarms have changed, because thousands may be open for days."""
+        alarms, doubt = snapshot.alarms.open, snapshot.alarms.unknown_because
+        if self._drawn is None or self._drawn[0] is not alarms or self._drawn[1] != doubt:
+            self._drawn = alarms, doubt
+            line = self.query_one("#alarms-unknown", Static)
+            line.display = bool(doubt)
+            line.update(Content(f"Open alarms unknown: {safe_text(doubt)}."))
+            self.query_one(".pane-title").display = bool(alarms) or not doubt  # it would say "0 alarms"
+            self.table.empty = "" if doubt else "No alarm is open."
+            super().show(snapshot)
+        self._show_selected()
+
+    def rows(self, snapshot: Snapshot) -> list[Row]:
+        """Return a row for each alarm. An unchanged alarm keeps its row."""
+        before = self._by_id
+        self._by_id = {
+            alarm.id: known if (known := before.get(alarm.id)) and known[0] is alarm else (alarm, _row(alarm))
+            for alarm in snapshot.alarms.open
+        }
+        return [row for _, row in self._by_id.values()]
+
+    def about(self, snapshot: Snapshot) -> Content:
+        """Say whether the list is current."""
+        return Content("last known" if snapshot.alarms.unknown_because else "")
+
+    def on_live_table_highlighted(self) -> None:
+        """The cursor is on another alarm."""
+        self._show_selected()
+
+    def on_live_table_opened(self) -> None:
+        """Show all that is known of the selected alarm."""
+        if (alarm := self._selected()) is None:
+            return
+        facts = {
+            "site": alarm.site,
+            "topic": alarm.topic,
+            "device": alarm.device,
+            "field": alarm.field,
+            "value": _value(alarm),
+            "began": units.utc(alarm.began_ms, _TIME),
+            "raised": units.utc(alarm.raised_ms, _TIME),
+            "late": f"reported at {units.utc(alarm.written_ms, _TIME)}" * alarm.late,
+            "id": alarm.id,
+        }
+        lines = [(name, safe_text(text)) for name, text in facts.items() if text]
+        self.app.push_screen(HelpDialog(safe_text(alarm.rule, 60), safe_text(alarm.text), lines))
+
+    def selection_command(self) -> str:
+        """Return a command that prints every raise and clear."""
+        return tail_command(self.context.core, ALARMS_STREAM, TailFrom.EARLIEST)
+
+    def export(self) -> Export:
+        """Return the records of the alarms that match the filter."""
+        rows = [[value for _, value in self._by_id[row.key][0]] for row in self.table.shown_rows]
+        return Export(name=self.noun, columns=list(Alarm.model_fields), rows=rows)
+
+    def _selected(self) -> Alarm | None:
+        row = self.table.selected
+        return None if row is None else self._by_id[row.key][0]
+
+    def _show_selected(self) -> None:
+        text = ""
+        if (alarm := self._selected()) is not None:
+            where = "" if alarm.rule == STATUS_RULE else f"{alarm.site} {safe_text(sensor_of(alarm), 80)}: "
+            began = f"It began {units.age(alarm.began_ms, self.shown.now_ms)} ago"
+            text = safe_text(f"{where}{alarm.text.removesuffix('.')}. {began}{', and was reported late' * alarm.late}.")
+        line = self.query_one("#alarm-text", Static)
+        if text != str(line.content):
+            line.update(Content(text), layout=False)
+
+
+def _row(alarm: Alarm) -> Row:
+    words = (alarm.rule, alarm.site, alarm.topic, alarm.device, alarm.field, alarm.text, _value(alarm))
+    return Row(alarm.id, LazyCells(alarm, _CELLS), "\n".join((*words, "late" * alarm.late)))
+
+
+def _value(alarm: Alarm) -> str:
+    value = alarm.value
+    return "" if value is None else str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def _value_cell(alarm: Alarm) -> Cell:
+    """A number that is too long for its column is rounded, because its first digits would be another number."""
+    value, text = alarm.value, _value(alarm)
+    if len(text) > 8 and isinstance(value, int | float) and abs(value) < 1e308:
+        text = next(short for digits in range(7, 0, -1) if len(short := f"{value:.{digits}g}") <= 8)
+    return Cell(safe_text(text), value)
+
+
+def _text(text: str, tone: Tone = Tone.PLAIN) -> Cell:
+    return Cell(safe_text(text), text, tone)
+
+
+_CELLS: Final[tuple[Callable[[Alarm], Cell], ...]] = (
+    lambda alarm: Cell(units.utc(alarm.began_ms, "%m-%d %H:%M"), alarm.began_ms),
+    lambda alarm: _text(alarm.rule, Tone.MUTED if alarm.rule == STATUS_RULE else Tone.WARNING),
+    lambda alarm: _text(alarm.site, Tone.STRONG),
+    lambda alarm: _text(sensor_of(alarm) or alarm.field),
+    _value_cell,
+    lambda alarm: _text(alarm.text),
+    lambda alarm: Cell("late" * alarm.late, alarm.late, Tone.MUTED),
+)
+"""One for each of `_COLUMNS`."""

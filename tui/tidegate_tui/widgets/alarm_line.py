@@ -1,0 +1,49 @@
+"""Words an alarm for one line, and sums up the open alarms on the overview."""
+
+from __future__ import annotations
+
+from textual.content import Content
+from textual.widgets import Static
+
+from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate_admin.state.alarm_causes import sees_alarms
+from tidegate_admin.state.model import Health, Snapshot
+from tidegate_admin.units import number_of
+from tidegate_tui.symbols import Symbols, Tone, tone_style
+from tidegate_tui.text import safe_text
+
+
+def sensor_of(alarm: Alarm) -> str:
+    """Return the topic, and the device if the topic does not name it. The text is not escaped yet."""
+    return alarm.topic if alarm.device in ("", *alarm.topic.split("/")) else f"{alarm.topic} {alarm.device}".strip()
+
+
+def _brief(alarm: Alarm) -> str:
+    return alarm.field if alarm.rule == STATUS_RULE else f"{alarm.rule} at {alarm.site} {sensor_of(alarm)}"
+
+
+class AlarmLine(Static):
+    """Shows how many alarms are open, and the newest. It is hidden if none is, or if there is no alarm service."""
+
+    def __init__(self, symbols: Symbols) -> None:
+        super().__init__()
+        self._symbols = symbols
+
+    def show(self, snapshot: Snapshot) -> None:
+        """Draw the line, if it has changed."""
+        alarms, doubt = snapshot.alarms.beyond_alerts, snapshot.alarms.unknown_because
+        self.display = bool(alarms or (doubt and sees_alarms(snapshot)))
+        if not self.display:
+            return
+        if doubt:
+            known = f", {len(alarms):,} last known" * bool(alarms)
+            text = f"{self._symbols.healths[Health.UNKNOWN]} Open alarms unknown{known} (key a): {doubt}."
+        else:
+            newest = ", ".join(map(_brief, alarms[:3]))
+            text = f"{self._symbols.healths[Health.WARNING]} {number_of(len(alarms), 'open alarms')} (key a): {newest}"
+        if (text := safe_text(text)) != str(self.content):
+            self.update(Content.styled(text, tone_style(Tone.WARNING if alarms else Tone.MUTED)), layout=False)
+
+    async def on_click(self) -> None:
+        """Open the Alarms screen."""
+        await self.app.run_action("app.open('alarms')")
