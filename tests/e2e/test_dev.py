@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.admin.state.looking import see, watching
 from tests.cli.commands.tidegate import tidegate
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
@@ -104,8 +105,16 @@ def test_other_commands_find_it_without_options(dev: Dev) -> None:
 def test_status_names_every_process(dev: Dev) -> None:
     result = dev.command("status")
     assert result.returncode == 0
-    for name in ("core-1", "core-2", "core-3", "bridge", "dev-edge", "dev-edge-2", "devices"):
+    for name in ("core-1", "core-2", "core-3", "bridge", "dev-edge", "dev-edge-2", "devices", "alarms"):
         assert re.search(rf"^{name} +up ", result.stdout, re.MULTILINE), result.stdout
+
+
+@pytest.mark.timeout(300)
+async def test_the_monitor_gets_an_alarm_of_the_simulated_plant(dev: Dev) -> None:
+    assert "alarms.toml" in dev.output()
+    async with watching(dev.status()["kafka"]) as feed:
+        seen = await see(feed, lambda seen: bool(seen.alarms.beyond_alerts) and not seen.alarms.unknown_because, 200)
+    assert {(one.rule, "boiler" in one.topic) for one in seen.alarms.beyond_alerts} == {("boiler too hot", True)}
 
 
 def test_kill_leader_shows_who_takes_over_and_proves_that_nothing_is_lost(dev: Dev) -> None:

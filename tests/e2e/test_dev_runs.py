@@ -39,6 +39,7 @@ def test_json_prints_the_endpoints_alone_and_everything_else_on_stderr(tmp_path:
                     "bridge",
                     "dev-edge",
                     "dev-edge-2",
+                    "alarms",
                 ]
                 result = dev.command("cut-uplink", "1")
                 assert result.returncode == 0

@@ -78,6 +78,11 @@ class DataDir:
         return self.path / "core.toml"
 
     @property
+    def alarm_rules(self) -> Path:
+        """The settings file of the alarm service, which the user may edit."""
+        return self.path / "alarms.toml"
+
+    @property
     def edge_log(self) -> Path:
         """The SQLite file in which the edge keeps its events."""
         return self.path / EDGE / "event-log.db"

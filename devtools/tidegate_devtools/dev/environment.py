@@ -194,7 +194,7 @@ class _Environment:
         try:
             with announced(data_dir.path, RunningCore(placement.core.addresses, placement.core.options)):
                 async with supervisor.running():
-                    self._welcome(ports, placement, resumed_events)
+                    self._welcome(ports, placement, resumed_events, has_alarms=bool(supervisor.parts.alarms))
                     try:
                         await self._until_the_end(supervisor)
                     finally:
@@ -235,7 +235,7 @@ class _Environment:
             self._narrator.say(f"deleted the data in {self._data_dir.path}")
         return before
 
-    def _welcome(self, ports: Ports, placement: Placement, resumed_events: int) -> None:
+    def _welcome(self, ports: Ports, placement: Placement, resumed_events: int, *, has_alarms: bool) -> None:
         options, narrator = self._options, self._narrator
         welcome = Welcome(
             ports=ports,
@@ -246,6 +246,7 @@ class _Environment:
             seconds=own_age_s(),
             resumed_events=resumed_events,
             via_broker=options.via_broker,
+            alarm_rules=self._data_dir.alarm_rules if has_alarms else None,
             login_settings=placement.core.client_settings(self._data_dir.path),
         )
         if options.json_output:

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any, Final, NamedTuple
 
 from tidegate_devtools.dev import control, remote
+from tidegate_devtools.dev.alarm_service import alarm_process
 from tidegate_devtools.dev.data_dir import EDGE, SECOND_EDGE, DataDir, EdgeLog, Stored, total
 from tidegate_devtools.dev.errors import CommandRefusedError
 from tidegate_devtools.dev.options import DevOptions
@@ -40,7 +41,7 @@ class Uplink(NamedTuple):
 
 
 class Parts:
-    """Holds the supervised processes: a bridge and two edges and, as the options ask, nodes, a broker and devices.
+    """Holds the supervised processes: a bridge, two edges and, where they apply, nodes, a broker, devices and alarms.
 
     Args:
         options: The options of `tidegate dev`.
@@ -91,12 +92,14 @@ class Parts:
         self.brokers = [] if broker is None else [keep(broker, "uplink")]
         self.edges = [keep(edge(*site), "MQTT") for site in sites]
         self.devices = keep(_fleet(options, ports, data_dir), "simulated") if options.devices else None
+        self.alarms = [keep(alarms, "alarms")] if (alarms := alarm_process(placement, data_dir)) else []
 
     def __iter__(self) -> Iterator[ProcessSupervisor]:
-        """Iterate from the core to the devices, which is the reverse of an event's path."""
+        """Iterate from the core to the devices, which is the reverse of an event's path. The alarm service is last."""
         yield from (*self.nodes, self.bridge, *self.brokers, *self.edges)
         if self.devices is not None:
             yield self.devices
+        yield from self.alarms
 
     def named(self, name: str) -> ProcessSupervisor | None:
         """Return the supervisor of the process with this name, or None if there is none."""
@@ -108,7 +111,8 @@ class Parts:
 
     async def stop(self) -> None:
         """Stop all processes in the order in which events flow, so that no event is refused on the way."""
-        groups = [[self.devices] if self.devices else [], self.edges, [self.bridge], self.brokers + self.nodes]
+        devices = [self.devices] if self.devices else []
+        groups = [devices + self.alarms, self.edges, [self.bridge], self.brokers + self.nodes]
         for group in groups:
             await asyncio.gather(*(supervisor.stop() for supervisor in group))
 
@@ -225,18 +229,20 @@ class Supervisor:
         """Start everything, and return when all of it can be used.
 
         The nodes and the broker start first. Starting is mostly imports, which use the CPU, so the others can start
-        during the nodes' election.
+        during the nodes' election. Nothing waits for the alarm service, so a mistake in its rules stops nothing else.
         """
         first = self.parts.nodes + self.parts.brokers
         self._keep(*first)
         listening = [_until_listening(port) for port in self.ports.kafka if self.parts.nodes]
         await self._first(asyncio.gather(*listening, *(broker.up.wait() for broker in self.parts.brokers)))
-        self._keep(*(supervisor for supervisor in self.parts if supervisor not in first))
+        needed = [supervisor for supervisor in self.parts if supervisor not in self.parts.alarms]
+        self._keep(*(supervisor for supervisor in needed if supervisor not in first))
         self._tasks.append(asyncio.create_task(self._bound_logs(), name="logs"))
-        await self._first(asyncio.gather(*(supervisor.up.wait() for supervisor in self.parts)))
+        await self._first(asyncio.gather(*(supervisor.up.wait() for supervisor in needed)))
         stream = self.placement.names.stream
         if not await _wait_for_stream(self.placement.core, stream):
             raise self.parts.bridge.part.failure(f"has no leader for {stream} after {STREAM_TIMEOUT_S:.0f} s")
+        self._keep(*self.parts.alarms)
 
     def _keep(self, *supervisors: ProcessSupervisor) -> None:
         self._tasks += [asyncio.create_task(supervisor.run(), name=supervisor.part.name) for supervisor in supervisors]

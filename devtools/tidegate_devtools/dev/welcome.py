@@ -80,6 +80,8 @@ class Welcome:
     resumed_events: int
     """The events that the edge had stored before this run. It is 0 for a new environment."""
     via_broker: bool = False
+    alarm_rules: Path | None = None
+    """None if the alarm service does not run."""
     login_settings: Mapping[str, str] = field(default_factory=dict)
     """The login to the core, for `Login.from_settings`."""
 
@@ -102,6 +104,7 @@ class Welcome:
             ("Kafka", core.addresses, "your cluster" if self.placement.is_external else f"core-1; {rest}"),
             ("stream", names.stream, who),
             ("data", _home(self.data_dir), self._age()),
+            *([("alarms", _home(self.alarm_rules), "the rules; monitor key a")] if self.alarm_rules else []),
         ]
 
     def tries(self) -> list[tuple[str, str]]:

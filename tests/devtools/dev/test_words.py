@@ -34,6 +34,7 @@ def welcome(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Welcome:
         rate_hz=2.0,
         seconds=3.21,
         resumed_events=0,
+        alarm_rules=default_data_dir() / "alarms.toml",
     )
 
 
@@ -44,6 +45,7 @@ def test_the_welcome_fits_a_terminal_that_nobody_made_wider(welcome: Welcome) ->
     assert "up in 3.2 s" in text
     assert "20 devices, 40 events/s" in text
     assert "~/.local/state/tidegate/dev" in text
+    assert "~/.local/state/tidegate/dev/alarms.toml" in text
     assert "  tidegate dev kill-leader" in text
 
 
