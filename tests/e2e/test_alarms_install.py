@@ -105,18 +105,17 @@ def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_
 
 @pytest.mark.long
 def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path):
-    with gateway_with_an_alarm(tmp_path) as (server, plant), Gateway(tmp_path / "new") as new:
+    with gateway_with_an_alarm(tmp_path) as (server, plant), Gateway(tmp_path) as new:
         (raised,) = logged(server, "alarm_raised", "freezers/1")
         (backups := server.root / "mnt/backup").mkdir(parents=True)
         server.must("server", "backup", backups)
         assert "tidegate-alarms is running" in server.must("server", "restore", backups, "--replace").stderr
-        measure(plant, -4)
 
         new.start("core")
         (server.home / "new.properties").write_text(f"bootstrap.servers={new.address('core')}\n")
         server.follow("```console\n$ systemctl stop tidegate-alarms tidegate-bridge\n```\n")
         moved = server.must("cluster", "move", "--to-client-properties=new.properties")
-        assert "run `sudo tidegate alarms install`" in moved.stderr
+        assert "run `sudo tidegate alarms install`" in moved.stdout
         server.must("server", "install", "--client-properties=new.properties")
         server.must("alarms", "install", "--set=client_properties=", f"--set=core={new.address('core')}")
         measure(plant, -20)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.contexts.lookup import find_cluster
@@ -33,10 +34,13 @@ def publish_folder(
     """
     try:
         inventory = Inventory(directory)
-        if not inventory.has_desired_state():
+        has_declared = inventory.has_desired_state()
+        if not (has_declared or CaFolder(directory).labels.exists()):
             return []
         address, login, _ = find_cluster(core, login or LoginOptions({}))
         if address is None or not (core or (login.context and login.context.uses_ca(directory))):
+            if not has_declared:  # a folder that has only labels may be used without any cluster
+                return []
             raise ConfigError("no context names its cluster")
         with ThreadPoolExecutor(1) as thread:  # the caller may be in an event loop
             thread.submit(asyncio.run, _publish(inventory, address, login.resolve(), everything=everything)).result()

@@ -6,7 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from tidegate_admin.contexts import store
 from tidegate_admin.contexts.option_names import FILE_OPTIONS, LOGIN_OPTIONS
+from tidegate_admin.desired.publishing import publish_folder
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.sink import install_reader
 from tidegate_admin.notices import Notice
@@ -37,6 +39,8 @@ def install(service: Installation, file: Path | None, given: Mapping[str, str]) 
         given = {name: str(Path(own[name]).absolute()) for name in FILE_OPTIONS if name in own} | dict(given)
     notices = install_reader(service, given, text)
     settings = dict(service.settings())
+    if any(rule.labels for rule in settings["alarm"]) and (context := store.find()) and context.ca_dir:
+        notices += publish_folder(context.ca_dir)  # versions up to 0.3.0 kept the labels only in the folder
     counts = f"{number_of(len(settings['alarm']), 'rules')} and {number_of(len(settings['notify']), 'destinations')}"
     notices.append(Notice("note", f"{service.config} has {counts}"))
     if not settings["notify"]:

@@ -59,17 +59,18 @@ def names_exchanged(directory: Path, notify: Callable[[list[Notice]], None]) -> 
 def labels_published(
     directory: Path, context_name: str | None, notify: Callable[[list[Notice]], None]
 ) -> Iterator[None]:
-    """Give the cluster the labels that a command has changed, so that sites get what is declared for them."""
+    """Give the cluster the labels that a command has changed, for the desired state and for alarm rules."""
     file, before = CaFolder(directory).labels, None
     with suppress(OSError):
         before = file_version(file)
     yield
-    if os.access(file, os.F_OK) and file_version(file) != before and Inventory(directory).has_desired_state():
+    if os.access(file, os.F_OK) and file_version(file) != before:
         try:
             from tidegate_admin.contexts.login import LoginOptions
             from tidegate_admin.desired.publishing import publish_folder
         except ModuleNotFoundError as error:
-            notify([Notice("warning", f"sites don't get what is declared for their new labels yet: {error}")])
+            if Inventory(directory).has_desired_state():
+                notify([Notice("warning", f"sites don't get what is declared for their new labels yet: {error}")])
         else:
             notify(publish_folder(directory, login=LoginOptions({}, context_name)))
 
