@@ -1,4 +1,4 @@
-"""Runs the real alarm service with 100 rules over 100,000 series, beside a loop that only reads the same events' values.
+"""Runs the real alarm service with 100 rules over 100,000 series, beside a loop that only reads the same values.
 100 sites have 1,000 sensors each. A sensor sends four numbers, and has a limit and a `silent_for` on one of them. One
 sensor in 100 raises and clears an alarm."""
 
@@ -22,21 +22,24 @@ from bench.parts import bench_gateway
 from bench.report import Measurement, ratio
 from tidegate import Consumer
 from tidegate.values import values_of
+from tidegate_wire.uplink.event import EDGES_STREAM
+from tidegate_wire.uplink.status_report import StatusReport
 
 RUNS = 1
 SITES, SENSORS, KINDS, ROUNDS = 100, 1000, 50, 10
 SERIES = SITES * SENSORS
 EVENTS = SERIES * ROUNDS
 
-LIMIT = """Reading the payloads, and finding each value's series. The ratio is of events per second of CPU time, once the
+LIMIT = """Reading the payloads, and finding the series. The ratio is of events per second of CPU time, once the
 service knows all series. The aim is 0.5."""
 
 
 def run(directory: Path) -> list[Measurement]:
     with bench_gateway(directory) as gateway:
-        gateway.start("core", "bridge")
+        gateway.start("core")
         core, metrics, config = gateway.core, f"127.0.0.1:{free_port()}", directory / "alarms.toml"
-        create_stream(Core(core), "events")
+        for stream in ("events", EDGES_STREAM):
+            create_stream(Core(core), stream)
         config.write_text(
             "".join(
                 f'[[alarm]]\nname = "{name} {kind}"\ntopic = "kind-{kind}/+"\nfield = "celsius"\n{condition}\n'
@@ -76,7 +79,10 @@ def _produce(core: str, start_ms: int, rounds: range) -> None:
                 headers = {"edge": site, "topic": f"kind-{sensor % KINDS}/{site}-{sensor}"}
                 headers |= {"sequence": str(turn * SENSORS + sensor + 1), "received": str(time_ms)}
                 producer.produce("events", payload, f"sensor-{sensor}", partition=0, timestamp=time_ms, headers=headers)
-        assert producer.flush(120) == 0
+            assert producer.flush(120) == 0
+            report = StatusReport(edge=site, online=True, time_ms=time_ms, complete_ms=time_ms, interval_ms=3_600_000)
+            producer.produce(EDGES_STREAM, report.encode(), site, partition=0)
+    assert producer.flush(120) == 0
 
 
 def _wait_for(metrics: str, name: str, count: int) -> None:

@@ -124,15 +124,21 @@ class Engine:
         site = self._site(name)
         site.complete_ms = complete_ms
         site.uptime.note_alive(complete_ms, self._pause_ms_min)
-        while site.timers and site.timers[0][0] <= complete_ms:
-            wake_ms, _, series = heapq.heappop(site.timers)
-            if wake_ms == series.wake_ms:
-                series.wake_ms = inf
-                self.changes += series.advance(complete_ms, site.uptime)
-                if complete_ms < series.heard_ms + self._forget_ms:
-                    self._set_timer(site, series)
-                else:
-                    self._forget(site, series)
+        for series in _pop_timers(site, complete_ms):
+            self.changes += series.advance(complete_ms, site.uptime)
+            if complete_ms < series.heard_ms + self._forget_ms:
+                self._set_timer(site, series)
+            else:
+                self._forget(site, series)
+
+    def awaits(self, name: str, time_ms: int) -> bool:
+        """Whether the site's progress up to this time would raise or clear an alarm."""
+        site = self._site(name)
+        for series in _pop_timers(site, time_ms):
+            self._set_timer(site, series)
+            if series.wake_ms <= time_ms:
+                return True
+        return False
 
     def note_start(self, name: str, started_ms: int) -> None:
         """Take the time at which a site's edge has started."""
@@ -265,6 +271,14 @@ class Engine:
             heapq.heappush(site.timers, (wake_ms, id(series), series))
             if len(site.timers) > 4 * site.series_count:  # most have been replaced by earlier ones
                 site.timers = sorted({timer for timer in site.timers if timer[0] == timer[2].wake_ms})
+
+
+def _pop_timers(site: _Site, time_ms: int) -> Iterator[Series]:
+    while site.timers and site.timers[0][0] <= time_ms:
+        wake_ms, _, series = heapq.heappop(site.timers)
+        if wake_ms == series.wake_ms:
+            series.wake_ms = inf
+            yield series
 
 
 def _key(series: Series) -> tuple[str, str, str, str]:

@@ -132,6 +132,7 @@ class Evaluation:
                 await self._save(consumer)
                 self.working.set()
                 if (ticks := ticks + 1) % 5 == 0:
+                    await self._sites.ask_metered(wall_ms())
                     await self._sites.read_labels()
                     await self._publish()
                     await self._journal.publish(self._abandoned())

@@ -197,18 +197,15 @@ class Series:
 
     def _record(self, rule: Rule, episode: Episode, *, is_clear: bool = False) -> Alarm:
         """Return the raise or the clear of an episode."""
-        name = (f"{self.source}/{self.name}" if self.source and self.name else self.source or self.name)[
-            :TEXT_CHARS_MAX
-        ]
         return Alarm(
             id=episode.id,
             state="cleared" if is_clear else "raised",
             rule=rule.name,
-            text=rule.describe(name),
+            text=rule.describe(self.name),
             site=self.site,
             topic=self.topic[:TEXT_CHARS_MAX],
-            device=(self.device or self.client)[:TEXT_CHARS_MAX],
-            field=name,
+            device="/".join(filter(None, [self.device or self.client, self.source]))[:TEXT_CHARS_MAX],
+            field=self.name,
             value=None if rule.silent_ms else self.raw,
             peak=episode.peak,
             began_ms=episode.began_ms,

@@ -8,14 +8,18 @@ from datetime import datetime
 from typing import Final
 
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate.watches import write_watch
 from tidegate_admin.cluster.stream_tail import StreamTail
 from tidegate_admin.desired.label_reader import LabelReader
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.series import Change
 from tidegate_wire.uplink.event import EDGES_STREAM
-from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
+from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError, Watch
 
 LATE_MS: Final = 120_000
+ASK_AGAIN_MS: Final = 300_000
+_ASK_DELAY_MS: Final = 5_000
+_ASKED_AT_ONCE: Final = 200
 
 
 class Sites:
@@ -25,10 +29,12 @@ class Sites:
         self.known: set[str] = set()
         """The sites that have reported, and were not removed."""
         self.complete_ms: dict[str, int] = {}
-        self._engine = engine
+        self._admin, self._engine = admin, engine
         self._reports, self._labels = StreamTail(admin, EDGES_STREAM), LabelReader(admin) if needs_labels else None
         self._offline_ms: dict[str, int] = {}
         self._returned_ms: dict[str, int] = {}
+        self._metered_linger_ms: dict[str, int] = {}
+        self._asked_ms: dict[str, int] = {}
 
     async def read_labels(self) -> None:
         """Bring the engine's labels up to date."""
@@ -57,15 +63,33 @@ class Sites:
                 self.complete_ms[site] = min(time_ms, self._offline_ms.get(site, time_ms))
                 self._engine.advance(site, self.complete_ms[site])
 
+    async def ask_metered(self, now_ms: int) -> None:
+        """Ask a metered site for a report when an alarm depends on it. By itself, it reports only every few hours."""
+        sites = [
+            site
+            for site, linger_ms in self._metered_linger_ms.items()
+            if now_ms - self._asked_ms.get(site, 0) > ASK_AGAIN_MS
+            and self._engine.awaits(site, now_ms - linger_ms - _ASK_DELAY_MS)
+        ][:_ASKED_AT_ONCE]
+        if sites and not await write_watch(self._admin, Watch(edges=tuple(sites), for_ms=3_000), "alarm service"):
+            self._asked_ms |= dict.fromkeys(sites, now_ms)
+
     def is_late(self, change: Change, now_ms: int) -> bool:
         """Whether a raise or a clear has happened long ago, or while its site was offline."""
-        site = change.alarm.site
-        return site in self._offline_ms or change.known_ms < max(now_ms - LATE_MS, self._returned_ms.get(site, 0))
+        site, known_ms = change.alarm.site, change.known_ms
+        return (
+            not max(now_ms - LATE_MS, self._returned_ms.get(site, 0))
+            <= known_ms
+            <= self._offline_ms.get(site, known_ms)
+        )
 
     def _take(self, site: str, report: StatusReport, written_ms: int) -> None:
         self.known.add(site)
         if report.started_ms:
             self._engine.note_start(site, report.started_ms)
+        self._metered_linger_ms.pop(site, None)
+        if report.online and report.metered:
+            self._metered_linger_ms[site] = report.linger_ms or 0
         if not report.online:
             self._offline_ms.setdefault(site, written_ms)
         elif self._offline_ms.pop(site, None) is not None:

@@ -93,6 +93,17 @@ def test_a_value_that_a_deadband_holds_steady_lasts_as_far_as_its_own_site_is_co
     assert rig.alarms(site="shop") == rig.alarms(site="other") == [(0, 10, None)]
 
 
+def test_a_site_is_awaited_only_when_its_progress_would_decide_an_alarm():
+    rig = Rig(WARM, SILENT)
+    rig.send(0, -20)
+    rig.send(20, -20)
+    assert [rig.engine.awaits("shop", at(minute)) for minute in (40, 51)] == [False, True]
+    rig.send(25, -9)
+    assert [rig.engine.awaits("shop", at(minute)) for minute in (34, 35)] == [False, True]
+    rig.advance(35)
+    assert (rig.alarms(), rig.engine.awaits("shop", at(36))) == ([(25, 35, None)], False)
+
+
 def test_a_band_reports_its_peak_and_clears_only_after_a_calm_time():
     rig = Rig(WARM | {"below": -30, "for": "0s", "clear_after": "5m"})
     for minute, value in enumerate([-30, -31, -40, -20, -32, -20]):
@@ -218,7 +229,7 @@ def test_sensors_that_a_hub_names_in_its_payloads_are_separate():
     rig = Rig(WARM)
     for minute in range(20):
         rig.send(minute, {"model": "Nexus-TH", "id": 41 + minute % 2, "celsius": [-9, -20][minute % 2]})
-    assert [one.field for one in rig.records()] == ["Nexus-TH,41/celsius"]
+    assert [one.device for one in rig.records()] == ["Nexus-TH,41"]
 
 
 def test_labels_choose_sites_also_after_a_change():

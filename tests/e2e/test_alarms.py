@@ -29,7 +29,7 @@ class Rig:
     def __init__(self, folder, stack):
         self.folder, self.stack, self.config = folder, stack, folder / "alarms.toml"
         self.hook, self.box = stack.enter_context(webhook()), stack.enter_context(mail_server())
-        self.gateway = stack.enter_context(Gateway(folder, Wiring(options={"edge": list(PROMPT)})))
+        self.gateway = stack.enter_context(Gateway(folder, Wiring(options={"edge": PROMPT})))
 
     def configure(self, rules):
         notify = "".join(
@@ -132,7 +132,7 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
 
     def is_mailed():
         lines = rig.box.text().splitlines()
-        wanted = [(f"{rule} at {site}. {topic}:", utc(began, "%H:%M:%S")) for rule, site, topic, began, *_ in expected]
+        wanted = [(f"{rule} at {site}. {topic} ", utc(began, "%H:%M:%S")) for rule, site, topic, began, *_ in expected]
         return all(any(what in line and when in line for line in lines) for what, when in wanted)
 
     wait_until(is_mailed, 60, "the mail server has all alarms")
@@ -146,10 +146,10 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
     )
 
 
-def test_a_new_rule_finds_what_is_still_wrong_and_a_dead_core_is_reported(rig):
+def test_a_new_rule_finds_what_is_still_wrong_at_a_metered_site_and_a_dead_core_is_reported(rig):
     gateway, edge_config = rig.gateway, rig.folder / "edge.toml"
     edge_config.write_text('[[streams]]\nname = "cold"\ntopics = ["#"]\ndeadband = { "." = 1 }\n')
-    gateway.wiring.options["edge"] += ["--config", str(edge_config)]
+    gateway.wiring.options["edge"] = ["--metered", "--uplink-linger-ms", "100", "--config", str(edge_config)]
     gateway.start("core", "bridge", "edge")
 
     def send(topic, *payloads):
