@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import sys
 import time
+from base64 import b64encode
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
+from urllib.parse import quote_plus
 
 import pytest
 from kio.schema.alter_client_quotas.v0.request import AlterClientQuotasRequest
@@ -156,6 +160,28 @@ async def test_a_wrong_secret_is_a_refusal_that_does_not_show_it(hosted, mechani
     with pytest.raises(RefusedError) as librdkafkas:
         await Consumer("events", core=str(address), login=wrong, timeout_s=30).__aenter__()
     assert "hunter2" not in f"{ours.value} {librdkafkas.value}"
+
+
+@pytest.mark.parametrize("encode", [quote_plus, str], ids=["decoding server", "literal server"])
+def test_a_secret_with_a_plus_works_in_a_program_that_has_only_librdkafka(hosted, monkeypatch, encode):
+    """It is a new process, because the clients of one process share the form of the secret that was accepted."""
+    monkeypatch.setattr(
+        hosted.tokens, "authorization", "Basic " + b64encode(f"anna:{encode(SECRET)}".encode()).decode()
+    )
+    address, login = hosted.way("OAUTHBEARER", "SASL_PLAINTEXT")
+    program = f"""
+import asyncio
+from tidegate import Consumer, Login
+
+async def main():
+    login = Login(protocol="SASL_PLAINTEXT", username="anna", password="{SECRET}", token_url="{login.token_url}",
+                  scope="kafka")
+    async with Consumer("none", core="{address}", login=login, wait_for_streams=True, timeout_s=60) as consumer:
+        assert await consumer.cluster_id()
+
+asyncio.run(main())
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
 async def test_other_mistakes_are_named(hosted):

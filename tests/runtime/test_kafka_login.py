@@ -154,6 +154,19 @@ async def test_a_secret_reaches_token_servers_that_decode_it_and_those_that_do_n
             await oauth.Tokens(replace(login, encodes_credentials="%" not in expected)).current()
 
 
+def test_the_form_of_a_secret_is_probed_until_the_token_server_has_answered_once():
+    with TokenServer("probing", "a+b") as server:
+        login = Login(username="probing", password="a+b", token_url=server.url)
+        server.answer = 503, "{}"
+        assert not oauth.probe_credentials(login)
+        server.answer = None
+        assert oauth.probe_credentials(login)
+        server.answer = 503, "{}"
+        assert oauth.probe_credentials(login)
+        assert oauth.accepted_credentials(login) == ("probing", "a+b")
+        assert oauth.accepted_credentials(replace(login, password="other")) == ("probing", "other")
+
+
 @pytest.mark.peer("openssl")
 async def test_a_token_server_may_have_a_ca_that_strict_checks_reject(tmp_path, monkeypatch):
     new = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj"
