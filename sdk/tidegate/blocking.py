@@ -32,8 +32,7 @@ class BlockingConsumer:
 
     def __init__(self, *streams: str, core: str, **options: Unpack[ConsumerOptions]) -> None:
         self._consumer = Consumer(*streams, core=core, **options)
-        self.until_end = options.get("until_end", False)
-        """Whether a loop over the consumer ends by itself."""
+        self._options = options
         self._runner: asyncio.Runner | None = None
 
     def __enter__(self) -> Self:

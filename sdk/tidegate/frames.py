@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import importlib
+import logging
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import nullcontext
 from datetime import datetime
 from typing import Any, Final, Literal, TypedDict, Unpack
 
@@ -15,6 +17,9 @@ from tidegate_wire.extras import install_command
 
 _CHUNK_ROWS: Final = 4096
 _CHUNK_PAYLOAD_BYTES: Final = 2 * 1024 * 1024
+_SITES_NAMED_MAX: Final = 10
+
+_log = logging.getLogger("tidegate.frames")
 
 
 class FrameOptions(TypedDict, total=False):
@@ -49,7 +54,8 @@ def to_arrow(
         topics: MQTT topic filters, such as `"freezers/+"`. Only events that match one of them are used.
         start: Leave out rows before this time. A row has the time of its sample, or else its `event_time`.
         end: Leave out rows from this time on. All events are still read, because the backlog of a site that was
-            offline comes after newer events.
+            offline comes after newer events. With a `BlockingConsumer` that has `completeness`, a warning names the
+            sites that have not delivered everything before this time.
 
     Raises:
         ConfigError: an argument is wrong. No event has been read then.
@@ -57,11 +63,8 @@ def to_arrow(
     pa = _library("pyarrow")
     if rows not in ("events", "values"):
         raise ConfigError(f"rows: {rows!r} is not 'events' or 'values'")
-    if end is not None and isinstance(events, BlockingConsumer) and not events.until_end:
-        raise ConfigError(
-            "end: the consumer would wait forever, because a site may still deliver earlier events",
-            hint="create the consumer with until_end=True",
-        )
+    if end is not None and isinstance(events, BlockingConsumer):
+        events = _read_until(events, end)
     selection = Selection(fields, topics, start, end)
     layout = ValueRows(selection) if rows == "values" else EventRows(selection)
     schema = pa.schema(
@@ -91,6 +94,21 @@ def to_pandas(events: Iterable[Event], **options: Unpack[FrameOptions]) -> Any:
         parts.append(batches.pop(0).to_pandas(types_mapper=types, use_threads=False))
         pa.default_memory_pool().release_unused()
     return pandas.concat(parts, ignore_index=True)
+
+
+def _read_until(consumer: BlockingConsumer, end: datetime) -> Iterator[Event]:
+    """Yield all events, and then report the sites whose events before `end` may not have arrived."""
+    if not consumer._options.get("until_end"):
+        raise ConfigError(
+            "end: the consumer would wait forever, because a site may still deliver earlier events",
+            hint="create the consumer with until_end=True",
+        )
+    with consumer if consumer._runner is None else nullcontext():
+        yield from consumer
+        times = consumer.complete_up_to() if consumer._options.get("completeness") else {}
+    if late := sorted(edge for edge, time in times.items() if time is None or time < end):
+        names = ", ".join(late[:_SITES_NAMED_MAX]) + ", ..." * (len(late) > _SITES_NAMED_MAX)
+        _log.warning("%d of %d sites may still deliver events from before the end: %s", len(late), len(times), names)
 
 
 def _chunks(events: Iterable[Event], layout: EventRows | ValueRows) -> Iterator[list[Row]]:
