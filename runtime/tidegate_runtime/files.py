@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import codecs
-import errno
 import os
 import stat
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -16,6 +16,8 @@ from tidegate_wire.errors import ConfigError
 
 TEXT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The accounts of 100,000 devices take a quarter of this, so a larger file must be the wrong one."""
+
+_IN_USE_TIMEOUT_S: Final = 30.0
 
 _MARKS: Final = (  # UTF-32 first, because its mark starts like UTF-16's
     (codecs.BOM_UTF32_LE, "UTF-32"),
@@ -141,8 +143,10 @@ def replace_file(path: Path, content: bytes, *, mode: int) -> None:
         stream.write(content)
         stream.flush()
         os.fsync(stream.fileno())
-    new.replace(path)
-    if sys.platform != "win32":  # Windows can't open a folder
+    if sys.platform == "win32":  # it can neither replace a file that is being read, nor sync a folder
+        _retry_while_in_use(lambda: new.replace(path))
+    else:
+        new.replace(path)
         directory = os.open(path.parent, os.O_RDONLY)
         try:
             os.fsync(directory)
@@ -158,13 +162,7 @@ def locked_folder(path: Path) -> Iterator[None]:
             import msvcrt  # noqa: PLC0415 # only Windows has it
 
             descriptor = stack.enter_context((path / ".lock").open("ab")).fileno()
-            while True:
-                try:
-                    msvcrt.locking(descriptor, msvcrt.LK_LOCK, 1)
-                    break
-                except OSError as error:
-                    if error.errno != errno.EDEADLOCK:  # each call gives up after ten seconds
-                        raise
+            _retry_while_in_use(lambda: msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1))
             stack.callback(msvcrt.locking, descriptor, msvcrt.LK_UNLCK, 1)
         else:
             import fcntl  # noqa: PLC0415 # Windows does not have it
@@ -173,6 +171,16 @@ def locked_folder(path: Path) -> Iterator[None]:
             stack.callback(os.close, descriptor)
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
+
+
+def _retry_while_in_use(call: Callable[[], object]) -> None:
+    end_s = time.monotonic() + _IN_USE_TIMEOUT_S
+    while time.monotonic() < end_s:
+        with suppress(OSError):
+            call()
+            return
+        time.sleep(0.02)
+    call()
 
 
 def allow_open_files() -> int:

@@ -198,7 +198,7 @@ class ContextFile:
                 if is_new:
                     self.path.chmod(self.mode)  # whatever the umask is
         except OSError as error:
-            hint = "run the command with sudo" if isinstance(error, PermissionError) else ""
+            hint = "run the command with sudo" if isinstance(error, PermissionError) and os.name != "nt" else ""
             raise ConfigError(f"{self.path} can't be written: {error.strerror}", hint=hint) from error
 
 
