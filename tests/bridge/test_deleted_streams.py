@@ -96,7 +96,7 @@ async def test_settings_that_are_not_known_are_noted_only_if_a_site_has_used_the
 
 
 async def test_settings_that_the_cluster_refuses_block_no_site_and_are_reported_until_an_alter(admin, client):
-    cluster, settings = (await client.refresh(())).cluster_id, YEAR | {"no.such.setting": "1"}
+    cluster, settings = (await client.refresh(())).cluster_id, YEAR | {"retention.bytes": "-2"}
     record = StreamRecord(cluster=cluster, topic_id="ab" * 16, partitions=2, settings=settings)
     await write(client, STREAMS_STREAM, {"kilns": record.encode(), "junk": b"{"})
     assert await finder(client).find("plant-1", ["kilns"]) == {"kilns": 4}

@@ -12,6 +12,7 @@ from paho.mqtt.enums import MQTTProtocolVersion
 from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage, stop
 from tests.bridge.fake_edge import FakeEdge
+from tests.core.server.harness import RawClient
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate_bridge.uplink.admission import UplinkGate
@@ -46,6 +47,8 @@ async def test_a_welcome_names_a_fresh_producer_id_the_streams_and_what_is_refus
 @pytest.mark.parametrize("protocol", [MQTTProtocolVersion.MQTTv311, MQTTProtocolVersion.MQTTv5])
 async def test_pipelined_batches_are_stored_in_order_byte_for_byte(stage: Stage, protocol: MQTTProtocolVersion) -> None:
     core = await stage.core()
+    async with RawClient.connect(core) as client:
+        await client.create_topic("telemetry", 4, compression_type="producer")
     port = await stage.bridge_port(core)
     async with FakeEdge("edge-1", port, protocol=protocol) as edge:
         welcome = await edge.say_hello("telemetry")
@@ -308,6 +311,8 @@ async def test_hundreds_of_batches_of_many_edges_arrive_each_once(stage: Stage) 
 
 async def test_the_headers_in_the_core_are_those_that_the_edge_wrote(stage: Stage) -> None:
     core = await stage.core()
+    async with RawClient.connect(core) as client:
+        await client.create_topic("telemetry", 4, compression_type="producer")
     port = await stage.bridge_port(core)
     async with FakeEdge("edge-1", port) as edge:
         producer_id = (await edge.say_hello("telemetry")).producer_id

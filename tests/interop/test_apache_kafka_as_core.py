@@ -26,6 +26,8 @@ from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_admin.streams import create_stream
 from tidegate_admin.machine.doctor.core import measure_core
 from tidegate_admin.state.model import Snapshot
 
@@ -146,11 +148,15 @@ async def test_latest_values_overtake_the_history(kafka: ApacheKafka, tmp_path: 
         await stage.close()
 
 
+@pytest.mark.parametrize("codec", ["gzip", "producer"])
 async def test_compressible_batches_are_padded_unless_kafka_then_refuses_them(
-    kafka: ApacheKafka, tmp_path: Path
+    kafka: ApacheKafka, tmp_path: Path, codec: str
 ) -> None:
+    stream = f"frames-{codec}"
+    async with KafkaAdmin(str(kafka.address)) as client:
+        await create_stream(client, stream, partitions=1, replicas=None, settings={"compression.type": codec})
     frames, admin = [bytes(900_000)] * 4, AdminClient({"bootstrap.servers": str(kafka.address)})
-    topic = of_admin.ConfigResource(of_admin.ConfigResource.Type.TOPIC, "frames")
+    topic = of_admin.ConfigResource(of_admin.ConfigResource.Type.TOPIC, stream)
 
     def lower_the_limit() -> None:
         operation = of_admin.AlterConfigOpType.SET
@@ -161,23 +167,23 @@ async def test_compressible_batches_are_padded_unless_kafka_then_refuses_them(
         )
 
     def stored_bytes() -> int:
-        return sum(file.stat().st_size for file in tmp_path.parent.glob("kafka*/**/frames-0/*.log"))
+        return sum(file.stat().st_size for file in tmp_path.parent.glob(f"kafka*/**/{stream}-0/*.log"))
 
     stage = Stage(tmp_path)
     try:
         async with FakeEdge("edge-1", await stage.bridge_port(kafka.address)) as edge:
-            producer_id = (await edge.say_hello("frames")).producer_id
+            producer_id = (await edge.say_hello(stream)).producer_id
             assert producer_id is not None
-            edge.send(cut(producer_id, 0, frames), stream="frames")
+            edge.send(cut(producer_id, 0, frames), stream=stream)
             assert [(ack.offset, ack.error) for ack in await edge.wait_for_acks(1)] == [(0, None)]
             assert stored_bytes() >= 4 * 900_000 // 32
             await asyncio.to_thread(lower_the_limit)
-            edge.send(cut(producer_id, 4, frames), stream="frames")
+            edge.send(cut(producer_id, 4, frames), stream=stream)
             last = (await edge.wait_for_acks(2))[-1]
             assert (last.offset, last.error) == (4, None)
     finally:
         await stage.close()
-        admin.delete_topics(["frames"])["frames"].result(30)  # `stream fix` in a later test would find its low limit
+        admin.delete_topics([stream])[stream].result(30)  # `stream fix` in a later test would find its low limit
 
 
 def test_retention_follows_arrival(kafka: ApacheKafka, gateway: Gateway) -> None:

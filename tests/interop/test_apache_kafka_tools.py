@@ -10,7 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from confluent_kafka import Producer
 
+from tests.cli.commands.stream_checks import Operator
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, KafkaTools, java_command, json_lines
 from tests.support.cluster import Cluster
 from tests.support.processes import wait_until
@@ -49,6 +51,17 @@ def test_apache_kafkas_own_test_of_a_brokers_compatibility_passes(cluster: Clust
     options += ["--describe-acls-supported", "True", "--expect-record-too-large-exception", "False"]
     said = kafka.run("client-compatibility-test", "--topic", "compatible", "--num-cluster-nodes", "3", *options)
     assert "SUCCESS" in said
+
+
+def test_java_reads_every_codec_that_the_core_writes(cluster: Cluster, kafka: KafkaTools) -> None:
+    codecs, value = ("gzip", "snappy", "lz4", "zstd"), "several blocks " * 20_000
+    producer = Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True})
+    for codec in codecs:
+        Operator(cluster.bootstrap).run(f"stream create codec-{codec} --partitions 1 --set compression.type={codec}")
+        producer.produce(f"codec-{codec}", value)
+    assert producer.flush(60) == 0
+    read = kafka.run("kafka-console-consumer", "--include", "codec-.*", "--from-beginning", "--max-messages", "4")
+    assert read.splitlines().count(value) == len(codecs)
 
 
 @pytest.mark.long

@@ -39,6 +39,8 @@ def check_streams(core: str):
     assert operator.json("stream create kilns --if-not-exists --retention 1h") == created
     assert "no.such" in run("stream create other --set no.such=1", 4).stderr
     run("stream create other --replicas 9", 4)
+    assert created["settings"]["compression.type"] == "gzip"
+    run("stream alter kilns --set compression.type=uncompressed")
     Core(core).produce("kilns", 10, partitions=2, time_ms=int(time.time() * 1000) + DAY_MS)
 
     (listed,) = [one for one in operator.json("stream list")["streams"] if one["name"] in {"kilns", "other"}]

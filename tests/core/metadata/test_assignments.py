@@ -10,6 +10,7 @@ from tidegate_core.cluster.metadata.assignments import config_before_metadata, c
 from tidegate_core.cluster.metadata.image import MetadataImage, Topic
 from tidegate_core.cluster.metadata.topic_settings import (
     FIXED_SETTINGS,
+    check_honoured,
     check_min_insync_replicas,
     describe_settings,
     note_on,
@@ -74,26 +75,32 @@ def test_nothing_is_deleted_from_a_log_before_the_metadata_is_read() -> None:
 @pytest.mark.parametrize(
     ("name", "allowed", "refused"),
     [
-        ("compression.type", "lz4", "rar"),
+        ("file.delete.delay.ms", "0", "60000"),
+        ("index.interval.bytes", "32768", "4096"),
+        ("segment.index.bytes", "52428800", "1000"),
+        ("segment.jitter.ms", "0", "1000"),
+        ("preallocate", "false", "true"),
+        ("message.downconversion.enable", "false", "true"),
         ("unclean.leader.election.enable", "false", "true"),
         ("remote.storage.enable", "False", "true"),
         ("flush.messages", "1", "never"),
-        ("message.format.version", "0.10.0.0", "old"),
-        ("min.insync.replicas", "2", "0"),
-        ("leader.replication.throttled.replicas", "0:1,1:2", "some"),
+        ("message.format.version", "0.11.0-IV2", "0.10.0.0"),
+        ("leader.replication.throttled.replicas", "", "0:1,1:2"),
     ],
 )
 def test_a_setting_without_effect_is_taken_where_that_is_what_happens_anyway(
     name: str, allowed: str, refused: str
 ) -> None:
+    check_honoured({name: allowed})
     assert config_of({name: allowed}, {}) == LogConfig()
     with pytest.raises(InvalidLogConfig, match=name):
-        config_of({name: refused}, {})
+        check_honoured({name: refused})
     assert note_on(name)
 
 
 def test_every_setting_without_effect_is_described_with_a_value_that_is_taken() -> None:
     described = describe_settings(LogConfig(), {}, 3)
+    check_honoured(described)
     assert config_of({name: described[name] for name in (*FIXED_SETTINGS, "min.insync.replicas")}, {}) == LogConfig()
     assert described["min.insync.replicas"] == "2"
     assert describe_settings(LogConfig(), {"min.insync.replicas": "1"}, 3)["min.insync.replicas"] == "1"
@@ -101,6 +108,8 @@ def test_every_setting_without_effect_is_described_with_a_value_that_is_taken() 
 
 
 def test_nobody_is_promised_more_copies_than_a_majority() -> None:
+    with pytest.raises(InvalidLogConfig, match="not a number of replicas"):
+        config_of({"min.insync.replicas": "0"}, {})
     for factor, copies in ((1, 1), (2, 2), (3, 2), (5, 3)):
         check_min_insync_replicas({"min.insync.replicas": str(copies)}, factor)
         with pytest.raises(InvalidLogConfig, match="majority"):

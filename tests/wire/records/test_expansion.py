@@ -11,6 +11,7 @@ from tests.bridge.batches import cut
 from tidegate_wire.records import HEADER_BYTES, Compression, RecordBatchBuilder, check_batch
 from tidegate_wire.records.compression import compress_zstd, decompress_portable_zstd, decompressed_bytes_max
 from tidegate_wire.records.expansion import EXPANSION_MAX, leading_batches, padded
+from tidegate_wire.records.recompression import recompressed
 
 CODECS = {
     "zstd": (Compression.ZSTD, compress_zstd),
@@ -50,6 +51,13 @@ def test_padding_changes_only_the_size_of_a_batch(bytes_max, size_bytes):
     assert size_bytes - 3 < len(longer) <= min(size_bytes + 100, bytes_max)
     assert check_batch(longer)._replace(batch_length=0, crc=0) == check_batch(batch)._replace(batch_length=0, crc=0)
     assert decompress_portable_zstd(longer[HEADER_BYTES:]) == decompress_portable_zstd(batch[HEADER_BYTES:])
+
+
+def test_a_gzip_batch_is_padded_too():
+    batch = cut(7, 3, [bytes(1_000_000)] * 4)
+    longer = padded(recompressed(batch, Compression.GZIP, 1_000_000), 1_000_000)
+    assert check_batch(longer).size_bytes >= 4_000_000 // EXPANSION_MAX
+    assert gzip.decompress(longer[HEADER_BYTES:]) == decompress_portable_zstd(batch[HEADER_BYTES:])
 
 
 def test_an_ordinary_batch_is_not_padded():

@@ -1,0 +1,1 @@
+"""Consumers that run in environments of their own."""
