@@ -10,14 +10,14 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from tidegate_wire.errors import ConfigError
 
+T = TypeVar("T")
+
 TEXT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The accounts of 100,000 devices take a quarter of this, so a larger file must be the wrong one."""
-
-_IN_USE_TIMEOUT_S: Final = 30.0
 
 _MARKS: Final = (  # UTF-32 first, because its mark starts like UTF-16's
     (codecs.BOM_UTF32_LE, "UTF-32"),
@@ -39,7 +39,7 @@ def read_text(path: Path, *, bytes_max: int = TEXT_BYTES_MAX, code_page: str | N
 def read_bytes(path: Path, *, bytes_max: int) -> bytes:
     """Read a file. Raises `ConfigError` if it can't be read, or is too large."""
     try:
-        with path.open("rb") as stream:
+        with _retry_while_in_use(lambda: path.open("rb")) as stream:
             content = stream.read(bytes_max + 1)
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {error.strerror}") from error
@@ -143,10 +143,8 @@ def replace_file(path: Path, content: bytes, *, mode: int) -> None:
         stream.write(content)
         stream.flush()
         os.fsync(stream.fileno())
-    if sys.platform == "win32":  # it can neither replace a file that is being read, nor sync a folder
-        _retry_while_in_use(lambda: new.replace(path))
-    else:
-        new.replace(path)
+    _retry_while_in_use(lambda: new.replace(path))
+    if sys.platform != "win32":  # Windows can't open a folder
         directory = os.open(path.parent, os.O_RDONLY)
         try:
             os.fsync(directory)
@@ -162,7 +160,7 @@ def locked_folder(path: Path) -> Iterator[None]:
             import msvcrt  # noqa: PLC0415 # only Windows has it
 
             descriptor = stack.enter_context((path / ".lock").open("ab")).fileno()
-            _retry_while_in_use(lambda: msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1))
+            _retry_while_in_use(lambda: msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1), OSError, timeout_s=60)
             stack.callback(msvcrt.locking, descriptor, msvcrt.LK_UNLCK, 1)
         else:
             import fcntl  # noqa: PLC0415 # Windows does not have it
@@ -173,14 +171,15 @@ def locked_folder(path: Path) -> Iterator[None]:
         yield
 
 
-def _retry_while_in_use(call: Callable[[], object]) -> None:
-    end_s = time.monotonic() + _IN_USE_TIMEOUT_S
-    while time.monotonic() < end_s:
-        with suppress(OSError):
-            call()
-            return
-        time.sleep(0.02)
-    call()
+def _retry_while_in_use(call: Callable[[], T], kind: type[OSError] = PermissionError, *, timeout_s: float = 3) -> T:
+    """Windows refuses to replace a file that is being read, and to read one that is being replaced."""
+    if sys.platform == "win32":
+        end_s = time.monotonic() + timeout_s
+        while time.monotonic() < end_s:
+            with suppress(kind):
+                return call()
+            time.sleep(0.02)
+    return call()
 
 
 def allow_open_files() -> int:
