@@ -82,7 +82,7 @@ def test_the_alarm_service_works_in_its_sandbox_and_after_a_power_cut(lab, pump)
     lab.power_cycle("server")
     wait_until(lambda: "alarms_ready" in server.run(log), 120, "the service works again")
     assert "pump runs" in server.run("sudo tidegate alarms list")
-    server.run("sudo tidegate alarms uninstall && sudo tidegate group delete tidegate-alarms")
+    server.run("sudo tidegate alarms uninstall && sudo tidegate group delete tidegate-alarms --yes")
 
 
 READ_ONE = "tidegate tail events --client-properties dashboards.properties --from earliest --count 1"

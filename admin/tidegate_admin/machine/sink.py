@@ -65,7 +65,7 @@ def install_reader(service: Installation, given: Mapping[str, str], replacement:
         if context := _context_for(service, chosen):
             settings = dict(service.parse(settings_with(values | _cluster(context.core))))
             login = LoginOptions(context.completed({}))
-            if login.given:
+            if login.given and login.resolve().protocol != "PLAINTEXT":
                 notices += asyncio.run(_provide_login(service, settings, context, login))
                 values |= {"core": "", "client_properties": str(_own_login(service))}
             else:

@@ -9,6 +9,7 @@ from typing import Any, Final, Self
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate import Login
+from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client.login import bootstrap_servers
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -44,7 +45,7 @@ class ReaderSettings(BaseModel):
     )
     tls_authorities: Path | None = Field(
         default=None,
-        examples=["/etc/tidegate/tls/authority.crt"],
+        examples=[f"/etc/tidegate/tls/{CA_CERTIFICATE}"],
         description="The CA certificates (PEM) that verify the core. Unset: those of the system.",
     )
     client_properties: Path | None = Field(
