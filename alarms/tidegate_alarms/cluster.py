@@ -15,7 +15,7 @@ class Cluster:
 
     def __init__(self, settings: ReaderSettings) -> None:
         self.core, self.login = ",".join(settings.core), settings.login()
-        self.admin = KafkaAdmin(self.core, login=self.login)
+        self.admin = KafkaAdmin(self.core, login=self.login, request_timeout_ms=10_000)
 
     def consumer(self, *streams: str, **options: Any) -> Consumer:
         """Return a consumer that neither a missing stream nor a damaged batch stops."""

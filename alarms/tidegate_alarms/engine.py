@@ -6,7 +6,6 @@ import heapq
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from math import inf
 from typing import Final
 
@@ -15,6 +14,7 @@ from tidegate.values import Value, read_values
 from tidegate_admin.sites.labels import Labels
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Change, Plan, Series
+from tidegate_alarms.topic_index import TopicIndex
 from tidegate_alarms.uptime import Uptime
 
 _BIRTH: Final = re.compile(r"^(spBv1\.0/[^/]+/[ND])BIRTH/")
@@ -68,7 +68,8 @@ class _Topic:
 @dataclass(slots=True)
 class _Site:
     name: str
-    rules: tuple[int, ...]
+    rules: int
+    """A bit for each rule that applies here."""
     uptime: Uptime = field(default_factory=Uptime)
     complete_ms: int = 0
     series_count: int = 0
@@ -99,8 +100,12 @@ class Engine:
         self._pause_ms_min = min((one.silent_ms / 4 for one in rules if one.silent_ms), default=inf)
         self._sites: dict[str, _Site] = {}
         self._labels: Mapping[str, Labels] = {}
-        self._rule_sets: dict[tuple[int, ...], _RuleSet] = {}
-        self._rules_of_topic = lru_cache(_CACHED_MAX)(self._find_rules)
+        self._rule_sets: dict[int, _RuleSet] = {}
+        self._included, self._excluded = TopicIndex(), TopicIndex()
+        for index, rule in enumerate(rules):
+            self._included.add(rule.topic, index)
+            for topic_filter in rule.exclude:
+                self._excluded.add(topic_filter, index)
 
     def take(self, events: Iterable[Event], now_ms: int) -> None:
         """Apply events. Records that no edge has written have no site, and are left out."""
@@ -188,7 +193,7 @@ class Engine:
         numeric = {rule.name for (_, has_number), plan in plans.items() if has_number for rule in plan.rules}
         reasons = {}
         for index, rule in enumerate(self._rules):
-            sets = [one for indexes, one in self._rule_sets.items() if index in indexes]
+            sets = [one for bits, one in self._rule_sets.items() if bits >> index & 1]
             if rule.name in named:
                 if rule.name not in numeric and rule.state is None and not rule.silent_ms:
                     reasons[rule.name] = f"its field {rule.field_pattern} holds no number"
@@ -196,7 +201,7 @@ class Engine:
                 names = sorted({repr(name[:60]) for one in sets for name in one if name})[:_EXAMPLES_MAX]
                 found = f"they have {', '.join(names)}" if names else "`tidegate mapping try` shows how they are read"
                 reasons[rule.name] = f"no event on {rule.topic} has a good value named {rule.field_pattern}; {found}"
-            elif self._sites and not any(index in site.rules for site in self._sites.values()):
+            elif self._sites and not any(site.rules >> index & 1 for site in self._sites.values()):
                 reasons[rule.name] = "no site fits its sites and labels"
             else:
                 reasons[rule.name] = f"no event has had a topic that matches {rule.topic}"
@@ -205,23 +210,18 @@ class Engine:
     def _site(self, name: str) -> _Site:
         if name not in self._sites:
             labels = self._labels.get(name, {})
-            rules = tuple(index for index, rule in enumerate(self._rules) if rule.has_site(name, labels))
+            rules = sum(1 << index for index, rule in enumerate(self._rules) if rule.has_site(name, labels))
             self._sites[name] = _Site(name, rules)
         return self._sites[name]
 
     def _topic(self, site: _Site, name: str) -> _Topic | None:
         """A topic is kept only once it has a series. A Sparkplug B birth has the same metrics as the data after it."""
         name = _BIRTH.sub(r"\1DATA/", name)
-        find = self._rules_of_topic if len(name) <= _NAMES_CHARS_MAX else self._find_rules
-        if not (indexes := tuple(index for index in find(name) if index in site.rules)):
+        if not (bits := self._included.find(name) & site.rules & ~self._excluded.find(name)):
             return None
-        if indexes not in self._rule_sets:
-            self._rule_sets[indexes] = _RuleSet(tuple(self._rules[index] for index in indexes))
-        return site.topics.get(name) or _Topic(name, self._rule_sets[indexes])
-
-    def _find_rules(self, topic: str) -> tuple[int, ...]:
-        levels = topic.split("/")
-        return tuple(index for index, rule in enumerate(self._rules) if rule.has_topic(levels))
+        if bits not in self._rule_sets:
+            self._rule_sets[bits] = _RuleSet(tuple(rule for index, rule in enumerate(self._rules) if bits >> index & 1))
+        return site.topics.get(name) or _Topic(name, self._rule_sets[bits])
 
     def _values_by_series(
         self, site: _Site, topic: _Topic, event: Event, *, is_will: bool

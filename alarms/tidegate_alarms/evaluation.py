@@ -95,15 +95,15 @@ class Evaluation:
     async def _resume(self, streams: tuple[str, ...]) -> None:
         """Load the snapshot. New rules learn their sensors from recent events, and raise only what is still wrong."""
         await self._sites.read_labels()
-        if saved := _decode(self._journal.snapshot()):
-            self.engine.load(saved.sites)
+        if saved := await asyncio.to_thread(_decode, self._journal.snapshot()):
+            await asyncio.to_thread(self.engine.load, saved.sites)  # it takes seconds, and must delay no request
             self._offsets = {partition: offset for partition, offset, _ in saved.positions}
             self._checkpoints = {partition: checkpoint for partition, _, checkpoint in saved.positions}
         if saved is None or saved.rules != self._digest:
             recent = await replay(self._cluster, self._settings, streams, before=self._offsets if saved else None)
             for series in recent.engine.series():
                 series.silences = ()
-            self.engine.load(recent.engine.state())
+            await asyncio.to_thread(self.engine.load, recent.engine.state())
             if saved is None:
                 self._offsets, self._checkpoints = recent.offsets, recent.checkpoints
         raised = (alarm for series in self.engine.series() for alarm in series.raised())
@@ -123,6 +123,7 @@ class Evaluation:
             async for events in consumer.batches(wait_s=0.2, yield_empty=True):
                 self.engine.take(events, wall_ms())
                 self.events += len(events)
+                await asyncio.sleep(0)  # a backlog must not starve the other tasks
                 if time.monotonic() < tick_at_s:
                     continue
                 await self._sites.read_reports()

@@ -47,7 +47,8 @@ def compose(records: Sequence[Alarm], chars_max: int) -> Message:
 
 def describe(alarm: Alarm) -> str:
     """Word a record on one line, without control characters."""
-    sensor = " ".join(filter(None, [alarm.topic, alarm.device]))
+    is_named_by_topic = set(re.split("[,/]", alarm.device)) <= {"", *alarm.topic.split("/")}
+    sensor = alarm.topic if is_named_by_topic else f"{alarm.topic} {alarm.device}"
     if alarm.rule != STATUS_RULE:
         figures = [f"peak {alarm.peak:.10g}"] if alarm.peak not in (None, alarm.value) else []
         figures += [] if alarm.value is None else [f"last value {alarm.value}"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -16,7 +16,6 @@ from tidegate.alarms import ALARMS_STREAM, STATUS_RULE, Alarm
 from tidegate.errors import PayloadError, UnreachableError
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.destination import Destination
-from tidegate_alarms.findings import Problem
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.settings import Notify
 
@@ -100,12 +99,6 @@ class Notifier:
             raised_ms=now_ms,
         )
         self._destination.send([test])
-
-    def problems(self) -> Iterator[Problem]:
-        """Yield why the destination gets nothing, which the other destinations then learn."""
-        if self.failure:
-            text = f"Notifications to {self.name} fail, and are retried. {self.failure} Run `tidegate alarms test`."
-            yield Problem(f"{self.name} fails", text)
 
     async def _attempt(self, alarms: Sequence[Alarm]) -> bool:
         try:

@@ -17,7 +17,6 @@ from tidegate_admin.settings.reader_settings import checked_topic_filter
 from tidegate_admin.sites.labels import Labels, Selector
 from tidegate_admin.units import parse_duration_ms
 from tidegate_runtime.desired.scope import Match
-from tidegate_wire.mqtt.topics import filter_matches
 
 Raw = bool | int | float | str | None
 
@@ -114,18 +113,9 @@ class Rule(BaseModel):
     def _sites(self) -> Match:
         return Match(frozenset(self.sites), Selector.from_table(self.labels).values if self.labels else {})
 
-    @cached_property
-    def _filters(self) -> list[list[str]]:
-        return [one.split("/") for one in (self.topic, *self.exclude)]
-
     def has_site(self, site: str, labels: Labels) -> bool:
         """Whether the rule applies at this site."""
         return self._sites.has(site, labels)
-
-    def has_topic(self, levels: list[str]) -> bool:
-        """Whether the rule applies to the topic with these levels."""
-        filters = self._filters
-        return filter_matches(filters[0], levels) and not any(filter_matches(one, levels) for one in filters[1:])
 
     def has_field(self, name: str) -> bool:
         """Whether the rule applies to the value with this name."""

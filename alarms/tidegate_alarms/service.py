@@ -19,7 +19,7 @@ import structlog
 from tidegate import Consumer, StreamPartition
 from tidegate.alarms import ALARMS_GROUP, ALARMS_STREAM, Alarm
 from tidegate.errors import CommitRefusedError, TidegateError
-from tidegate.sink_report import PROBLEM_LENGTH_MAX, SinkReport
+from tidegate.sink_report import PROBLEM_LENGTH_MAX, SinkNotice, SinkReport
 from tidegate_alarms import metrics
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.evaluation import Evaluation
@@ -31,6 +31,7 @@ from tidegate_alarms.settings import AlarmSettings
 from tidegate_runtime.observability.metric import Readiness, Reading
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
+from tidegate_runtime.tls.identity import certificate_expiries
 
 RETRY_S: Final = 2.0
 REPORT_S: Final = 10.0
@@ -114,13 +115,20 @@ class Service:
             tasks.create_task(notifier.run(cluster, journal, list(journal.open.values())))
         tasks.create_task(evaluation.run())
         await evaluation.working.wait()  # otherwise the alarms about its own problems would clear
-        parts: list[Evaluation | Notifier] = [evaluation, *self._notifiers]
-        await watch_status(cluster, journal, self._problems, lambda: [one for part in parts for one in part.problems()])
+        await watch_status(cluster, journal, self._problems, evaluation.problems)
 
     async def _confirm_active(self, member: Consumer) -> None:
         """Store the report that `tidegate status` reads. The group refuses it from a member that it has replaced."""
         problem = self._failure[:PROBLEM_LENGTH_MAX] if self._failed_ms else ""
-        report = SinkReport(sink="alarms", time_ms=wall_ms(), stuck_since_ms=self._failed_ms, problem=problem)
+        failing = [one for one in self._notifiers if one.failure]
+        report = SinkReport(
+            sink="alarms",
+            time_ms=wall_ms(),
+            stuck_since_ms=self._failed_ms,
+            problem=problem,
+            certificates=certificate_expiries(),
+            notices=tuple(SinkNotice(one.name, "", "", one.failure) for one in failing),
+        )
         if not await member.annotate(report.encode()):
             raise CommitRefusedError("another instance has taken over")
 

@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 
 @contextmanager
 def webhook():
-    hook = SimpleNamespace(status=200, posts=[], paths=[], refused=0)
+    hook = SimpleNamespace(status=200, posts=[], paths=[])
     hook.records = lambda: [record for post in hook.posts for record in post["alarms"]]
 
     class Handler(BaseHTTPRequestHandler):
@@ -24,8 +24,6 @@ def webhook():
             hook.paths.append(self.path)
             if status == 200:
                 hook.posts.append(post)
-            else:
-                hook.refused += 1
             self.send_response(status)
             self.send_header("Location", "/login")
             self.end_headers()

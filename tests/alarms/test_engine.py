@@ -1,5 +1,6 @@
 """When rules raise and clear alarms. Times are in minutes."""
 
+import itertools
 import random
 
 import pytest
@@ -9,6 +10,8 @@ from tidegate import Event
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.evaluation import SNAPSHOT_FORMAT, Snapshot
 from tidegate_alarms.rules import Rule
+from tidegate_alarms.topic_index import TopicIndex
+from tidegate_wire.mqtt.topics import filter_matches
 
 START_MS, MINUTE_MS = 1_790_000_000_000, 60_000
 WARM = {"name": "warm", "topic": "freezers/+", "field": "celsius", "above": -15, "for": "10m"}
@@ -102,6 +105,15 @@ def test_a_site_is_awaited_only_when_its_progress_would_decide_an_alarm():
     assert [rig.engine.awaits("shop", at(minute)) for minute in (34, 35)] == [False, True]
     rig.advance(35)
     assert (rig.alarms(), rig.engine.awaits("shop", at(36))) == ([(25, 35, None)], False)
+
+
+def test_the_index_matches_topics_as_a_broker_does():
+    paths = [list(one) for depth in (1, 2, 3) for one in itertools.product(["a", "b", "", "+"], repeat=depth)]
+    filters, index = [["#"], *paths, *([*one, "#"] for one in paths)], TopicIndex()
+    for number, levels in enumerate(filters):
+        index.add("/".join(levels), number)
+    for topic in (one for one in paths if "+" not in one):
+        assert index.find("/".join(topic)) == sum(filter_matches(one, topic) << n for n, one in enumerate(filters))
 
 
 def test_a_band_reports_its_peak_and_clears_only_after_a_calm_time():

@@ -73,12 +73,12 @@ async def test_a_failing_destination_is_reported_and_retried():
     with webhook() as hook:
         hook.status, notifier = 503, Notifier(1, Notify(url=hook.url, rules="w*"))
         sending = asyncio.create_task(notifier.send([alarm(), alarm(id="2", rule="other")]))
-        while not list(notifier.problems()):
+        while not notifier.failure:
             assert not sending.done()
             await asyncio.sleep(0.02)
         hook.status = 200
         await sending
-    assert ([one["id"] for one in hook.records()], list(notifier.problems())) == (["1"], [])
+    assert ([one["id"] for one in hook.records()], notifier.failure) == (["1"], "")
 
 
 def test_a_flood_fits_one_message_and_does_not_bury_the_rare_alarm():

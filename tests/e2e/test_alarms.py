@@ -107,7 +107,7 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
     cut_ms = 1000 * time.time()
     notice = rig.wait_for(site="far", field="edge:far offline")
     rig.hook.status = 503
-    wait_until(lambda: rig.hook.refused, 60, "the webhook refuses a message")
+    wait_until(lambda: "can't notify destination 1 (webhook)" in rig.box.text(), 90, "a mail about the webhook")
     first.kill()
     rig.hook.status = 200
     rig.wait_for_news()
@@ -132,7 +132,7 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
 
     def is_mailed():
         lines = rig.box.text().splitlines()
-        wanted = [(f"{rule} at {site}. {topic} ", utc(began, "%H:%M:%S")) for rule, site, topic, began, *_ in expected]
+        wanted = [(f"{rule} at {site}. {topic}:", utc(began, "%H:%M:%S")) for rule, site, topic, began, *_ in expected]
         return all(any(what in line and when in line for line in lines) for what, when in wanted)
 
     wait_until(is_mailed, 60, "the mail server has all alarms")

@@ -16,9 +16,14 @@ _JOURNAL: Final = "On its machine, run `journalctl -u tidegate-alarms`."
 
 
 def alarm_service(snapshot: Snapshot) -> Iterator[Finding]:
-    """Report an alarm service that is stopped or stuck."""
+    """Report an alarm service that is stopped or stuck, or whose notifications fail."""
     if (group := _reporting_group(snapshot)) and (failure := _failure(group, snapshot.now_ms)):
         yield failure
+    elif group:
+        for notice in group.sink_reports[0].notices:
+            text = f"The alarm service can't notify {notice.kind}, and keeps trying. {notice.detail}"
+            hint = "On its machine, run `sudo tidegate alarms test --config /etc/tidegate/alarms.toml`."
+            yield Finding(causes.SINK_STUCK, _SUBJECT, text, hint, word=f"{notice.kind} fails")
 
 
 def sees_alarms(snapshot: Snapshot) -> bool:
