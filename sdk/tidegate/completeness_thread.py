@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import threading
 import time
 from collections.abc import Coroutine, Mapping
@@ -74,6 +75,8 @@ class CompletenessThread:
 
     async def close(self) -> None:
         """Close the connections, after which the thread exits. That continues if this task is cancelled."""
+        if sys.is_finalizing():  # a script has left its loop unfinished, and threads no longer run
+            return
         closing = asyncio.run_coroutine_threadsafe(self._rounds.close(), self._loop)
         closing.add_done_callback(lambda _: self._loop.call_soon_threadsafe(self._loop.stop))
         await asyncio.shield(asyncio.wrap_future(closing))

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
+import signal
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -98,6 +102,15 @@ def test_a_script_gets_its_answer_with_one_call_although_the_stream_has_grown(co
         consumer.complete_up_to()
 
 
+def test_a_script_that_never_closes_its_consumer_exits(core):
+    deliver(core, stream := core.new_stream(1), 10)
+    consumer = f"tidegate.BlockingConsumer({stream!r}, core={core.address!r}, completeness=True)"
+    script = f"import tidegate; print(next(events := iter({consumer})).edge, flush=True)"
+    assert (
+        subprocess.run([sys.executable, "-c", script], capture_output=True, check=False, timeout=90).stdout == b"oslo\n"
+    )
+
+
 async def test_a_member_waits_for_an_added_partition_until_another_member_has_it(core, monkeypatch):
     monkeypatch.setattr("tidegate.kafka_settings._METADATA_MAX_AGE_MS", 2000)
     stream = core.new_stream(1)
@@ -128,7 +141,9 @@ async def test_times_stand_still_while_the_core_is_down_and_pass_no_event_after_
     stream = core.new_stream(1)
     deliver(core, stream, 10)
     report(core, 15)
+    os.kill(node.pid, signal.SIGSTOP)
     shutil.copytree(tmp_path / "data", tmp_path / "snapshot")
+    os.kill(node.pid, signal.SIGCONT)
     deliver(core, stream, 20, 21)
     async with Consumer(stream, core=core.address, completeness=True) as consumer:
         assert [int((await anext(consumer)).payload) for _ in range(3)] == [10, 20, 21]
