@@ -78,7 +78,7 @@ def prepare_stdout() -> None:
                 encoding = "utf-8"
         is_prompt = bool(stdout.line_buffering) or isinstance(stdout.buffer, io.RawIOBase)
         whole = io.BufferedWriter(_Stdout(stdout.fileno(), "w", closefd=False))
-        sys.stdout = io.TextIOWrapper(whole, encoding, stdout.errors, line_buffering=is_prompt)
+        sys.stdout = io.TextIOWrapper(whole, encoding, stdout.errors, newline="\n", line_buffering=is_prompt)
 
 
 @contextmanager
