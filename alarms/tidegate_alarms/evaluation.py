@@ -115,12 +115,12 @@ class Evaluation:
             *streams.names,
             on_assign=lambda assigned: {one: self._checkpoints[one] for one in assigned if one in self._checkpoints},
             completeness=True,
-            sparkplug=True,
+            sparkplug=self._settings.may_match_sparkplug,
             limits=LIMITS,
         ) as consumer:
             self._consumer, tick_at_s, ticks = consumer, 0.0, 0
             progress: Mapping[str, datetime | None] = {}
-            async for events in consumer.batches(wait_s=0.2, yield_empty=True):
+            async for events in consumer.batches(yield_empty=True):
                 self.engine.take(events, wall_ms())
                 self.events += len(events)
                 await asyncio.sleep(0)  # a backlog must not starve the other tasks

@@ -65,7 +65,7 @@ async def replay(
         start=since or "earliest",
         on_assign=lambda _: starts,
         until_end=True,
-        sparkplug=True,
+        sparkplug=settings.may_match_sparkplug,
         completeness=before is None,
     ) as consumer:
         async for batch in consumer.batches():

@@ -65,6 +65,11 @@ class AlarmSettings(ReaderSettings):
     alarm: tuple[Rule, ...] = Field(default=(), max_length=10_000, description="The rules.")
     notify: tuple[Notify, ...] = Field(default=(), max_length=100, description="Where notifications go.")
 
+    @property
+    def may_match_sparkplug(self) -> bool:
+        """Whether the service must follow Sparkplug B births, which costs time for every event."""
+        return any(rule.topic.startswith(("spBv1.0/", "+", "#")) for rule in self.alarm)
+
     @model_validator(mode="after")
     def _check_names(self) -> Self:
         names = Counter([STATUS_RULE, *(rule.name for rule in self.alarm)])
