@@ -1,7 +1,7 @@
 """Puts the site into the record keys of the streams that the setting `site_key_streams` names. No I/O.
 
 The bridge does this, and not the edge, so that it holds for every site at once and no site can choose its prefix
-(ADR 0062). A batch keeps its producer, sequences and partition, so the cluster still recognises a retransmission.
+(ADR 0064). A batch keeps its producer, sequences and partition, so the cluster still recognises a retransmission.
 """
 
 from __future__ import annotations
