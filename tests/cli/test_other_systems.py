@@ -102,6 +102,11 @@ def test_other_commands_report_that_they_need_linux(python, command):
     assert output.startswith(f"error: `tidegate {command}` needs Linux, and this is Windows\nhint: ")
 
 
+def test_macos_refuses_only_what_needs_linux(python):
+    assert "--broker" in python("darwin", "-m", "tidegate", "sink", "mqtt", "--help")
+    assert "needs Linux" in python("darwin", "-m", "tidegate", "sink", "mqtt", "install", code=2)
+
+
 @pytest.mark.parametrize("words", [[], ["bridge", "forget"]])
 def test_the_help_is_shown(python, words):
     assert "Examples:" in python("win32", "-m", "tidegate", *words, "--help")

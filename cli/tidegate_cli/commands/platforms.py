@@ -16,6 +16,9 @@ PORTABLE: Final = (
 )
 """The first words of the commands that only talk to a gateway."""
 
+POSIX: Final = ("alarms", "config", "device", "init", "monitoring", "passwd", "pki", "reader", "sim", "sink", "site")
+"""These need the file locks, owners or signals that every system but Windows has, unless they install a service."""
+
 
 def check_platform(words: Sequence[str]) -> None:
     """Raise `ConfigError` if this is not Linux, and all commands that start with these words need Linux."""
@@ -24,8 +27,10 @@ def check_platform(words: Sequence[str]) -> None:
 
 
 def require_linux(words: Sequence[str]) -> None:
-    """Raise `ConfigError` for the command with these words, unless this is Linux."""
+    """Raise `ConfigError` for the command with these words, unless it can run on this system."""
     if (system := sys.platform) == "linux":
+        return
+    if system != "win32" and words[0] in POSIX and not {"install", "uninstall"} & set(words):
         return
     name = {"win32": "Windows", "darwin": "macOS"}.get(system, system)
     raise ConfigError(
