@@ -114,9 +114,9 @@ class Engine:
             if received_ms is None or not edge:
                 continue
             site = self._sites.get(edge) or self._site(edge)
-            heard_ms = max(received_ms, site.complete_ms)  # an earlier time is from a clock that was not set
-            if site.uptime.alive_ms < heard_ms:
-                site.uptime.note_alive(min(heard_ms, now_ms), self._pause_ms_min)
+            # A time before the site's progress is from a clock that was not set.
+            heard_ms = received_ms if received_ms > site.complete_ms else site.complete_ms
+            site.uptime.note_alive(heard_ms if heard_ms < now_ms else now_ms, self._pause_ms_min)
             if topic := site.topics.get(event.topic) or self._topic(site, event.topic):
                 position, is_will = (received_ms, event.sequence or 0), event.is_will
                 for series, values in self._values_by_series(site, topic, event, is_will=is_will).items():

@@ -29,7 +29,7 @@ TICK_S: Final = 1.0
 SNAPSHOT_S_MIN: Final = 10.0
 SNAPSHOT_BYTES_PER_S: Final = 5_000
 """A large snapshot is saved less often, and a new active instance then reads more events again."""
-LIMITS: Final = ConsumerLimits(batch_events_max=5_000, partition_fetch_bytes_max=1024 * 1024)
+LIMITS: Final = ConsumerLimits(partition_fetch_bytes_max=1024 * 1024)
 
 _log = structlog.get_logger()
 
@@ -62,6 +62,7 @@ class Evaluation:
         self._checkpoints: dict[StreamPartition, str] = {}
         self._consumer: Consumer | None = None
         self._save_at_s = 0.0
+        self._saved = asyncio.Event()
 
     async def run(self) -> None:
         """Work until cancelled. Raises `TidegateError`."""
@@ -76,6 +77,13 @@ class Evaluation:
             while True:
                 await self._consume(streams)
                 await streams.update()
+
+    async def save_now(self) -> None:
+        """Wait for a snapshot of the next tick. After a move to another cluster, no event can be read again."""
+        if self._consumer is not None:
+            self._save_at_s = 0.0
+            self._saved.clear()
+            await self._saved.wait()
 
     def problems(self) -> Iterator[Problem]:
         """Yield the reasons why some sensors are not watched."""
@@ -157,6 +165,7 @@ class Evaluation:
             content = await asyncio.to_thread(zlib.compress, text, 3)
             await self._journal.save_snapshot(content)
             self._save_at_s = time.monotonic() + max(SNAPSHOT_S_MIN, len(content) / SNAPSHOT_BYTES_PER_S)
+            self._saved.set()
 
     def _abandoned(self) -> Iterator[Alarm]:
         """Close the open alarms that no series has, unless the events that are read again may still raise them."""

@@ -91,7 +91,9 @@ def _problem(alert: Alert) -> Problem:
     """A site is often silent before it is known to be offline, and that is one outage."""
     kind = causes.OFFLINE.kind if alert.cause is causes.SILENT else alert.kind
     site = alert.subject.removeprefix("edge:") if alert.subject.startswith("edge:") else ""
-    return Problem(f"{alert.subject} {kind}", f"{alert.text} {alert.hint}".strip(), site, alert.since_ms)
+    return Problem(
+        f"{alert.subject} {kind}", f"{alert.text.removesuffix('.')}. {alert.hint}".strip(), site, alert.since_ms
+    )
 
 
 def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert]) -> Callable[[Alarm], bool]:

@@ -11,6 +11,7 @@ import gc
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import cache, partial
 from typing import Final
 
@@ -31,8 +32,10 @@ from tidegate_alarms.settings import AlarmSettings
 from tidegate_runtime.observability.metric import Readiness, Reading
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
+from tidegate_runtime.tasks import spawn_awaited
 from tidegate_runtime.tls.identity import certificate_expiries
 
+STOP_S: Final = 5.0
 RETRY_S: Final = 2.0
 REPORT_S: Final = 10.0
 _LEASE: Final = StreamPartition(ALARMS_STREAM, 0)
@@ -44,7 +47,16 @@ _log = structlog.get_logger()
 async def run(settings: AlarmSettings) -> None:
     """Work until cancelled."""
     gc.set_threshold(100_000)  # with Python's default, the collector would search all series again and again
-    await Service(settings).run()
+    service = Service(settings)
+    running = spawn_awaited(service.run())
+    try:
+        await asyncio.shield(running)
+    except asyncio.CancelledError:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(service.save_now(), STOP_S)
+        while running.cancel():  # a task group drops a cancellation that coincides with an error
+            await asyncio.wait([running], timeout=STOP_S)
+        raise
 
 
 class Service:
@@ -77,6 +89,11 @@ class Service:
                     self._note_failure(errors)
                 self._active = None
                 await asyncio.sleep(RETRY_S)
+
+    async def save_now(self) -> None:
+        """Save the rules' state, if this instance is the active one."""
+        if self._active:
+            await self._active[1].save_now()
 
     async def _take_part(self, announce: Callable[[], None]) -> None:
         await create_streams(self._cluster.admin)

@@ -22,9 +22,11 @@ class Uptime:
 
     def note_alive(self, time_ms: int, pause_ms_min: float) -> None:
         """Take the time of an event, or of the site's progress."""
+        if time_ms <= self.alive_ms:
+            return
         if self.alive_ms and time_ms - self.alive_ms > pause_ms_min:
             self.pauses = [*self.pauses[-_KEPT_MAX:], (self.alive_ms, time_ms)]
-        self.alive_ms = max(self.alive_ms, time_ms)
+        self.alive_ms = time_ms
 
     def note_start(self, time_ms: int) -> None:
         """Take the start time in a status report."""

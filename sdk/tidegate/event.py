@@ -238,7 +238,7 @@ class Event(_LazyHeaders):
         """The edge's id and the device's name, which together identify the device across all sites."""
         return DeviceId(self.edge, self.device)
 
-    # `edge`, `topic` and `sequence` are read for nearly every event, so they spell out `_own_header` to save a call.
+    # The properties that are read for nearly every event spell out `_own_header` to save a call.
 
     @property
     def edge(self) -> str:
@@ -298,7 +298,8 @@ class Event(_LazyHeaders):
     @property
     def receive_time_ms(self) -> int | None:
         """When the edge received the event, in ms since the Unix epoch."""
-        return _number(self._own_header(HEADER_RECEIVED))
+        value = (self._by_name or self._index_by_name()).get(HEADER_RECEIVED)
+        return int(value) if value and value.isdigit() and len(value) <= _DIGITS_MAX else None
 
     @property
     def time_quality(self) -> Literal["ok", "off", "unset", "corrected", "doubtful"]:

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import zlib
 from contextlib import contextmanager
 
 import pytest
@@ -12,10 +11,8 @@ from tests.support.gateway import Gateway
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tidegate import Login
-from tidegate.alarms import ALARMS_STATE_STREAM
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.cluster.access import ALARMS_WRITES
-from tidegate_admin.cluster.stream_tail import StreamTail
 from tidegate_admin.desired.label_reader import LabelReader
 from tidegate_admin.machine.backup.last import LastBackup
 from tidegate_admin.settings.loading import read_toml
@@ -106,12 +103,6 @@ def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_
         assert may(server, other, Operation.WRITE, streams) == {"events"}
 
 
-async def has_saved_the_sensor(admin):
-    records = [one async for one in StreamTail(admin, ALARMS_STATE_STREAM).read_on()]
-    snapshots = (one.value for one in records if one.value and one.key.startswith(b"snapshot/"))
-    return any(b"freezers/1" in zlib.decompress(one) for one in snapshots)
-
-
 @pytest.mark.long
 def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path):
     with gateway_with_an_alarm(tmp_path) as (server, plant), Gateway(tmp_path) as new:
@@ -120,8 +111,6 @@ def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path
         server.must("server", "backup", backups)
         assert "tidegate-alarms is running" in server.must("server", "restore", backups, "--replace").stderr
 
-        own = Login.from_properties(server.etc / "alarms.properties")
-        wait_until(lambda: ask(server, own, has_saved_the_sensor), PATIENCE_S, "the state is saved")
         new.start("core")
         (server.home / "new.properties").write_text(f"bootstrap.servers={new.address('core')}\n")
         server.follow("```console\n$ systemctl stop tidegate-alarms tidegate-bridge\n```\n")
