@@ -176,7 +176,7 @@ class Event(_LazyHeaders):
         sequence: int = 1,
         partition: int = 0,
         offset: int | None = None,
-        headers: Mapping[str, str | bytes] | None = None,
+        headers: Mapping[str, str | bytes] | Sequence[tuple[str, str | bytes]] = (),
         mappings: TopicMappings | None = None,
     ) -> Event:
         """Make an event as a consumer would deliver it, for a unit test: `Event.of({"celsius": -18}, edge="shop-1")`.
@@ -206,7 +206,7 @@ class Event(_LazyHeaders):
             raise ConfigError(f"sequence: {sequence!r} is not a sequence number", hint="count from 1")
         own = {HEADER_EDGE: edge, HEADER_TOPIC: topic, HEADER_SEQUENCE: str(sequence)}
         own[HEADER_RECEIVED] = str(time_ms if received_ms is None else received_ms)
-        if taken := sorted(own.keys() & (headers or {})):
+        if taken := sorted(own.keys() & dict(headers)):
             raise ConfigError(f"headers: {taken[0]} has an argument of its own", hint=f"pass {taken[0]}=...")
         return cls(
             stream=stream,
@@ -215,7 +215,7 @@ class Event(_LazyHeaders):
             device=device,
             event_time_ms=time_ms,
             payload=_encoded("payload", payload),
-            headers=[(name, _encoded(name, value)) for name, value in {**own, **(headers or {})}.items()],
+            headers=[(name, _encoded(name, value)) for name, value in {**own, **dict(headers)}.items()],
             mappings=mappings,
         )
 

@@ -19,6 +19,7 @@ Row = tuple[object, ...]
 
 _TIMES_MS: Final = range(-62_135_596_800_000, 253_402_300_800_000)
 """The range of times in the years 1 to 9999."""
+_EXAMPLES_MAX: Final = 10
 _SEQUENCES: Final = range(2**63)
 
 _log = logging.getLogger("tidegate.frames")
@@ -55,15 +56,27 @@ class _Rows:
         self._problems: Counter[str] = Counter()
         self._examples: dict[str, tuple[str, str, str]] = {}
         """The edge, topic and description of the first problem of each kind."""
+        self._unseen = set(self._wanted)
+        self._other_names: set[str] = set()
 
     def _note(self, event: Event, found: PayloadValues) -> None:
         self._sources.note(event, found)
+        for value in found.values if self._unseen else ():
+            self._unseen.difference_update(_choices(value, found.source))
+            if len(self._other_names) < _EXAMPLES_MAX:
+                self._other_names.add(value.name)
         for problem in found.problems:
             self._problems[problem.kind] += 1
             self._examples.setdefault(problem.kind, (event.edge, event.topic, problem.detail))
 
     def warn(self) -> None:
         """Log what the rows do not show, once for each cause."""
+        if self._unseen and self._other_names:
+            _log.warning(
+                "no event has the fields %r; they have fields such as %r",
+                sorted(self._unseen),
+                sorted(self._other_names),
+            )
         for kind, count in self._problems.items():
             _log.warning(
                 "%d of the payloads could not be read in full, such as one from %r on %r: %s",
@@ -133,6 +146,7 @@ class EventRows(_Rows):
         self._mixed: dict[str, str] = {}
         """The fields whose rows come from several sources of one device, each with the field of one source."""
         self._left_out: Counter[str] = Counter()
+        self._without_number: Counter[str] = Counter()
 
     def rows_of(self, event: Event) -> list[Row]:
         """Return the event's row, in the order of `columns`, if it is in the period."""
@@ -153,6 +167,8 @@ class EventRows(_Rows):
                 name,
                 count,
             )
+        for name, count in self._without_number.items():
+            _log.warning('the column %r is null for %d texts or bad values; pass rows="values" for them', name, count)
         for name, hint in self._unclear.items():
             _log.warning("the column %r is null where it fits several sensors; %s", name, hint)
         for name, example in self._mixed.items():
@@ -164,6 +180,9 @@ class EventRows(_Rows):
         found = read_values(event)
         if self._fields:
             self._note(event, found)
+            for value in found.values:
+                if value.number is None and value.raw is not None:
+                    self._without_number.update(self._wanted.intersection(_choices(value, found.source)))
         numbers = {value.name: value.number for value in found.values}
         if not found.is_mapped and not found.source and len(numbers) == len(found.values):
             return event.device, numbers

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from datetime import datetime
+from math import ceil, inf
 from typing import Any, Final, Literal, TypedDict, Unpack
 
 from tidegate.blocking import BlockingConsumer
@@ -106,7 +107,11 @@ def _read_until(consumer: BlockingConsumer, end: datetime) -> Iterator[Event]:
     with consumer if consumer._runner is None else nullcontext():
         yield from consumer
         times = consumer.complete_up_to() if consumer._options.get("completeness") else {}
-    if late := sorted(edge for edge, time in times.items() if time is None or time < end):
+    lags_s = {edge: inf if time is None else (end - time).total_seconds() for edge, time in times.items()}
+    worst_first = sorted(lags_s.items(), key=lambda one: -one[1])
+    if late := [
+        edge if lag_s == inf else f"{edge} (the last {ceil(lag_s):,} s)" for edge, lag_s in worst_first if lag_s > 0
+    ]:
         names = ", ".join(late[:_SITES_NAMED_MAX]) + ", ..." * (len(late) > _SITES_NAMED_MAX)
         _log.warning("%d of %d sites may still deliver events from before the end: %s", len(late), len(times), names)
 

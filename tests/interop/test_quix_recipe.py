@@ -9,9 +9,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
+from paho.mqtt.publish import multiple
 
 from tests.interop.site_programs import installed
-from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.markdown import manual, programs_of
 from tests.support.processes import Process, wait_until
@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.peer, pytest.mark.timeout(600)]
 RECIPE = manual("data/recipes", "Compute windows with Quix Streams")
 REQUIREMENTS = Path(__file__).with_name("quix-requirements.txt")
 START = datetime(2026, 3, 2, 8, tzinfo=UTC)
-EDGE = 'reconnect_delay_s_max = 0.2\n[[streams]]\nname = "events"\ntopics = ["#"]\ntime_field = "time"\n'
 
 
 @pytest.fixture
@@ -44,9 +43,8 @@ def publish(site, name, celsius):
     """Publish 32 minutes of readings, among which are some that the recipe must skip. Return the expected lines."""
     payloads = [reading(START + timedelta(minutes=minute), celsius + minute / 10) for minute in range(32)]
     payloads[3:3] = [b"\xff", b"", b"[1]", reading(START, "NaN"), reading(datetime.now(UTC) + timedelta(hours=5), 0)]
-    with Device(site.ports["edge"], name) as device:
-        device.connect()
-        device.publish_acknowledged(payloads)
+    messages = [(f"{kind}/{name}", payload, 1) for payload in payloads for kind in ("freezers", "ovens")]
+    multiple(messages, "127.0.0.1", site.ports["edge"], client_id="hub")
     return [
         f"{site.wiring.edge_id}/{name} 2026-03-02 08:{minute:02} mean={celsius + (minute + 2) / 10:.1f} count=5"
         for minute in range(0, 30, 5)
@@ -63,10 +61,12 @@ def windows(quix, count):
 
 
 def test_a_late_site_gets_all_its_windows_and_none_of_another_sites_readings(tmp_path, python, monkeypatch):
-    (setting,), (program,), (printed,) = (programs_of(RECIPE, language) for language in ("toml", "python", "text"))
+    (setting, stream), (program,), (printed,) = (
+        programs_of(RECIPE, language) for language in ("toml", "python", "text")
+    )
     monkeypatch.chdir(tmp_path)  # Quix Streams keeps its state in the working directory
     Path("bridge.toml").write_text(setting)
-    Path("edge.toml").write_text(EDGE)
+    Path("edge.toml").write_text(f'reconnect_delay_s_max = 0.2\n{stream}\ntime_field = "time"\n')
     Path("late").mkdir()
     options = {part: [f"--config={tmp_path / part}.toml"] for part in ("bridge", "edge")}
     with (

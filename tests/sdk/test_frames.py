@@ -1,5 +1,6 @@
 """Frames have every selected sample, or report those that they leave out."""
 
+import re
 import tracemalloc
 from datetime import UTC, datetime, timedelta
 
@@ -40,6 +41,16 @@ def test_each_sample_is_a_row_with_its_own_time(caplog):
     origin = cells(table, "edge", "device", "topic", "stream", "id", "quality", "source")[0]
     assert origin == ("site-1", "device-1", "sensors/device-1", "events", packed().id, "good", None)
     assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("rows", "payload", "warning"),
+    [("events", {"c": "ERR"}, "null for 1 texts"), ("values", {"c": [1, 2]}, "such as ['c.0', 'c.1']")],
+)
+def test_a_field_that_gives_no_number_is_reported(caplog, rows, payload, warning):
+    to_arrow([Event.of(payload)], rows=rows, fields=["c"])
+    (message,) = caplog.messages
+    assert warning in message
 
 
 def test_rows_of_events_report_the_samples_that_they_leave_out(caplog):
@@ -87,7 +98,9 @@ def test_a_site_that_has_not_delivered_the_whole_period_is_reported(tmp_path, ca
         wait_until(lambda: not warnings(minute(0)), 60, "the site has reported")
         gateway.stop("edge")
         (message,) = warnings(datetime.now(UTC))
-        assert message.endswith("1 of 1 sites may still deliver events from before the end: edge-1")
+        assert re.search(
+            r"1 of 1 sites may still deliver events from before the end: edge-1 \(the last \d+ s\)$", message
+        )
 
 
 @pytest.mark.parametrize(

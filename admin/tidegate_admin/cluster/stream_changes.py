@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from tidegate_admin.units import UNLIMITED, format_duration, format_size, parse_duration_ms, parse_size_bytes
+from tidegate_runtime.kafka_client.topic_settings import ANY_CLIENT
 from tidegate_wire.errors import ConfigError
 
 RETENTION_MS: Final = "retention.ms"
@@ -58,7 +59,8 @@ def settings_from(
     Raises:
         ConfigError: an option is malformed, or two of them name the same setting.
     """
-    pairs: list[tuple[str, str | None]] = [*map(_assignment, assignments), *((name, None) for name in unset)]
+    defaults = [(name, ANY_CLIENT.get(name)) for name in unset]  # the cluster's default codec is not a new stream's
+    pairs: list[tuple[str, str | None]] = [*map(_assignment, assignments), *defaults]
     if retention is not None:
         pairs.append((RETENTION_MS, str(parse_duration_ms(retention, "--retention"))))
     if retention_size is not None:

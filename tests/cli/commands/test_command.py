@@ -13,7 +13,7 @@ import pytest
 from tests.cli.commands.tidegate import tidegate
 from tidegate_cli import commands as cli
 
-COMMANDS = ("core", "bridge", "edge", "sim", "sink", *cli.COMMANDS, "config")
+COMMANDS = ("core", "bridge", "edge", "sim", "sink", "alarms", *cli.COMMANDS, "config")
 HEAVY = (
     "aiosqlite",
     "confluent_kafka",
