@@ -46,7 +46,7 @@ class _RuleSet(dict[str, Plan]):
 
     def __init__(self, rules: tuple[Rule, ...]) -> None:
         self.rules = rules
-        self.per_client = any(rule.per_client for rule in rules)
+        self.per_client = max((rule.per_client for rule in rules if rule.per_client is not None), default=None)
         self.watches_messages = bool(self[""].rules)
 
     def __missing__(self, name: str) -> Plan:
@@ -63,6 +63,9 @@ class _Topic:
     clients: Clients = field(default_factory=Clients)
     series: dict[tuple[str, str, str, str], Series] = field(default_factory=dict)
     """By client, device, source and name."""
+
+    def is_per_client(self) -> bool:
+        return self.clients.take_turns if self.rules.per_client is None else self.rules.per_client
 
 
 @dataclass(slots=True)
@@ -176,7 +179,7 @@ class Engine:
                 topic = self._topic(site, series.topic)
                 if topic is not None and not topic.series:
                     topic.clients = state.clients[series.topic]
-                if topic is None or (topic.clients.take_turns or topic.rules.per_client) != bool(series.client):
+                if topic is None or topic.is_per_client() != bool(series.client):
                     continue
                 if _key(series) not in topic.series and self._add(site, topic, series):
                     self.changes += series.resume()
@@ -204,7 +207,8 @@ class Engine:
             elif self._sites and not any(site.rules >> index & 1 for site in self._sites.values()):
                 reasons[rule.name] = "no site fits its sites and labels"
             else:
-                reasons[rule.name] = f"no event has had a topic that matches {rule.topic}"
+                hint = "; a topic filter's wildcards are + and #" if "*" in rule.topic else ""
+                reasons[rule.name] = f"no event has had a topic that matches {rule.topic}{hint}"
         return reasons
 
     def _site(self, name: str) -> _Site:
@@ -228,9 +232,9 @@ class Engine:
     ) -> dict[Series, list[Value]]:
         found, rules, clients, client = read_values(event), topic.rules, topic.clients, event.client_id
         device = "" if client == event.device else event.device
-        if not (clients.take_turns or rules.per_client or (clients.seen and clients.seen[-1] == client)):
+        if rules.per_client is None and not (clients.take_turns or (clients.seen and clients.seen[-1] == client)):
             _note_client(topic, client)
-        if not (clients.take_turns or rules.per_client):
+        if not topic.is_per_client():
             client = ""
         if rules.watches_messages and not is_will:
             found.values.append(Value("", 0.0, event.receive_time_ms or 0, "good", 0))

@@ -129,6 +129,7 @@ class Evaluation:
             self._consumer, tick_at_s, ticks = consumer, 0.0, 0
             progress: Mapping[str, datetime | None] = {}
             async for events in consumer.batches(yield_empty=True):
+                await self._sites.prepare_for(events)
                 self.engine.take(events, wall_ms())
                 self.events += len(events)
                 await asyncio.sleep(0)  # a backlog must not starve the other tasks
@@ -151,9 +152,7 @@ class Evaluation:
 
     async def _publish(self) -> None:
         changes, self.engine.changes, now_ms = self.engine.changes, [], wall_ms()
-        await self._journal.publish(
-            one.alarm.model_copy(update={"late": self._sites.is_late(one, now_ms)}) for one in changes
-        )
+        await self._journal.publish(self._sites.record_of(one, now_ms) for one in changes)
 
     async def _save(self, consumer: Consumer) -> None:
         """All changes must be in the journal, because the events before a snapshot are not read again."""
@@ -180,7 +179,7 @@ class Evaluation:
             elif alarm.site not in self._sites.known:
                 reason = "its site was removed"
             elif self._sites.complete_ms.get(alarm.site, 0) > alarm.written_ms:
-                reason = "its rule no longer applies, or its sensor has been silent for forget_after"
+                reason = "its rule or its site's labels have changed, or its sensor is no longer known"
             else:
                 continue
             yield alarm.model_copy(update={"state": "cleared", "reason": reason, "late": False})

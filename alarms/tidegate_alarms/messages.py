@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from tidegate.alarms import STATUS_RULE, Alarm
-from tidegate_admin.units import number_of, span, utc
+from tidegate.alarms import ALARMS_GROUP, STATUS_RULE, Alarm
+from tidegate_admin.units import span, utc
 
 _ACTIVE: Final = re.compile(r"@(?=\S)|<(?=\S)|:(?=//)|\](?=\()")
 """In a chat, these start a mention, a tag or a link. A zero-width space after them prevents that."""
@@ -20,38 +20,39 @@ class Message(NamedTuple):
 
     title: str
     body: str
-    has_open: bool
+    has_raise: bool
 
 
 def compose(records: Sequence[Alarm], chars_max: int) -> Message:
     """Word the last record of each alarm. Open alarms come first, and of those the ones of the rarest rule."""
     latest = {alarm.id: alarm for alarm in records}.values()
+    raised = {alarm.id for alarm in records if alarm.state == "raised"}
     counts = Counter(alarm.rule for alarm in latest)
-    alarms = sorted(latest, key=lambda alarm: (alarm.state != "raised", counts[alarm.rule]))
+    alarms = sorted(latest, key=lambda alarm: (alarm.state != "raised", alarm.id not in raised, counts[alarm.rule]))
     lines: list[str] = []
     room = chars_max - _SUMMARY_CHARS
     for alarm in alarms:
-        line = describe(alarm)
+        line = describe(alarm, is_new=alarm.id in raised)
         if (room := room - len(line) - 1) < 0 and lines:
             rest = Counter(one.rule for one in alarms[len(lines) :])
             rules = ", ".join(f"{rule}: {count:,}" for rule, count in rest.most_common(3))
             lines.append(f"And {rest.total():,} more ({rules}). `tidegate alarms list --since 1d` shows them.")
             break
         lines.append(line)
-    raised = sum(alarm.state == "raised" for alarm in alarms)
-    title = f"{number_of(raised, 'alarms')} raised, {len(alarms) - raised:,} ended"
-    if len(alarms) == 1:
-        title = _heading(alarms[0])
-    return Message(_inert(title), _inert("\n".join(lines)), raised > 0)
+    title = _heading(alarms[0], is_new=alarms[0].id in raised)
+    if len(alarms) > 1:
+        title += f", and {len(alarms) - 1:,} more"
+    return Message(_inert(title), _inert("\n".join(lines)), bool(raised))
 
 
-def describe(alarm: Alarm) -> str:
-    """Word a record on one line, without control characters."""
+def describe(alarm: Alarm, *, is_new: bool = False) -> str:
+    """Word a record on one line, without control characters. With `is_new`, the reader has not seen its raise."""
     is_named_by_topic = set(re.split("[,/]", alarm.device)) <= {"", *alarm.topic.split("/")}
     sensor = alarm.topic if is_named_by_topic else f"{alarm.topic} {alarm.device}"
     if alarm.rule != STATUS_RULE:
         figures = [f"peak {alarm.peak:.10g}"] if alarm.peak not in (None, alarm.value) else []
-        figures += [] if alarm.value is None else [f"last value {alarm.value}"]
+        value = str(alarm.value).lower() if isinstance(alarm.value, bool) else alarm.value
+        figures += [] if value is None else [f"{'last value' if alarm.ended_ms is None else 'then'} {value}"]
         what = f"{sensor}: {alarm.text}" + (f" ({', '.join(figures)})." if figures else ".")
     else:
         what = (
@@ -62,7 +63,7 @@ def describe(alarm: Alarm) -> str:
         when = f"It lasted {length}, from {_time(alarm.began_ms)} to {_time(alarm.ended_ms)}."
     else:
         when = f"It began at {_time(alarm.began_ms)}." + (f" No end was seen: {alarm.reason}." if alarm.reason else "")
-    return f"{_heading(alarm)}. {printable(f'{what} {when}')}"
+    return f"{_heading(alarm, is_new=is_new)}. {printable(f'{what} {when}')}"
 
 
 def printable(text: str) -> str:
@@ -70,11 +71,13 @@ def printable(text: str) -> str:
     return text if text.isprintable() else "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
 
 
-def _heading(alarm: Alarm) -> str:
+def _heading(alarm: Alarm, *, is_new: bool) -> str:
     word = "ALARM" if alarm.state == "raised" else "Closed" if alarm.ended_ms is None else "Cleared"
+    if is_new and alarm.ended_ms is not None:
+        word = "ALARM, now over"
     name = alarm.rule
     if name == STATUS_RULE:
-        name = alarm.field.removeprefix(f"edge:{alarm.site} ")
+        name = alarm.field.removeprefix(f"edge:{alarm.site} ").removeprefix(f"group:{ALARMS_GROUP} ")
     return printable(f"{word}{' (late)' if alarm.late else ''}: {name}" + (f" at {alarm.site}" if alarm.site else ""))
 
 

@@ -40,15 +40,27 @@ class RateLimit:
         return max(0.0, self._free_s - self._burst_s - now_s)
 
 
+def notifiers_of(tables: Sequence[Notify]) -> list[Notifier]:
+    """Each recipient of mail is a destination, so that a rejected address neither blocks nor floods the others."""
+    return [
+        Notifier(number, table, recipient)
+        for number, table in enumerate(tables, 1)
+        for recipient in range(Destination(table.url.get_secret_value()).recipients)
+    ]
+
+
 class Notifier:
     """One destination. Each has its own place in the journal, so one that is down delays no other."""
 
-    def __init__(self, number: int, settings: Notify) -> None:
+    def __init__(self, number: int, settings: Notify, recipient: int = 0) -> None:
         url = settings.url.get_secret_value()
-        self._destination = Destination(url)
-        self.name = f"destination {number} ({self._destination.kind})"
+        self._destination = Destination(url, recipient)
+        which = f", recipient {recipient + 1}" if self._destination.recipients > 1 else ""
+        self.name = f"destination {number} ({self._destination.kind}{which})"
         # The URL may hold a weak password, so its digest is slow to guess.
-        self.key = SENT_KEY + hashlib.pbkdf2_hmac("sha256", url.encode(), b"tidegate-alarms", 100_000, 8).hex()
+        self.key = (
+            SENT_KEY + hashlib.pbkdf2_hmac("sha256", (url + which).encode(), b"tidegate-alarms", 100_000, 8).hex()
+        )
         self.sent = 0
         self.failure = ""
         self._settings = settings

@@ -76,9 +76,10 @@ class Rule(BaseModel):
     labels: dict[str, Any] = Field(
         default={}, examples=[{"region": "north"}], description="The labels that a site must have."
     )
-    per_client: bool = Field(
-        default=False,
-        description="Each MQTT client on a topic is a sensor of its own. False: only once clients have taken turns.",
+    per_client: bool | None = Field(
+        default=None,
+        examples=[True],
+        description="Each MQTT client on a topic is a sensor of its own. Unset: only once clients have taken turns.",
     )
 
     @cached_property

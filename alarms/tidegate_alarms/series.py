@@ -89,6 +89,8 @@ class Series:
     heard_ms: int = 0
     position: tuple[int, int] = (-1, -1)
     """The receive time and the sequence of the last event."""
+    skipped: tuple[int, int] = (0, 0)
+    """The time of the last value that seemed to be an old one, and when it was heard."""
     episodes: dict[str, Episode] = field(default_factory=dict)
     silences: tuple[tuple[str, int, int], ...] = ()
     """A rule, and a silence that has ended. It is judged once the edge's restarts up to then are known."""
@@ -113,8 +115,9 @@ class Series:
             self.raw, self.number, self.time_ms = value.raw, value.number, value.time_ms
             self.heard_ms, self.lag_ms = heard_ms, heard_ms - value.time_ms
             return None
+        values = self._new_values(values, heard_ms)
         changes = [] if is_will and self.heard_ms else list(self._hear(heard_ms))
-        for value in self._new_values(values, heard_ms):
+        for value in values:
             if value.time_ms < self.time_ms:
                 self._shift(value.time_ms - max(self.time_ms, heard_ms - self.lag_ms))
             if value.time_ms != self.time_ms:  # otherwise the device's clock stands still, and the edge's counts
@@ -129,6 +132,11 @@ class Series:
         before, self.episodes = self.episodes, {}
         for rule in self.plan.rules:
             if (episode := before.get(rule.name)) and episode.is_silence == bool(rule.silent_ms):
+                if (
+                    not (rule.silent_ms or episode.ended_ms)
+                    and rule.is_alarming(self.raw, self.number, is_raised=True) is False
+                ):
+                    continue  # the rule has changed, and the condition has not ended
                 self.episodes[rule.name] = episode
                 if episode.raised_ms is None and episode.began_ms <= self.time_ms:
                     episode.due_ms = episode.began_ms + rule.lasts_ms
@@ -232,6 +240,10 @@ class Series:
         if last.time_ms > self.time_ms:
             return [value for value in ordered if value.time_ms > self.time_ms]
         is_backfill = heard_ms - (self.time_ms + self.lag_ms) < _BACKFILL_MS < heard_ms - last.time_ms
+        passed_ms, (before_ms, before_heard_ms) = heard_ms - self.heard_ms, self.skipped
+        self.skipped = last.time_ms, heard_ms
+        if before_heard_ms == self.heard_ms and 2 * abs(last.time_ms - before_ms - passed_ms) < passed_ms:
+            is_backfill = False  # two messages in a row keep pace with the edge's clock, so the device's has stepped
         is_historical = last.metric is not None and last.metric.is_historical
         return [] if is_historical or (is_backfill and last.time_ms < self.time_ms) else [last]
 

@@ -26,7 +26,7 @@ from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.evaluation import Evaluation
 from tidegate_alarms.findings import Problem, Problems, watch_status
 from tidegate_alarms.journal import Journal, create_streams
-from tidegate_alarms.notifier import SENT_KEY, Notifier
+from tidegate_alarms.notifier import SENT_KEY, Notifier, notifiers_of
 from tidegate_alarms.rules import duration_ms
 from tidegate_alarms.settings import AlarmSettings
 from tidegate_runtime.observability.metric import Readiness, Reading
@@ -66,9 +66,10 @@ class Service:
 
     def __init__(self, settings: AlarmSettings) -> None:
         self._settings, self._cluster = settings, Cluster(settings)
-        self._notifiers = [Notifier(number, one) for number, one in enumerate(settings.notify, 1)]
+        self._notifiers = notifiers_of(settings.notify)
         self._problems = Problems(duration_ms(settings.status_after))
         self._active: tuple[Journal, Evaluation] | None = None
+        self._was_open: dict[str, Alarm] = {}
         self._failure = "it is starting"
         self._failed_ms: int | None = None
 
@@ -118,6 +119,7 @@ class Service:
                 if self._failure and (self._active and self._active[1].working.is_set() if is_active else is_due):
                     self._failure, self._failed_ms = "", None
                     _log.info("alarms_ready", role="active" if is_active else "standby")
+                    self._was_open = self._was_open if is_active else {}
                     announce()
 
     async def _lead(self, tasks: asyncio.TaskGroup, confirm_active: Callable[[], Awaitable[None]]) -> None:
@@ -130,6 +132,8 @@ class Service:
         self._active = journal, evaluation
         for notifier in self._notifiers:
             tasks.create_task(notifier.run(cluster, journal, list(journal.open.values())))
+        await journal.publish(self._was_open.values())  # a restored core lacks some, which would never be cleared
+        self._was_open = journal.open
         tasks.create_task(evaluation.run())
         await evaluation.working.wait()  # otherwise the alarms about its own problems would clear
         await watch_status(cluster, journal, self._problems, evaluation.problems)
@@ -165,7 +169,7 @@ class Service:
         problems = Problems(duration_ms(self._settings.status_after))
         raised: list[Alarm] = []
         while True:
-            text = f"The alarm service can't work, so no other alarm is sent. The reason: {self._failure}."
+            text = f"The alarm service can't work, so no other alarm is sent ({self._failure})."
             found = [Problem("alarm service fails", text, since_ms=self._failed_ms)] if self._failed_ms else []
             for alarm in problems.update(found, raised, wall_ms(), lambda _: False):
                 raised = [alarm] if alarm.state == "raised" else []

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
+from tidegate import Event
+from tidegate.alarms import Alarm
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.watches import write_watch
 from tidegate_admin.cluster.stream_tail import StreamTail
@@ -20,6 +22,7 @@ LATE_MS: Final = 120_000
 ASK_AGAIN_MS: Final = 300_000
 _ASK_DELAY_MS: Final = 5_000
 _ASKED_AT_ONCE: Final = 200
+_FILTERED: Final = ", or none that passed the site's filters; interval_s_max lets a steady value pass"
 
 
 class Sites:
@@ -31,6 +34,8 @@ class Sites:
         self.complete_ms: dict[str, int] = {}
         self._admin, self._engine = admin, engine
         self._reports, self._labels = StreamTail(admin, EDGES_STREAM), LabelReader(admin) if needs_labels else None
+        self._with_events: set[str] = set()
+        self._filtering: set[str] = set()
         self._offline_ms: dict[str, int] = {}
         self._returned_ms: dict[str, int] = {}
         self._metered_linger_ms: dict[str, int] = {}
@@ -40,6 +45,12 @@ class Sites:
         """Bring the engine's labels up to date."""
         if self._labels is not None:
             self._engine.relabel(await self._labels.read_on())
+
+    async def prepare_for(self, events: Sequence[Event]) -> None:
+        """A site that has just joined needs its labels before its first events."""
+        if self._labels is not None and (new := {event.edge for event in events} - self._with_events):
+            await self.read_labels()
+            self._with_events |= new
 
     async def read_reports(self) -> None:
         """Take the new status reports."""
@@ -74,7 +85,13 @@ class Sites:
         if sites and not await write_watch(self._admin, Watch(edges=tuple(sites), for_ms=3_000), "alarm service"):
             self._asked_ms |= dict.fromkeys(sites, now_ms)
 
-    def is_late(self, change: Change, now_ms: int) -> bool:
+    def record_of(self, change: Change, now_ms: int) -> Alarm:
+        """Add what the site's reports say about a raise or a clear. A silence is the alarm without a value."""
+        alarm = change.alarm
+        doubt = _FILTERED if alarm.value is None and alarm.site in self._filtering else ""
+        return alarm.model_copy(update={"late": self._is_late(change, now_ms), "text": alarm.text + doubt})
+
+    def _is_late(self, change: Change, now_ms: int) -> bool:
         """Whether a raise or a clear has happened long ago, or while its site was offline."""
         site, known_ms = change.alarm.site, change.known_ms
         return (
@@ -85,6 +102,8 @@ class Sites:
 
     def _take(self, site: str, report: StatusReport, written_ms: int) -> None:
         self.known.add(site)
+        if any(stream.filtered for stream in report.streams):
+            self._filtering.add(site)
         if report.started_ms:
             self._engine.note_start(site, report.started_ms)
         self._metered_linger_ms.pop(site, None)

@@ -51,6 +51,8 @@ def mail_server():
     box.text = lambda: "\n".join(mail.get_body(("plain",)).get_content() for mail in box.mails)
 
     async def receive(_server, _session, envelope):
+        if "gone@example.com" in envelope.rcpt_tos:
+            return "550 no such user"
         box.mails.append(email.message_from_bytes(envelope.content, policy=email.policy.default))
         return "250 OK"
 

@@ -181,6 +181,21 @@ def test_a_wrong_device_clock_neither_hastens_nor_delays_an_alarm(clock):
         assert len(rig.alarms()) == (minute == 11), minute
 
 
+def test_live_values_count_soon_after_a_clock_has_stepped_back():
+    rig = Rig(WARM | {"for": "1m"})
+    rig.send(0, -20)
+    for minute in (0.5, 1, 1.5, 2):
+        rig.send(minute, 5, time=at(minute - 60))
+    assert rig.alarms() == [(-59, -58, None)]
+
+
+def test_client_ids_can_be_ignored():
+    rig = Rig(DOOR | {"per_client": False})
+    for minute, client in enumerate("ababxy"):
+        rig.send(minute, "open" if client == "x" else "closed", device=client)
+    assert rig.alarms() == [(4, 4, 5)]
+
+
 def test_old_samples_and_resent_events_do_not_clear_an_alarm():
     rig = Rig(WARM)
     rig.send(0, -20)
@@ -188,6 +203,7 @@ def test_old_samples_and_resent_events_do_not_clear_an_alarm():
     rig.send(12, -9)
     rig.send(0, -20, sequence=1)
     rig.send(13, -20, time=at(-100))
+    rig.send(13.01, -20, time=at(-99))
     assert rig.alarms() == [(1, 11, None)]
 
 
@@ -228,7 +244,7 @@ def test_a_sensor_with_a_new_client_id_for_each_message_is_one_sensor():
     assert rig.alarms() == [(0, 10, 15)]
 
 
-@pytest.mark.parametrize(("per_client", "began"), [(True, 0), (False, 2)])
+@pytest.mark.parametrize(("per_client", "began"), [(True, 0), (None, 2)])
 def test_clients_that_share_a_topic_are_separate_sensors(per_client, began):
     rig = Rig(WARM | {"per_client": per_client})
     for minute in range(20):
@@ -263,7 +279,9 @@ def test_a_changed_limit_applies_to_the_last_value():
     rig.advance(10)
     assert rig.alarms() == [(0, 10, None)]
     rig.restart(WARM)
-    assert rig.records()[-1].state == "cleared"
+    assert (rig.alarms(), [one.episodes for one in rig.engine.series()]) == ([(0, 10, None)], [{}]), (
+        "no end is invented"
+    )
 
 
 def test_each_way_to_match_nothing_is_explained():

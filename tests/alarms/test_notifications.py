@@ -11,7 +11,7 @@ from tidegate.errors import UnreachableError
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.findings import Problem, Problems
 from tidegate_alarms.messages import compose
-from tidegate_alarms.notifier import Notifier, RateLimit
+from tidegate_alarms.notifier import Notifier, RateLimit, notifiers_of
 from tidegate_alarms.settings import AlarmSettings, Notify
 
 
@@ -79,6 +79,20 @@ async def test_a_failing_destination_is_reported_and_retried():
         hook.status = 200
         await sending
     assert ([one["id"] for one in hook.records()], notifier.failure) == (["1"], "")
+
+
+def test_a_rejected_address_fails_alone_with_the_servers_reason():
+    with mail_server() as box:
+        good, gone = notifiers_of([Notify(url=f"{box.url},gone@example.com")])
+        good.send_test()
+        with pytest.raises(UnreachableError, match="no such user"):
+            gone.send_test()
+    assert ([mail["To"] for mail in box.mails], good.key != gone.key) == (["ops@example.com"], True)
+
+
+def test_an_excursion_that_is_over_when_it_is_first_sent_is_still_an_alarm():
+    message = compose([alarm(late=True), alarm(state="cleared", ended_ms=5, late=True)], 2000)
+    assert (message.title, message.has_raise) == ("ALARM, now over (late): warm at shop", True)
 
 
 def test_a_flood_fits_one_message_and_does_not_bury_the_rare_alarm():

@@ -1,6 +1,7 @@
 """The alarm service as real processes, with real sites, a webhook and a mail server."""
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
@@ -144,6 +145,24 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
     assert outcome(map(json.loads, rig.run("list", "--json").stdout.splitlines())) == Counter(
         one for one in expected if not one[-1]
     )
+
+
+@pytest.mark.long
+def test_an_alarm_that_a_rolled_back_core_has_lost_is_still_cleared(rig):
+    gateway, copy = rig.gateway, rig.folder / "copy"
+    gateway.start("core", "bridge", "edge")
+    rig.configure("")
+    rig.start("only").wait_ready()
+    gateway.stop("core")
+    shutil.copytree(gateway.data_dir("core"), copy)
+    gateway.start("core")
+    gateway.stop("edge")
+    notice = rig.wait_for(field="edge:edge-1 offline")
+    gateway.kill("core")
+    shutil.rmtree(gateway.data_dir("core"))
+    copy.rename(gateway.data_dir("core"))
+    gateway.start("core", "edge")
+    rig.wait_for(id=notice["id"], state="cleared")
 
 
 def test_a_new_rule_finds_what_is_still_wrong_at_a_metered_site_and_a_dead_core_is_reported(rig):

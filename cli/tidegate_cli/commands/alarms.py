@@ -95,9 +95,9 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
 
 
 def _test(call: ComponentCall) -> None:
-    from tidegate_alarms.notifier import Notifier
+    from tidegate_alarms.notifier import notifiers_of
 
-    notifiers = [Notifier(number, one) for number, one in enumerate(_settings(call).notify, 1)]
+    notifiers = notifiers_of(_settings(call).notify)
     if not notifiers:
         raise ConfigError("there is no destination to test", hint="give --config a file with [[notify]] tables")
     failures = []
