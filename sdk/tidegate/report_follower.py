@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
 from tidegate.complete_times import CompleteTimes, Times
@@ -153,18 +154,20 @@ class ReportFollower:
         assert reports is not None
         while True:
             try:
-                reading = await reports.call(lambda: reports.reader.read(_REPORTS_AT_ONCE, wait_s, {}))
+                reading = await reports.call(partial(reports.reader.read, _REPORTS_AT_ONCE, wait_s, {}))
             except StreamTruncatedError:
                 return False
             if reading.rewinds:
                 return False
             for event in reading.events:
                 self._note(event, is_new=not old_ends)
-            is_behind = any(reading.positions.get(partition, 0) < end for partition, end in old_ends.items())
+            # A short read proves nothing, because the client prefetches only a few hundred reports.
+            ends = old_ends or (self._ends.with_events([EDGES_STREAM]) if self._ends and reading.events else {})
+            is_behind = any(reading.positions.get(partition, 0) < end for partition, end in ends.items())
             if not is_behind and len(reading.events) < _REPORTS_AT_ONCE:
                 return True
             if reading.events:
-                read_s = time.monotonic()
+                read_s, wait_s = time.monotonic(), _POLL_S
             elif time.monotonic() - read_s > self._options.timeout_s:
                 raise UnreachableError(f"{self._options.core} did not send the reports in {EDGES_STREAM} in time")
 
