@@ -17,7 +17,7 @@ import structlog
 
 from tidegate import StreamPartition
 from tidegate.alarms import ALARMS_GROUP, ALARMS_STATE_STREAM, ALARMS_STREAM, OPEN_ALARMS_STREAM, Alarm
-from tidegate.errors import PayloadError
+from tidegate.errors import PayloadError, UnreachableError
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.streams import create_stream
 from tidegate_admin.cluster.stream_append import append_records
@@ -35,6 +35,9 @@ _STREAMS: Final = {
 }
 _SNAPSHOT: Final = "snapshot"
 """The key of the record that lists the parts of the current snapshot. It is written after them."""
+_RECORDS_AT_ONCE: Final = 1000
+_WRITE_S: Final = 8.0
+"""Less than the group's session timeout, so that an instance that was frozen does not finish its write."""
 _CLEARED_MAX: Final = 500_000
 
 _log = structlog.get_logger()
@@ -106,11 +109,16 @@ class Journal:
         """Write those of the raises and clears that are new."""
         async with self._lock:
             stamped = [alarm.model_copy(update={"written_ms": wall_ms()}) for alarm in alarms]
-            if new := [alarm for alarm in stamped if self._apply(alarm)]:
-                await self._confirm_active()
-                records = [(alarm.id, alarm.encode()) for alarm in new]
-                await append_records(self._cluster.admin, ALARMS_STREAM, records, may_repeat=False)
-                await self._list({alarm.id for alarm in new})
+            new = [alarm for alarm in stamped if self._apply(alarm)]
+            for first in range(0, len(new), _RECORDS_AT_ONCE):
+                records = [(alarm.id, alarm.encode()) for alarm in new[first : first + _RECORDS_AT_ONCE]]
+                try:
+                    async with asyncio.timeout(_WRITE_S):
+                        await self._confirm_active()
+                        await append_records(self._cluster.admin, ALARMS_STREAM, records, may_repeat=False)
+                        await self._list(dict(records))
+                except TimeoutError as error:
+                    raise UnreachableError(f"alarms were not stored within {_WRITE_S:.0f} s") from error
             for alarm in new:
                 _log.info(f"alarm_{alarm.state}", id=alarm.id, text=describe(alarm))
 

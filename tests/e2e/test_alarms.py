@@ -14,6 +14,7 @@ from paho.mqtt import publish
 
 from tests.alarms.oracle import excursions, silences
 from tests.alarms.receivers import mail_server, webhook
+from tests.support.apache_kafka import ApacheKafka
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.relay import Relay
@@ -163,6 +164,23 @@ def test_an_alarm_that_a_rolled_back_core_has_lost_is_still_cleared(rig):
     copy.rename(gateway.data_dir("core"))
     gateway.start("core", "edge")
     rig.wait_for(id=notice["id"], state="cleared")
+
+
+@pytest.mark.long
+@pytest.mark.peer("java")
+def test_an_alarm_outlasts_its_instance_on_apache_kafka_with_site_keys(rig):
+    kafka = rig.stack.enter_context(ApacheKafka(rig.folder, offsets_topic_num_partitions="1"))
+    rig.gateway.wiring.cluster = str(kafka.address)
+    rig.gateway.wiring.options["bridge"] = ["--site-key-streams", "events"]
+    rig.gateway.start("bridge", "edge")
+    rig.configure(WARM)
+    first = rig.start("first")
+    publish.single("freezer", "-9", 1, hostname="127.0.0.1", port=rig.gateway.ports["edge"])
+    warm = rig.wait_for(rule="warm")
+    first.kill()
+    publish.single("freezer", "-20", 1, hostname="127.0.0.1", port=rig.gateway.ports["edge"])
+    rig.start("second")
+    rig.wait_for(id=warm["id"], state="cleared", value=-20)
 
 
 def test_a_new_rule_finds_what_is_still_wrong_at_a_metered_site_and_a_dead_core_is_reported(rig):
