@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Self, Unpack
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from tidegate.consumer import Consumer
 from tidegate.errors import ConfigError, IntegrityError, RefusedError, UnknownStreamError, UnreachableError
@@ -25,7 +26,14 @@ _NOT_FOR_TABLES: Final = frozenset({"group", "start", "auto_commit", "until_end"
 
 _RETRY_S: Final = 5.0
 
+_reader: Final[ContextVar[ref[asyncio.Task[Any]] | None]] = ContextVar("table_reader", default=None)
+"""The task that has last used a table. A task that it starts inherits this."""
+
 _log = logging.getLogger("tidegate.table")
+
+
+class _Options(TableOptions):
+    core: str
 
 
 class _RewoundError(Exception):
@@ -47,12 +55,16 @@ class _Changes:
         self._wake.set()
 
     def subscribe(self) -> asyncio.Task[Any] | None:
-        """Return the running task, if there is one. From now on, no other task can take a change away from it."""
+        """Return the calling task, if there is one. From now on, no other task can take a change away from it."""
         try:
             task = asyncio.current_task()
         except RuntimeError:  # this thread has no event loop
             return None
+        if task is not None and getattr(task.get_coro(), "cr_code", None) is _CHANGED:
+            reader = _reader.get()  # `wait_for` or `create_task` runs the call in a task of its own
+            task = None if reader is None else reader()
         if task is not None:
+            _reader.set(ref(task))
             self._notified.setdefault(task, self._last_notified)
         return task
 
@@ -85,12 +97,11 @@ class Table(Mapping[Any, Event]):
 
     Args:
         stream: The stream's name; it need not be compacted.
-        core: The cluster, as `HOST:PORT[,HOST:PORT...]`.
         key: Returns an event's key. The default is the device's name, which merges devices of the same name at
             different sites, with a warning. `lambda event: event.device_id` keeps them apart.
         keys_max: How many keys are held in memory at most.
         latest: Whether to use those copies. A client that may not read the side stream works without them.
-        **options: The other arguments of `Consumer`, except for a group, a start or an end.
+        **options: The arguments of `Consumer`, such as `core`, except for a group, a start or an end.
 
     Raises:
         ConfigError: the arguments do not fit together, or the stream has more than `keys_max` keys.
@@ -101,20 +112,19 @@ class Table(Mapping[Any, Event]):
         self,
         stream: str,
         *,
-        core: str,
         key: Callable[[Event], Hashable] = _DEVICE,
         keys_max: int = 1_000_000,
         latest: bool = True,
-        **options: Unpack[TableOptions],
+        **options: Unpack[_Options],
     ) -> None:
         if refused := sorted(_NOT_FOR_TABLES & options.keys()):
             raise ConfigError(
                 f"{refused[0]}: a table does not take this option, because it reads its whole stream without a group"
             )
-        self._consumer = partial(Consumer, stream, core=core, **options)
+        self._consumer = partial(Consumer, stream, **options)
         options["wait_for_streams"] = True  # a side stream is created when its stream first falls behind
         options["mappings"] = "ignored"  # the copies get those of the stream's own consumer
-        self._copies = partial(Consumer, latest_stream(stream), core=core, **options)
+        self._copies = partial(Consumer, latest_stream(stream), **options)
         self._uses_copies = latest and len(stream) <= STREAM_LENGTH_MAX and not stream.startswith(("tidegate.", "__"))
         self._key = key
         self._keys_max = keys_max
@@ -152,19 +162,15 @@ class Table(Mapping[Any, Event]):
         self._following.cancel()
         await asyncio.gather(self._following, return_exceptions=True)
 
-    def changed(self) -> Coroutine[Any, Any, None]:
+    async def changed(self) -> None:
         """Wait until events have arrived since this task's last call. Any number of tasks may wait.
 
         A task's first call returns for every event that has arrived since the task first read the table.
         """
-        # This is no `async def`, because `wait_for` and `create_task` may run the coroutine in another task.
-        return self._wait_for_change(self._changes.subscribe())
-
-    async def _wait_for_change(self, task: asyncio.Task[Any] | None) -> None:
         self._current()
         if self._following is None or self._following.done():
             raise RuntimeError("the table is not open: use `async with Table(...) as table`")
-        await self._changes.wait(task)
+        await self._changes.wait(self._changes.subscribe())
         self._current()
 
     async def _follow(self, start: Mapping[int, str], copies_start: Mapping[int, str]) -> None:
@@ -271,6 +277,9 @@ class Table(Mapping[Any, Event]):
 
     def __len__(self) -> int:
         return len(self._current())
+
+
+_CHANGED: Final = Table.changed.__code__
 
 
 def _start_over(_rewinds: object) -> None:
