@@ -61,9 +61,13 @@ def read(command, gateway, count, *streams):
     return subprocess.run(arguments, capture_output=True, text=True, check=False, timeout=120)
 
 
+def new_readings(count):
+    return [b'{"celsius": -18, "id": "%s"}' % os.urandom(40).hex().encode() for _ in range(count)]
+
+
 def check_backlog_is_read(clients, gateway):
     """The edge is running, and the bridge is not."""
-    readings = [b'{"celsius": -18, "id": "%s"}' % os.urandom(40).hex().encode() for _ in range(3000)]
+    readings = new_readings(3000)
     Operator(gateway.address("core")).run("stream create dense --set compression.type=zstd")
     with Device(gateway.ports["edge"], "freezer-1") as device:
         device.connect()
@@ -74,8 +78,20 @@ def check_backlog_is_read(clients, gateway):
         device.publish_acknowledged(readings[:20], topic="dense")
     wait_until(lambda: "expired" in gateway.part("edge").output(), 60, "events have expired")
     gateway.start("bridge")
-    gateway.wait_drained(60)
-    wait_until(lambda: all(map(gateway.read, STREAMS)), 60, "copies and a loss record have arrived")
+
+    def has_copies():
+        """The edge copies only events that wait, and the first batches may take the whole backlog."""
+        if gateway.backlog() < 12_000:
+            with Device(gateway.ports["edge"], "freezer-1") as device:
+                device.connect()
+                for _ in range(30):
+                    readings.extend(new_readings(100))
+                    device.publish_acknowledged(readings[-100:], topic="freezers/0")
+        return gateway.read("tidegate.latest.events")
+
+    wait_until(has_copies, 120, "copies have arrived")
+    gateway.wait_drained(120)
+    wait_until(lambda: all(map(gateway.read, STREAMS)), 60, "a loss record has arrived")
     gateway.stop("edge")
     gateway.stop("bridge")
     assert [event.payload for event in gateway.read("events")] == readings
