@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.machines import INSTALLED, Machines, Step
-from tests.support.markdown import headings_of, manual, programs_of, prose_of, section_of
+from tests.support.markdown import manual, programs_of, prose_of, section_of
 from tests.support.peers import require_peer
 from tidegate_edge.event_log.schema import PAGE_BYTES
 
@@ -50,13 +50,9 @@ TYPED = (
 PEERS = ("mosquitto_pub", "kcat", "curl", "sqlite3")
 
 
-def title_of(section: str) -> str:
-    return headings_of(section)[0]
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
-    """The machines, as the earlier sections have left them. The page shows only the first node's settings."""
+    """The page shows only the first node's settings, so this writes those of the others."""
     for program in PEERS:
         require_peer(program)
     first = programs_of(FIRST_SECTION, "toml")[0]
@@ -68,15 +64,17 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
-@pytest.mark.parametrize("section", TYPED, ids=title_of)
-def test_what_a_section_shows_is_what_happens(machines: Machines, section: str) -> None:
-    machines.follow(section)
+@pytest.mark.timeout(1200)
+def test_what_the_sections_show_is_what_happens(machines: Machines) -> None:
+    for section in TYPED:
+        machines.follow(section)
+    assert_loss_records_add_up_to_what_verify_misses(machines)
+    assert_event_takes_the_documented_disk_space(machines)
+    for part, machine in (("edge", "plant-7"), ("bridge", "core-1"), ("core node", "core-2")):
+        assert_takes_the_documented_memory(machines, part, machine)
 
 
-@pytest.mark.slow
-def test_the_loss_records_add_up_to_what_verify_misses(machines: Machines) -> None:
-    """After the sections above: an edge has dropped events."""
+def assert_loss_records_add_up_to_what_verify_misses(machines: Machines) -> None:
     verify = "tidegate verify --core 10.0.0.1:9092 --ledger /tmp/ledger.jsonl --json 2>/dev/null || true"
     missed = json.loads(machines.run(Step("", verify, ())))["lost"]
     assert missed > 0
@@ -101,8 +99,7 @@ def backlog(path: Path, extra_bytes: int) -> tuple[int, int, int]:
     return round((pages - free) * PAGE_BYTES * (1 - kept_bytes / all_bytes)), int(count), int(size_bytes)
 
 
-@pytest.mark.slow
-def test_an_event_takes_as_much_of_the_edges_disk_as_the_page_says(machines: Machines) -> None:
+def assert_event_takes_the_documented_disk_space(machines: Machines) -> None:
     (extra,) = re.findall(r"payload \+ topic \+ client id \+ (\d+) bytes", TEXT)
     log = machines.home("plant-7") / "var/lib/tidegate/edge/event-log.db"
     machines.run(Step("core-1", "systemctl stop tidegate-bridge", ()))
@@ -115,11 +112,7 @@ def test_an_event_takes_as_much_of_the_edges_disk_as_the_page_says(machines: Mac
     machines.run(Step("core-1", "tidegate bridge install", ()))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("part", "machine"), [("edge", "plant-7"), ("bridge", "core-1"), ("core node", "core-2")], ids=lambda value: value
-)
-def test_a_part_takes_about_as_much_memory_as_the_page_says(machines: Machines, part: str, machine: str) -> None:
+def assert_takes_the_documented_memory(machines: Machines, part: str, machine: str) -> None:
     (said,) = re.findall(rf"^\| {part} \| (\d+) MB \|", TEXT, re.MULTILINE)
     process = machines.service(machine, f"tidegate-{part.split(maxsplit=1)[0]}")
     (found,) = re.findall(r"^VmRSS:\s+(\d+) kB", Path(f"/proc/{process.pid}/status").read_text(), re.MULTILINE)

@@ -1,11 +1,11 @@
-"""A site whose root becomes read-only, and a copy of its SD card. Each test continues the last."""
+"""A site whose root becomes read-only, and a copy of its SD card."""
 
 import json
 
 import pytest
 
 from tests.machines import lab as lab_module
-from tests.machines.gateway import add_site, install_from_files
+from tests.machines.gateway import add_site, install_from_files, on_own_machines
 from tests.machines.lab import PATIENCE_S, Lab
 from tests.support.processes import wait_until
 
@@ -74,7 +74,8 @@ def test_a_copy_never_starts_its_edge_as_the_first_site(lab, pump):
     pump.wait_for_more()
 
 
-def test_a_root_in_ram_with_a_data_partition_loses_no_reading(lab, pump, monkeypatch):
+@on_own_machines
+def test_a_root_in_ram_with_a_data_partition_loses_no_reading_and_refuses_an_upgrade(lab, pump, monkeypatch):
     server, site, script = lab["server"], lab["plant-1"], lab_module._BOOT
     monkeypatch.setattr(lab_module, "_BOOT", script.replace("exec systemd-nspawn ", WITH_PARTITION))
     lab.power_cycle("plant-1")
@@ -94,9 +95,6 @@ def test_a_root_in_ram_with_a_data_partition_loses_no_reading(lab, pump, monkeyp
     server.run("sudo systemctl start tidegate-bridge")
     wait_until(lambda: max(acknowledged) in readings_by_site(lab).get("plant-1", ()), PATIENCE_S, "the backlog arrives")
     assert acknowledged - set(readings_by_site(lab)["plant-1"]) == set()
-
-
-def test_a_root_in_ram_refuses_an_upgrade(lab, pump):
     assert (
         "the next boot would undo"
         in lab["server"].attempt("sudo tidegate site upgrade 1.1.0 plant-1 --metered --wait 60").stdout

@@ -1,4 +1,4 @@
-"""The life of one gateway on real machines, by the manual, while a device publishes. Each test continues the last."""
+"""The life of one gateway on real machines, by the manual, while a device publishes."""
 
 import json
 import re
@@ -13,6 +13,7 @@ from tests.machines.gateway import (
     install_from_files,
     install_from_repository,
     install_sink,
+    on_own_machines,
     secure_gateway,
     three_machines,
 )
@@ -85,6 +86,11 @@ def test_the_alarm_service_works_in_its_sandbox_and_after_a_power_cut(lab, pump)
     server.run("sudo tidegate alarms uninstall && sudo tidegate group delete tidegate-alarms --yes")
 
 
+def back_up_every_night(lab):
+    lab["server"].run("sudo mkdir -p /mnt/backup")
+    follow(lab, "operate/backup", "Back up every night")
+
+
 READ_ONE = "tidegate tail events --client-properties dashboards.properties --from earliest --count 1"
 
 
@@ -96,8 +102,7 @@ def test_the_only_server_is_destroyed_while_three_sites_publish_and_its_restore_
     lab.boot(*FURTHER_SITES)
     with ExitStack() as stack:
         pumps = [pump, *(stack.enter_context(add_site(lab, site, packages)) for site in FURTHER_SITES)]
-        server.run("sudo mkdir /mnt/backup")
-        follow(lab, page, "Back up every night")
+        back_up_every_night(lab)
         backed_up_s = time.time()
         server.run("sudo systemctl start tidegate-backup-changes")
         for one in pumps:
@@ -219,6 +224,7 @@ def test_the_ca_is_replaced_without_a_visit_to_the_site(lab, pump):
 
 @pytest.mark.long
 def test_removing_the_packages_keeps_the_backlog_and_installing_them_again_resumes(lab, pump, packages):
+    back_up_every_night(lab)
     lab["server"].run("sudo apt remove tidegate-server")
     pump.wait_for_more()  # only the edge has these
     lab["plant-1"].run("sudo apt remove tidegate-edge")
@@ -233,7 +239,9 @@ def test_removing_the_packages_keeps_the_backlog_and_installing_them_again_resum
 
 
 @pytest.mark.long
+@on_own_machines
 def test_a_purge_leaves_only_the_settings_and_the_data(lab, pump):
+    back_up_every_night(lab)
     for name, component in (("plant-1", "edge"), ("server", "core")):
         machine = lab[name]
         follow(lab, "install/software", "Uninstall", on=name)

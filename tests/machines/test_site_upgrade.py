@@ -1,4 +1,4 @@
-"""Upgrades one site under every fault that the installer must survive. Each test continues the last."""
+"""Upgrades one site under every fault that the installer must survive."""
 
 import re
 
@@ -8,10 +8,11 @@ from tests.machines.gateway import (
     install_from_files,
     install_from_repository,
     install_sink,
+    on_own_machines,
     secure_gateway,
     three_machines,
 )
-from tests.machines.lab import DEBIAN, PATIENCE_S
+from tests.machines.lab import PATIENCE_S
 from tests.machines.packages import ACCEPTS_NOTHING, CRASHES, STORES_NOTHING
 from tests.machines.readings import assert_table_is_complete
 from tests.machines.upgrades import (
@@ -105,7 +106,7 @@ def test_apt_upgrade_does_not_install_a_version_that_was_rolled_back(lab, pump, 
     assert_table_is_complete(lab, pump)
 
 
-@pytest.mark.skipif(DEBIAN < 13, reason="earlier releases ignore a signature's date, and lack modernize-sources")
+@pytest.mark.debian_13  # Debian 12 ignores a signature's date, and lacks modernize-sources
 def test_a_site_with_modernized_sources_waits_for_its_slow_clock(lab, pump, packages):
     plant, drop_in = lab["plant-1"], "/run/systemd/system/tidegate-upgrade.service.d"
     plant.run("sudo apt modernize-sources && test ! -e /etc/apt/sources.list.d/tidegate.list")
@@ -185,15 +186,18 @@ def test_a_download_keeps_to_the_rate_cap_and_resumes_after_a_power_cut(lab, pum
     assert packages.resumed_bytes > 100_000
 
 
-def test_an_operator_can_go_back_to_the_minimum_and_restart_the_site(lab, pump):
+def test_an_operator_can_go_back_to_the_minimum_and_restart_the_site(lab, pump, packages):
+    if installed(lab) == "1.0.0":
+        packages.publish_edge("1.5")
+        assert upgrade(lab, "1.5") == "upgraded"
     assert upgrade(lab, "1.0.0") == "upgraded"
     assert "plant-1: restarted" in lab["server"].run("sudo tidegate site restart --all")
     assert_is_whole(lab["plant-1"], "1.0.0")
     assert_table_is_complete(lab, pump)
 
 
+@on_own_machines
 def test_a_version_that_acknowledges_readings_and_stores_none_is_rolled_back(lab, pump, packages):
-    """This version loses readings, so the test comes last."""
     before = installed(lab)
     packages.publish_edge("8.0", STORES_NOTHING)
     assert re.match("rolled back: .*it stored no readings.*flowed again", upgrade(lab, "8.0"))
