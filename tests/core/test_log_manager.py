@@ -32,6 +32,7 @@ from tests.core.log.support import (
     synced,
     values,
 )
+from tests.support.waiting import until
 from tidegate_core.errors import (
     DataDirError,
     InvalidLogConfig,
@@ -133,8 +134,7 @@ async def test_what_comes_while_it_closes_is_refused_and_everything_before_is_in
 
     async with manager_at(tmp_path) as manager:
         send(made(manager, "events", 0))
-        await asyncio.sleep(0.05)
-        assert taken > 10
+        await until(lambda: taken > 10, "appends are taken")
         assert not refused.is_set()
     assert refused.is_set()
     assert failures == []

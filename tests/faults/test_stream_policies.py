@@ -117,7 +117,12 @@ def test_each_policy_holds_and_every_acknowledged_event_is_accounted_for(site): 
         assert relay.bytes_up < CAP_BYTES_PER_S * (time.monotonic() - started_s) + 40_000
         assert waiting()["totals"] == 1
         relay.swallow(up=True)
-        time.sleep(2)  # so that the core has not got the batches that are in flight at the power cut
+        built, connections = set(gateway.query_edge("SELECT crc FROM batches")), relay.connections
+        wait_until(  # with a full window the edge builds no new batch, and reconnects
+            lambda: set(gateway.query_edge("SELECT crc FROM batches")) - built or relay.connections > connections,
+            180,
+            "a batch is in flight that the core has not got",
+        )
         cut_power(gateway, disks)
         in_flight = gateway.query_edge("SELECT stream, partition, crc FROM batches")
         relay.mend()

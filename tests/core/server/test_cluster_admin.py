@@ -428,29 +428,32 @@ async def test_a_partition_moves_with_its_records_while_it_is_written(admin: Adm
 
 
 async def test_a_move_that_waits_for_a_dead_node_is_told_and_taken_back(admin: Admin) -> None:
-    await admin.create("t", (1, 2))
     client = await admin.follower()
     controller = await admin.nodes.controller()
+    other, dead = sorted({1, 2, 3} - {controller})
+    await admin.create("t", (controller, other))
     assert await reassign(client, None) is ErrorCode.no_reassignment_in_progress
     assert await reassign(client, (1, 9)) is ErrorCode.invalid_replica_assignment
-    assert await reassign(client, (1, 2), index=5) is ErrorCode.unknown_topic_or_partition
-    assert await reassign(client, (1, 2), topic=METADATA) is ErrorCode.invalid_topic_exception
-    if controller == 3:
-        pytest.skip("node 3 is the controller, and is to die")
-    await admin.nodes.stop(3)
+    assert await reassign(client, (controller, other), index=5) is ErrorCode.unknown_topic_or_partition
+    assert await reassign(client, (controller, other), topic=METADATA) is ErrorCode.invalid_topic_exception
+    await admin.nodes.stop(dead)
     client = admin[controller]
-    del admin.clients[3]
-    assert await reassign(client, (1, 3)) is ErrorCode.none
+    del admin.clients[dead]
+    assert await reassign(client, (controller, dead)) is ErrorCode.none
     ((name, move),) = await moves(client, topics=[{"name": "t", "partition_indexes": (0,)}])
     assert (name, move.partition_index) == ("t", 0)
-    assert (move.replicas, move.adding_replicas, move.removing_replicas) == ((1, 3, 2), (3,), (2,))
-    assert (await admin.topic("t", controller)).partitions[0].replica_nodes == (1, 3, 2)
+    assert (move.replicas, move.adding_replicas, move.removing_replicas) == (
+        (controller, dead, other),
+        (dead,),
+        (other,),
+    )
+    assert (await admin.topic("t", controller)).partitions[0].replica_nodes == (controller, dead, other)
     assert await moves(client, topics=[{"name": "t", "partition_indexes": (1,)}]) == []
     assert await reassign(client, None) is ErrorCode.none
     assert await moves(client) == []
 
     async def back() -> bool | None:
-        return (await admin.topic("t", controller)).partitions[0].replica_nodes == (1, 2) or None
+        return (await admin.topic("t", controller)).partitions[0].replica_nodes == (controller, other) or None
 
     await eventually(back)
 
