@@ -48,6 +48,7 @@ def bootable_root(debian: int) -> Path:
         "--variant=apt",
         "--include=systemd,systemd-sysv,dbus,sudo,python3,ca-certificates,mosquitto-clients,postgresql",
         "--include=libfaketime,unattended-upgrades",
+        *(["--include=postgresql-17-timescaledb"] if debian == 13 else []),
         "--dpkgopt=force-unsafe-io",
         *(f"--dpkgopt=path-exclude={pattern}" for pattern in _UNUSED),
         # On the machines, dpkg flushes its files as it does everywhere, and apt has no source that is out of reach.

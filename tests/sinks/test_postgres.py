@@ -1,6 +1,7 @@
 """The PostgreSQL sink against a real server: first its target alone, then as a process."""
 
 import asyncio
+import os
 import random
 import signal
 import time
@@ -10,6 +11,7 @@ from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
+from tests.machines.roots import bootable_root
 from tests.sdk.streams import Core
 from tests.sinks.rig import (
     DEADLINE_S,
@@ -28,7 +30,7 @@ from tests.sinks.rig import (
     tidegate,
 )
 from tests.support.ports import free_port
-from tests.support.postgres import PASSWORD, Postgres, postgres_programs, query, row_count
+from tests.support.postgres import PASSWORD, Postgres, query, row_count
 from tests.support.processes import wait_until
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.target import PostgresTarget
@@ -77,15 +79,17 @@ async def test_no_payload_name_or_time_stops_the_sink_or_is_lost(dsn):
 
 @contextmanager
 def timescale():
-    programs = postgres_programs()
-    if programs is None or not list(programs.parent.glob("lib/timescaledb*.so")):
-        pytest.skip("this PostgreSQL has no TimescaleDB; TIDEGATE_POSTGRES_BIN can name one that has")
-    with Postgres("--shared_preload_libraries=timescaledb", "--timescaledb.telemetry_level=off", "--jit=off") as server:
+    """Debian has TimescaleDB from release 13 on."""
+    if os.geteuid() != 0:
+        pytest.skip("running another Debian's PostgreSQL needs root")
+    options = ("--shared_preload_libraries=timescaledb", "--timescaledb.telemetry_level=off", "--jit=off")
+    with Postgres(*options, system=bootable_root(13)) as server:
         dsn = server.new_database()
         query(dsn, "CREATE EXTENSION timescaledb")
         yield dsn
 
 
+@pytest.mark.timeout(900)
 async def test_the_table_is_a_hypertable_where_timescaledb_exists():
     with timescale() as dsn:
         await assert_stores_hostile_events(dsn)

@@ -172,6 +172,7 @@ async def test_retention_lets_no_replay_count_twice(dsn):
     await assert_retention_lets_no_replay_count_twice(dsn)
 
 
+@pytest.mark.timeout(900)
 async def test_retention_on_timescaledb():
     with timescale() as dsn:
         await assert_retention_lets_no_replay_count_twice(dsn)

@@ -11,31 +11,37 @@ from pathlib import Path
 
 import psutil
 import psycopg
+import pytest
 
-from tests.support.peers import peer_is_missing
 from tests.support.ports import free_port
 from tests.support.processes import Process, wait_until
 
 PASSWORD = "correct-horse"
 
 
-def postgres_programs():
+def postgres_programs(system=None):
     """The folder of Debian's newest PostgreSQL, or the one that TIDEGATE_POSTGRES_BIN names. None if there is none."""
-    if named := os.environ.get("TIDEGATE_POSTGRES_BIN"):
+    if system is None and (named := os.environ.get("TIDEGATE_POSTGRES_BIN")):
         return Path(named)
-    return max((path.parent for path in Path("/usr/lib/postgresql").glob("*/bin/postgres")), default=None)
+    root = system or Path("/")
+    found = root.glob("usr/lib/postgresql/*/bin/postgres")
+    return max(("/" / path.parent.relative_to(root) for path in found), default=None)
 
 
 class Postgres:
     """It keeps its data and its port over restarts. The superuser `tidegate` logs in with `PASSWORD`."""
 
-    def __init__(self, *options):
-        self.programs = postgres_programs() or peer_is_missing("PostgreSQL is not installed (Debian: postgresql)")
+    def __init__(self, *options, system=None):
+        """`system` is the root folder of another Debian, whose PostgreSQL then runs. That needs root."""
+        self.programs = postgres_programs(system) or pytest.skip("PostgreSQL is not installed (Debian: postgresql)")
         self.port = free_port()
         self._options = options
         self._databases = 0
         # PostgreSQL refuses to run as root, and nobody else may enter pytest's folders.
         self._as_user = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"] if os.geteuid() == 0 else []
+        if system is not None:
+            enter = ["unshare", "--mount", "sh", "-ec", 'mount --bind "$0/usr" /usr; exec "$@"', system]
+            self._as_user = [*enter, *self._as_user]
 
     def __enter__(self):
         self._home = Path(tempfile.mkdtemp(prefix="tidegate-postgres-"))
