@@ -1,4 +1,4 @@
-"""Reads text files in the encodings that editors save, replaces files atomically, and locks folders."""
+"""Reads text files in the encodings that editors save, replaces files atomically, and syncs and locks folders."""
 
 from __future__ import annotations
 
@@ -144,12 +144,26 @@ def replace_file(path: Path, content: bytes, *, mode: int) -> None:
         stream.flush()
         os.fsync(stream.fileno())
     _retry_while_in_use(lambda: new.replace(path))
-    if sys.platform != "win32":  # Windows can't open a folder
-        directory = os.open(path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+    sync_folder(path.parent)
+
+
+def sync_folder(path: Path, *, on_failed_sync: Callable[[Path], None] | None = None) -> None:
+    """Sync a folder's entries, so that creating, renaming or deleting a file in it survives a loss of power.
+
+    `on_failed_sync` is called before the error of the sync itself is raised, because the kernel reports that error only
+    once. It is not called if the folder can't be opened, which loses nothing.
+    """
+    if sys.platform == "win32":  # Windows can't open a folder
+        return
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(descriptor)
+    except OSError:
+        if on_failed_sync is not None:
+            on_failed_sync(path)
+        raise
+    finally:
+        os.close(descriptor)
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from typing import Final, Protocol
 from crc32c import crc32c
 
 from tidegate_core.errors import DiskFull, StorageError, StorageFailed
+from tidegate_runtime.files import sync_folder
 
 OPEN_FILES_MAX: Final = 512
 """The most segments held open. It is half the common limit of 1024 descriptors, leaving the rest for connections."""
@@ -135,14 +136,7 @@ def sync_directory(path: Path) -> None:
     """Sync a directory's entries. Raise OSError if this sync, or any earlier sync of it, failed."""
     if path in _unsafe_directories:
         raise OSError(errno.EIO, "an earlier sync of it failed", str(path))
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    except OSError:
-        _unsafe_directories.add(path)
-        raise
-    finally:
-        os.close(descriptor)
+    sync_folder(path, on_failed_sync=_unsafe_directories.add)
 
 
 def replace_file(path: Path, data: bytes, *, durable: bool) -> None:

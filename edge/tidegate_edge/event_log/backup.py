@@ -15,9 +15,9 @@ from tidegate_edge.errors import EventLogDamaged, EventLogFailed
 from tidegate_edge.event_log.database import read_only
 from tidegate_edge.event_log.epochs import disown_epochs
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of, prepare_directory, verify
-from tidegate_edge.event_log.space import replace_database, sync
+from tidegate_edge.event_log.space import replace_database, sync_file
 from tidegate_edge.event_log.wal import wal_of
-from tidegate_runtime.files import replace_file
+from tidegate_runtime.files import replace_file, sync_folder
 from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.errors import ConfigError
 
@@ -61,9 +61,9 @@ def back_up(data_dir: Path, target: Path) -> Backup:
             with suppress(FileNotFoundError), copy:
                 copy.execute("REPLACE INTO meta VALUES (?, ?)", (DESIRED_NAME, (data_dir / DESIRED_NAME).read_bytes()))
         backup = _examine(partial, path)
-        sync(partial)
+        sync_file(partial)
         partial.replace(target)
-        sync(target.parent)
+        sync_folder(target.parent)
     return backup
 
 

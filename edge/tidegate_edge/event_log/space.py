@@ -11,6 +11,8 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from tidegate_runtime.files import sync_folder
+
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _WRITE_ERRORS: Final = frozenset({sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_CANTOPEN})
 
@@ -68,8 +70,8 @@ def disk_bytes(directory: Path) -> int:
     return stat.f_blocks * stat.f_frsize
 
 
-def sync(path: Path) -> None:
-    """Sync a file, or the entries of a directory, to disk."""
+def sync_file(path: Path) -> None:
+    """Sync a file to disk."""
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         os.fsync(descriptor)
@@ -79,9 +81,9 @@ def sync(path: Path) -> None:
 
 def replace_database(path: Path, new: Path, why: str) -> None:
     """Replace a closed database with `new`. The old files move to a folder `WHY-N` beside it."""
-    sync(new)
+    sync_file(new)
     new.replace(f"{path}.{why}")
-    sync(path.parent)
+    sync_folder(path.parent)
     finish_replacing(path, why)
 
 
@@ -97,10 +99,10 @@ def finish_replacing(path: Path, why: str) -> None:
         aside.mkdir(mode=0o700, exist_ok=True)
         for file in old:
             file.replace(aside / file.name)
-        sync(aside)
-        sync(path.parent)
+        sync_folder(aside)
+        sync_folder(path.parent)
     new.replace(path)
-    sync(path.parent)
+    sync_folder(path.parent)
 
 
 class Reserve:

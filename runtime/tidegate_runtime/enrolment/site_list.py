@@ -30,6 +30,7 @@ from cryptography import x509
 
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.enrolment.tokens import REQUIRES_LOGIN, REVOKED_TOKEN, is_claimable, token_id
+from tidegate_runtime.files import sync_folder
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_wire.errors import ConfigError, RefusedError
 
@@ -352,9 +353,5 @@ class StoredSiteList(SiteList):
             file.flush()
             os.fsync(file.fileno())
         if not size_bytes:
-            directory = os.open(self.path.parent, os.O_RDONLY)
-            try:
-                os.fsync(directory)
-            finally:
-                os.close(directory)
+            sync_folder(self.path.parent)
         del self._unsaved[: len(lines)]

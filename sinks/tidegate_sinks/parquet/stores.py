@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from tidegate.errors import RefusedError
+from tidegate_runtime.files import sync_folder
 from tidegate_sinks.parquet.settings import S3_SCHEME, ParquetSettings
 from tidegate_sinks.target import TargetUnavailableError, global_host
 
@@ -74,7 +75,7 @@ class Folder:
                 content = file.read_bytes()
             except FileNotFoundError:
                 return None
-            _sync_folder(file.parent)  # the write may have failed after it renamed the file
+            sync_folder(file.parent)  # the write may have failed after it renamed the file
             return content
 
     def write(self, path: str, content: bytes, *, scratch: str) -> None:
@@ -87,7 +88,7 @@ class Folder:
                 file.flush()
                 os.fsync(file.fileno())
             partial.replace(final)
-            _sync_folder(final.parent)
+            sync_folder(final.parent)
 
     def has_subfolder(self, path: str) -> bool:
         """See `Store`."""
@@ -122,12 +123,4 @@ def _make_folder(folder: Path) -> None:
     if not folder.is_dir():
         _make_folder(folder.parent)
         folder.mkdir(exist_ok=True)
-        _sync_folder(folder.parent)
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        sync_folder(folder.parent)

@@ -34,7 +34,7 @@ from tidegate_admin.machine.server.lost_data import bridge_refusal, known_cluste
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import size
 from tidegate_runtime.address import Address
-from tidegate_runtime.files import read_text
+from tidegate_runtime.files import read_text, sync_folder
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, TidegateError
 
 _RESERVE_BYTES: Final = 1024**3
@@ -188,7 +188,7 @@ def _back_up(
     _drop_from_cache(staging)
     ServerBackup.open(staging).check()
     made = ServerBackup(staging.rename(folder / manifest.name), manifest)
-    _sync(folder)
+    sync_folder(folder)
     last = LastBackup.read(layout.etc) if further else LastBackup()  # without a timer, no backup is the daily one
     last.followed_by(made.path, time_ms, ca_sha256, is_daily=is_daily).write(layout.etc)
     if forgotten and use_own_accounts:
@@ -253,11 +253,3 @@ def _drop_from_cache(folder: Path) -> None:
     for path in filter(Path.is_file, folder.rglob("*")):
         with path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-
-
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
