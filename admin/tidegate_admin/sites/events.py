@@ -16,8 +16,6 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kio.schema.delete_records.v1 import request as deletion
-from kio.schema.describe_configs.v2 import request as description
-from kio.schema.incremental_alter_configs.v1 import request as alteration
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin
@@ -25,6 +23,12 @@ from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.requests import check, read_settings
 from tidegate_runtime.enrolment.erasure import ERASED, ERASES, Erasure, site_of
+from tidegate_runtime.kafka_client.configs import (
+    ConfigOperation,
+    ConfigResource,
+    alter_configs_request,
+    describe_configs_request,
+)
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.kafka.acls import Operation
@@ -33,7 +37,6 @@ from tidegate_wire.records import Record, TornBatch, check_batch, iter_batches, 
 from tidegate_wire.uplink.latest import latest_stream
 
 _FETCH_BYTES_MAX: Final = 1024 * 1024
-_TOPIC, _APPEND, _SUBTRACT = 2, 2, 3
 _LOOK_INTERVAL_S: Final = 0.5
 _DELETING: Final = frozenset({Operation.ALTER_CONFIGS, Operation.DELETE})
 """The first is for the built-in core, and the second for other Kafka clusters."""
@@ -133,28 +136,16 @@ async def _obstacle(admin: KafkaAdmin) -> str:
 
 async def _order(admin: KafkaAdmin, partitions: Sequence[StreamPartition], erasure: Erasure) -> None:
     """Add an erasure to the topic's settings, and drop earlier ones whose events retention has already deleted."""
-    asking: Any = description  # kio has a distinct type for every number
-    changing: Any = alteration
-    topic = {"resource_type": _TOPIC, "resource_name": partitions[0].topic}
-    asked = asking.DescribeConfigsResource(**topic, configuration_keys=(ERASED,))
-    listed = read_settings(await admin.call_any(asking.DescribeConfigsRequest(resources=(asked,)))).get(ERASED, "")
+    topic = partitions[0].topic
+    described = await admin.call_any(describe_configs_request(ConfigResource.TOPIC, [topic], [ERASED]))
+    listed = read_settings(described).get(ERASED, "")
     starts = [await _offset(admin, partition, EARLIEST) for partition in partitions]
     before = map(Erasure.parse, filter(None, listed.split(",")))
     past = [one for one in before if all(one.end_in(index) <= start for index, start in enumerate(starts))]
-    changes = tuple(
-        changing.AlterableConfig(name=ERASED, config_operation=operation, value=str(one))
-        for operation, some in ((_SUBTRACT, past), (_APPEND, [erasure]))
-        for one in some
-    )
-    resource = changing.AlterConfigsResource(**topic, configs=changes)
-    request = changing.IncrementalAlterConfigsRequest(resources=(resource,), validate_only=False)
+    dropped = [(ConfigOperation.SUBTRACT, ERASED, str(one)) for one in past]
+    request = alter_configs_request(topic, [*dropped, (ConfigOperation.APPEND, ERASED, str(erasure))])
     (answer,) = (await admin.call_node(await admin.controller(), request)).responses
-    check(
-        answer.error_code,
-        f"erasing events of {partitions[0].topic}",
-        answer.error_message,
-        needs=Right("alter-configs", (partitions[0].topic,)),
-    )
+    check(answer.error_code, f"erasing events of {topic}", answer.error_message, needs=Right("alter-configs", (topic,)))
 
 
 async def _until_erased(admin: KafkaAdmin, partition: StreamPartition, site: str, offsets: range) -> None:

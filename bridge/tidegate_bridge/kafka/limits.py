@@ -11,13 +11,16 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import structlog
-from kio.schema.describe_configs.v1.request import DescribeConfigsRequest, DescribeConfigsResource
-from kio.schema.incremental_alter_configs.v1 import request as alter_configs
-from kio.static.primitive import i8
 
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.configs import (
+    ConfigOperation,
+    ConfigResource,
+    alter_configs_request,
+    describe_configs_request,
+)
 from tidegate_runtime.kafka_client.conversation import ApiMissing
 from tidegate_runtime.kafka_client.topic_settings import (
     COMPRESSION,
@@ -43,8 +46,6 @@ _KAFKA_EXPIRATION_MS: Final = 86_400_000
 
 _CODECS: Final = {"gzip": Compression.GZIP, "zstd": Compression.ZSTD}
 """The values of `compression.type` that the bridge applies itself. The cluster applies the others."""
-
-_TOPIC, _BROKER = 2, 4
 
 _READS_BACK_MAX, _READ_BACK_S = 50, 0.1
 """A node shows a change a little after the controller has accepted it."""
@@ -119,7 +120,9 @@ class ClusterLimits:
         Raises:
             CoreUnreachable: no answer; they are asked about again.
         """
-        for topic, stored in (await _describe(call, _TOPIC, sorted(replicas.keys() & self._unread.keys()))).items():
+        for topic, stored in (
+            await _describe(call, ConfigResource.TOPIC, sorted(replicas.keys() & self._unread.keys()))
+        ).items():
             _report_differences(topic, self._unread.pop(topic, {}), stored)
         new = sorted(replicas.keys() - self._topics.keys())
         settings = await read_topic_settings(call, new)
@@ -229,7 +232,7 @@ async def node_setting(call: Call, node: int | None, setting: str) -> int | None
 async def read_node_settings(call: Call, node: int | None, settings: Sequence[str]) -> dict[str, str]:
     """Return those of the settings that the node reveals. `call` must reach that node."""
     name = "" if node is None else str(node)
-    return (await _describe(call, _BROKER, [name], settings)).get(name, {})
+    return (await _describe(call, ConfigResource.NODE, [name], settings)).get(name, {})
 
 
 async def read_topic_settings(call: Call, topics: Sequence[str]) -> dict[str, dict[str, str]]:
@@ -240,7 +243,7 @@ async def read_topic_settings(call: Call, topics: Sequence[str]) -> dict[str, di
     Raises:
         CoreUnreachable: no answer.
     """
-    return await _describe(call, _TOPIC, topics, topic_settings.STREAM_SETTINGS)
+    return await _describe(call, ConfigResource.TOPIC, topics, topic_settings.STREAM_SETTINGS)
 
 
 async def change_topic_setting(call: Call, topic: str, setting: str, value: str, *, only_check: bool = False) -> None:
@@ -249,10 +252,7 @@ async def change_topic_setting(call: Call, topic: str, setting: str, value: str,
     Raises:
         CoreUnreachable, CoreRefused: the cluster does not answer, or refuses the change.
     """
-    schema: Any = alter_configs  # kio has a distinct type for every number
-    config = schema.AlterableConfig(name=setting, config_operation=0, value=value)
-    resource = schema.AlterConfigsResource(resource_type=_TOPIC, resource_name=topic, configs=(config,))
-    request = schema.IncrementalAlterConfigsRequest(resources=(resource,), validate_only=only_check)
+    request = alter_configs_request(topic, [(ConfigOperation.SET, setting, value)], only_check=only_check)
     what = f"changing {setting} of {topic}"
     try:
         (result,) = (await call(request)).responses
@@ -273,15 +273,11 @@ async def change_topic_setting(call: Call, topic: str, setting: str, value: str,
 
 
 async def _describe(
-    call: Call, kind: int, names: Sequence[str], settings: Sequence[str] | None = None
+    call: Call, kind: ConfigResource, names: Sequence[str], settings: Sequence[str] | None = None
 ) -> dict[str, dict[str, str]]:
-    keys = None if settings is None else tuple(settings)
-    resources = tuple(
-        DescribeConfigsResource(resource_type=i8(kind), resource_name=name, configuration_keys=keys) for name in names
-    )
     found: dict[str, dict[str, str]] = {name: {} for name in names}
     with contextlib.suppress(ApiMissing):
-        for result in (await call(DescribeConfigsRequest(resources=resources))).results if names else ():
+        for result in (await call(describe_configs_request(kind, names, settings))).results if names else ():
             if result.error_code.retriable:
                 found.pop(result.resource_name, None)
                 continue

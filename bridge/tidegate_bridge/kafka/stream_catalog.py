@@ -10,10 +10,9 @@ import time
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 import structlog
-from kio.schema.describe_configs.v1 import request as describe_configs
 
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka.client import KafkaClient
@@ -23,6 +22,7 @@ from tidegate_bridge.kafka.retention import TOPICS_ASKED_MAX
 from tidegate_bridge.kafka.retention_store import RetentionStore
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.configs import SET_ON_TOPIC, ConfigResource, describe_configs_request
 from tidegate_runtime.kafka_client.conversation import ApiMissing
 from tidegate_runtime.kafka_client.metadata import TopicInfo
 from tidegate_runtime.kafka_client.topic_settings import ANY_CLIENT, COMPRESSION
@@ -41,8 +41,6 @@ REFUSED_ROUND_S: Final = 600.0
 RECORD_TIMEOUT_S: Final = 3.0
 """How long a handshake waits for the record of a new stream. After that, a later round writes it."""
 
-_TOPIC: Final = 2
-_SET_ON_TOPIC: Final = 1
 
 _log = structlog.get_logger()
 
@@ -205,13 +203,8 @@ class StreamCatalog:
         }
 
     async def _settings(self, names: list[str]) -> dict[str, dict[str, str]]:
-        schema: Any = describe_configs  # kio has a distinct type for every number
-        resources = tuple(
-            schema.DescribeConfigsResource(resource_type=_TOPIC, resource_name=name, configuration_keys=None)
-            for name in names
-        )
         try:
-            response = await self._client.call_any(schema.DescribeConfigsRequest(resources=resources))
+            response = await self._client.call_any(describe_configs_request(ConfigResource.TOPIC, names))
         except ApiMissing:
             return {name: {} for name in names}
         for result in response.results:
@@ -220,7 +213,7 @@ class StreamCatalog:
         return {
             result.resource_name: kept_settings(
                 {
-                    one.name: (one.value, one.config_source != _SET_ON_TOPIC)
+                    one.name: (one.value, one.config_source != SET_ON_TOPIC)
                     for one in result.configs
                     if one.value is not None
                 }

@@ -23,6 +23,7 @@ from tidegate.kafka_admin.values import (
 from tidegate_runtime.address import Address
 from tidegate_runtime.kafka_client import produce
 from tidegate_runtime.kafka_client.cluster import ClusterClient
+from tidegate_runtime.kafka_client.configs import ConfigResource, describe_configs_request
 from tidegate_runtime.kafka_client.connection import ClientOptions, KafkaConnection
 from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login
@@ -213,7 +214,8 @@ class KafkaAdmin:
             ApiMissing: the node does not support the request.
             RequestRefused: the client is not authorized.
         """
-        return requests.read_settings(await self.call_node(node, requests.settings_request(node, names)))
+        request = describe_configs_request(ConfigResource.NODE, [str(node)], names)
+        return requests.read_settings(await self.call_node(node, request))
 
     # --- offsets
 

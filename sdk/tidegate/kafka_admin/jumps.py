@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Final
-
-from kio.schema.describe_configs.v2 import request as describe_configs
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, leader_of
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
+from tidegate_runtime.kafka_client.configs import ConfigResource, describe_configs_request
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, JUMPS_SETTING, OffsetJump, decode_jumps
 
 Jumps = dict[StreamPartition, tuple[OffsetJump, ...]]
-
-_TOPIC: Final = 2
 
 
 async def read_jumps(admin: KafkaAdmin, partitions: Iterable[StreamPartition]) -> Jumps:
@@ -52,13 +48,10 @@ async def read_jumps_below(admin: KafkaAdmin, ends: Mapping[StreamPartition, int
 
 async def _ask(admin: KafkaAdmin, node: int, partitions: set[StreamPartition]) -> tuple[Jumps, set[StreamPartition]]:
     """Return the jumps that a node reports, and the partitions for which it does not know the setting."""
-    schema: Any = describe_configs  # kio has a distinct type for every number
-    resources = tuple(
-        schema.DescribeConfigsResource(resource_type=_TOPIC, resource_name=name, configuration_keys=(JUMPS_SETTING,))
-        for name in sorted({partition.stream for partition in partitions})
-    )
+    topics = sorted({partition.stream for partition in partitions})
+    request = describe_configs_request(ConfigResource.TOPIC, topics, [JUMPS_SETTING])
     try:
-        results = (await admin.call_node(node, schema.DescribeConfigsRequest(resources=resources))).results
+        results = (await admin.call_node(node, request)).results
         streams = {one.resource_name: decode_jumps(one.configs[0].value) for one in results if one.configs}
     except (ApiMissing, CoreUnreachable, RequestRefused, ValueError):
         return {}, set()

@@ -15,8 +15,7 @@ from typing import Final
 from kio.schema.alter_partition_reassignments.v0 import request as alter_reassignments
 from kio.schema.alter_partition_reassignments.v0.response import AlterPartitionReassignmentsResponse
 from kio.schema.consumer_protocol_assignment.v0.data import ConsumerProtocolAssignment
-from kio.schema.describe_configs.v2 import request as describe_configs
-from kio.schema.describe_configs.v2.response import DescribeConfigsResponse
+from kio.schema.describe_configs.v1.response import DescribeConfigsResponse
 from kio.schema.describe_groups.v5 import request as describe_groups
 from kio.schema.describe_groups.v5.response import DescribeGroupsResponse
 from kio.schema.describe_log_dirs.v1.request import DescribeLogDirsRequest as DescribeLogDirsRequestV1
@@ -46,15 +45,7 @@ from kio.static.primitive import i8, i32, i64
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin.errors import RequestRefused
-from tidegate.kafka_admin.values import (
-    Allowed,
-    DiskUsage,
-    GroupInfo,
-    GroupListing,
-    MemberInfo,
-    OffsetFound,
-    QuorumInfo,
-)
+from tidegate.kafka_admin.values import Allowed, DiskUsage, GroupInfo, GroupListing, MemberInfo, OffsetFound, QuorumInfo
 from tidegate_runtime.kafka_client.metadata import node_or_none
 from tidegate_runtime.kafka_client.rights import ALTER_CLUSTER, DESCRIBE_CLUSTER, Right
 from tidegate_wire.kafka.messages import ErrorCode, MessageError, decode_message, milliseconds
@@ -80,7 +71,6 @@ METADATA_TOPIC: Final = "__cluster_metadata"
 
 _PREFERRED: Final = 0
 _OPERATIONS_MAX: Final = 31
-_BROKER: Final = 4
 
 _NOT_AUTHORIZED: Final = frozenset(
     {ErrorCode.topic_authorization_failed, ErrorCode.group_authorization_failed, ErrorCode.cluster_authorization_failed}
@@ -146,14 +136,6 @@ def read_log_dirs(response: DescribeLogDirsResponseV1 | DescribeLogDirsResponseV
                 partition = StreamPartition(topic.name, part.partition_index)
                 sizes[partition] = sizes.get(partition, 0) + part.partition_size
     return DiskUsage(sizes=sizes, total_bytes=total if total > 0 else None, free_bytes=free if total > 0 else None)
-
-
-def settings_request(node: int, names: Iterable[str]) -> describe_configs.DescribeConfigsRequest:
-    """Asks a node for some of its settings, by Kafka's names."""
-    resource = describe_configs.DescribeConfigsResource(
-        resource_type=i8(_BROKER), resource_name=str(node), configuration_keys=tuple(names)
-    )
-    return describe_configs.DescribeConfigsRequest(resources=(resource,))
 
 
 def read_settings(response: DescribeConfigsResponse) -> dict[str, str]:

@@ -17,8 +17,6 @@ from typing import Any, Final, NamedTuple
 
 from kio.schema.create_partitions.v1 import request as create_partitions
 from kio.schema.delete_topics.v3 import request as delete_topics
-from kio.schema.describe_configs.v2 import request as describe_configs
-from kio.schema.incremental_alter_configs.v1 import request as alter_configs
 
 from tidegate.errors import UnknownStreamError
 from tidegate.event import StreamPartition
@@ -30,6 +28,13 @@ from tidegate.kafka_admin.requests import check
 from tidegate.kafka_admin.values import EARLIEST, LATEST, TopicInfo
 from tidegate.stream_hint import streams_hint
 from tidegate_runtime.kafka_client import topic_settings
+from tidegate_runtime.kafka_client.configs import (
+    SET_ON_TOPIC,
+    ConfigOperation,
+    ConfigResource,
+    alter_configs_request,
+    describe_configs_request,
+)
 from tidegate_runtime.kafka_client.retention import RetentionRecords
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_runtime.kafka_client.stream_creation import (
@@ -56,9 +61,6 @@ VISIBLE_S: Final = 10.0
 """How long to wait until the cluster shows a change that its controller has accepted."""
 
 _POLL_S: Final = 0.05
-_TOPIC: Final = 2
-_SET, _DELETE = 0, 1
-_SET_ON_TOPIC: Final = 1
 
 
 class Setting(NamedTuple):
@@ -286,15 +288,10 @@ async def _sizes(admin: KafkaAdmin) -> dict[StreamPartition, int]:
 async def _settings(
     admin: KafkaAdmin, names: Sequence[str], keys: tuple[str, ...] | None = None
 ) -> dict[str, dict[str, Setting]]:
-    schema: Any = describe_configs  # kio has a distinct type for every number
-    resources = tuple(
-        schema.DescribeConfigsResource(resource_type=_TOPIC, resource_name=name, configuration_keys=keys)
-        for name in names
-    )
-    response = await admin.call_any(schema.DescribeConfigsRequest(resources=resources))
+    response = await admin.call_any(describe_configs_request(ConfigResource.TOPIC, names, keys))
     return {
         result.resource_name: {
-            one.name: Setting(one.value, one.config_source != _SET_ON_TOPIC)
+            one.name: Setting(one.value, one.config_source != SET_ON_TOPIC)
             for one in sorted(result.configs, key=lambda one: one.name)
             if one.value is not None
         }
@@ -409,13 +406,10 @@ async def store_settings(
 
 
 async def _store(admin: KafkaAdmin, name: str, changes: Mapping[str, str | None], *, only_check: bool) -> list[str]:
-    schema: Any = alter_configs
-    configs = tuple(
-        schema.AlterableConfig(name=key, config_operation=_DELETE if value is None else _SET, value=value)
-        for key, value in changes.items()
-    )
-    resource = schema.AlterConfigsResource(resource_type=_TOPIC, resource_name=name, configs=configs)
-    request = schema.IncrementalAlterConfigsRequest(resources=(resource,), validate_only=only_check)
+    operations = [
+        (ConfigOperation.DELETE if value is None else ConfigOperation.SET, key, value) for key, value in changes.items()
+    ]
+    request = alter_configs_request(name, operations, only_check=only_check)
     before = (await _settings(admin, [name])).get(name)
     await _change(admin, request, "responses", f"stream {name} can't be changed", Right("alter-configs", (name,)))
 

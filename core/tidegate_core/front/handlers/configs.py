@@ -22,6 +22,7 @@ from tidegate_core.partition.data_dir import restored_ms
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
 from tidegate_core.protocol.translate import Fields
 from tidegate_runtime.enrolment.erasure import ERASED, ERASES
+from tidegate_runtime.kafka_client.configs import ConfigOperation, ConfigResource
 from tidegate_runtime.tls.identity import certificate_expiries
 from tidegate_wire.kafka import acls
 from tidegate_wire.kafka.messages import ErrorCode
@@ -35,22 +36,6 @@ if TYPE_CHECKING:
 
 _VERSION: Final = version("tidegate")
 """Read at startup, so that it is the running version even after another one is installed."""
-
-
-class ResourceType(IntEnum):
-    """What a setting belongs to."""
-
-    TOPIC = 2
-    BROKER = 4
-
-
-class Operation(IntEnum):
-    """What IncrementalAlterConfigs does to a setting (KIP-339)."""
-
-    SET = 0
-    DELETE = 1
-    APPEND = 2
-    SUBTRACT = 3
 
 
 class _Source(IntEnum):
@@ -107,7 +92,7 @@ async def describe_configs(node: Node, request: DescribeConfigsRequest, client: 
 
 
 def _check_allowed(client: Client, resource: Any) -> None:
-    if resource.resource_type == ResourceType.TOPIC:
+    if resource.resource_type == ConfigResource.TOPIC:
         client.check_topic(resource.resource_name)
     else:
         client.check_cluster()
@@ -115,7 +100,7 @@ def _check_allowed(client: Client, resource: Any) -> None:
 
 def _may_ask_for_jumps(client: Client, resource: Any) -> bool:
     """Whether the client asks only for a topic's jumps. They are offsets, so they need what ListOffsets needs."""
-    is_asked = resource.resource_type == ResourceType.TOPIC and list(resource.configuration_keys or ()) == [
+    is_asked = resource.resource_type == ConfigResource.TOPIC and list(resource.configuration_keys or ()) == [
         JUMPS_SETTING
     ]
     return is_asked and client.may(acls.Operation.DESCRIBE, acls.ResourceType.TOPIC, resource.resource_name)
@@ -131,9 +116,9 @@ def _jumps_of(node: Node, name: str) -> dict[str, Any]:
 
 
 def _configs_of(node: Node, resource: Any, request: DescribeConfigsRequest) -> list[dict[str, Any]]:
-    if resource.resource_type == ResourceType.TOPIC:
+    if resource.resource_type == ConfigResource.TOPIC:
         return _topic_configs(node, resource, request)
-    if resource.resource_type == ResourceType.BROKER:
+    if resource.resource_type == ConfigResource.NODE:
         return _node_configs(node, resource.resource_name)
     raise KafkaError(
         ErrorCode.invalid_request,
@@ -273,8 +258,8 @@ async def incremental_alter_configs(node: Node, request: IncrementalAlterConfigs
 
 
 def _takes_back_a_nodes(resource: Any) -> bool:
-    is_node = resource.resource_type == ResourceType.BROKER
-    return is_node and all(config.config_operation == Operation.DELETE for config in resource.configs)
+    is_node = resource.resource_type == ConfigResource.NODE
+    return is_node and all(config.config_operation == ConfigOperation.DELETE for config in resource.configs)
 
 
 async def _alter(
@@ -305,7 +290,7 @@ def _altered(resource: Any, refusal: Refusal) -> Fields:
 
 
 def _check_alterable(resource: Any) -> None:
-    if resource.resource_type != ResourceType.TOPIC:
+    if resource.resource_type != ConfigResource.TOPIC:
         raise KafkaError(
             ErrorCode.invalid_request,
             "only topic settings can be changed at run time; change node settings in the node's configuration "
@@ -316,21 +301,21 @@ def _check_alterable(resource: Any) -> None:
 
 def _change_one(node: Node, settings: dict[str, str], config: Any) -> None:
     name, operation, value = config.name, config.config_operation, config.value
-    if operation == Operation.DELETE:
+    if operation == ConfigOperation.DELETE:
         settings.pop(name, None)
         return
     if value is None:
         raise KafkaError(ErrorCode.invalid_config, f"{name}: a value is missing")
-    if operation == Operation.SET:
+    if operation == ConfigOperation.SET:
         settings[name] = value
         return
-    if operation not in (Operation.APPEND, Operation.SUBTRACT) or name not in _LIST_SETTINGS:
+    if operation not in (ConfigOperation.APPEND, ConfigOperation.SUBTRACT) or name not in _LIST_SETTINGS:
         raise KafkaError(ErrorCode.invalid_config, f"{name}: operation {operation} applies only to list settings")
     current = settings.get(name) or node.settings.topic_defaults.get(name) or _KAFKA_DEFAULTS.get(name, "")
     items = [item for item in current.split(",") if item]
     for item in value.split(","):
-        if operation == Operation.APPEND and item not in items:
+        if operation == ConfigOperation.APPEND and item not in items:
             items.append(item)
-        elif operation == Operation.SUBTRACT and item in items:
+        elif operation == ConfigOperation.SUBTRACT and item in items:
             items.remove(item)
     settings[name] = ",".join(items)

@@ -1,0 +1,57 @@
+"""Builds DescribeConfigs and IncrementalAlterConfigs requests, without I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from enum import IntEnum
+from typing import Any, Final
+
+from kio.schema.describe_configs.v1 import request as describe_configs
+from kio.schema.incremental_alter_configs.v1 import request as alter_configs
+
+SET_ON_TOPIC: Final = 1
+"""The `config_source` of a value that the topic has itself, and does not inherit from the cluster."""
+
+
+class ConfigResource(IntEnum):
+    """What a setting belongs to. A node's name is its id."""
+
+    TOPIC = 2
+    NODE = 4
+
+
+class ConfigOperation(IntEnum):
+    """What IncrementalAlterConfigs does to a setting (KIP-339). The last two apply to lists."""
+
+    SET = 0
+    DELETE = 1
+    APPEND = 2
+    SUBTRACT = 3
+
+
+def describe_configs_request(
+    kind: ConfigResource, names: Iterable[str], settings: Iterable[str] | None = None
+) -> describe_configs.DescribeConfigsRequest:
+    """Ask for some settings of topics or of a node, or for all of them if `settings` is None."""
+    schema: Any = describe_configs  # kio has a distinct type for every number
+    keys = None if settings is None else tuple(settings)
+    resources = tuple(
+        schema.DescribeConfigsResource(resource_type=kind.value, resource_name=name, configuration_keys=keys)
+        for name in names
+    )
+    return describe_configs.DescribeConfigsRequest(resources=resources)
+
+
+def alter_configs_request(
+    topic: str, changes: Iterable[tuple[ConfigOperation, str, str | None]], *, only_check: bool = False
+) -> alter_configs.IncrementalAlterConfigsRequest:
+    """Change a topic's settings. Each change is an operation, the setting's name and a value."""
+    schema: Any = alter_configs
+    configs = tuple(
+        schema.AlterableConfig(name=setting, config_operation=operation.value, value=value)
+        for operation, setting, value in changes
+    )
+    resource = schema.AlterConfigsResource(
+        resource_type=ConfigResource.TOPIC.value, resource_name=topic, configs=configs
+    )
+    return alter_configs.IncrementalAlterConfigsRequest(resources=(resource,), validate_only=only_check)
