@@ -18,7 +18,7 @@ from importlib.metadata import Distribution
 from pathlib import Path
 from typing import Final
 
-from deb import CHECKOUT, DEBIAN, EXTRAS, MACHINES, SCRIPTS, BuildError, Target, add_script, pack, uv, write
+from deb import CHECKOUT, DEBIAN, EXTRAS, MACHINES, BuildError, Target, add_script, pack, script_text, uv, write
 from dependencies import Dependencies, build_dependencies, licence_of
 from repository import export_key, publish
 
@@ -47,9 +47,14 @@ def build_package(target: Target, wheel: Path, dependencies: Dependencies, outpu
         home = tree / _HOME
         code = home / f"lib/python{target.python}/site-packages"
         archive.extractall(code)
+        for shared in list(code.glob("tidegate-*.data")):  # the alert rules and the dashboards
+            if target.role == "server":
+                shutil.copytree(shared / "data", tree / "usr", dirs_exist_ok=True)
+            shutil.rmtree(shared)
         (about,) = code.glob("tidegate-*.dist-info")
         tidegate = Distribution.at(about)
         write(tree / "usr/share/doc" / target.package / "copyright", licence_of(tidegate))
+        write(tree / "usr/share/doc" / target.package / "README", "To read the manual, run `tidegate manual`.\n")
         # Without a RECORD, pip refuses to remove these files. Tidegate reads INSTALLER to word its hints.
         (about / "RECORD").unlink()
         write(about / "INSTALLER", f"{target.package}\n")
@@ -67,7 +72,11 @@ def build_package(target: Target, wheel: Path, dependencies: Dependencies, outpu
         for script in ("postinst", "prerm", "postrm"):
             add_script(tree, script, script)
         if target.role == "edge":
-            write(home / "bin/pin", (SCRIPTS / "pin").read_text(encoding="utf-8"), 0o755)
+            write(home / "bin/pin", script_text("pin"), 0o755)
+        releases = " ".join(f"{debian}:{python}" for debian, (_, python, _) in DEBIAN.items())
+        write(home / "bin/check-removal", script_text("check-removal", releases=releases), 0o755)
+        # It is no conffile, so that it goes with the script in a removal or a rollback.
+        write(tree / "etc/apt/apt.conf.d/50tidegate-removal", script_text("check-removal.conf"))
         others = ", ".join(f"tidegate-{role}" for role in EXTRAS if role != target.role)
         fields = {
             "Package": target.package,

@@ -78,7 +78,7 @@ def run(*command: object, stdin: str = "", cwd: Path = CHECKOUT, **environment: 
 
 
 def uv(*words: object, stdin: str = "") -> str:
-    """Run uv, which the `dev` extra installs."""
+    """Run uv, which `make packages` installs."""
     return run(sys.executable, "-m", "uv", "--quiet", *words, stdin=stdin)
 
 
@@ -89,12 +89,17 @@ def write(path: Path, text: str, mode: int = 0o644) -> None:
     path.chmod(mode)
 
 
-def add_script(tree: Path, name: str, source: str, **values: str) -> None:
-    """Add a maintainer script from scripts/, with each @NAME@ replaced by its value."""
+def script_text(source: str, **values: str) -> str:
+    """Return a file from scripts/, with each @NAME@ replaced by its value."""
     text = (SCRIPTS / source).read_text(encoding="utf-8")
     for key, value in values.items():
         text = text.replace(f"@{key.upper()}@", value)
-    write(tree / "DEBIAN" / name, text, 0o755)
+    return text
+
+
+def add_script(tree: Path, name: str, source: str, **values: str) -> None:
+    """Add a file from scripts/ as a maintainer script."""
+    write(tree / "DEBIAN" / name, script_text(source, **values), 0o755)
 
 
 def pack(tree: Path, fields: Mapping[str, str], file: Path, *, is_fast: bool) -> None:

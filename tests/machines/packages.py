@@ -64,9 +64,11 @@ class Packages:
         subprocess.run(["gpgconf", "--homedir", self.keyring, "--kill", "all"], check=False)
         self._keyring.cleanup()
 
-    def build(self, *roles: str, version: str = "", architecture: str = "") -> None:
+    def build(
+        self, *roles: str, version: str = "", architecture: str = "", releases: tuple[int, ...] = (DEBIAN,)
+    ) -> None:
         """Build `edge` or `server`, and add them to the repository. `version` replaces that of the commit."""
-        targets = [f"{role}:{DEBIAN}:{architecture or self.architecture}" for role in roles]
+        targets = [f"{role}:{one}:{architecture or self.architecture}" for role in roles for one in releases]
         environment = ("env", f"GNUPGHOME={self.keyring}", f"TIDEGATE_BUILD_VERSION={version}")
         options = ("--fast", f"--dist={self.dist}", f"--signing-key={KEY}")
         run(*environment, sys.executable, CHECKOUT / "packaging/debian/build.py", *options, *targets)
@@ -102,9 +104,9 @@ class Packages:
         environment = ("env", f"GNUPGHOME={self.keyring}", f"PYTHONPATH={CHECKOUT}/packaging/debian")
         run(*environment, sys.executable, "-c", _PUBLISH, self.repository, DEBIAN, package, KEY)
 
-    def files(self, role: str, architecture: str = "") -> list[Path]:
+    def files(self, role: str, architecture: str = "", debian: int = DEBIAN) -> list[Path]:
         """The package that was built last, and that of its dependencies."""
-        return sorted(self.dist.glob(f"debian-{DEBIAN}-{architecture or self.architecture}/tidegate-{role}*.deb"))
+        return sorted(self.dist.glob(f"debian-{debian}-{architecture or self.architecture}/tidegate-{role}*.deb"))
 
     @contextmanager
     def served(self, lab: Lab) -> Iterator[None]:

@@ -77,11 +77,11 @@ def start_database(machine: Machine) -> None:
         -c "CREATE DATABASE sensors OWNER tidegate ENCODING UTF8 TEMPLATE template0" """)
 
 
-def assert_table_is_complete(lab: Lab, pump: Pump) -> None:
+def assert_table_is_complete(lab: Lab, pump: Pump, table: str = "readings") -> None:
     """Assert that the table has each acknowledged reading once, and that new ones arrive."""
     pump.wait_for_more()
     acknowledged = dict(pump.acknowledged)
-    query = f"SELECT json FROM readings WHERE edge = '{pump.site}' AND topic = 'sensors/pump'"
+    query = f"SELECT json FROM {table} WHERE edge = '{pump.site}' AND topic = 'sensors/pump'"
     deadline = time.monotonic() + PATIENCE_S
     rows: Counter[int] = Counter()
     while max(acknowledged) not in rows:

@@ -84,7 +84,8 @@ def test_apt_upgrades_only_a_site_that_has_opted_out(site, opt_out, opt_in):
 @only_13
 def test_apt_upgrades_a_server_also_if_it_was_a_site(site):
     site.install("tidegate-server", "1.0")
-    assert site.run("find /etc/apt/preferences.d /etc/apt/apt.conf.d -name '*tidegate*'") == ""
+    left = site.run("find /etc/apt/preferences.d /etc/apt/apt.conf.d -name '*tidegate*' -printf %f")
+    assert left == "50tidegate-removal"
     site.run("apt-get update; apt-get install --yes tidegate-server")
     assert site.version == "2.0"
 

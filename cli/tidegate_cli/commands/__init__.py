@@ -33,7 +33,7 @@ Examples:
   tidegate tui
 """
 
-_EPILOG = """Run `tidegate COMMAND -h` for a command's examples and options.
+_EPILOG = """Run `tidegate COMMAND -h` for a command's examples and options. To report a bug, see `tidegate manual SECURITY`.
 
 Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.
 """
@@ -53,6 +53,7 @@ COMMANDS: Final = {
     "context": ("context.make_app", "Save clusters with their credentials, and choose one."),
     "doctor": ("doctor.doctor", "Check the machine, settings and connections."),
     "version": ("version.version", "Show this version, or that of every component."),
+    "manual": ("manual.manual", "Print a page of the manual."),
     "init": ("config.init", "Write a commented configuration file."),
     "completion": ("completion.completion", "Print a shell completion script."),
     "dev": ("dev.make_app", "Run every component on this machine, for development."),

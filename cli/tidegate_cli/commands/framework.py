@@ -37,6 +37,7 @@ HEADINGS: Final = {
         "node",
         "quorum",
         "monitoring",
+        "manual",
         "version",
         "completion",
     ),

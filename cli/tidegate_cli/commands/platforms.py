@@ -11,7 +11,7 @@ from tidegate_wire.errors import ConfigError
 PORTABLE: Final = (
     *("acl", "command", "completion", "context", "group", "mapping", "node", "quorum", "status", "stream"),
     *("tail", "tui", "user", "verify", "version", "bridge forget", "cluster health", "cluster restart"),
-    *("site desired", "site doctor", "site logs"),
+    *("manual", "site desired", "site doctor", "site logs"),
     *("site resend", "site restart", "site upgrade"),
 )
 """The first words of the commands that only talk to a gateway."""
