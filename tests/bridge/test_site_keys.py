@@ -8,7 +8,7 @@ from pydantic import ValidationError
 
 from tests.bridge.test_record_checks import AS_B, OWN, formed, random_records, record, seal
 from tests.cli.commands.tidegate import tidegate
-from tests.support.commits import parts_of, unpack
+from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
@@ -20,7 +20,6 @@ from tidegate_bridge.uplink.site_keys import SiteKeys
 from tidegate_wire.records import check_batch, read_records
 
 MARK = (b"key-format", b"edge/device")
-VERSION_0_3_0 = "518f5a8"
 
 
 def keyed(*records, stream="events", pattern="*", bytes_max=10**7):
@@ -75,10 +74,7 @@ def test_a_pattern_that_can_have_no_effect_is_rejected(pattern, words):
 )
 def test_each_event_arrives_once_and_in_order_across_the_switch(tmp_path, is_edge_old):
     """Batches are stored but unacknowledged at the switch. This edge's batches also outgrow the bridge's limit."""
-    try:
-        edge_version = parts_of(unpack(VERSION_0_3_0, tmp_path)) if is_edge_old else nullcontext()
-    except LookupError as error:
-        pytest.skip(str(error))
+    edge_version = parts_of(V0_3_0.python_path()) if is_edge_old else nullcontext()
     names, payloads = ("pump", "edge-1/pump", "kühler"), [b"%d" % number for number in range(600)]
     limits = [] if is_edge_old else ["--batch-bytes-max=8000", "--records-bytes-max=8000"]
     options = {"edge": ["--reconnect-delay-max-s=0.2", "--default-partition-by=device"], "bridge": limits}

@@ -18,7 +18,7 @@ from paho.mqtt import publish
 
 from tests.e2e.test_server_join import added, joined
 from tests.support.clock import JumpingClock
-from tests.support.commits import unpack
+from tests.support.commits import V0_2_0, V0_3_0
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tidegate import Consumer, Login
@@ -206,8 +206,7 @@ def test_added_servers_follow_also_if_they_are_offline_at_the_retirement(story):
 
 @pytest.mark.long
 def test_a_site_of_an_earlier_version_works_in_the_overlap_and_returns_when_it_is_upgraded(story):
-    (source := story.directory / "source").mkdir()
-    site, earlier = story.site("plant"), {"PYTHONPATH": unpack("8fcca39", source)}
+    site, earlier = story.site("plant"), {"PYTHONPATH": V0_2_0.python_path()}
     systemctl(site, "restart", "edge", env=earlier)
     assert {"kind": "site", "name": "plant"} in story.rotate()["dependents"]
     story.send(site)
@@ -253,10 +252,9 @@ def wait_for_issuer(name, *sites):
 
 
 @pytest.fixture
-def released(story):
+def released():
     """The variables with which a service runs version 0.3.0."""
-    (source := story.directory / "source").mkdir()
-    return {"PYTHONPATH": unpack("518f5a8", source)}
+    return {"PYTHONPATH": V0_3_0.python_path()}
 
 
 @pytest.mark.long

@@ -9,8 +9,8 @@ import tomllib
 import pytest
 
 import tidegate
-from tests.e2e.test_released_uplink import released  # noqa: F401 # a fixture
 from tests.support.cluster import Cluster
+from tests.support.commits import V0_1_0, V0_2_0_PREVIEW, every_release, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.markdown import manual, programs_of
@@ -96,10 +96,27 @@ async def test_nothing_is_doubled_when_edge_bridge_and_leader_are_killed(parts, 
     assert sum(end.in_doubt for end in ends) <= 1
 
 
-async def test_a_command_waits_through_a_released_edge_and_a_released_bridge(parts, monkeypatch, released):  # noqa: F811
+@every_release(since=V0_2_0_PREVIEW)
+@pytest.mark.parametrize("old", ["edge", "bridge"])
+async def test_a_command_passes_a_released_edge_or_bridge(parts, release, old):
+    with parts_of(release.python_path()):
+        parts.start(old)
+    parts.start("core", "bridge" if old == "edge" else "edge")
+    with Device(parts.ports["edge"], "pump") as pump:
+        pump.connect()
+        pump.publish_acknowledged([b"event"])
+    parts.wait_drained(TIMEOUT_S)
+    async with tidegate.Gateway(parts.address("core"), timeout_s=TIMEOUT_S) as gateway:
+        with valve(parts) as device:
+            sent = await gateway.send("edge-1", "valve-3", "open")
+            assert [end.status async for end in sent.outcomes(TIMEOUT_S)][-1] == "delivered"
+            await until(lambda: device.output() == "open\n", "the device has it", TIMEOUT_S)
+
+
+@pytest.mark.long
+async def test_a_command_waits_through_an_edge_and_a_bridge_that_know_no_commands(parts):
     def start_released(name):
-        with monkeypatch.context() as patch:
-            patch.setenv("PYTHONPATH", released)
+        with parts_of(V0_1_0.python_path()):
             parts.start(name)
 
     def events_pass():

@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tests.support import commits
 from tests.support import gateway as plain
 from tests.support.certificates import tls_options
+from tests.support.commits import V0_2_0, every_release, parts_of
 from tests.support.device import Device
 from tests.support.homes import private_home
 from tests.support.machines import is_quoted, steps_of
@@ -181,16 +181,11 @@ def test_the_pages_work_as_printed(operator):
     assert "plant-8" not in operator.run("tidegate device list")[1] + operator.run("tidegate site label")[1]
 
 
-@pytest.mark.parametrize("commit", [commits.RELEASED, "75df0a4"])
-def test_an_older_edge_is_reported_as_too_old(tmp_path, commit):
-    (tmp_path / "source").mkdir()
-    try:
-        source = commits.unpack(commit, tmp_path / "source")
-    except LookupError as error:
-        pytest.skip(str(error))
+@every_release(before=V0_2_0)
+def test_an_older_edge_is_reported_as_too_old(tmp_path, release):
     with plain.Gateway(tmp_path, plain.Wiring()) as gateway:
         gateway.start("core", "bridge")
-        with commits.parts_of(source):
+        with parts_of(release.python_path()):
             gateway.start("edge")
         wait_until(lambda: gateway.read(EDGES_STREAM), PATIENCE_S, "the edge reports")
         for line in ("site doctor edge-1", "site logs edge-1", f"device add edge-1/pump --dir {tmp_path}"):

@@ -1,14 +1,13 @@
-"""Tests what plain Kafka clients see in a log that the released version wrote and that ends in election records."""
+"""Tests what plain Kafka clients see in a log that version 0.1.0 wrote and that ends in election records."""
 
 from contextlib import closing
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from tests.e2e import test_released_uplink
 from tests.support.cluster import Cluster
+from tests.support.commits import V0_1_0, parts_of
 
-released = test_released_uplink.released
 PATIENCE_S = 60
 FROM_END = -2000
 """librdkafka's offset of the end, less which it counts back: `kcat -o -3`."""
@@ -33,13 +32,12 @@ def read(reader, offset):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_the_end_is_behind_the_last_event_and_every_stored_offset_holds(tmp_path, monkeypatch, released):
+def test_the_end_is_behind_the_last_event_and_every_stored_offset_holds(tmp_path):
     with Cluster(tmp_path) as cluster:
         core = {"bootstrap.servers": cluster.bootstrap, "log_level": 0}
         reading = core | {"group.id": "g", "enable.auto.commit": False, "enable.partition.eof": True}
         reading |= {"auto.offset.reset": "error", "fetch.wait.max.ms": 10}
-        with monkeypatch.context() as patch:
-            patch.setenv("PYTHONPATH", released)
+        with parts_of(V0_1_0.python_path()):
             cluster.start()
         cluster.create_topic("t", 1)
         write(core, 0, 1, 2, 3)

@@ -1,11 +1,10 @@
-"""Tests the released edge with the current bridge, and the reverse, because sites may be upgraded long before or after
-the bridges.
-"""
+"""Tests each released component among current ones, because machines may be upgraded long before or after others."""
+
+from importlib.metadata import version
 
 import pytest
 
-from tests.e2e.test_status_streams import last
-from tests.support.commits import RELEASED, parts_of, unpack
+from tests.support.commits import V0_1_0, every_release, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
@@ -13,35 +12,40 @@ from tests.support.relay import Relay
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    """A PYTHONPATH with the released source."""
-    try:
-        return unpack(RELEASED, tmp_path_factory.mktemp("released"))
-    except LookupError as error:
-        pytest.skip(str(error))
+def wait_for_report(gateway, **fields):
+    def has_them():
+        return any(fields.items() <= report.json().items() for report in gateway.read(EDGES_STREAM)[-1:])
+
+    wait_until(has_them, 90, f"the edge reports {fields}")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("old", ["edge", "bridge"])
-def test_events_arrive_once_over_lost_acks_and_an_upgrade(tmp_path, released, old):
-    events = [b"event %d" % number for number in range(600)]
+@pytest.mark.timeout(300)
+@every_release()
+@pytest.mark.parametrize("old", ["edge", "bridge", "core"])
+def test_events_arrive_once_over_lost_acks_and_an_upgrade(tmp_path, release, old):
+    events, today = [b"event %d" % number for number in range(600)], version("tidegate")
     gateway = Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.2"]}))
     with gateway, Relay(gateway.ports["bridge"]) as relay, Device(gateway.ports["edge"], "pump-7") as device:
         gateway.wiring.uplink_port = relay.port
-        with parts_of(released):
+        with parts_of(release.python_path()):
             gateway.start(old)
-        gateway.start("core", "bridge" if old == "edge" else "edge")
+        gateway.start(*(name for name in ("core", "bridge", "edge") if name != old))
         device.connect()
         device.publish_acknowledged(events[:300])
         gateway.wait_drained(60)
-        wait_until(lambda: last(gateway, EDGES_STREAM, "edge-1").get("interval_ms") == 5_000, 60, "it reports as ever")
+        wait_for_report(gateway, software=f"tidegate-edge {release.version if old == 'edge' else today}")
+        if release is V0_1_0 and old != "core":  # it has no reports on demand
+            wait_for_report(gateway, interval_ms=5_000)
         relay.drop_publishes(b"/ack")
         device.publish_acknowledged(events[300:])
         wait_until(lambda: relay.packets_dropped > 0, 60, "an ack is lost")
-        gateway.kill(old)
+        # Without a new connection, the edge would wait long for the lost ack.
+        restarted = ("core", "bridge") if old == "core" else (old,)
+        for name in restarted:
+            gateway.kill(name)
         relay.mend()
-        gateway.start(old)
+        gateway.start(*restarted)
         gateway.wait_drained(60)
         assert [event.payload for event in gateway.read("events")] == events
-        wait_until(lambda: last(gateway, EDGES_STREAM, "edge-1").get("watched") is False, 60, "the edge falls quiet")
+        wait_for_report(gateway, software=f"tidegate-edge {today}", watched=False)

@@ -11,7 +11,7 @@ from tests.cli.commands.tidegate import tidegate
 from tests.e2e.server_with_sites import PATIENCE_S, Server, eventually
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.cluster import Cluster
-from tests.support.commits import parts_of, unpack
+from tests.support.commits import V0_3_0, parts_of
 from tests.support.gateway import Wiring
 from tests.support.postgres import Postgres, query
 from tests.support.processes import wait_until
@@ -244,12 +244,8 @@ def test_an_alarm_overtakes_a_resend_that_keeps_to_the_rate_cap(server, tmp_path
 
 
 @pytest.mark.long
-def test_an_edge_of_0_3_0_keeps_delivering_beside_one_that_resends(server, tmp_path_factory):
-    try:
-        released = unpack("518f5a8", tmp_path_factory.mktemp("released"))
-    except LookupError as error:
-        pytest.skip(str(error))
-    with parts_of(released):
+def test_an_edge_of_0_3_0_keeps_delivering_beside_one_that_resends(server):
+    with parts_of(V0_3_0.python_path()):
         old = server.site("plant-old")
     new = server.site("plant-new")
     for site in (old, new):

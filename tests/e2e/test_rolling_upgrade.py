@@ -10,16 +10,14 @@ from importlib.metadata import version
 import pytest
 from typer.testing import CliRunner
 
-from tests.e2e import test_released_uplink
 from tests.support.cluster import Cluster
-from tests.support.commits import parts_of
+from tests.support.commits import V0_1_0, every_release, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
 from tidegate import Consumer
 from tidegate_cli.commands import make_app
 
-released = test_released_uplink.released
 PATIENCE_S = 90
 
 
@@ -42,7 +40,8 @@ def read(cluster):
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_path, released):
+@every_release()
+def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_path, release):
     today, numbers, done, seen = version("tidegate"), itertools.count(1), threading.Event(), []
     options = {"edge": ["--reconnect-delay-max-s", "0.2"], "bridge": ["--stream-partitions", "1"]}
     gateway = Gateway(tmp_path, Wiring(options=options))
@@ -60,7 +59,7 @@ def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_pa
 
     with Cluster(tmp_path) as cluster, gateway, Device(gateway.ports["edge"], "pump-7") as device:
         gateway.ports["core"] = cluster.plans[1].address.port
-        with parts_of(released):
+        with parts_of(release.python_path()):
             cluster.start()
             cluster.create_topic("events", 1)
             gateway.start("bridge", "edge")
@@ -73,7 +72,7 @@ def test_every_event_is_there_once_and_keeps_its_offset_through_each_step(tmp_pa
                     cluster.stop(node)
                     cluster.start(node)
                     goes_on()
-                    mixed = [today] * node + ["unknown"] * (3 - node)
+                    mixed = [today] * node + ["unknown" if release is V0_1_0 else release.version] * (3 - node)
                     wait_until(lambda mixed=mixed: told_versions(cluster) == mixed, PATIENCE_S, f"nodes run {mixed}")
                 gateway.stop("bridge")
                 gateway.start("bridge")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.commits import parts_of, unpack
+from tests.support.commits import V0_2_0_PREVIEW, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
@@ -11,7 +11,6 @@ from tidegate_wire.mqtt.packets import Puback, Publish, Suback, Subscribe, Subsc
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-LAST_OF_FORMAT_3 = "75df0a4"
 STREAMS = """
 [[streams]]
 name = "alarms"
@@ -32,10 +31,7 @@ device_topic = "hub/{device}"
 
 @pytest.mark.parametrize("old_bridge", [True, False], ids=["new edge, old bridge", "old edge, new bridge"])
 def test_a_log_of_format_3_opens_whole_and_versions_work_together(tmp_path, old_bridge):
-    try:
-        old = unpack(LAST_OF_FORMAT_3, tmp_path)
-    except LookupError as error:
-        pytest.skip(str(error))
+    old = V0_2_0_PREVIEW.python_path()
     config, payloads = tmp_path / "edge.toml", [b"event %d" % number for number in range(600)]
     config.write_text(STREAMS)
     (tmp_path / "run").mkdir()

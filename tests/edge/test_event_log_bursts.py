@@ -9,7 +9,7 @@ import pytest
 from tests.edge.courier import Core, drained
 from tests.edge.support import EDGE, burst, event, open_log, query, small_disk
 from tests.edge.test_event_log_damage import flip
-from tests.support import commits
+from tests.support.commits import EVENT_LOG_2
 from tests.support.seeds import seeded
 from tidegate_edge.event_log.epochs import Renumber
 from tidegate_edge.event_log.event import RUN_BYTES, EventBurst, EventEncoder, count_events
@@ -18,7 +18,6 @@ from tidegate_edge.event_log.packing import pack_again, pack_burst, unpack_runs
 from tidegate_wire.uplink.resumption import Behind
 
 STORED_BYTES = "SELECT sum(length(run)) FROM runs_1"
-LAST_OF_FORMAT_2 = "5aef311"
 
 
 def odd_burst(chance):
@@ -137,10 +136,7 @@ asyncio.run(main())
 @pytest.fixture
 def format_2(tmp_path):
     """A log that was killed with a batch on its way, and that batch."""
-    try:
-        source = commits.unpack(LAST_OF_FORMAT_2, tmp_path)
-    except LookupError as error:
-        pytest.skip(str(error))
+    source = EVENT_LOG_2.python_path()
     subprocess.run(
         [sys.executable, "-c", WRITE_FORMAT_2], cwd=tmp_path, env=os.environ | {"PYTHONPATH": source}, check=True
     )

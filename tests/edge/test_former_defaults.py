@@ -10,7 +10,7 @@ import pytest
 from tests.edge.support import EDGE, open_log
 from tests.edge.test_event_log_damage import fill, flip
 from tests.edge.test_memory import TIDEGATE, connect, publish, running
-from tests.support.commits import unpack
+from tests.support.commits import RELEASES, V0_2_0, V0_3_0
 from tests.support.markdown import manual
 from tests.support.ports import free_port
 from tidegate_edge.event_log.backup import back_up, restore
@@ -36,13 +36,9 @@ def options(port=0):
     return f"--id={EDGE}", "--data-dir=data", f"--listen=127.0.0.1:{port}", f"--uplink=mqtt://127.0.0.1:{free_port()}"
 
 
-def run_release(commit, directory):
-    (source := directory / commit).mkdir()
+def run_release(release, directory):
     with pytest.MonkeyPatch.context() as patch:
-        try:
-            patch.setenv("PYTHONPATH", unpack(commit, source))
-        except LookupError as error:
-            pytest.skip(str(error))
+        patch.setenv("PYTHONPATH", release.python_path())
         with running(directory, "edge", *options()):
             pass
 
@@ -72,7 +68,7 @@ async def test_reading_writes_nothing_and_an_unreadable_log_is_unknown(tmp_path)
 
 @pytest.mark.slow
 def test_config_explain_shows_the_kept_defaults_and_given_settings_win(tmp_path, monkeypatch):
-    run_release("8fcca39", tmp_path)
+    run_release(V0_2_0, tmp_path)
     (tmp_path / "edge.toml").write_text("queue_bytes_total_max = 5")
     monkeypatch.setenv("TIDEGATE_EDGE_RETAINED_BYTES_MAX", "6")
     command = [*TIDEGATE, "config", "explain", "edge", *options(), "--config=edge.toml", "--sessions-max=10000"]
@@ -83,14 +79,15 @@ def test_config_explain_shows_the_kept_defaults_and_given_settings_win(tmp_path,
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("commit", "is_rollback"),
-    [("3aeb5a4", False), ("75df0a4", False), ("8fcca39", False), ("518f5a8", False), ("518f5a8", True)],
+    ("release", "is_rollback"),
+    [*((one, False) for one in RELEASES if one <= V0_3_0), (V0_3_0, True)],
+    ids=lambda value: getattr(value, "name", None),
 )
-def test_a_released_site_gets_the_larger_limits_and_a_rollback_does_not_make_a_site_old(tmp_path, commit, is_rollback):
+def test_a_released_site_gets_the_larger_limits_and_a_rollback_does_not_make_a_site_old(tmp_path, release, is_rollback):
     if is_rollback:
         with running(tmp_path, "edge", *options()):
             pass
-    run_release(commit, tmp_path)
+    run_release(release, tmp_path)
     port = free_port()
     with running(tmp_path, "edge", *options(port), "--local=#"), connect(port, "hub") as hub:
         publish(hub, [(f"picture/{number}", bytes(900_000)) for number in range(22)], first_byte=0x33)

@@ -17,7 +17,7 @@ from tests.cli.commands.stream_checks import DAY_MS, Operator
 from tests.cli.commands.tidegate import in_process
 from tests.interop import kafka_duplicate_checks as duplicates
 from tests.sdk.streams import Core
-from tests.support import commits
+from tests.support.commits import V0_2_0, parts_of
 from tests.support.gateway import Gateway
 from tests.support.processes import wait_until
 from tests.support.waiting import until
@@ -133,17 +133,12 @@ def stored_retention(address, stream):
 
 def check_upgrade(address, directory):
     """A bridge of the release with format 1 creates a stream and notes its arrivals. Then a new bridge joins it."""
-    (source := directory / "source").mkdir()
-    try:
-        released = commits.unpack("8fcca39", source)
-    except LookupError as error:
-        pytest.skip(str(error))
     operator = Operator(str(address))
     for name in ("old", "new"):
         (directory / name).mkdir()
     with Gateway(directory / "old") as old, Gateway(directory / "new") as new:
         old.ports["core"] = new.ports["core"] = address.port
-        with commits.parts_of(released):
+        with parts_of(V0_2_0.python_path()):
             old.start("bridge")
         deliver_old_events(old, "upgraded")
         wait_until(

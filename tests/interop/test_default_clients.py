@@ -9,7 +9,7 @@ import pytest
 
 from tests.cli.commands.stream_checks import Operator
 from tests.support.apache_kafka import ApacheKafka
-from tests.support.commits import parts_of, unpack
+from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.peers import peer_is_missing, require_peer
@@ -121,11 +121,7 @@ def test_they_read_the_backlog_on_a_new_gateway(clients, gateway):
 
 @pytest.mark.long
 def test_they_read_the_backlog_of_an_edge_of_0_3_0_from_apache_kafka(clients, gateway, tmp_path_factory):
-    try:
-        released = unpack("518f5a8", tmp_path_factory.mktemp("released"))
-    except LookupError as error:
-        pytest.skip(str(error))
-    with parts_of(released):
+    with parts_of(V0_3_0.python_path()):
         gateway.start("edge")
     with ApacheKafka(tmp_path_factory.mktemp("cluster")) as kafka:
         gateway.ports["core"] = kafka.address.port

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+from pathlib import Path
 from typing import Final
 
 from tests.machines.lab import Lab
-from tests.machines.roots import CHECKOUT, run
+from tests.machines.roots import CHECKOUT
 from tests.support.machines import Step, is_quoted, steps_of
 from tests.support.markdown import blocks_of
 
@@ -14,10 +15,9 @@ _TOKEN: Final = re.compile(r"\beyJ[\w=-]+\.\.\.")
 """How the manual abbreviates a token that an earlier command printed."""
 
 
-def commands_of(page: str, heading: str, commit: str = "") -> list[Step]:
+def commands_of(page: str, heading: str, tree: Path = CHECKOUT) -> list[Step]:
     """The commands below a heading of a page, such as "install/software", up to the next heading."""
-    file = f"docs/{page}.md"
-    text = run("git", "-C", CHECKOUT, "show", f"{commit}:{file}") if commit else (CHECKOUT / file).read_text("utf-8")
+    text = (tree / f"docs/{page}.md").read_text("utf-8")
     sections = re.split(r"^(?=#{2,3} )", text, flags=re.MULTILINE)
     (section,) = (one for one in sections if one.partition("\n")[0].lstrip("# ") == heading)
     steps = []
@@ -31,14 +31,14 @@ def commands_of(page: str, heading: str, commit: str = "") -> list[Step]:
 
 
 def follow(
-    lab: Lab, page: str, heading: str, *, on: str = "", commit: str = "", replacing: dict[str, str] | None = None
+    lab: Lab, page: str, heading: str, *, on: str = "", tree: Path = CHECKOUT, replacing: dict[str, str] | None = None
 ) -> str:
     """Type a section's commands, on the machine `on` or else on the one in the prompt. Returns all their output.
 
-    With `commit`, the page is that commit's.
+    With the `tree` of a release, the page is that release's.
     """
     printed = ""
-    for step in commands_of(page, heading, commit):
+    for step in commands_of(page, heading, tree):
         command = _TOKEN.sub(lambda _: re.findall(r"\beyJ\S+", printed)[-1], step.command)  # noqa: B023
         for old, new in (replacing or {}).items():
             command = command.replace(old, new)

@@ -14,9 +14,8 @@ from tests.machines.gateway import (
 from tests.machines.lab import DEBIAN
 from tests.machines.manual import follow
 from tests.machines.readings import assert_table_is_complete
-from tests.machines.roots import CHECKOUT, cached, run
-
-RELEASE = "8fcca39"
+from tests.machines.roots import cached, run
+from tests.support.commits import V0_2_0
 
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 
@@ -24,7 +23,7 @@ pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspa
 def fetch_wheels(folder, python):
     """The release's wheel, its dependencies and pip, because the machines reach no package index."""
     source, pip = folder / "source", ("env", "-u", "PIP_CONSTRAINT", sys.executable, "-m", "pip")
-    run("sh", "-ec", 'mkdir "$2"; git -C "$0" archive $1 | tar -x -C "$2"', CHECKOUT, RELEASE, source)
+    run("cp", "-r", V0_2_0.tree(), source)
     run(*pip, "wheel", "--no-deps", f"--wheel-dir={folder}", source)
     options = (f"--python-version={python}", "--only-binary=:all:", f"--constraint={source}/.ci/constraints.txt")
     run(*pip, "download", *options, f"--dest={folder}", "pip", f"{next(folder.glob('*.whl'))}[server,edge]")
@@ -33,7 +32,7 @@ def fetch_wheels(folder, python):
 
 def install_with_pip(machine, extra):
     python = machine.run("python3 -c 'import platform; print(platform.python_version())'")
-    machine.receive(*cached("wheels", (RELEASE, DEBIAN), lambda folder: fetch_wheels(folder, python)).iterdir())
+    machine.receive(*cached("wheels", (V0_2_0.commit, DEBIAN), lambda folder: fetch_wheels(folder, python)).iterdir())
     machine.run(f"""set -e
         sudo python3 -m venv --without-pip /opt/tidegate
         sudo /opt/tidegate/bin/python $(echo pip-*.whl)/pip install --no-index --find-links . 'tidegate[{extra}]'
@@ -45,7 +44,7 @@ def test_no_reading_is_lost_and_nothing_needs_the_old_installation(packages, tmp
     with three_machines(tmp_path, packages) as lab:
         install_with_pip(lab["server"], "server")
         install_with_pip(lab["plant-1"], "edge")
-        with secure_gateway(lab, "how-to/secured-gateway", commit=RELEASE) as pump:
+        with secure_gateway(lab, "how-to/secured-gateway", tree=V0_2_0.tree()) as pump:
             for name, install in (("server", install_from_files), ("plant-1", install_from_repository)):
                 pump.wait_for_more()
                 install(lab, name, packages)

@@ -1,4 +1,4 @@
-"""The upgrade of tables 2 while the sink runs. `tables_of_518f5a8.sql` has what that sink made of `STORED`."""
+"""The upgrade of tables 2 while the sink runs. `tables_of_0_3_0.sql` has what that sink made of `STORED`."""
 
 import os
 import pickle
@@ -15,7 +15,7 @@ from tests.sinks.rig import PARTITION, batch_of
 from tests.sinks.test_postgres import opened
 from tests.sinks.test_postgres_series import PROBLEMS, connected, message, notices, write_each
 from tests.sinks.test_postgres_values import create_earlier_tables, keep_up, replay
-from tests.support.commits import unpack
+from tests.support.commits import V0_3_0
 from tests.support.postgres import PASSWORD, query, row_count
 from tidegate.gap import Gap
 from tidegate_sinks.postgres.database import transaction
@@ -66,7 +66,7 @@ def write_as_released(python_path, dsn, events):
 
 @pytest.fixture
 def released(dsn):
-    query(dsn, Path(__file__).with_name("tables_of_518f5a8.sql").read_text())
+    query(dsn, Path(__file__).with_name("tables_of_0_3_0.sql").read_text())
     return dsn
 
 
@@ -216,11 +216,8 @@ async def test_a_site_that_one_topic_has_filled_before_the_upgrade_admits_a_new_
     ]
 
 
-async def test_the_released_sink_can_write_to_upgraded_tables(released, tmp_path):
-    try:
-        python_path = unpack("518f5a8", tmp_path)
-    except LookupError as error:
-        pytest.skip(str(error))
+async def test_the_released_sink_can_write_to_upgraded_tables(released):
+    python_path = V0_3_0.python_path()
     async with opened(released):
         write_as_released(python_path, released, [message(11, {"celsius": 73, "bar": 2}, topic="boiler")])
     await keep_up(released)

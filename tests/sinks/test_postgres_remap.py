@@ -15,7 +15,7 @@ from tests.sinks.test_postgres_heavy import set_statement_timeout, take_too_long
 from tests.sinks.test_postgres_series import notices as all_notices
 from tests.sinks.test_postgres_values import keep_up
 from tests.sinks.test_sparkplug import data
-from tests.support.commits import unpack
+from tests.support.commits import V0_3_0
 from tests.support.postgres import query, row_count
 from tidegate.errors import RefusedError
 from tidegate.mapping_records import encode_mapping
@@ -95,12 +95,9 @@ def produce(core, stream, events):
 
 
 @pytest.fixture(scope="module")
-def released_tables(core, postgres, tmp_path_factory):
+def released_tables(core, postgres):
     """The name of a database into which the released sink has copied `MISREAD` from the stream `events`."""
-    try:
-        path = unpack("518f5a8", tmp_path_factory.mktemp("released"))
-    except LookupError as error:
-        pytest.skip(str(error))
+    path = V0_3_0.python_path()
     dsn = postgres.new_database()
     produce(create_stream(core, "events"), "events", events_of(MISREAD))
     command = [sys.executable, "-m", "tidegate", "sink", "postgres", "--core", core.address, "--dsn", dsn]

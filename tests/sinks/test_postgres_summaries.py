@@ -315,7 +315,7 @@ async def test_hours_of_tables_2_are_filled_where_their_values_exist_and_its_sin
             ON CONFLICT (series, hour) DO UPDATE SET count = old.count + excluded.count"""
         query(dsn, statement)
 
-    query(dsn, Path(__file__).with_name("tables_of_518f5a8.sql").read_text())
+    query(dsn, Path(__file__).with_name("tables_of_0_3_0.sql").read_text())
     query(dsn, "TRUNCATE readings_series, readings_values, readings_hours")
     query(
         dsn, "CREATE ROLE earlier_sink; GRANT SELECT, INSERT, UPDATE ON readings_values, readings_hours TO earlier_sink"

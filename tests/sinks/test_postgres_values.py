@@ -54,7 +54,7 @@ async def replay(target, events):
 
 
 def create_earlier_tables(dsn):
-    query(dsn, Path(__file__).with_name("tables_of_8fcca39.sql").read_text())
+    query(dsn, Path(__file__).with_name("tables_of_0_2_0.sql").read_text())
 
 
 def insert_raw(dsn, events):

@@ -3,20 +3,16 @@
 import pytest
 
 from tests.cli.commands.stream_checks import Operator
-from tests.support.commits import parts_of, unpack
+from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 
 
 @pytest.mark.slow
-def test_they_are_refused_and_streams_that_have_them_keep_working(tmp_path, tmp_path_factory):
-    try:
-        released = unpack("518f5a8", tmp_path_factory.mktemp("released"))
-    except LookupError as error:
-        pytest.skip(str(error))
+def test_they_are_refused_and_streams_that_have_them_keep_working(tmp_path):
     with Gateway(tmp_path) as gateway, Device(gateway.ports["edge"], "pump") as device:
         operator = Operator(gateway.address("core"))
-        with parts_of(released):
+        with parts_of(V0_3_0.python_path()):
             gateway.start("core")
         for name in ("kept", "events"):
             operator.run(f"stream create {name} --set retention.ms=-1 --set preallocate=true")

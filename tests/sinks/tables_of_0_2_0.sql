@@ -1,4 +1,4 @@
--- What the PostgreSQL sink of commit 8fcca39 creates. Never change it.
+-- What the PostgreSQL sink of version 0.2.0 creates. Never change it.
 CREATE TABLE "readings" (
     edge text NOT NULL,
     stream text NOT NULL,

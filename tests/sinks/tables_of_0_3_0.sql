@@ -1,4 +1,4 @@
--- What the PostgreSQL sink of commit 518f5a8 creates, and the rows that it wrote for some events. Never change it.
+-- What the PostgreSQL sink of version 0.3.0 creates, and the rows that it wrote for some events. Never change it.
 BEGIN;
 
 CREATE TABLE IF NOT EXISTS "readings" (
