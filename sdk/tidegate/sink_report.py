@@ -78,6 +78,8 @@ class SinkReport:
     """The most important first."""
     more_notices: int = 0
     """How many further notices did not fit into the metadata."""
+    service_name: str = ""
+    """The name that the sink's service was installed with, if any."""
 
     def encode(self) -> str:
         """Return the metadata, which is JSON without the empty fields, with as many notices as fit."""
@@ -112,6 +114,7 @@ class SinkReport:
             all_streams=fields.get("all_streams") is True,
             notices=_notices_in(fields.get("notices")),
             more_notices=number_in(fields, "more_notices", 0),
+            service_name=text_in(fields, "service_name"),
         )
 
 

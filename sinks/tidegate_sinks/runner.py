@@ -117,7 +117,7 @@ class Runner:
         self._unwritten: Sequence[Event] = ()
         self._later_gaps: list[Gap] = []  # they lie after events that the consumer still holds
         self._batch_began_s: float | None = None
-        self._status = SinkStatus(kind, until_end=settings.until_end)
+        self._status = SinkStatus(kind, until_end=settings.until_end, service_name=settings.service_name or "")
         self._assignments = self._filtered = 0
         self._lag_request: asyncio.Task[dict[str, float] | None] | None = None
         self._write_seconds = Histogram()

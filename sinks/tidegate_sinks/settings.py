@@ -7,6 +7,7 @@ from typing import Final
 
 from pydantic import Field, field_validator
 
+from tidegate_admin.service_names import INSTANCE
 from tidegate_admin.settings.reader_settings import ALL_STREAMS as ALL_STREAMS  # noqa: PLC0414 # exported
 from tidegate_admin.settings.reader_settings import ReaderSettings, checked_topic_filter
 from tidegate_runtime.files import read_text
@@ -38,6 +39,12 @@ class SinkSettings(ReaderSettings):
         examples=["tidegate-sink-reports"],
         description="The consumer group. Sinks in one group share the partitions, so they need the same destination. "
         "Unset: tidegate-sink-KIND- and a hash of the destination, after the name of the reader in client_properties.",
+    )
+    service_name: str | None = Field(
+        default=None,
+        pattern=f"^{INSTANCE.pattern}$",
+        examples=["archive"],
+        description="The name in the commands that `tidegate status` suggests. `install --name` sets it.",
     )
     until_end: bool = Field(default=False, description="Copy the events that the streams hold now, then exit.")
     batch_events_max: int = Field(default=20_000, ge=1, le=5_000_000, description="The most events in one batch.")

@@ -20,8 +20,8 @@ UNANSWERED_S: Final = SINK_STUCK_MS / 1000
 class SinkStatus:
     """Builds the reports of one sink process."""
 
-    def __init__(self, kind: str, *, until_end: bool) -> None:
-        self._report = SinkReport(sink=kind, time_ms=0, until_end=until_end)
+    def __init__(self, kind: str, *, until_end: bool, service_name: str = "") -> None:
+        self._report = SinkReport(sink=kind, time_ms=0, until_end=until_end, service_name=service_name)
 
     def update(
         self,

@@ -18,6 +18,8 @@ from tidegate_admin.sites.registry import SiteRegistry
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
+NAMED_SINK = "tidegate-sink-postgres_archive"
+
 
 def lose(server):
     """Kill the machine's services, and delete its disk."""
@@ -39,16 +41,21 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         database = stack.enter_context(psycopg.connect(dsn, autocommit=True))
 
         def wait_for_rows(*payloads):
-            def rows():
-                found = database.execute("SELECT payload FROM readings WHERE topic = 'pumps/1'").fetchall()
+            def rows(table):
+                found = database.execute(f"SELECT payload FROM {table} WHERE topic = 'pumps/1'").fetchall()
                 return sorted(payload.decode() for (payload,) in found)
 
-            wait_until(lambda: rows() == sorted(payloads), PATIENCE_S, "the table has each reading once")
+            wait_until(
+                lambda: rows("readings") == rows("archive") == sorted(payloads),
+                PATIENCE_S,
+                "both tables have each reading once",
+            )
 
         plant.must(*plant.edge_join(server.token("plant")))
         stolen.must(*stolen.edge_join(server.token("stolen")))
         server.must("reader", "add", "dashboards", "--stream", "events")
         server.must("sink", "postgres", "install", f"--set=dsn={dsn}")
+        server.must("sink", "postgres", "install", "--name=archive", f"--set=dsn={dsn}", "--set=table=archive")
         assert "none yet" in server.must("status").stdout
         send(plant, "before")
         wait_for_rows("before")
@@ -69,7 +76,7 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         resend = json.loads(server.must("status", "--json").stdout)["resend"]
         assert (resend["sites_checked"], resend["returned"], resend["sites_unknown"]) == (2, 3, ["stolen"])
         assert (resend["sites_not_heard"], resend["nothing_missing"]) == ([], False)
-        assert server.services() == ["tidegate-bridge", "tidegate-core", "tidegate-sink-postgres"]
+        assert server.services() == ["tidegate-bridge", "tidegate-core", "tidegate-sink-postgres", NAMED_SINK]
         assert (server.root / "etc/systemd/system/tidegate-backup.timer").exists()
         send(late, "late")
         wait_for_rows("before", "lost 1", "lost 2", *waiting, "late")
@@ -79,6 +86,11 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         payloads.remove("late")  # another site's
         assert payloads == ["before", "lost 1", "lost 2", *waiting]
         assert "dashboards" not in server.must("reader", "list").stdout
+        assert f"{NAMED_SINK}.service " in server.run("doctor", "sink-postgres", "--name=archive").stdout
+        server.must("sink", "postgres", "uninstall", "--name=archive")
+        remedy = f"`journalctl -u {NAMED_SINK}`"
+        wait_until(lambda: remedy in server.run("status").stdout, PATIENCE_S, "status names the stopped service")
+        server.must("sink", "postgres", "install", "--name=archive")
         server.must("server", "uninstall")
         assert server.services() == []
 

@@ -20,6 +20,7 @@ from pydantic import BaseModel
 
 from tidegate_admin.machine import systemd
 from tidegate_admin.notices import Notice
+from tidegate_admin.service_names import ServiceName
 from tidegate_admin.settings.loading import load_settings, read_toml, variable_for
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.renewal import successors_in
@@ -91,6 +92,13 @@ class Installation:
     root: Path
     is_image: bool = False
     """Whether `root` is the disk of another machine, on which the paths in the settings and in the unit lack it."""
+    instance: str = ""
+    """The name of a further sink of the same kind."""
+
+    @property
+    def name(self) -> ServiceName:
+        """The name of the service, its settings file and its data directory."""
+        return ServiceName(self.component, self.instance)
 
     def on_machine(self, path: Path) -> Path:
         """Return a path below `root` as the service will see it."""
@@ -120,17 +128,17 @@ class Installation:
     @property
     def config(self) -> Path:
         """The settings file."""
-        return self.root / "etc/tidegate" / f"{self.component}.toml"
+        return self.root / "etc/tidegate" / f"{self.name}.toml"
 
     @property
     def state(self) -> Path:
         """The data directory."""
-        return self.root / "var/lib/tidegate" / self.component
+        return self.root / "var/lib/tidegate" / str(self.name)
 
     @property
     def private_state(self) -> Path:
         """Where systemd keeps the data directory of a service with DynamicUser. It makes `state` a link to this."""
-        return self.root / "var/lib/private/tidegate" / self.component
+        return self.root / "var/lib/private/tidegate" / str(self.name)
 
     def link_state_to_its_disk(self) -> None:
         """Create a missing data directory in its final place, if a disk is mounted there.
@@ -150,12 +158,12 @@ class Installation:
 
         It is outside the data, whose disk may be replaced.
         """
-        return self.state.with_name(f"{self.component}-tls") / "certificate.crt"
+        return self.state.with_name(f"{self.name}-tls") / "certificate.crt"
 
     @property
     def unit(self) -> Path:
         """The systemd unit. Every installation rewrites it, so an operator's own changes belong in drop-ins."""
-        return self.root / "etc/systemd/system" / f"tidegate-{self.component}.service"
+        return self.root / "etc/systemd/system" / f"tidegate-{self.name}.service"
 
     @property
     def has_systemd(self) -> bool:
@@ -256,7 +264,7 @@ class Installation:
         Raises:
             TidegateError: it has exited, or does not work. It stays installed, and systemd keeps restarting it.
         """
-        remedy = f"correct the cause, or change a setting with `sudo tidegate {' '.join(self.words)} install --set`"
+        remedy = f"correct the cause, or change a setting with `{self.name.install_command} --set`"
         try:
             obstacle = systemd.obstacle_to_work(self.unit.name)
         except RefusedError as error:
@@ -331,7 +339,7 @@ class Installation:
             except ConfigError as error:
                 hint = "copy the certificate and the key that were issued together, then install again"
                 if table["tls_certificate"] == self.renewed:
-                    hint = f"give the key's certificate: tidegate {self.component} install --set tls_certificate=FILE"
+                    hint = f"give the key's certificate: {self.name.install_command} --set tls_certificate=FILE"
                 raise ConfigError(f"{error}; nothing was installed", hint=hint) from error
 
     def _config_mode(self, settings_text: str) -> int:
@@ -361,7 +369,11 @@ class Installation:
         places = [Path(values[name]) for name in ("data_dir", "to") if str(values.get(name)).startswith("/")]
         state = self.on_machine(self.state)
         mounts = [f"RequiresMountsFor={systemd.unit_word(one)}" for one in places if not one.is_relative_to(state)]
-        text = (shipped("systemd") / self.unit.name).read_text(encoding="utf-8")
+        text = (shipped("systemd") / f"tidegate-{self.component}.service").read_text(encoding="utf-8")
+        if self.instance:
+            lines.insert(0, self.name.unit_line)
+            text = text.replace(f"tidegate/{self.component}", f"tidegate/{self.name}")
+            text = re.sub(r"(?m)^Description=.*", rf"\g<0> ({self.instance})", text)
         if any(0 < Address.parse(values[name]).port < 1024 for name in _LISTENS if values.get(name)):
             text = re.sub(r"(?m)^(CapabilityBoundingSet|AmbientCapabilities)=$", r"\1=CAP_NET_BIND_SERVICE", text)
         text = re.sub(r"(?m)^RequiresMountsFor=.*", lambda own: "\n".join([own[0], *mounts]), text)

@@ -8,6 +8,8 @@ import re
 import socket
 import tomllib
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -26,17 +28,20 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.readers.properties import companion_paths
 from tidegate_admin.readers.registry import ReaderRegistry
 from tidegate_admin.readers.rights import ALARMS_READER, principal, reader_acls
+from tidegate_admin.service_names import installed_services
 from tidegate_admin.settings.loading import read_toml
 from tidegate_runtime.address import Address, AddressError
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.kafka_client.client_files import read_bytes
-from tidegate_wire.errors import TidegateError
+from tidegate_wire.errors import ConfigError, TidegateError
 from tidegate_wire.kafka.acls import Acl, Operation, Permission, ResourceType, parse_pattern
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 _PERSONAL_FOLDERS: Final = ("home", "root", "tmp", "var/tmp")
 """Files there disappear with a user or at a reboot, and a service can't see them."""
 _ALL_STREAMS: Final = "*"
+_DESTINATIONS: Final = {"sink-postgres": ("dsn", "table"), "sink-parquet": ("to",)}
+"""The settings that name the destination, for the sinks that keep their offsets there."""
 _LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
@@ -64,14 +69,36 @@ def install_reader(service: Installation, given: Mapping[str, str], replacement:
         chosen = {name: value for name, value in {**before, **values}.items() if value != ""}
         if context := _context_for(service, chosen):
             settings = dict(service.parse(settings_with(values | _cluster(context.core))))
+            _check_destination(service, settings)  # before a reader is added
             login = LoginOptions(context.completed({}))
             if login.given and login.resolve().protocol != "PLAINTEXT":
                 notices += asyncio.run(_provide_login(service, settings, context, login))
                 values |= {"core": "", "client_properties": str(_own_login(service))}
             else:
                 values |= _cluster(context.core)
-        rollback.install(service, settings_with(values))
+        text = settings_with(values)
+        _check_destination(service, dict(service.parse(text)))
+        rollback.install(service, text)
     return notices
+
+
+def _check_destination(service: Installation, settings: Mapping[str, Any]) -> None:
+    """Refuse a second service for the same streams and destination. The two would move each other's offsets."""
+    keys = _DESTINATIONS.get(service.component, ())
+    for name in installed_services(service.root):
+        other: dict[str, Any] = {}
+        if keys and name.component == service.component and name != service.name:
+            with suppress(ConfigError):  # then that service does not run
+                other = dict(replace(service, instance=name.instance).settings())
+        if not other or any(other[key] != settings[key] for key in keys):
+            continue
+        own, others = (set(one["stream"] or [_ALL_STREAMS]) for one in (settings, other))
+        is_standby = settings["group"] and settings["group"] == other["group"]
+        if (own & others or _ALL_STREAMS in own | others) and not is_standby:
+            raise ConfigError(
+                f"tidegate-{name} already copies these streams to this destination; nothing was installed",
+                hint=f"choose another destination with --set {keys[-1]}=...",
+            )
 
 
 def _cluster(core: str) -> dict[str, str]:
@@ -93,7 +120,7 @@ def _with_copies(service: Installation, given: Mapping[str, str], rollback: Roll
         if name == "client_properties":
             copy_properties(source, copy := folder / "client.properties", rollback)
         else:
-            rollback.protect(copy := folder.with_name(f"{service.component}.{name}"))
+            rollback.protect(copy := folder.with_name(f"{service.name}.{name}"))
             content = read_bytes(source)
             is_public = b"-BEGIN CERTIFICATE-" in content and b"PRIVATE KEY" not in content
             replace_file(copy, content, mode=0o644 if is_public else 0o600)
@@ -125,7 +152,7 @@ def _context_for(service: Installation, chosen: Mapping[str, Any]) -> store.Cont
 
 def _reader_name(service: Installation) -> str:
     """A service on another machine has another name, because a new password would lock out the first."""
-    name = ALARMS_READER if service.component == "alarms" else service.component
+    name = ALARMS_READER if service.component == "alarms" else str(service.name)
     if ServerLayout(service.root).record.exists():
         return name
     return f"{name}.{re.sub(r'[^A-Za-z0-9._]', '_', socket.gethostname())}"[:64]

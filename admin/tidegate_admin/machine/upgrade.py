@@ -9,9 +9,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Final
 
-from tidegate_admin.components import COMPONENTS, Component
+from tidegate_admin.components import ComponentName, component_named
 from tidegate_admin.machine import remote_upgrades
 from tidegate_admin.machine.installation import Installation
+from tidegate_admin.service_names import ServiceName, installed_services
 from tidegate_admin.settings.models import settings_model
 from tidegate_edge.upgrade.installer import State
 from tidegate_runtime.files import read_text, replace_file
@@ -41,15 +42,15 @@ async def upgrade_services() -> AsyncIterator[str]:
     is_remote = State.read().is_open
     if remote_upgrades.is_edge_package() and not is_remote:
         remote_upgrades.set_up()
-    for component in COMPONENTS:
-        unit = f"tidegate-{component.name}"
+    for service in installed_services(Path("/")):
+        unit = f"tidegate-{service}"
         if not _is_installed(_UNITS / f"{unit}.service"):
             continue
         state = _systemctl("is-active", unit)
         is_running = state in {"active", "activating", "reloading"}
         try:
-            installation = _rewrite_unit(component)
-            if state == "active" and component.name == "core" and (problem := await wait_until_spare(installation)):
+            installation = _rewrite_unit(service)
+            if state == "active" and service.component == "core" and (problem := await wait_until_spare(installation)):
                 yield f"warning: {unit} was not restarted, because the cluster is not healthy: {problem}"
                 yield f"hint: once `sudo tidegate cluster health` prints healthy, run: sudo systemctl restart {unit}"
             elif is_running and not is_remote:
@@ -81,14 +82,15 @@ def _is_installed(unit: Path) -> bool:
 def _leave_pip() -> None:
     """Make the units that are no component's, such as the backup's, run this installation."""
     program = str(Path(sysconfig.get_path("scripts")) / "tidegate")
-    of_components = {f"tidegate-{component.name}" for component in COMPONENTS}
+    of_components = {f"tidegate-{service}" for service in installed_services(Path("/"))}
     for unit in filter(_is_installed, _UNITS.glob("tidegate-*.service")):
         if unit.stem not in of_components and _PROGRAM_OF_PIP in (text := read_text(unit)):
             replace_file(unit, text.replace(_PROGRAM_OF_PIP, program).encode(), mode=0o644)
 
 
-def _rewrite_unit(component: Component) -> Installation:
-    installation = Installation(component.name, settings_model(component), Path("/"))
+def _rewrite_unit(service: ServiceName) -> Installation:
+    model = settings_model(component_named(ComponentName(service.component)))
+    installation = Installation(service.component, model, Path("/"), instance=service.instance)
     installation.install(read_text(installation.config))
     return installation
 

@@ -18,7 +18,7 @@ from tidegate_admin.state.desired_causes import differing_sites, unpublished_acc
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.state.resend_causes import core_losses, open_checks
-from tidegate_admin.state.sink_causes import left_out_streams, possible_sinks, sink_notices
+from tidegate_admin.state.sink_causes import left_out_streams, possible_sinks, sink_notices, sink_service
 from tidegate_admin.units import age, count, number_of, size, span, when
 from tidegate_runtime import causes
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
@@ -332,7 +332,7 @@ def sinks(snapshot: Snapshot) -> Iterator[Finding]:
                 yield Finding(causes.UNKNOWN, subject, text, "On its machine, run `tidegate doctor sink-KIND`.")
             continue
         sink = f"The {reports[0].sink} sink of group {group.name}"
-        hint = f"On its machine, run `journalctl -u {quote(f'tidegate-sink-{reports[0].sink}')}`."
+        hint = f"On its machine, run `journalctl -u {quote(f'tidegate-{sink_service(group)}')}`."
         if _is_stopped_sink(group):
             text = f"{sink} is stopped, or can't start. It lags by {_lag(group)}."
             yield Finding(causes.SINK_STOPPED, subject, text, f"{hint} {_if_unused(group)}")

@@ -11,6 +11,7 @@ from tidegate import sink_report
 from tidegate.alarms import ALARMS_GROUP
 from tidegate.kafka_admin.user_streams import OWN_PREFIXES
 from tidegate.sink_report import SinkNotice
+from tidegate_admin.service_names import INSTANCE, ServiceName
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import GroupView, Health, Snapshot
 from tidegate_admin.units import number_of
@@ -20,7 +21,7 @@ _KINDS: Final = ("postgres", "parquet", "mqtt")
 """The kinds of sink, in the order in which they are proposed for a stream."""
 _KIND_IN_GROUP: Final = re.compile(rf"{sink_report.CLIENT_ID}-({'|'.join(_KINDS)})")
 
-_REMAP: Final = "`sudo tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml`"
+_REMAP: Final = "`sudo tidegate sink postgres remap --config /etc/tidegate/{service}.toml`"
 _HEADLINES: Final = {
     "series": "has reached a limit on series",
     "client_ids": "gets new series from changing client ids",
@@ -57,6 +58,12 @@ def sink_kind(group: GroupView) -> str:
     return match[1] if is_sink and (match := _KIND_IN_GROUP.search(group.name)) else ""
 
 
+def sink_service(group: GroupView) -> ServiceName:
+    """Return the service of a sink's group. The name goes into commands, so an invalid one is ignored."""
+    name = group.sink_reports[0].service_name if group.sink_reports else ""
+    return ServiceName(f"sink-{sink_kind(group)}", name if INSTANCE.fullmatch(name) else "")
+
+
 def _streams_of(group: GroupView) -> set[str]:
     """A running group may still have offsets in a stream that it no longer reads."""
     assigned = {stream for member in group.members for stream, _ in member.partitions}
@@ -85,7 +92,7 @@ def left_out_streams(snapshot: Snapshot) -> Iterator[Finding]:
     wanted = sorted({*copied, *names} if has_sibling and not _copies_all(group) else {"*", *(copied - of_users)})
     streams = f"the stream{'s' * (len(names) > 1)} {some(names)}"
     text = f"The {kind} sink of group {group.name} leaves out {streams}, whose events no other group reads."
-    hint = f"On its machine, run `sudo tidegate sink {kind} install --set {quote('stream=' + ','.join(wanted))}`."
+    hint = f"On its machine, run `{sink_service(group).install_command} --set {quote('stream=' + ','.join(wanted))}`."
     if _copies_all(group):
         hint += " That extends the rights of a service's own reader. Any other login needs Read on the streams."
     else:
@@ -107,7 +114,7 @@ def sink_notices(snapshot: Snapshot) -> Iterator[Finding]:
                 causes.SINK_NOTICE,
                 subject,
                 f"{sink} {_headline(notice)}: {notice.detail}",
-                _next_step(notice),
+                _next_step(notice, ServiceName("sink-postgres", sink_service(group).instance)),
                 word=kind,
             )
         if more := max(report.more_notices for report in current):
@@ -121,10 +128,10 @@ def _headline(notice: SinkNotice) -> str:
     return _HEADLINES.get(notice.kind, "can't read all values") + (places and f" at {places}")
 
 
-def _next_step(notice: SinkNotice) -> str:
+def _next_step(notice: SinkNotice, service: ServiceName) -> str:
     is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic
     option = f"--topic{'=' if notice.topic.startswith('-') else ' '}{quote(notice.topic)}"
     command = f"`tidegate mapping try {option if is_typable else '--topic TOPIC'}`"
     return _NEXT_STEPS.get(notice.kind, "Run {command}, and map the topic ({page}).").format(
-        command=command, page="docs/data/mappings.md"
+        command=command, service=service, page="docs/data/mappings.md"
     )

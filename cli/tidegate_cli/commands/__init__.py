@@ -33,7 +33,8 @@ Examples:
   tidegate tui
 """
 
-_EPILOG = """Run `tidegate COMMAND -h` for a command's examples and options. To report a bug, see `tidegate manual SECURITY`.
+_EPILOG = """Run `tidegate COMMAND -h` for a command's examples and options.
+To report a bug, see `tidegate manual SECURITY`.
 
 Exit codes: 0 ok, 2 usage, 3 unreachable, 4 refused, 5 integrity failure.
 """
@@ -78,6 +79,7 @@ _SERVICE: Final = {
     "install": ("machine.install", "Install and start the systemd service."),
     "uninstall": ("machine.uninstall", "Remove the systemd service and keep the data."),
 }
+_SINK_SERVICE: Final = {name: (f"{function}_sink", summary) for name, (function, summary) in _SERVICE.items()}
 COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "core": _SERVICE,
     "alarms": {**_SERVICE, "install": ("machine.install_alarms", "Install the systemd service, or replace its rules.")},
@@ -142,7 +144,7 @@ def _add_component(app: typer.Typer, component: Component, completed: Container[
     following = called[len(component.words) :]
     group = command_group()
     if not is_called or any(flag in called for flag in HELP_FLAGS) or (following and following[0][:1].isalpha()):
-        _add(group, _SERVICE if component.is_sink else COMPONENT_COMMANDS.get(component.name, {}), component)
+        _add(group, _SINK_SERVICE if component.is_sink else COMPONENT_COMMANDS.get(component.name, {}), component)
         if component.name == "sink-postgres":
             from tidegate_cli.commands import sink_postgres  # noqa: PLC0415 # as those of the table
 

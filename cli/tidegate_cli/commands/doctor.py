@@ -76,12 +76,15 @@ def doctor(
     table: Annotated[str | None, typer.Option(help="The PostgreSQL sink's table.", show_default=False)] = None,
     to: Annotated[str | None, typer.Option(help="The Parquet sink's folder or URL.", show_default=False)] = None,
     broker: Annotated[str | None, typer.Option(help="The MQTT sink's broker.", show_default=False)] = None,
+    sink_name: Annotated[str | None, typer.Option("--name", help="The name that a sink was installed with.")] = None,
     login: LoginOptions,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object.")] = False,
 ) -> None:
     """Check the machine, settings and connections, and print how to fix each problem."""
-    from tidegate_admin.machine.doctor.examination import settings_file_of  # noqa: PLC0415 # `--help` must not load the checks
-
+    if sink_name is not None and (component is None or config is not None):
+        raise ConfigError(
+            "--name needs a kind of sink, and no --config", hint="tidegate doctor sink-postgres --name NAME"
+        )
     if component is not None:  # TIDEGATE_TLS_* and the like identify the operator; components ignore them
         sources = {name: getattr(context.get_parameter_source(name), "name", "") for name in login.given}
         flags = {name: text for name, text in login.given.items() if sources[name] != "ENVIRONMENT"}
@@ -108,8 +111,18 @@ def doctor(
     }
     options = {name: value for name, value in given.items() if value is not None}
     if config is None and component is not None:
-        config = settings_file_of(component, options)
+        config = _settings_file(component, sink_name, options)
     raise typer.Exit(examine(component, config, options, as_json=as_json))
+
+
+def _settings_file(component: ComponentName, sink_name: str | None, options: dict[str, str]) -> Path | None:
+    from tidegate_admin.machine.doctor import examination  # noqa: PLC0415 # `--help` must not load the checks
+
+    if sink_name is not None:
+        return examination.settings_file_of_sink(component, sink_name)
+    for name in examination.named_sinks(component):
+        say(f"note: to check the sink {name}, add --name {name}")
+    return examination.settings_file_of(component, options)
 
 
 def _cluster(core: str | None, login: LoginOptions) -> tuple[str | None, LoginOptions]:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidegate_admin.components import COMPONENTS, ComponentName
+from tidegate_admin.service_names import ServiceName
 from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.address import AddressError
@@ -34,8 +35,11 @@ Examples:
 Install and start a systemd service that runs at every boot, with the settings in /etc/tidegate/{component}.toml.
 After you upgrade the package, run this command again to update the unit and restart the service. Data is not changed.
 The command succeeds only once the service works. `--set NAME=` removes a setting.
+"""
 
+INSTALL_SINK_HELP = f"""{INSTALL_HELP}
 A sink without a login reads from the current context's cluster, for which the command gives it a reader's login.
+For a further sink of this kind, add --name NAME. It gets its own unit, settings file and login, which end in _NAME.
 """
 
 INSTALL_ALARMS_HELP = """\b
@@ -50,7 +54,7 @@ are then kept. Without a file, all installed settings and rules are kept. `--set
 Unless the settings have a login, the service reads from the current context's cluster, and gets a login of its own.
 """
 
-UNINSTALL_HELP = """\b
+UNINSTALL_HELP = UNINSTALL_SINK_HELP = """\b
 Examples:
   sudo tidegate {component} uninstall
 
@@ -93,6 +97,9 @@ Examples:
 
 Write the alert rules and a scrape configuration for Prometheus, and two dashboards for Grafana: tidegate.json shows
 the metrics, and readings.json the values and gaps in the PostgreSQL sink's tables.
+
+An upgrade does not change these copies. It does renew the rules and dashboards in /usr/share/tidegate, or with pip in
+the environment's share/tidegate, so load them from there unless you want to edit them.
 """
 
 SYSTEM: Final = Path("/")
@@ -102,6 +109,7 @@ Values = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="NAME=VALUE", help="A setting; may be repeated. Without a value, it is removed."),
 ]
+SinkName = Annotated[str | None, typer.Option(help="The name of a further sink of this kind, such as archive.")]
 TokenFile = Annotated[
     Path | None, typer.Option(metavar="FILE", help="Read the token from a file, where other users can't see it.")
 ]
@@ -118,12 +126,7 @@ _CONFIG: Final = Path("/etc/tidegate/edge.toml")
 def install(context: typer.Context, *, values: Values = None, root: Root = SYSTEM) -> None:
     """Install a component as a service."""
     installation = _installation(context, root)
-    if installation.words[0] == "sink":
-        from tidegate_admin.machine.sink import install_sink
-
-        show_notices(install_sink(installation, parse_settings(values)))
-    else:
-        installation.install(installation.settings_with(parse_settings(values), {}))
+    installation.install(installation.settings_with(parse_settings(values), {}))
     if installation.component in ("core", "bridge"):
         from tidegate_admin.machine.server.context import provide_context
 
@@ -132,6 +135,15 @@ def install(context: typer.Context, *, values: Values = None, root: Root = SYSTE
         from tidegate_admin.machine.edge import check_uplink
 
         show_notices(check_uplink(installation))
+
+
+def install_sink(context: typer.Context, *, name: SinkName = None, values: Values = None, root: Root = SYSTEM) -> None:
+    """Install a sink as a service."""
+    installation = _installation(context, root, name)
+    from tidegate_admin.machine import sink
+
+    show_notices(sink.install_sink(installation, parse_settings(values)))
+    _start(installation)
 
 
 def install_alarms(
@@ -151,7 +163,15 @@ def install_alarms(
 
 def uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:
     """Remove a component's service."""
-    installation = _installation(context, root)
+    _uninstall(_installation(context, root))
+
+
+def uninstall_sink(context: typer.Context, *, name: SinkName = None, root: Root = SYSTEM) -> None:
+    """Remove a sink's service."""
+    _uninstall(_installation(context, root, name))
+
+
+def _uninstall(installation: Installation) -> None:
     installation.uninstall()
     say(f"{installation.unit.stem} is removed; {installation.config} and {installation.state} are kept")
 
@@ -280,7 +300,7 @@ def prepare_root(context: typer.Context, root: Path) -> Path:
     return root.absolute()
 
 
-def _installation(context: typer.Context, root: Path) -> Installation:
+def _installation(context: typer.Context, root: Path, name: str | None = None) -> Installation:
     from tidegate_admin.machine.installation import Installation, is_mounted_system
     from tidegate_admin.settings.models import settings_model
 
@@ -293,7 +313,8 @@ def _installation(context: typer.Context, root: Path) -> Installation:
             hint=f"give the card's root partition, or just save the token as {root / 'tidegate-token'}",
         )
     is_image = component.name == "edge" and is_mounted_system(root)
-    return Installation(component.name, settings_model(component), root, is_image)
+    instance = ServiceName.from_option(component.name, name).instance
+    return Installation(component.name, settings_model(component), root, is_image, instance)
 
 
 def _start(installation: Installation) -> bool:

@@ -59,8 +59,8 @@ def collect(
         warnings.append(f"the CA's folder is not at {layout.pki}, so it is not in the backup; back it up where it is")
     if layout.has_service("edge"):
         warnings.append("the edge on this machine is not in the backup; use `tidegate edge backup` for it")
-    if (archive := settings.get("sink-parquet", {}).get("to", "")).startswith("/"):
-        warnings.append(f"the Parquet files in {archive} are not in the backup")
+    archives = [values["to"] for name, values in settings.items() if name.startswith("sink-parquet")]
+    warnings += [f"the Parquet files in {one} are not in the backup" for one in archives if one.startswith("/")]
     return list(entries.values()), [Notice("warning", text) for text in warnings]
 
 

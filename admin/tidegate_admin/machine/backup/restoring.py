@@ -27,6 +27,7 @@ from tidegate_admin.machine.server.lost_data import lacks_only_data
 from tidegate_admin.machine.server.progress import OnProgress, ServiceStarted
 from tidegate_admin.machine.server.settings import public_address
 from tidegate_admin.notices import Notice
+from tidegate_admin.service_names import ServiceName
 from tidegate_runtime.enrolment import LOST_ROTATION
 from tidegate_runtime.files import read_text
 from tidegate_runtime.tls.certificates import pem_blocks
@@ -102,7 +103,7 @@ def restore_server(
                 rollback.stop(layout.installation(name))
                 if name not in names:
                     text = f"tidegate-{name} is stopped, because the backup does not have it; run "
-                    text += f"`sudo tidegate {name.replace('-', ' ')} install`, or `uninstall`"
+                    text += f"`{ServiceName.parse(name).install_command}`, or `uninstall`"
                     restored.notices.append(Notice("warning", text))
         files = [one for one in entries if one is not daily]
         restored.notices += _restore_files(layout, backup, files, ca_key, rollback)

@@ -47,6 +47,7 @@ from tidegate_admin.machine.doctor.start import (
     judge_service,
 )
 from tidegate_admin.machine.doctor.tls import judge_exposure, judge_identity
+from tidegate_admin.service_names import ServiceName
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.causes import VOLATILE_STORAGE
 from tidegate_runtime.enrolment import ask
@@ -362,9 +363,8 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
         running = measure_running(listen)
     if running is not None:
         checked = () if plan.data_dir is None else (VOLATILE_STORAGE,)
-        found = list(
-            judge_running(running, component=plan.component or "", uplink_answers=uplink_answers, checked=checked)
-        )
+        name = str(ServiceName.of_config(plan.component or "", plan.config))
+        found = list(judge_running(running, component=name, uplink_answers=uplink_answers, checked=checked))
     elif plan.component == "edge":
         found = [skipped("link", "daily traffic is reported only by a running edge that has metrics_listen")]
     if plan.component == "edge" and plan.data_dir is not None:

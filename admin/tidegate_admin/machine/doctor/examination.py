@@ -17,6 +17,7 @@ from tidegate_admin.machine.doctor.checks import Check, checks, make_plan
 from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, skipped
 from tidegate_admin.machine.doctor.service import running_service
 from tidegate_admin.notices import Notice
+from tidegate_admin.service_names import ServiceName, installed_services
 from tidegate_admin.settings.component_call import ComponentCall, config_file_from_environment
 from tidegate_admin.settings.facts import setting_facts
 from tidegate_admin.settings.models import settings_model
@@ -38,6 +39,21 @@ def settings_file_of(component: ComponentName, options: Mapping[str, str]) -> Pa
     installed = Path(os.environ.get("TIDEGATE_ROOT", "/"), f"etc/tidegate/{component.value}.toml")
     is_meant = not options and os.access(installed, os.F_OK)
     return config_file_from_environment(component_named(component)) or (installed if is_meant else None)
+
+
+def named_sinks(component: ComponentName) -> list[str]:
+    """Return the names under which further services of a component are installed."""
+    services = installed_services(Path(os.environ.get("TIDEGATE_ROOT", "/")))
+    return [one.instance for one in services if one.component == component.value and one.instance]
+
+
+def settings_file_of_sink(component: ComponentName, name: str) -> Path:
+    """Return the settings file of a named sink. Raises `ConfigError` if no such sink is installed."""
+    service, names = ServiceName.from_option(component.value, name), named_sinks(component)
+    if name not in names:
+        hint = f"the installed names are {', '.join(names)}" if names else "leave out --name"
+        raise ConfigError(f"this machine has no {component.value} named {name}", hint=hint)
+    return Path(os.environ.get("TIDEGATE_ROOT", "/"), f"etc/tidegate/{service}.toml")
 
 
 def examination(

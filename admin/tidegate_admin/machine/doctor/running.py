@@ -15,6 +15,7 @@ from typing import Any, Final
 from tidegate_admin.card_wear import describe_life, wear_remedy
 from tidegate_admin.machine.doctor.findings import EXIT_UNREACHABLE, Finding, failed, ok, skipped, warning
 from tidegate_admin.machine.doctor.mqtt import TIMEOUT_S, MqttAnswer, measure_mqtt
+from tidegate_admin.service_names import ServiceName
 from tidegate_runtime import causes
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_wire.errors import UnreachableError
@@ -68,9 +69,7 @@ def judge_running(
         yield failed(check, "; ".join(running.missing), log)
     if running.total("tidegate_restart_pending"):
         found = "the installed version is not the one that is running"
-        yield warning(
-            "running version", found, f"sudo tidegate {component.replace('-', ' ')} install, which restarts it"
-        )
+        yield warning("running version", found, f"{ServiceName.parse(component).install_command}, which restarts it")
     if duplicate := details.get("twin_address"):
         yield failed(
             "id",

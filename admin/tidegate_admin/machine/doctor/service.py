@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tidegate_admin.machine import systemd
 from tidegate_admin.machine.doctor.machine import Limits, measure_limits
+from tidegate_admin.service_names import ServiceName
 from tidegate_wire.errors import RefusedError
 
 
@@ -37,9 +38,10 @@ class Service:
 
 def running_service(component: str | None, config: Path | None) -> Service | None:
     """Return the service of a component, if `config` is its installed settings file and it is running."""
-    if config is None or (config := config.absolute()).parts[-3:] != ("etc", "tidegate", f"{component}.toml"):
+    name = ServiceName.of_config(component or "", config)
+    if config is None or (config := config.absolute()).parts[-3:] != ("etc", "tidegate", f"{name}.toml"):
         return None
-    unit = f"tidegate-{component}"
+    unit = f"tidegate-{name}"
     with suppress(OSError, RefusedError, ValueError):  # it may exit meanwhile
         if systemd.is_booted(config.parents[2]) and (pid := systemd.service_state(unit).pid):
             text = "".join(Path(f"/proc/{pid}/{name}").read_text(encoding="utf-8") for name in ("status", "limits"))

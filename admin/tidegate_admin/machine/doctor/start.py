@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
+from tidegate_admin.service_names import ServiceName
 from tidegate_runtime.files import read_text
 from tidegate_runtime.tls.identity import TlsIdentity, read_certificate
 from tidegate_wire.errors import ConfigError, TidegateError
@@ -137,7 +138,8 @@ def judge_service(component: str, config: Path, settings: Mapping[str, Any]) -> 
     There are no findings if no unit uses the file.
     """
     config = config.absolute()
-    name = f"tidegate-{component}.service"
+    service = ServiceName.of_config(component, config)
+    name = f"tidegate-{service}.service"
     text = ""
     for units in {config.parent.parent / "systemd/system", Path("/etc/systemd/system")}:
         for file in (units / name, *sorted(units.glob(f"{name}.d/*.conf"))):
@@ -156,9 +158,8 @@ def judge_service(component: str, config: Path, settings: Mapping[str, Any]) -> 
     files = [config, *(Path(settings[one]) for one in _FILES if isinstance(settings.get(one), str))]
     files = [file for file in files if user != 0 and not any(map(file.is_relative_to, given))]
     closed = dict.fromkeys(path for file in files for path in _closed(file, root, user, groups))
-    command = component.replace("-", " ")
     remedy = (
-        f"`sudo tidegate {command} install` passes private keys to the service; other files need a group"
+        f"`{service.install_command}` passes private keys to the service; other files need a group"
         " (docs/install/by-hand.md)"
     )
     found = [failed("service", f"{name} runs as a user who may not read {path}", remedy) for path in closed]
@@ -175,7 +176,8 @@ def judge_config_mode(component: str, config: Path) -> list[Finding]:
 
     with suppress(OSError, ConfigError):  # the settings check reports these
         if config.stat().st_mode & stat.S_IROTH and holds_password(read_text(config)):
-            remedy = f"chmod 600 {shlex.quote(str(config))}; for a service, `sudo tidegate {component} install` does it"
+            install = ServiceName.of_config(component, config).install_command
+            remedy = f"chmod 600 {shlex.quote(str(config))}; for a service, `{install}` does it"
             return [warning("settings file", f"every user of this machine may read the password in {config}", remedy)]
     return []
 

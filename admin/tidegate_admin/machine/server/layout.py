@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_admin.ca.folder import CA_CERTIFICATE, SITE_CA, CaFolder, KeyPair
-from tidegate_admin.components import COMPONENTS, ComponentName, component_named
+from tidegate_admin.components import ComponentName, component_named
 from tidegate_admin.machine.installation import Installation
+from tidegate_admin.service_names import ServiceName, installed_services
 from tidegate_admin.settings.models import settings_model
 
 LEARNED_STATE: Final = ("core-tls", "bridge-tls", "bridge")
@@ -83,13 +84,11 @@ class ServerLayout:
         return (self.root / "etc/systemd/system" / f"tidegate-{component}.service").exists()
 
     def installed(self) -> list[str]:
-        """The server's installed components, in the order in which they start. An edge is not one of them."""
-        return [
-            name
-            for name in ("core", "bridge", *(one.name for one in COMPONENTS if one.is_reader))
-            if self.has_service(name)
-        ]
+        """The server's installed services, in the order in which they start. An edge is not one of them."""
+        return [str(name) for name in installed_services(self.root) if name.component not in ("edge", "sim")]
 
     def installation(self, component: str) -> Installation:
-        """The installation of a component. Raises `ConfigError` if the component's extra is not installed."""
-        return Installation(component, settings_model(component_named(ComponentName(component))), self.root)
+        """The installation of a service. Raises `ConfigError` if its component's extra is not installed."""
+        name = ServiceName.parse(component)
+        model = settings_model(component_named(ComponentName(name.component)))
+        return Installation(name.component, model, self.root, instance=name.instance)
