@@ -14,9 +14,14 @@ from pathlib import Path
 _ROOT = Path(__file__).resolve().parents[1]
 _ARCHIVED = "$Format:%H %ct$"
 """`git archive` replaces this with the commit and its time (.gitattributes)."""
+_ARCHIVED_SUBJECT = "$Format:%f$"
+"""Likewise, the commit's subject, with hyphens in place of spaces and quotes."""
 
 _RELEASE_FILE = "packaging/release"
-"""Holds `X.Y.Z.dev` while that release is being developed. The commit that changes it to `X.Y.Z` is the release."""
+"""Holds `X.Y.Z.dev` while that release is being developed, and then `X.Y.Z`.
+
+The release is the commit with the subject `Release X.Y.Z`. An archive or a shallow clone has no parent to compare with.
+"""
 
 
 def version() -> str:
@@ -28,12 +33,13 @@ def version() -> str:
     if history := _git("log", "--topo-order", "--reverse", "--format=%H %ct %P"):
         commit, time_s = _last_commit(history)
         suffix = ".modified" if _git("status", "--porcelain", "--untracked-files=no") else ""
-        if prefix != release and not suffix and _RELEASE_FILE in _git("diff", "--name-only", "HEAD^").split():
-            return release
+        subject = _git("log", "-1", "--format=%f").strip()
     elif not _ARCHIVED.startswith("$"):
-        (commit, time_s), suffix = _last_commit(_ARCHIVED), ""
+        (commit, time_s), suffix, subject = _last_commit(_ARCHIVED), "", _ARCHIVED_SUBJECT
     else:
         return f"{prefix}0+unknown"
+    if prefix != release and not suffix and subject == f"Release-{release}":
+        return release
     return f"{prefix}{time.strftime('%Y%m%d%H%M%S', time.gmtime(time_s))}+g{commit[:8]}{suffix}"
 
 

@@ -27,12 +27,13 @@ def version_in(directory):
     return run(directory, sys.executable, SCRIPT)
 
 
-def commit(checkout, date=NOON, release=None):
+def commit(checkout, date=NOON, release=None, subject=None):
     if release:
         (checkout / "packaging/release").write_text(f"{release}\n")
     run(checkout, "git", "add", ".")
+    subject = subject or (f"Release {release}" if release else 'Change "it" \\')
     author = ("-c", "user.name=A", "-c", "user.email=a@example.com")
-    run(checkout, "git", *author, "commit", "--allow-empty", "-m", "Change", GIT_COMMITTER_DATE=date)
+    run(checkout, "git", *author, "commit", "--allow-empty", "-m", subject, GIT_COMMITTER_DATE=date)
     return version_in(checkout)
 
 
@@ -59,8 +60,18 @@ def test_later_commits_sort_higher_for_pip_and_apt_in_one_second_with_a_wrong_cl
         run(ROOT, require_peer("dpkg"), "--compare-versions", earlier, "lt", later)
 
 
-def test_a_shallow_clone_and_an_archive_have_the_commits_version(checkout, tmp_path):
-    expected = commit(checkout)
+@pytest.mark.parametrize(
+    ("release", "subject", "public"),
+    [
+        (None, None, "0.2.0.dev20260314120000"),
+        (None, "Release 0.2.0", "0.2.0.dev20260314120000"),
+        ("0.2.0", "Release 0.2.0", "0.2.0"),
+        ("0.2.0", "Release 0.2.0 needs a fix", "0.2.0.post20260314120000"),
+    ],
+)
+def test_a_shallow_clone_and_an_archive_have_the_commits_version(checkout, tmp_path, release, subject, public):
+    expected = commit(checkout, release=release, subject=subject)
+    assert Version(expected).public == public
     run(tmp_path, "git", "clone", "--quiet", "--depth=1", "--no-tags", checkout.as_uri(), "clone")
     run(checkout, "sh", "-c", "git archive --prefix=archive/ HEAD | tar -x")  # inside another checkout
     commit(checkout)
