@@ -123,6 +123,7 @@ def _with_copies(service: Installation, given: Mapping[str, str], rollback: Roll
             rollback.protect(copy := folder.with_name(f"{service.name}.{name}"))
             content = read_bytes(source)
             is_public = b"-BEGIN CERTIFICATE-" in content and b"PRIVATE KEY" not in content
+            copy.parent.mkdir(parents=True, exist_ok=True)
             replace_file(copy, content, mode=0o644 if is_public else 0o600)
         values[name] = str(copy)
     return values
