@@ -529,7 +529,7 @@ class Consumer:
         """For each site, a receive time before which the application has every event of this consumer's partitions.
 
         A time is None while nothing is certain, and stands still while the site or the core is offline. It can go back
-        when the consumer gets further partitions, seeks or rewinds. See docs/data/completeness.md.
+        when the consumer gets further partitions, seeks or rewinds. See `tidegate manual data/completeness`.
         """
         if not self._wants_completeness:
             raise ConfigError("complete_up_to needs Consumer(..., completeness=True)")

@@ -168,7 +168,7 @@ class TopicMapping(BaseModel):
             first = error.errors()[0]
             name = str(first["loc"][0]) if first["loc"] else ""
             reason = first["msg"].removeprefix("Value error, ")
-            hint = "docs/reference/payloads.md lists the settings of a mapping"
+            hint = "`tidegate manual reference/payloads` lists the settings of a mapping"
             if first["type"] == "extra_forbidden":
                 reason = "a mapping has no such setting"
                 hint = "".join(f"did you mean {one}?" for one in difflib.get_close_matches(name, FIELDS, 1)) or hint

@@ -39,7 +39,7 @@ def check_not_internal(name: str, *, force: bool) -> None:
     if is_internal(name) and not force:
         raise ConfigError(
             f"the gateway keeps its own state in {name}, and may lose events or revocations without it",
-            hint="read docs/development/stream-formats.md, and give --force if you are sure",
+            hint="read `tidegate manual development/stream-formats`, and give --force if you are sure",
         )
 
 

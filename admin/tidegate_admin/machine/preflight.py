@@ -112,7 +112,7 @@ def check_durable(installation: Installation, settings_text: str) -> None:
             raise RefusedError(
                 f"the edge would lose {what} at the next boot, because {reason}; {UNCHANGED}",
                 hint="switch the overlay off (on a Raspberry Pi, in raspi-config) or mount a disk there, reboot, and"
-                " join with the same token; for a read-only root, see docs/sites/read-only-root.md",
+                " join with the same token; for a read-only root, see `tidegate manual sites/read-only-root`",
             )
 
 

@@ -112,6 +112,6 @@ def unit_program(program: Path) -> str:
     if set(str(program)) & set("\"'\\"):
         raise ConfigError(
             f"systemd runs no program with a quote or a backslash in its path: {program}",
-            hint="install Tidegate into another folder (docs/install/software.md)",
+            hint="install Tidegate into another folder (`tidegate manual install/software`)",
         )
     return f'"{unit_path(program)}"'

@@ -197,7 +197,7 @@ class ReaderRegistry:
         try:
             SiteRegistry(self._ca_dir).revoke(name, remove=False, force=False)
         except TidegateError as error:
-            self._warn(f"the certificate of {name} is not revoked: {error}; see docs/install/by-hand.md")
+            self._warn(f"the certificate of {name} is not revoked: {error}; see `tidegate manual install/by-hand`")
         else:
             CaFolder(self._ca_dir).delete_issued(name)
 
@@ -275,7 +275,7 @@ class ReaderRegistry:
                 await asyncio.sleep(0.5)
             else:
                 if Operation.ALTER in allowed.cluster or any(Operation.WRITE in one for one in allowed.topics.values()):
-                    self._warn("the cluster lets this reader do more than read; see docs/install/by-hand.md")
+                    self._warn("the cluster lets this reader do more than read; see `tidegate manual install/by-hand`")
                 return
 
     def _warn(self, text: str) -> None:

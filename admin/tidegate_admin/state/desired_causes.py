@@ -27,7 +27,7 @@ _AGAIN: Final = {
 _HINTS: Final = {
     (Subject.ACCOUNTS, State.NEWER): (
         "If the server was restored or rolled back, keep them with `tidegate device adopt {site}`. "
-        "For a restored SD card or another cause, see docs/sites/desired-state.md."
+        "For a restored SD card or another cause, see `tidegate manual sites/desired-state`."
     ),
     (
         Subject.ACCOUNTS,

@@ -35,7 +35,7 @@ _NEXT_STEPS: Final = {
     "series": "Run {command} to see the fields, and map the topic to keep fewer ({page}). Or raise the sink's limit, "
     f"and run {_REMAP}.",
     "client_ids": "Run {command}, and map the topic so that it names the device ({page}).",
-    "mixed": f"Run {_REMAP} (docs/data/postgres.md).",
+    "mixed": f"Run {_REMAP} (`tidegate manual data/postgres`).",
     "unfinished": f"Run {_REMAP}, with the same --topic and --site as before.",
     "upgrade": "",
     sink_report.MAPPINGS_UNREAD: "",
@@ -133,5 +133,5 @@ def _next_step(notice: SinkNotice, service: ServiceName) -> str:
     option = f"--topic{'=' if notice.topic.startswith('-') else ' '}{quote(notice.topic)}"
     command = f"`tidegate mapping try {option if is_typable else '--topic TOPIC'}`"
     return _NEXT_STEPS.get(notice.kind, "Run {command}, and map the topic ({page}).").format(
-        command=command, service=service, page="docs/data/mappings.md"
+        command=command, service=service, page="`tidegate manual data/mappings`"
     )

@@ -93,7 +93,9 @@ class ClusterFence:
                 if last.closes(cluster_id):
                     is_finished = last.step is Step.FINISHED
                     remedy = "point this bridge at that cluster" if is_finished else "run `tidegate cluster move` again"
-                    self._closed_by = RefusedError(last.describe(), hint=f"{remedy}; see docs/operate/move.md")
+                    self._closed_by = RefusedError(
+                        last.describe(), hint=f"{remedy}; see `tidegate manual operate/move`"
+                    )
                     return
             await self._compare(RememberedCluster(cluster_id, await self._marker_ids()))
 

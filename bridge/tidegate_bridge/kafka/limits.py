@@ -218,7 +218,9 @@ def _report_differences(topic: str, requested: Mapping[str, str], stored: Mappin
 
 def _remedy(topic: str, problem: Problem) -> str:
     if not problem.setting:
-        return "allow this bridge DescribeConfigs on its topics and on the cluster (docs/install/own-kafka.md)"
+        return (
+            "allow this bridge DescribeConfigs on its topics and on the cluster (`tidegate manual install/own-kafka`)"
+        )
     if problem.setting == REPLICATION:
         return "when the cluster has three nodes, run `tidegate stream fix`"
     return f"run `tidegate stream fix {topic}`" if problem.setting == RETENTION else "run `tidegate stream fix`"

@@ -62,7 +62,7 @@ Examples:
   tidegate acl remove anna --all --core 127.0.0.1:9092
 
 Manage what users and certificates may do. ACLs are enforced on a closed core, which is one with access rules
-(docs/operate/security.md). There, anything that no ACL allows is refused.
+(`tidegate manual operate/security`). There, anything that no ACL allows is refused.
 """
 
 ACL_ADD_HELP = """\b

@@ -80,7 +80,7 @@ def move(
             typer.echo("the checks have passed; nothing was changed")
         else:
             typer.echo(f"the gateway has moved to {new.address}, and the copy was read back and compared")
-            typer.echo("next, point the bridges at that cluster: see docs/operate/move.md")
+            typer.echo("next, point the bridges at that cluster: see `tidegate manual operate/move`")
         return True
 
     from tidegate_admin.cluster.move.comparison import Comparison

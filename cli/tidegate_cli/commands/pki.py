@@ -108,7 +108,7 @@ def issue(
             f"warning: this CA has issued no certificate with --role node, so unless superusers is set, {name} has"
             " full access to the core"
         )
-        say("hint: for an edge, run this again with --renew --role edge; see docs/operate/security.md")
+        say("hint: for an edge, run this again with --renew --role edge; see `tidegate manual operate/security`")
 
 
 def show(

@@ -126,7 +126,9 @@ def _report(verdict: Verdict) -> str:
         f" {event.offset}, after #{event.after_sequence} at offset {event.after_offset}"
         for event in verdict.out_of_order_examples
     ]
-    lines += [f"damage: {printable(str(damage))} (docs/operate/troubleshooting.md)" for damage in verdict.damage]
+    lines += [
+        f"damage: {printable(str(damage))} (`tidegate manual operate/troubleshooting`)" for damage in verdict.damage
+    ]
     if verdict.is_accounted_for:
         others = ", or was filtered" * bool(verdict.filtered) + ", or is in a loss record" * bool(verdict.lost)
         lines.append(f"Every acknowledged event was read exactly once, in order{others}.")

@@ -161,7 +161,7 @@ def _copy_partition(source: Path, target: Path, copy: NodeCopy) -> None:
             if not source.exists():  # deleted, or moved to another node
                 return
             if tried == TRIES:
-                hint = "no copy was made; see docs/operate/troubleshooting.md, and back up the other nodes meanwhile"
+                hint = "no copy was made; see `tidegate manual operate/troubleshooting`, and back up the other nodes meanwhile"
                 raise IntegrityError(f"{source} can't be copied: {error}", hint=hint) from error
             time.sleep(tried * RETRY_S)
         else:
@@ -230,7 +230,7 @@ def _read_placement(directory: Path, node_id: NodeId) -> dict[str, tuple[str, Se
     try:
         image = read_image(directory, node_id)
     except PartitionDamaged as error:
-        raise IntegrityError(str(error), hint="see docs/operate/troubleshooting.md") from error
+        raise IntegrityError(str(error), hint="see `tidegate manual operate/troubleshooting`") from error
     return {
         f"{topic.name}-{index}": (topic.topic_id.hex, replicas)
         for topic in image.topics.values()

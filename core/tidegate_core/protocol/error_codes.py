@@ -11,7 +11,7 @@ from tidegate_wire.kafka.messages import ErrorCode
 
 NO_TRANSACTIONS: Final = (
     "transactions are not supported by Tidegate's built-in core; remove transactional.id, or use Apache Kafka as "
-    "the core (docs/install/own-kafka.md)"
+    "the core (`tidegate manual install/own-kafka`)"
 )
 
 _log = structlog.get_logger()

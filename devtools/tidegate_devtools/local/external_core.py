@@ -58,7 +58,9 @@ async def require_right_to_create(core: CoreAccess, stream: str) -> None:
     async with _admin(core) as admin:
         answer = read_created(await admin.call_node(await admin.controller(), request))
     if answer.code in (ErrorCode.topic_authorization_failed, ErrorCode.cluster_authorization_failed):
-        hint = "use a login that may create, write and read streams; docs/start/try-it.md lists the permissions"
+        hint = (
+            "use a login that may create, write and read streams; `tidegate manual start/try-it` lists the permissions"
+        )
         raise RefusedError(f"the cluster does not allow this login to create the stream {stream}", hint=hint)
 
 

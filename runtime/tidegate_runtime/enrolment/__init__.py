@@ -55,7 +55,7 @@ SITES_STREAM: Final = "tidegate.sites"
 
 LOST_ROTATION: Final = (
     "this gateway was restored from before a step of a CA rotation; restore a newer backup, or see "
-    "docs/operate/certificates.md"
+    "`tidegate manual operate/certificates`"
 )
 """A reason why a bridge admits no edge. Neither waiting nor a sync of the site list removes it."""
 SYNC_HINT: Final = "run `tidegate site sync` where the CA's folder is"

@@ -189,7 +189,7 @@ def _server_certificate_rejected(error: ssl.SSLCertVerificationError, address: A
         )
     hint = "check the certificate of the node"
     if error.verify_code in _OUT_OF_DATE:
-        hint = "check this machine's clock, or renew the node's certificate (docs/operate/certificates.md)"
+        hint = "check this machine's clock, or renew the node's certificate (`tidegate manual operate/certificates`)"
     return _Finding(f"its certificate is not accepted: {error.verify_message}", hint)
 
 

@@ -43,7 +43,7 @@ class AlarmsScreen(TableScreen):
         "These are the alarms that the alarm service has raised and not cleared. Began is when the condition began, "
         "and Value is the sensor's value when the alarm was raised. The service learned of a late alarm only "
         "afterwards, usually because the site was offline. Alarms of the rule 'status' are about the gateway itself. "
-        "To set up the service and its rules, see docs/data/alarms.md."
+        "To set up the service and its rules, see `tidegate manual data/alarms`."
     )
     noun: ClassVar[str] = "alarms"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS

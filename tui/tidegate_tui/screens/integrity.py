@@ -51,7 +51,7 @@ def verdict(
 ) -> Verdict:
     """Sum up the table. With `stale` figures, or an alert whose cause may hide a loss, the verdict is never good."""
     if harmful := [str(damaged) for damaged in damage if damaged.is_loss]:
-        text = "Records were lost to disk damage in the core. See docs/operate/troubleshooting.md"
+        text = "Records were lost to disk damage in the core. See `tidegate manual operate/troubleshooting`"
         return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
     doubts = [safe_text(alert.text, 300) for alert in alerts if alert.cause and alert.cause.hides_loss]
     if doubts and not _what_is_wrong(rows):

@@ -393,7 +393,10 @@ def _core(core: str, plan: Plan) -> list[Finding]:
     except (ConfigError, RefusedError) as error:
         return [
             failed(
-                f"core {core}", str(error), error.hint or "docs/install/own-kafka.md has the settings", error.exit_code
+                f"core {core}",
+                str(error),
+                error.hint or "`tidegate manual install/own-kafka` has the settings",
+                error.exit_code,
             )
         ]
     except AddressError as error:

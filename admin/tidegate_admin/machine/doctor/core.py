@@ -259,7 +259,11 @@ def _judge_losses(reach: CoreReach) -> list[Finding]:
     who = f"{LOSS_STREAM} is read by {groups}, but" if groups else f"no consumer group reads {LOSS_STREAM}:"
     what = f"{unread:,} loss records are unread" if unread else "no program would learn that an edge dropped events"
     look = f"tidegate tail {LOSS_STREAM} --core {shlex.quote(reach.core)} --from earliest"
-    return [warning("losses", f"{who} {what}", f"{look}; have a program read it with a group (docs/data/python.md)")]
+    return [
+        warning(
+            "losses", f"{who} {what}", f"{look}; have a program read it with a group (`tidegate manual data/python`)"
+        )
+    ]
 
 
 def _judge_damage(reach: CoreReach) -> list[Finding]:
@@ -270,7 +274,7 @@ def _judge_damage(reach: CoreReach) -> list[Finding]:
     others = len(reach.damage) - 1
     words = f"{worst}; {others} more damaged" if others else str(worst)
     then = "see" if worst.problem else f"remove {worst.path} there; see"
-    remedy = f"check the disk of node {worst.node}, then {then} docs/operate/troubleshooting.md"
+    remedy = f"check the disk of node {worst.node}, then {then} `tidegate manual operate/troubleshooting`"
     if worst.is_loss and reach.component != "bridge":
         return [failed("damage", words, remedy, IntegrityError.exit_code)]
     return [warning("damage", words, remedy)]

@@ -123,7 +123,7 @@ def _judge_node(identity: TlsIdentity, superusers: Sequence[str]) -> Finding | N
             "none: any certificate that tls_authorities signed, except with `--role edge`, can read and write"
             " every stream"
         )
-        remedy = "use certificate roles or superusers: docs/install/by-hand.md, 'Close an open cluster'"
+        remedy = "use certificate roles or superusers: `tidegate manual install/by-hand#close-an-open-cluster`"
         return warning("access rules", found, remedy)
     try:
         check_is_node(own, superusers)
@@ -160,7 +160,7 @@ def judge_service(component: str, config: Path, settings: Mapping[str, Any]) -> 
     closed = dict.fromkeys(path for file in files for path in _closed(file, root, user, groups))
     remedy = (
         f"`{service.install_command}` passes private keys to the service; other files need a group"
-        " (docs/install/by-hand.md)"
+        " (`tidegate manual install/by-hand`)"
     )
     found = [failed("service", f"{name} runs as a user who may not read {path}", remedy) for path in closed]
     data_dir = settings.get("data_dir")

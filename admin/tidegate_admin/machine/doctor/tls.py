@@ -12,7 +12,9 @@ from tidegate_runtime.causes import CA_WARNING_MS, CERTIFICATE_WARNING_MS
 from tidegate_runtime.tls.identity import TlsIdentity, expiring_ca
 from tidegate_wire.errors import ConfigError
 
-_ROTATE: Final = "replace the CA with `tidegate pki rotate` on the first server; see docs/operate/certificates.md"
+_ROTATE: Final = (
+    "replace the CA with `tidegate pki rotate` on the first server; see `tidegate manual operate/certificates`"
+)
 _RENEW: Final = "run `tidegate pki issue NAME --dir DIR --renew` on the machine with the CA, and copy the files here"
 _RENEWS_ITSELF: Final = "a running edge renews it as soon as it can reach the address in its `join` setting"
 _REMEDIES: Final = {

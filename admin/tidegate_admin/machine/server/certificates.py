@@ -52,7 +52,7 @@ def renew_expired(layout: ServerLayout, rollback: Rollback) -> list[Notice]:
         except ConfigError as error:
             raise ConfigError(
                 f"the certificate {name} expired on {ends:%Y-%m-%d}, and can't be renewed here: {error}; {UNCHANGED}",
-                hint=error.hint or "check this machine's clock, or see docs/operate/certificates.md",
+                hint=error.hint or "check this machine's clock, or see `tidegate manual operate/certificates`",
             ) from error
         for copy in {own, in_use}:
             replace_file(copy, issued.read_bytes(), mode=0o644)

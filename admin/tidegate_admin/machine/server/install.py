@@ -203,7 +203,7 @@ def _record(layout: ServerLayout, hosts: Sequence[str], client_properties: Path 
         raise ConfigError(
             f"this server is installed as {', '.join(record.hosts)}, and its certificates and sites depend on that "
             f"name; {UNCHANGED}",
-            hint="leave out --host; to start again with another name, see docs/install/gateway.md",
+            hint="leave out --host; to start again with another name, see `tidegate manual install/gateway`",
         )
     return record
 
@@ -213,7 +213,7 @@ def _node_login(layout: ServerLayout) -> Login:
     if not layout.has_service("core"):
         raise ConfigError(
             f"this server has no core node; {UNCHANGED}",
-            hint="add one with --with-core, and move the gateway there; see docs/operate/move.md",
+            hint="add one with --with-core, and move the gateway there; see `tidegate manual operate/move`",
         )
     certificate, key, authorities = map(Path, layout.tls_settings(ADMIN).values())
     identity = TlsIdentity(certificate, key, authorities)
@@ -231,7 +231,7 @@ def _check_no_other_gateway(layout: ServerLayout, hosts: list[str]) -> list[str]
             raise RefusedError(
                 f"this machine already belongs to a gateway that `server install` did not create: it has {file}; "
                 + UNCHANGED,
-                hint="that gateway keeps working, and docs/install/by-hand.md shows how it uses the other commands; "
+                hint="that gateway keeps working, and `tidegate manual install/by-hand` shows how it uses the other commands; "
                 "if the file is a leftover, move it away",
             )
     known = list(pki.read_certificates(bridge.certificate)[0].hosts) if is_restored else hosts

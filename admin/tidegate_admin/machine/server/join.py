@@ -94,7 +94,7 @@ class Joining:
             f"this machine already has a {self.service.component}: its settings are in {self.service.config}; "
             + UNCHANGED,
             hint=f"the token is for {self._host}; to replace this machine's {self.service.component}, see "
-            "docs/install/software.md",
+            "`tidegate manual install/software`",
         )
 
     def _enrol(self, given: Mapping[str, str], client_properties: Path | None, rollback: Rollback) -> str:

@@ -28,5 +28,5 @@ def check_has_moved(login: Login) -> None:
     if not asyncio.run(has_moved()):
         raise ConfigError(
             f"this server's bridge uses another cluster, and the gateway has not moved to {login.core}; {UNCHANGED}",
-            hint="run `tidegate cluster move` first; see docs/operate/move.md",
+            hint="run `tidegate cluster move` first; see `tidegate manual operate/move`",
         )

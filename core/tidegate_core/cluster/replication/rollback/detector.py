@@ -88,7 +88,7 @@ class RollbackDetector:
                 records=sealed.offset - offset,
                 kept_in=str(path),
                 hint=(
-                    "another node's disk was rolled back; docs/operate/troubleshooting.md shows how to produce "
+                    "another node's disk was rolled back; `tidegate manual operate/troubleshooting` shows how to produce "
                     "these records again"
                 ),
             )
