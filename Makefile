@@ -8,12 +8,12 @@ PIP := $(BIN)/pip install --quiet --disable-pip-version-check
 
 # For two cores: three workers, and one for the tests that mostly wait (tests/conftest.py).
 WORKERS ?= 4
-PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(OPTIONS)
 
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-rest test-all site-programs faults simulate check demo-lowest lint bench docs picture packages test-machines clean
+.PHONY: demo demo-kafka dev test test-rest test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate check demo-lowest lint bench docs picture packages test-machines clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -61,6 +61,29 @@ test: $(VENV)/installed
 test-rest: $(VENV)/installed
 	$(PYTEST) --not-quick -m "not long"
 
+# The tests that are too long for every commit. `make test-machines` runs those that boot machines.
+test-long: $(VENV)/installed
+	$(PYTEST) -m long --ignore tests/machines
+
+# The newest Python repeats the tests of the code that depends most on asyncio, ssl and sqlite3. .ci/setup installs both Pythons.
+on_python = PYTHON="$(CURDIR)/build/python-$(1)/bin/python" VENV=build/venv-$(1)
+test-pythons:
+	$(MAKE) $(call on_python,3.15) test demo SELECT="tests/runtime tests/edge tests/sdk"
+	$(MAKE) $(call on_python,3.13) demo
+
+# Each planted bug must fail its test.
+test-planted: $(VENV)/installed
+	$(BIN)/python -m tests.planted
+
+# The process tests beside a busy loop, which finds races. OPTIONS=--reverse also finds a dependence on their order.
+test-loaded: $(VENV)/installed
+	while kill -0 $$$$ 2>/dev/null; do :; done & $(PYTEST) --not-quick -m "not long" $(SELECT)
+
+# CI's steps and all longer ones, with one table of the results. It continues where it stopped. ONLY chooses targets.
+release-check:
+	@bash -ec 'source .ci/setup release; make --silent $(VENV)/installed; \
+	  exec env -u MAKEFLAGS -u ONLY VENV=$(VENV) $(BIN)/python -m tests.release $(ONLY)'
+
 # All tests: also faults, fleets, and other projects' programs.
 test-all: $(VENV)/installed
 	$(PYTEST) $(SELECT)
@@ -68,7 +91,8 @@ test-all: $(VENV)/installed
 # Home Assistant, zigbee2mqtt, Telegraf and ESPHome against an edge; the first run installs them in build/ (docs/development/mqtt-conformance.md).
 # Also the recipes for Telegraf and Kafka Connect, which need Go, Maven, and Debian's influxdb and postgresql.
 site-programs: $(VENV)/installed
-	$(BIN)/pytest tests/interop/site_programs.py tests/interop/sink_recipes.py tests/interop/modbus_recipe.py tests/interop/opcua_recipe.py
+	PATH="$(CURDIR)/build/nodejs/bin:$$PATH:$(CURDIR)/build/python-3.14/bin:$(CURDIR)/build/go/bin" env -u UV_CONSTRAINT -u PIP_CONSTRAINT \
+	  $(BIN)/pytest $(OPTIONS) tests/interop/site_programs.py tests/interop/sink_recipes.py tests/interop/modbus_recipe.py tests/interop/opcua_recipe.py
 
 lint: $(VENV)/installed
 	$(BIN)/ruff check .
@@ -99,7 +123,7 @@ packages: $(VENV)/installed
 # Debian machines with real systemd follow the manual, from the packages to their removal. It needs root.
 DEBIAN ?= 12
 test-machines: $(VENV)/installed
-	TIDEGATE_REQUIRE_PEERS=1 TIDEGATE_TEST_DEBIAN=$(DEBIAN) $(BIN)/pytest --exitfirst --verbose tests/machines
+	TIDEGATE_REQUIRE_PEERS=1 TIDEGATE_TEST_DEBIAN=$(DEBIAN) $(PYTEST) --verbose tests/machines
 
 # The peer that also syncs before each PUBACK. Debian's version can't. Without Go, the benchmarks leave it out.
 build/nats/nats-server:

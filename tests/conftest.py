@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
+from tests.release.record import Recorder
 from tests.support import peers
 from tests.support.homes import private_home
 
@@ -52,16 +53,20 @@ WAITING = {
 
 
 NOT_QUICK = ("tests/e2e/", "tests/faults/", "tests/interop/", "tests/machines/")
-"""These folders run whole gateways, inject faults or use other projects' programs. Only `make test-all` runs them."""
+"""These folders run whole gateways, inject faults or use other projects' programs. `make test` leaves them out."""
 
 
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="run only the short tests that need nothing beyond pip")
     parser.addoption("--not-quick", action="store_true", help="run only the tests that --quick leaves out")
+    parser.addoption("--reverse", action="store_true", help="run the last test first, to show a dependence on order")
+    parser.addoption("--record", type=Path, metavar="FILE", help="add outcomes to FILE, and leave out what has passed")
 
 
 def pytest_configure(config):
     peers.are_forbidden = config.getoption("quick")
+    if record := config.getoption("record"):
+        config.pluginmanager.register(Recorder(config, record.absolute()))
     # Each worker gets an empty home and /etc, so no test finds a real context, or another worker's `tidegate dev`.
     home = tempfile.TemporaryDirectory(prefix="tidegate-home-")
     config.add_cleanup(home.cleanup)
@@ -80,6 +85,26 @@ def pytest_collection_modifyitems(config, items):
         left_out = {item for item in items if _is_quick(item) != config.getoption("quick")}
         config.hook.pytest_deselected(items=list(left_out))
         items[:] = [item for item in items if item not in left_out]
+    if config.getoption("reverse"):
+        items.reverse()
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport():
+    return _without_skip((yield))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_make_collect_report():
+    return _without_skip((yield))
+
+
+def _without_skip(report):
+    """CI has everything that a test can need, so there a skip is a failure."""
+    if report.skipped and os.environ.get("TIDEGATE_REQUIRE_PEERS") == "1":
+        report.outcome = "failed"
+        report.longrepr = f"No test may skip with TIDEGATE_REQUIRE_PEERS=1: {report.longrepr}"
+    return report
 
 
 def _is_quick(item):

@@ -1,0 +1,1 @@
+"""`make release-check`, which runs everything that tests a promise."""
