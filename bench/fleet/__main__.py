@@ -29,8 +29,8 @@ def main() -> None:
     parser.add_argument("--keep", type=Path, metavar="DIR", help="a new folder in which logs and data are kept")
     parser.add_argument("--beside", metavar="COMMIT", help="also measure that commit's components, and compare")
     arguments = parser.parse_args()
-    if arguments.completeness and arguments.on == "tls":
-        parser.error("the consumer of --completeness has no login, so leave out --on tls")
+    if arguments.completeness and arguments.on.endswith("tls"):
+        parser.error("the consumer of --completeness has no login, so choose --on core or --on kafka")
     with tempfile.TemporaryDirectory(prefix="tidegate-bench-fleet-") as temporary:
         directory = (arguments.keep or Path(temporary, "run")).absolute()
         try:

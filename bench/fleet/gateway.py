@@ -28,15 +28,20 @@ from tidegate_devtools.local.processes import TIDEGATE
 from tidegate_runtime.enrolment import SITES_STREAM
 from tidegate_runtime.enrolment.signing import Signer, Statement, fingerprint, new_key, pem
 from tidegate_runtime.enrolment.site_list import SiteRecord
-from tidegate_runtime.tls.identity import unverified_context
+from tidegate_runtime.tls.identity import TlsIdentity, unverified_context
 from tidegate_wire.uplink.event import HEADER_EDGE, HEADER_SEQUENCE
 
-VARIANTS = {"core": "built-in core", "kafka": "Apache Kafka", "tls": "built-in core, TLS"}
+VARIANTS = {
+    "core": "built-in core",
+    "kafka": "Apache Kafka",
+    "tls": "built-in core, TLS",
+    "kafka-tls": "Apache Kafka, TLS",
+}
 START_S_MAX = 120.0
 
 
 class FleetGateway:
-    """With the variant `tls`, all connections use mutual TLS, and every site has joined and is in the site list."""
+    """In the variants with TLS, all connections use mutual TLS, and every site has joined and is in the site list."""
 
     def __init__(self, variant: str, sites: Sequence[str], directory: Path, stack: ExitStack) -> None:
         self._directory, self._stack = directory, stack
@@ -53,15 +58,16 @@ class FleetGateway:
         self._bridge_options = ["--advertise", f"127.0.0.1:{self.port}"]
         if len(sites) > BridgeSettings.model_fields["connections_max"].default:
             self._bridge_options += ["--connections-max", str(len(sites))]
-        core_options = self._secure(f"127.0.0.1:{self.join_port}") if variant == "tls" else []
-        if variant == "kafka":
-            self._start_kafka()
+        identity = self._secure(f"127.0.0.1:{self.join_port}") if variant.endswith("tls") else None
+        if variant.startswith("kafka"):
+            self._start_kafka(identity, core_port)
         else:
+            core_options = tls_options(identity) if identity else []
             self._start("core", topology.core_node(1, self.core, directory / "core", *core_options)).wait_ready()
         self._client["bootstrap.servers"] = self.core
         self.start_bridge().wait_ready(START_S_MAX)
         self.empty_bridge_mib = resident_mib(self.bridge.pid)
-        if variant == "tls":
+        if identity:
             with only_x25519(directory):
                 self._enrol(sites)
 
@@ -113,14 +119,28 @@ class FleetGateway:
         self.pids[name] = part.pid
         return part
 
-    def _start_kafka(self) -> None:
+    def _start_kafka(self, identity: TlsIdentity | None, tls_port: int) -> None:
         require_java()
-        (self._directory / "kafka").mkdir()
-        kafka = self._stack.enter_context(ApacheKafka(self._directory / "kafka", java_options=SERVER_OPTIONS))
-        self.core, self.pids["core"] = str(kafka.address), kafka.pid(1)
+        home = self._directory / "kafka"
+        home.mkdir()
+        if identity is None:
+            kafka = ApacheKafka(home, java_options=SERVER_OPTIONS)
+            self.core = str(kafka.address)
+        else:
+            (home / "node.pem").write_text(identity.key.read_text() + identity.certificate.read_text())
+            properties = {
+                "listener.security.protocol.map": "CONTROLLER:PLAINTEXT,PLAINTEXT:PLAINTEXT,SSL:SSL",
+                "ssl.client.auth": "required",
+                "ssl.keystore.type": "PEM",
+                "ssl.keystore.location": home / "node.pem",
+                "ssl.truststore.type": "PEM",
+                "ssl.truststore.location": identity.authorities,
+            }
+            kafka = ApacheKafka(home, java_options=SERVER_OPTIONS, listeners={"SSL": tls_port}, properties=properties)
+        self.pids["core"] = self._stack.enter_context(kafka).pid(1)
 
-    def _secure(self, join: str) -> list[str]:
-        """Create the CAs and the servers' certificates, and return the core's options."""
+    def _secure(self, join: str) -> TlsIdentity:
+        """Create the CAs and the servers' certificates, and return the core's identity."""
         authority = Authority(self._directory / "pki")
         self._site_authority = SiteRegistry(authority.directory).open(
             join=join, uplink=f"mqtts://127.0.0.1:{self.port}"
@@ -138,7 +158,7 @@ class FleetGateway:
             *("--site-authority", str(self._site_authority), "--join-listen", join),
             *("--site-list-file", str(self._directory / "site-list.jsonl")),
         ]
-        return tls_options(authority.identity("core", role="node"))
+        return authority.identity("core", role="node")
 
     def _enrol(self, sites: Sequence[str]) -> None:
         """Give each site a certificate, and write its join into the site list, as a bridge does."""

@@ -8,7 +8,7 @@ from bench import fleet
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("variant", ["core", "tls"])
+@pytest.mark.parametrize("variant", ["core", "tls", "kafka-tls"])
 def test_a_small_fleet_is_served_and_its_batches_are_found(tmp_path, variant):
     rows = list(fleet.measure(tmp_path / "run", variant, 30, seconds=5, device_certificates=True))
     assert [row for row in rows if "NOT REACHED" in row.note] == []
