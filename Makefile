@@ -115,10 +115,17 @@ simulate: $(VENV)/installed
 
 check: lint test docs test-rest
 
+# Building the packages needs only uv, and not the development environment.
+build/packaging/installed: .ci/constraints.txt
+	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
+	$(PYTHON) -m venv --clear $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --only-binary :all: --constraint $< uv
+	touch $@
+
 # Debian packages in dist/. With SIGNING_KEY, a key in your GnuPG keyring, also a signed apt repository in dist/apt/.
 # ONLY chooses packages, such as ONLY='edge:12:arm64 server:12:amd64'. See docs/install/software.md.
-packages: $(VENV)/installed
-	$(BIN)/python packaging/debian/build.py $(if $(SIGNING_KEY),--signing-key '$(SIGNING_KEY)') $(ONLY)
+packages: build/packaging/installed
+	build/packaging/bin/python packaging/debian/build.py $(if $(SIGNING_KEY),--signing-key '$(SIGNING_KEY)') $(ONLY)
 
 # Debian machines with real systemd follow the manual, from the packages to their removal. It needs root.
 DEBIAN ?= 12

@@ -1,4 +1,4 @@
-"""Reads the core nodes' reports of damaged data (`tidegate manual operate/troubleshooting`). Other Kafka clusters report none."""
+"""Reads the core nodes' reports of damaged data. Other Kafka clusters report none."""
 
 from __future__ import annotations
 

@@ -197,6 +197,7 @@ def test_what_an_edge_took_alone_reaches_the_core_from_its_next_container(images
             == 0
         )
 
+        assert edge.execute("tidegate", "manual", "operate/troubleshooting") == 0
         resident_bytes = edge.first.memory_info().rss
         record_property("resident_bytes", resident_bytes)
         assert resident_bytes <= 60e6

@@ -161,7 +161,7 @@ def _copy_partition(source: Path, target: Path, copy: NodeCopy) -> None:
             if not source.exists():  # deleted, or moved to another node
                 return
             if tried == TRIES:
-                hint = "no copy was made; see `tidegate manual operate/troubleshooting`, and back up the other nodes meanwhile"
+                hint = "no copy was made; back up the other nodes, and see `tidegate manual operate/troubleshooting`"
                 raise IntegrityError(f"{source} can't be copied: {error}", hint=hint) from error
             time.sleep(tried * RETRY_S)
         else:

@@ -54,8 +54,8 @@ def values_of(event: Event, *, values_max: int = VALUES_MAX) -> list[Value]:
     """Return the values in an event's payload, in their order. No payload makes this function raise.
 
     It reads JSON, CBOR, SenML in either, Sparkplug B, InfluxDB line protocol, and a bare number or short text, by the
-    rules in `tidegate manual reference/payloads` and by `event.mappings`. A name can occur more than once. `read_values` also
-    tells what was left out, and why.
+    rules in `tidegate manual reference/payloads` and by `event.mappings`. A name can occur more than once.
+    `read_values` also tells what was left out, and why.
     """
     return read_values(event, values_max=values_max).values
 

@@ -231,8 +231,8 @@ def _check_no_other_gateway(layout: ServerLayout, hosts: list[str]) -> list[str]
             raise RefusedError(
                 f"this machine already belongs to a gateway that `server install` did not create: it has {file}; "
                 + UNCHANGED,
-                hint="that gateway keeps working, and `tidegate manual install/by-hand` shows how it uses the other commands; "
-                "if the file is a leftover, move it away",
+                hint="that gateway keeps working, and `tidegate manual install/by-hand` shows how it uses the other "
+                "commands; if the file is a leftover, move it away",
             )
     known = list(pki.read_certificates(bridge.certificate)[0].hosts) if is_restored else hosts
     if not set(hosts) <= set(known):

@@ -88,8 +88,8 @@ class RollbackDetector:
                 records=sealed.offset - offset,
                 kept_in=str(path),
                 hint=(
-                    "another node's disk was rolled back; `tidegate manual operate/troubleshooting` shows how to produce "
-                    "these records again"
+                    "another node's disk was rolled back; `tidegate manual operate/troubleshooting` shows how to "
+                    "produce these records again"
                 ),
             )
         return True
