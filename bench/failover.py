@@ -42,7 +42,7 @@ def run(directory: Path) -> list[Measurement]:
                     missed.append(_missed_s(cluster.bootstrap, topic, partitions, leader, hit))
                     mend(leader)
                     cluster.wait_in_sync(topic, partitions)
-                subject = f"{fault}, producer of {partitions} partition{'s' * (partitions > 1)}"
+                subject = f"{fault}, producer of {partitions} partition{'s' if partitions > 1 else ''}"
                 rows += [
                     Measurement(subject=f"{subject}: median", value=statistics.median(missed), unit="s", note=note),
                     Measurement(subject=f"{subject}: worst of {ROUNDS}", value=max(missed), unit="s"),

@@ -44,7 +44,7 @@ class SiteLoad:
             ", TLS": self.has_tls,
             ", a subscriber": self.has_subscriber,
         }
-        return f"{self.devices:,} device{'s' * (self.devices > 1)}" + "".join(
+        return f"{self.devices:,} device{'s' if self.devices > 1 else ''}" + "".join(
             text for text, is_set in extras.items() if is_set
         )
 

@@ -75,12 +75,12 @@ def _summary(snapshot: Snapshot, cluster: str) -> list[tuple[str, str]]:
     sizes = [stream.size_bytes for stream in streams]
     stored = "" if None in sizes else f", {size(sum(filter(None, sizes)))}"
     backlog = number_of(sum(edge.held_events for edge in edges), "events")
-    about = "about " * any(edge.estimated_backlog_events for edge in edges)
+    about = "about " if any(edge.estimated_backlog_events for edge in edges) else ""
     lag = number_of(sum(group.lag_events or 0 for group in groups), "events")
     are_online = [edge.state is SiteState.ONLINE for edge in edges] + [False] * len(snapshot.unreported_sites)
     are_up = [bridge.health is not Health.DOWN for bridge in snapshot.bridges]
-    waiting = f", {len(snapshot.waiting_sites):,} waiting for approval" * bool(snapshot.waiting_sites)
-    disks = ", disks not known" * bool(snapshot.freshness[Source.DISKS].error)
+    waiting = f", {len(snapshot.waiting_sites):,} waiting for approval" if snapshot.waiting_sites else ""
+    disks = ", disks not known" if snapshot.freshness[Source.DISKS].error else ""
     return [
         ("nodes", f"{_share([node.reachable for node in snapshot.nodes])} up, {cluster}{disks}"),
         known(Source.BRIDGES, f"{_share(are_up)} up" if are_up else "none has reported"),
@@ -108,7 +108,8 @@ def _share(states: Sequence[bool]) -> str:
 
 
 def _backlog(edge: EdgeView) -> str:
-    return "about " * bool(edge.estimated_backlog_events) + number(edge.held_events)
+    about = "about " if edge.estimated_backlog_events else ""
+    return about + number(edge.held_events)
 
 
 def _own_streams(snapshot: Snapshot) -> list[StreamView]:

@@ -112,7 +112,9 @@ def _read_until(consumer: BlockingConsumer, end: datetime) -> Iterator[Event]:
     if late := [
         edge if lag_s == inf else f"{edge} (the last {ceil(lag_s):,} s)" for edge, lag_s in worst_first if lag_s > 0
     ]:
-        names = ", ".join(late[:_SITES_NAMED_MAX]) + ", ..." * (len(late) > _SITES_NAMED_MAX)
+        names = ", ".join(late[:_SITES_NAMED_MAX])
+        if len(late) > _SITES_NAMED_MAX:
+            names += ", ..."
         _log.warning("%d of %d sites may still deliver events from before the end: %s", len(late), len(times), names)
 
 

@@ -43,7 +43,8 @@ def _pip_command(requirement: str, installer: str) -> str:
         requirement, sudo = f'"{requirement}"', ""
     else:
         needs_root = Path(sys.prefix).stat().st_uid == 0 and (os.geteuid() != 0 or "SUDO_USER" in os.environ)
-        python, requirement, sudo = shlex.quote(sys.executable), f"'{requirement}'", "sudo " * needs_root
+        python, requirement = shlex.quote(sys.executable), f"'{requirement}'"
+        sudo = "sudo " if needs_root else ""
     if find_spec("pip"):
         return f"{sudo}{python} -m pip install {requirement}"
     if installer == "uv":

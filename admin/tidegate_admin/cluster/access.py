@@ -86,7 +86,9 @@ class Rules:
             raise ConfigError(f"--role: {self.role!r} is not {' or '.join(ROLES)}")
         verdicts = [("ALLOW", words) for words in self.allow] + [("DENY", words) for words in self.deny]
         resources = [("TOPIC", stream) for streams in self.streams for stream in streams.split(",")]
-        resources += [("GROUP", group) for group in self.groups] + [("CLUSTER", "")] * self.cluster
+        resources += [("GROUP", group) for group in self.groups]
+        if self.cluster:
+            resources.append(("CLUSTER", ""))
         if bool(verdicts) != bool(resources) or not (verdicts or self.role):
             hint = "for example --allow read --stream events, or --role bridge"
             raise ConfigError("give --allow or --deny, with --stream, --group or --cluster", hint=hint)
@@ -126,7 +128,8 @@ def in_words(acls: Iterable[Acl]) -> list[AclInWords]:
     """Describe ACLs, in order and without duplicates."""
 
     def describe(acl: Acl) -> AclInWords:
-        kind, pattern = _word(acl.resource.name), acl.name + "*" * (acl.pattern.name == "PREFIXED")
+        kind = _word(acl.resource.name)
+        pattern = f"{acl.name}*" if acl.pattern.name == "PREFIXED" else acl.name
         resource, name = kind if kind == "cluster" else f"{kind} {pattern}", acl.principal.removeprefix("User:")
         return AclInWords(name, _word(acl.permission.name), _word(acl.operation.name), resource, acl.host)
 

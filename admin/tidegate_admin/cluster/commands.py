@@ -64,7 +64,7 @@ def check_cancelled(name: str, sent: Sent, *, has_waited: bool) -> None:
     if late := sum(not end.ok for end in ends):
         raise RefusedError(f"command {name} was not cancelled at {late} of {len(sent.edges)} edges")
     if has_waited and (pending := set(sent.edges) - {end.edge for end in ends}):
-        more = f" and {len(pending) - 1} more edges" * (len(pending) > 1)
+        more = f" and {len(pending) - 1} more edges" if len(pending) > 1 else ""
         raise UnreachableError(
             f"the cancellation has no result yet at {min(pending)}{more}. An edge that has already fetched the"
             " command may deliver it before it reconnects.",

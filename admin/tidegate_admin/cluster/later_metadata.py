@@ -15,12 +15,7 @@ from typing import Final
 
 from tidegate_core.cluster.metadata.image import MetadataImage
 from tidegate_core.cluster.metadata.metadata_log import encode_snapshot
-from tidegate_core.cluster.metadata.restored import (
-    METADATA_DIRECTORY,
-    RESTORED_METADATA_NAME,
-    decode_image,
-    read_image,
-)
+from tidegate_core.cluster.metadata.restored import METADATA_DIRECTORY, RESTORED_METADATA_NAME, decode_image, read_image
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.partition.data_dir import META_NAME
 from tidegate_runtime.files import replace_file
@@ -47,7 +42,8 @@ def newest_image(
     Of those with equally new users and ACLs, the first counts.
     """
     # A restored node that has not started yet has both.
-    own = [data_dir / RESTORED_METADATA_NAME, data_dir / METADATA_DIRECTORY] * (_owner(data_dir)[0] == cluster_id)
+    is_same_cluster = _owner(data_dir)[0] == cluster_id
+    own = [data_dir / RESTORED_METADATA_NAME, data_dir / METADATA_DIRECTORY] if is_same_cluster else []
     copied = (one / METADATA_DIRECTORY for one in copies if _owner(one)[0] == cluster_id)
     images, node = [], NodeId(node_id)
     for path in (*own, *(etc / FOLDER_NAME / cluster_id for etc in etcs), *copied):

@@ -125,4 +125,6 @@ def retention_text(settings: Mapping[str, str]) -> str:
     limits = [format_duration(time_ms)] if time_ms > UNLIMITED else []
     limits += [f"{format_size(size_bytes)} a partition"] if size_bytes is not None and size_bytes > UNLIMITED else []
     words = [" or ".join(limits)] if limits and "delete" in policies else []
-    return ", ".join(words + ["compacted"] * ("compact" in policies)) or "forever"
+    if "compact" in policies:
+        words.append("compacted")
+    return ", ".join(words) or "forever"

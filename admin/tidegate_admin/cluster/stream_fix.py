@@ -111,7 +111,8 @@ async def _correct(admin: KafkaAdmin, topics: Sequence[TopicInfo], report: FixRe
         for problem in (one for one in found if one.fix):
             if refusal := await stream_safety.correct(admin, name, problem, only_check=dry_run):
                 left = Left((name,), problem.setting, problem.text, f"ask the cluster's operator, because {refusal}")
-                report.left.extend([left] * (left not in report.left))
+                if left not in report.left:
+                    report.left.append(left)
             else:
                 report.changes.extend(_changes(name, problem))
     return [name for name, found in problems.items() if REPLICATION in {one.setting for one in found}]

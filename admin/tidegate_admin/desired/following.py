@@ -96,7 +96,8 @@ class Following:
                 self._failed += [site] if outcome.status in FAILURES and track.state is not State.UNABLE else []
                 yield self._finish(outcome)
         is_late = now_s - self._began_s >= JUDGEMENT_S_MAX
-        is_over = now_s - self._moved_s >= self._goal.wait_s + JUDGEMENT_S_MAX * bool(self._goal.waves)
+        judgement_s = JUDGEMENT_S_MAX if self._goal.waves else 0
+        is_over = now_s - self._moved_s >= self._goal.wait_s + judgement_s
         is_awaited = not is_over and any(site in self._online_s for site in self._targets)
         is_judged = all(self._is_current(one, tracks[one]) or one not in self.fleet.sites for one in self._targets)
         if not is_awaited and (is_late or is_judged):

@@ -52,7 +52,7 @@ def publish_folder(
 
 async def _publish(inventory: Inventory, core: str, login: Login, *, everything: bool) -> None:
     async with KafkaAdmin(core, login=login) as admin:
-        store, deadline_s = DesiredStore(admin), time.monotonic() + _STREAMS_WAIT_S * everything
+        store, deadline_s = DesiredStore(admin), time.monotonic() + (_STREAMS_WAIT_S if everything else 0)
         while not await store.load():
             if time.monotonic() >= deadline_s:
                 raise RefusedError(NO_STREAMS)

@@ -109,4 +109,4 @@ def readers_in(acls: Iterable[Acl]) -> dict[str, Reader]:
 
 def _readable(acls: Iterable[Acl], resource: ResourceType) -> list[str]:
     read = (acl for acl in acls if acl.resource is resource and acl.operation is Operation.READ)
-    return sorted({acl.name + "*" * (acl.pattern is PatternType.PREFIXED) for acl in read})
+    return sorted({f"{acl.name}*" if acl.pattern is PatternType.PREFIXED else acl.name for acl in read})

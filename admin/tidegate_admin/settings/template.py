@@ -165,7 +165,8 @@ def _further_settings(model: type[BaseModel], shown: Container[str], component: 
             elif instead_of := _INSTEAD_OF.get((component, fact.name)):
                 yield f"# Instead of {instead_of}: {settings_lines({fact.name: value}).rstrip()}"
             else:
-                yield from ["# Unset by default; an example:"] * (fact.default is None)
+                if fact.default is None:
+                    yield "# Unset by default; an example:"
                 yield f"#{settings_lines({fact.name: value}).rstrip()}"
 
 

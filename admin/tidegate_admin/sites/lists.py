@@ -35,7 +35,8 @@ class _Table:
         headers = list(filter(is_header, rows))
         if not headers:
             names = " and ".join(f"`{names[0]}`" for names in columns)
-            raise ConfigError(f"{file}: no row names the column{'s' * (len(columns) > 1)} {names}")
+            noun = "columns" if len(columns) > 1 else "column"
+            raise ConfigError(f"{file}: no row names the {noun} {names}")
         # A title such as `Site: all` can look like a header. The real one is the widest, and is near the top.
         near_top = [row for row in headers if row.line <= headers[0].line + _TITLE_ROWS_MAX]
         is_title = len(near_top) > 1 and _width(headers[0]) < _width(near_top[1])
@@ -71,7 +72,9 @@ class _Table:
         """Raise `ConfigError` if a row had a mistake, or if nothing was found."""
         if self._mistakes or not found:
             more = len(self._mistakes) - MISTAKES_SHOWN_MAX
-            lines = self._mistakes[:MISTAKES_SHOWN_MAX] + [f"and {more} more rows"] * (more > 0)
+            lines = self._mistakes[:MISTAKES_SHOWN_MAX]
+            if more > 0:
+                lines.append(f"and {more} more rows")
             raise ConfigError("\n".join(lines) or f"{self._file}: names no {what}", hint=hint)
 
 

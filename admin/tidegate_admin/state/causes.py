@@ -189,7 +189,7 @@ def refusing_bridges(snapshot: Snapshot) -> Iterator[Finding]:
             text = f"No site is online at bridge {bridge.name}, which is too old to report whether it refuses them."
             yield Finding(causes.UNKNOWN, subject, text, _AT_BRIDGE)
         if refused := bridge.refusals:
-            more = f" and {count(bridge.refused_edges - 1)} more" * (bridge.refused_edges > 1)
+            more = f" and {count(bridge.refused_edges - 1)} more" if bridge.refused_edges > 1 else ""
             text = f"Bridge {bridge.name} refuses edge {refused[0].edge}{more}: {refused[0].reason}."
             hint = "On its machine, `journalctl -u tidegate-bridge` has each refusal."
             yield Finding(causes.EDGE_REFUSED, subject, text, hint)

@@ -74,7 +74,9 @@ class CommandTracker:
         if view is None or view.ended:
             return
         if outcome.final:
-            result = "may have arrived: " * outcome.in_doubt + _text(outcome.reason.encode() or outcome.answer)
+            result = _text(outcome.reason.encode() or outcome.answer)
+            if outcome.in_doubt:
+                result = f"may have arrived: {result}"
             self._file(replace(view, status=outcome.status, ended=True, since_ms=written_ms, result=result))
         elif _RANKS[outcome.status] > _RANKS[view.status]:
             self._file(replace(view, status=outcome.status))

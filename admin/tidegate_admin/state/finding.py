@@ -43,4 +43,5 @@ class Finding(NamedTuple):
 
 def some(names: Sequence[str]) -> str:
     """List the first few names, and count the others."""
-    return ", ".join(names[:3]) + f" and {count(len(names) - 3)} more" * (len(names) > 3)
+    more = f" and {count(len(names) - 3)} more" if len(names) > 3 else ""
+    return ", ".join(names[:3]) + more

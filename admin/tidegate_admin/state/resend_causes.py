@@ -69,7 +69,8 @@ def withheld_events(repair: RepairView) -> Iterator[Finding]:
         names, streams = sorted({name for name, _ in withheld}), sorted({one.stream for _, one in withheld})
         reason = withheld[0][1].withheld_reason[:200]
         text = (
-            f"The core has lost {number_of(repair.withheld, 'events')} of stream{'s' * (len(streams) > 1)} "
+            f"The core has lost {number_of(repair.withheld, 'events')} of "
+            f"{'streams' if len(streams) > 1 else 'stream'} "
             f"{some(streams)} that these sites still have and withhold: {some(names)}{reason and f' ({reason})'}."
         )
         sites = " ".join(names) if len(names) <= 3 else "--all"

@@ -126,7 +126,7 @@ def missing_text(loss: LossView) -> str:
         among = "" if loss.count == loss.last_sequence - loss.first_sequence + 1 else "among "
         text += f", {among}sequences {loss.first_sequence} to {loss.last_sequence}"
     text += f", received {period_text(loss.from_ms, loss.to_ms or loss.at_ms)}"
-    return text + f" ({count(loss.kept)} withheld)" * bool(loss.kept)
+    return f"{text} ({count(loss.kept)} withheld)" if loss.kept else text
 
 
 def period_text(from_ms: int | None, to_ms: int) -> str:

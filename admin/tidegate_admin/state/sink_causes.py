@@ -90,7 +90,7 @@ def left_out_streams(snapshot: Snapshot) -> Iterator[Finding]:
     kind, copied = sink_kind(group), _streams_of(group)
     has_sibling = sum(sink_kind(one) == kind for one in sinks) > 1  # with *, both would copy the other's streams
     wanted = sorted({*copied, *names} if has_sibling and not _copies_all(group) else {"*", *(copied - of_users)})
-    streams = f"the stream{'s' * (len(names) > 1)} {some(names)}"
+    streams = f"the streams {some(names)}" if len(names) > 1 else f"the stream {some(names)}"
     text = f"The {kind} sink of group {group.name} leaves out {streams}, whose events no other group reads."
     hint = f"On its machine, run `{sink_service(group).install_command} --set {quote('stream=' + ','.join(wanted))}`."
     if _copies_all(group):

@@ -186,7 +186,7 @@ class CommandLedger:
         if command is None or command.cancels is not None:
             reason = "the command has already ended" if command is None else "a cancellation can't be cancelled"
             is_new = not self._steps(edge, *cancellation.key)
-            return [cancellation.outcome(Status.REFUSED, now_ms, reason=reason)] * is_new
+            return [cancellation.outcome(Status.REFUSED, now_ms, reason=reason)] if is_new else []
         has_outcome = self._db.execute("SELECT 1 FROM outcomes WHERE edge = ? AND id = ?", (edge, target)).fetchone()
         return [] if has_outcome else [cancellation.outcome(Status.SENT, now_ms, claim=target)]
 

@@ -35,7 +35,7 @@ class Refusals:
     def refused(self, edge: str, stream: str, reason: str, now_s: float, *, is_temporary: bool = False) -> None:
         """Record a refusal."""
         streams = self._refusals.setdefault(edge, {})
-        before, counts_from_s = streams.pop(stream, None), now_s + TEMPORARY_S * is_temporary
+        before, counts_from_s = streams.pop(stream, None), now_s + (TEMPORARY_S if is_temporary else 0)
         if before is not None and now_s - before.last_s < KEPT_S:
             counts_from_s = min(counts_from_s, before.counts_from_s)
         streams[stream] = _Refusal(reason[:REASON_LENGTH_MAX], counts_from_s, now_s)

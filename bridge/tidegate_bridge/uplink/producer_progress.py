@@ -54,7 +54,7 @@ class ProducerRecord:
         """As JSON."""
         streams = {
             name: [*reach[:2], [[partition, *mark] for partition, mark in reach.marks.items()], reach.topic_id]
-            + [reach.floors] * bool(reach.floors)
+            + ([reach.floors] if reach.floors else [])
             for name, reach in self.streams.items()
         }
         progress = {"cluster": self.cluster, "streams": streams} if streams else {}

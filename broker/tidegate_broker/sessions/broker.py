@@ -367,7 +367,8 @@ class Broker:
         self._budget.topic_memory.charge(session.identity, size)
         self._budget.subscriptions.charge(session.identity, sign)
         self._stats.subscriptions_now += sign
-        self._stats.shared_subscriptions_now += sign * topic_filter.startswith(SHARE_PREFIX)
+        if topic_filter.startswith(SHARE_PREFIX):
+            self._stats.shared_subscriptions_now += sign
 
     def _grant(self, session: Session, topic_filter: str, grant: Grant) -> bool:
         is_new = self._subscriptions.add(session, topic_filter, grant)

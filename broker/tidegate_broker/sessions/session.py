@@ -504,7 +504,7 @@ class Session:
             if delivery.expires_at_s is not None and delivery.expires_at_s <= now_s:
                 self._stats.queue_expired += 1
                 self._drop(number, delivery)
-            elif len(head) + 2 * bool(delivery.qos) + len(tail) > output.packet_bytes_max:
+            elif len(head) + (2 if delivery.qos else 0) + len(tail) > output.packet_bytes_max:
                 self._drop(number, delivery)  # counts as delivered (MQTT 5, section 3.1.2.11.4)
             elif not delivery.qos:
                 parts.append(head + tail)

@@ -216,7 +216,7 @@ async def _warn_of_unknown_edges(gateway: Gateway, sent: Sent, *, after_s: float
     if len(unknown) > commands.HINTS_MAX:
         say(f"warning: the same is true of {len(unknown) - commands.HINTS_MAX} more edges")
     if unknown:
-        edge_option = f" --edge {next(iter(unknown))}" * (len(sent.edges) > 1)
+        edge_option = f" --edge {next(iter(unknown))}" if len(sent.edges) > 1 else ""
         say(
             f"hint: the command waits for such an edge; cancel it with `tidegate command cancel {sent.id}{edge_option}`"
         )
@@ -248,7 +248,9 @@ def _line(command: Command, outcomes: list[Outcome]) -> str:
     except (OverflowError, ValueError, OSError):
         time = str(command.time_ms)
     who = printable(f"{command.id} {command.sender or '-'} {command.edge} {command.device or '-'}")
-    payload = printable(command.payload[:_SHOWN_BYTES]) + "..." * (len(command.payload) > _SHOWN_BYTES)
+    payload = printable(command.payload[:_SHOWN_BYTES])
+    if len(command.payload) > _SHOWN_BYTES:
+        payload += "..."
     latest = [outcome for outcome in outcomes if outcome.final] or outcomes
     if latest and len(answer := latest[-1].answer) > _SHOWN_ANSWER_BYTES:
         latest = [replace(latest[-1], answer=answer[:_SHOWN_ANSWER_BYTES] + b"...")]
@@ -257,4 +259,5 @@ def _line(command: Command, outcomes: list[Outcome]) -> str:
 
 def _in_words(outcome: Outcome) -> str:
     detail = printable(outcome.answer or outcome.reason)
-    return f"{outcome.status}{' (in doubt)' * outcome.in_doubt}{detail and f': {detail}'}"
+    doubt = " (in doubt)" if outcome.in_doubt else ""
+    return f"{outcome.status}{doubt}{detail and f': {detail}'}"

@@ -123,7 +123,9 @@ def _list(*, as_json: Json = False) -> None:
     if as_json:
         typer.echo(json.dumps({"contexts": found}))
     elif found:
-        rows = [("*" * one["current"], one["name"], one["core"], one["file"] or "tidegate dev") for one in found]
+        rows = [
+            ("*" if one["current"] else "", one["name"], one["core"], one["file"] or "tidegate dev") for one in found
+        ]
         typer.echo(table(("", "context", "core", "from"), rows))
     else:
         say("there are no contexts; save one with `tidegate context add`, or start `tidegate dev`")

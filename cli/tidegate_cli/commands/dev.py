@@ -394,7 +394,7 @@ def demo(
 
     stop_when_reader_leaves()
     options = demonstration.DemoOptions(
-        seconds=seconds or 20 + 10 * via_broker + 20 * bool(apache_kafka),  # their restarts take time
+        seconds=seconds or 20 + (10 if via_broker else 0) + (20 if apache_kafka else 0),  # their restarts take time
         devices=devices,
         outage_s=outage,
         json_output=as_json,

@@ -359,8 +359,8 @@ def _list(sites: Sites = None, *, labels: SelectLabels = None, as_json: AsJson =
                 continue
             words = [
                 login,
-                *["shared"] * account.shared,
-                *["all topics"] * (not account.publish + account.subscribe),
+                *(["shared"] if account.shared else []),
+                *([] if account.publish or account.subscribe else ["all topics"]),
             ]
             words += [f"{what} {' '.join(map(_shown, filters))}" for what, filters in lists.items() if filters]
             typer.echo(printable(f"{site}/{name}: {', '.join(words)}"))

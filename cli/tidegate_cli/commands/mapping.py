@@ -133,7 +133,7 @@ def _with_settings(command: Command) -> Command:
         option = typer.Option(
             _flag(name),
             metavar="|".join(choices) or "TEXT",
-            help=f"{field.description}{' May be repeated.' * is_repeated}",
+            help=f"{field.description} May be repeated." if is_repeated else field.description,
             rich_help_panel=MAPPING_SECTION,
             show_default=False,
         )

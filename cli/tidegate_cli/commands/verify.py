@@ -104,7 +104,7 @@ def _report(verdict: Verdict) -> str:
         ("published", verdict.published, "sent by the devices"),
         ("acknowledged", verdict.acknowledged, "answered with PUBACK or PUBREC"),
         ("read", verdict.read, "of those published, by a fresh consumer"),
-        ("lost", verdict.lost, "acknowledged, and not read" + " or filtered" * bool(verdict.filtered)),
+        ("lost", verdict.lost, "acknowledged, and not read" + (" or filtered" if verdict.filtered else "")),
         ("duplicated", verdict.duplicated, "read more than once"),
         ("out of order", verdict.out_of_order, "read after a higher sequence of the same device"),
     ]
@@ -130,6 +130,8 @@ def _report(verdict: Verdict) -> str:
         f"damage: {printable(str(damage))} (`tidegate manual operate/troubleshooting`)" for damage in verdict.damage
     ]
     if verdict.is_accounted_for:
-        others = ", or was filtered" * bool(verdict.filtered) + ", or is in a loss record" * bool(verdict.lost)
+        others = ", or was filtered" if verdict.filtered else ""
+        if verdict.lost:
+            others += ", or is in a loss record"
         lines.append(f"Every acknowledged event was read exactly once, in order{others}.")
     return "\n".join(lines)

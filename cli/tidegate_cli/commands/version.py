@@ -57,7 +57,9 @@ def _table(found: Sequence[Running]) -> str:
     from tidegate_admin.state.versions import UNKNOWN, Running
 
     parts, versions = Counter(one.part for one in found), Counter(printable(one.version) for one in found)
-    who = ", ".join(f"{parts[part]} {part}{'s' * (parts[part] != 1)}" for part in ("node", "bridge", "edge"))
+    who = ", ".join(
+        f"1 {part}" if parts[part] == 1 else f"{parts[part]} {part}s" for part in ("node", "bridge", "edge")
+    )
     what = ", ".join(
         f"{count} {name}" if name == UNKNOWN else f"{count} on {name}" for name, count in sorted(versions.items())
     )

@@ -74,7 +74,8 @@ async def _names_in(core: CoreAccess | None, display: Display) -> AsyncIterator[
 
 
 async def _start_core(options: DemoOptions, directory: Path, processes: Processes, display: Display) -> nodes.Core:
-    others = f"a bridge, {'an MQTT broker (amqtt), ' * options.via_broker}two edges and two consumers"
+    via = "an MQTT broker (amqtt), " if options.via_broker else ""
+    others = f"a bridge, {via}two edges and two consumers"
     others += ", each its own process"
     if options.external_core is not None:
         display.phase(f"starting {others}")

@@ -359,7 +359,9 @@ class Mailbox:
             self._step(self._add(cancellation), Status.REFUSED, reason=reason)
             return
         devices = f" for {len(waiting)} of {len(entries) - 1} devices" if ALL in family.entries else ""
-        answer = f"cancelled{devices}" + ", but an earlier attempt may have delivered it" * any(doubts)
+        answer = f"cancelled{devices}"
+        if any(doubts):
+            answer += ", but an earlier attempt may have delivered it"
         self._step(self._add(cancellation), Status.ANSWERED, answer=answer.encode())
 
     def _tell_again(self, family: _CommandEntries) -> None:

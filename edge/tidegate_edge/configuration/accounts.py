@@ -282,7 +282,7 @@ class CentralAccounts:
     def _report(self) -> AccountReport:
         digest, changed_ms = self._changed
         count = len(self.stored.access.users)
-        return AccountReport(digest=self._digest, count=count, changed_ms=changed_ms * (digest == self._digest))
+        return AccountReport(digest=self._digest, count=count, changed_ms=changed_ms if digest == self._digest else 0)
 
     def _export(self, first: str) -> AccountReport:
         users, entries, size_bytes = self.stored.access.users, list[bytes](), 0
@@ -329,4 +329,5 @@ def _read_changed(data_dir: Path) -> tuple[str, int]:
 
 def _some(names: list[str]) -> str:
     more = len(names) - _NAMES_SHOWN_MAX
-    return ", ".join(name[:80] for name in islice(sorted(names), _NAMES_SHOWN_MAX)) + f" and {more} more" * (more > 0)
+    rest = f" and {more} more" if more > 0 else ""
+    return ", ".join(name[:80] for name in islice(sorted(names), _NAMES_SHOWN_MAX)) + rest

@@ -112,7 +112,8 @@ def _exception_in(exc_info: Any) -> str:
         return ""
     frames = [*traceback.walk_tb(error.__traceback__)][: -_FRAMES_MAX - 1 : -1]
     places = ", ".join(f"{Path(frame.f_code.co_filename).name}:{number}" for frame, number in frames)
-    return f"{type(error).__name__}: {error}" + f" (at {places})" * bool(places)
+    where = f" (at {places})" if places else ""
+    return f"{type(error).__name__}: {error}" + where
 
 
 @contextmanager

@@ -148,7 +148,9 @@ def forget(connection: sqlite3.Connection, stream: StreamState, before: int, byt
     end = before if is_aside_only else min(before, stream.first_kept)
     if end <= first:
         return 0
-    tables = [f"runs_{stream.queue}"] * (not is_aside_only) + [_aside(stream)] * bool(stream.aside_last)
+    tables = [] if is_aside_only else [f"runs_{stream.queue}"]
+    if stream.aside_last:
+        tables.append(_aside(stream))
     if not tables:
         stream.kept_events = 0
         return 0

@@ -236,7 +236,8 @@ def _regaining(transaction: Transaction, stream: StreamState, receipts: Receipts
             transaction.add_loss(stream.name, one.first, one.last, 0, why="core", reason=reason, recovered=count)
             lost = max(0, repair.lost - count + one.events - events)
             repair = repair._replace(returned=repair.returned + count, lost=lost, changed_ms=transaction.now_ms)
-        staying += [one._replace(events=events, missing=one.missing - count)] * bool(events)
+        if events:
+            staying.append(one._replace(events=events, missing=one.missing - count))
     return repair._replace(withheld=tuple(staying), regained=tuple(trail.span for trail in regained.trails))
 
 

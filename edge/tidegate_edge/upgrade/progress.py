@@ -167,7 +167,7 @@ class Progress:
             has_served = health.serves_devices or self.record.had_devices
             is_untested = self.record.is_active and self.record.installs > 0 and not has_served
             if self.record.outcome != UpgradeState.UPGRADED:
-                self._end(UpgradeState.UPGRADED, "no device has connected to it yet" * is_untested)
+                self._end(UpgradeState.UPGRADED, "no device has connected to it yet" if is_untested else "")
         elif self.record.is_active and self.record.is_cancelled and installer.phase != Phase.ROLLED_BACK:
             self._end(UpgradeState.CANCELLED, "")
         elif self.report(installer).has_failed and self.record.ended_on not in ("", self._own):
@@ -190,7 +190,8 @@ class Progress:
             is_held_up = installer.phase == Phase.TRIAL and has_obstacle and self._is_late
             reason = installer.reason or (record.obstacle if is_held_up else "")
         elif record.is_active:
-            reason = reason or "tidegate-upgrade.service has not started the download yet" * self._is_late
+            if not reason and self._is_late:
+                reason = "tidegate-upgrade.service has not started the download yet"
             state = UpgradeState.WAITING if reason else UpgradeState.DOWNLOADING
         return UpgradeReport(
             state=state or UpgradeState.IDLE, version=record.version, reason=reason, rollout=record.rollout

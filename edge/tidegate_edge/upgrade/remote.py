@@ -152,7 +152,8 @@ class RemoteUpgrades:
             "it failed on a device's reading with an internal error": stats.internal_errors,
         }
         return EdgeHealth(
-            link_trouble=uplink.condition.trouble or "the core has acknowledged no event" * bool(is_unacknowledged),
+            link_trouble=uplink.condition.trouble
+            or ("the core has acknowledged no event" if is_unacknowledged else ""),
             connection=uplink.condition.connects,
             has_devices=bool(running.endpoint.connected),
             has_admitted=stats.clients_admitted > 0,

@@ -197,7 +197,8 @@ def safeguards(stream: str, asked: StreamOptions, *, node: Mapping[str, str], no
     if has_event_times(stream) and retention_to_record(asked.settings.get(RETENTION), node) is not None:
         pinned[RETENTION] = str(FOREVER)
     replication = tuple(_replication(asked, node, nodes))
-    return [replication] * bool(replication) + [(StreamOptions(settings=dict([one])),) for one in pinned.items()]
+    settings = [(StreamOptions(settings=dict([one])),) for one in pinned.items()]
+    return [replication, *settings] if replication else settings
 
 
 def _replication(asked: StreamOptions, node: Mapping[str, str], nodes: int) -> Iterator[StreamOptions]:

@@ -103,7 +103,7 @@ class AlarmsScreen(TableScreen):
             "value": _value(alarm),
             "began": units.utc(alarm.began_ms, _TIME),
             "raised": units.utc(alarm.raised_ms, _TIME),
-            "late": f"reported at {units.utc(alarm.written_ms, _TIME)}" * alarm.late,
+            "late": f"reported at {units.utc(alarm.written_ms, _TIME)}" if alarm.late else "",
             "id": alarm.id,
         }
         lines = [(name, safe_text(text)) for name, text in facts.items() if text]
@@ -127,7 +127,8 @@ class AlarmsScreen(TableScreen):
         if (alarm := self._selected()) is not None:
             where = "" if alarm.rule == STATUS_RULE else f"{alarm.site} {safe_text(sensor_of(alarm), 80)}: "
             began = f"It began {units.age(alarm.began_ms, self.shown.now_ms)} ago"
-            text = safe_text(f"{where}{alarm.text.removesuffix('.')}. {began}{', and was reported late' * alarm.late}.")
+            late = ", and was reported late" if alarm.late else ""
+            text = safe_text(f"{where}{alarm.text.removesuffix('.')}. {began}{late}.")
         line = self.query_one("#alarm-text", Static)
         if text != str(line.content):
             line.update(Content(text), layout=False)
@@ -135,7 +136,7 @@ class AlarmsScreen(TableScreen):
 
 def _row(alarm: Alarm) -> Row:
     words = (alarm.rule, alarm.site, alarm.topic, alarm.device, alarm.field, alarm.text, _value(alarm))
-    return Row(alarm.id, LazyCells(alarm, _CELLS), "\n".join((*words, "late" * alarm.late)))
+    return Row(alarm.id, LazyCells(alarm, _CELLS), "\n".join((*words, "late" if alarm.late else "")))
 
 
 def _value(alarm: Alarm) -> str:
@@ -162,6 +163,6 @@ _CELLS: Final[tuple[Callable[[Alarm], Cell], ...]] = (
     lambda alarm: _text(sensor_of(alarm) or alarm.field),
     _value_cell,
     lambda alarm: _text(alarm.text),
-    lambda alarm: Cell("late" * alarm.late, alarm.late, Tone.MUTED),
+    lambda alarm: Cell("late" if alarm.late else "", alarm.late, Tone.MUTED),
 )
 """One for each of `_COLUMNS`."""

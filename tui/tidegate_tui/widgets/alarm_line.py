@@ -36,7 +36,7 @@ class AlarmLine(Static):
         if not self.display:
             return
         if doubt:
-            known = f", {len(alarms):,} last known" * bool(alarms)
+            known = f", {len(alarms):,} last known" if alarms else ""
             text = f"{self._symbols.healths[Health.UNKNOWN]} Open alarms unknown{known} (key a): {doubt}."
         else:
             newest = ", ".join(map(_brief, alarms[:3]))

@@ -177,7 +177,7 @@ class Move:
 
     def _notes_on_records(self) -> Iterator[str]:
         for stream, count in (+self._old.unreadable).items():
-            remedy = "; run `tidegate site sync` after the switch" * (kind_of(stream) is Kind.SITES)
+            remedy = "; run `tidegate site sync` after the switch" if kind_of(stream) is Kind.SITES else ""
             yield f"{count:,} records of {stream} are damaged on the old cluster, and are left out{remedy}"
         since_ms = _now_ms() - 1000 * EXPIRES_S_MAX
         for stream in () if self.is_finished_already else self._carried(Kind.COMMANDS):

@@ -165,7 +165,8 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
             kept.orders[path] = kept.order
     except ShareHangsError:
         text = f"the backup share {folder} hangs"
-        text += ", and the latest changes are not with the backup yet" * (kept.orders[path] != kept.order)
+        if kept.orders[path] != kept.order:
+            text += ", and the latest changes are not with the backup yet"
         return Problem("hangs", text, "check the file server; changes are written to it once it answers again")
     except TidegateError as error:
         reason = str(error).removeprefix("no backup was made, because ")

@@ -12,9 +12,7 @@ from typing import Any, Final
 from tidegate_admin.ca.check import check_folder
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.machine.backup.folder import (
-    Entry,
-)
+from tidegate_admin.machine.backup.folder import Entry
 from tidegate_admin.machine.backup.last import KeptChanges, LastBackup
 from tidegate_admin.machine.backup.schedule import Schedule
 from tidegate_admin.machine.installation import SECRETS
@@ -67,7 +65,8 @@ def collect(
 def _check_restorable(layout: ServerLayout, settings: Mapping[str, Mapping[str, Any]]) -> None:
     """Running services don't notice a lost file, so backups without it would replace all those that have it."""
     needed = [values[name] for values in settings.values() for name in _NEEDED_FILES if values.get(name)]
-    needed += [layout.pki] * layout.pki.is_symlink()
+    if layout.pki.is_symlink():
+        needed.append(layout.pki)
     problems = [f"{path} is missing" for path in needed if path.is_relative_to(layout.root) and not path.exists()]
     try:
         check_folder(layout.pki)

@@ -79,7 +79,7 @@ def back_up_server(
     schedule = Schedule(layout.root)
     unit = read_text(schedule.service) if schedule.timer.exists() else ""
     unit = schedule.service_text(folder, keep=keep, with_ca_key=with_ca_key) if daily else unit
-    of_timer = [Entry(str(schedule.service.relative_to(layout.root)), 0o644, unit.encode())] * bool(unit)
+    of_timer = [Entry(str(schedule.service.relative_to(layout.root)), 0o644, unit.encode())] if unit else []
     is_daily = schedule.writes_to(unit, folder)
     try:
         if is_daily and not daily:

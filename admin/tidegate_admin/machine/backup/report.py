@@ -40,7 +40,7 @@ class BackupReport:
         text = f"{age(last.time_ms, now_ms)} ago, in {Path(last.path).parent}"
         if self.is_daily and last.daily_path not in ("", last.path):
             return f"{text}; the daily one {age(last.daily_time_ms, now_ms)} ago, in {Path(last.daily_path).parent}"
-        return text + ", daily" * self.is_daily
+        return f"{text}, daily" if self.is_daily else text
 
     def alerts(self, now_ms: int) -> list[Alert]:
         """Report what is wrong with the backups, and with the changes that are kept with them."""
@@ -64,7 +64,7 @@ class BackupReport:
                 "The last backup is from before the CA changed, so sites would not accept its restore",
             )
             hint = "Run `sudo tidegate server backup FOLDER`."
-        elif max(daily_ms * self.is_daily, self.last.time_ms) > now_ms + _CLOCK_SLACK_MS:
+        elif max(daily_ms if self.is_daily else 0, self.last.time_ms) > now_ms + _CLOCK_SLACK_MS:
             kind, text = "unknown", "The age of the last backup is not known, because its date is in the future"
             hint = "Check the clock with `timedatectl`, then run `sudo tidegate server backup FOLDER`."
         elif self.is_daily and not daily_ms:

@@ -218,7 +218,7 @@ def _missing(layout: ServerLayout, moment: str, node: RestoredNode | None) -> li
     lines = []
     if node is not None and _is_gateways_cluster(layout):
         if not node.is_replicated:
-            unless = f", unless node {_listed(node.waits_for)} still has them" * bool(node.waits_for)
+            unless = f", unless node {_listed(node.waits_for)} still has them" if node.waits_for else ""
             lines.append(
                 f"the changes to mappings and consumer offsets, and other producers' records, {period}{unless}"
             )

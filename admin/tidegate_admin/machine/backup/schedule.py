@@ -38,7 +38,9 @@ class Schedule:
     @staticmethod
     def service_text(folder: Path, *, keep: int, with_ca_key: bool) -> str:
         """Return the unit that makes such a backup."""
-        arguments = f"{systemd.unit_argument(folder)} --keep {keep}" + " --without-ca-key" * (not with_ca_key)
+        arguments = f"{systemd.unit_argument(folder)} --keep {keep}"
+        if not with_ca_key:
+            arguments += " --without-ca-key"
         values = {"=": systemd.unit_word(folder), " ": arguments}
         text = (shipped("systemd") / f"{NAME}.service").read_text(encoding="utf-8")
         return re.sub(r"(?m)([= ])/mnt/backup$", lambda found: found[1] + values[found[1]], text)

@@ -36,7 +36,8 @@ def read_amendment(name: str, backup: ServerBackup) -> set[str]:
 def site_lists_on(layout: ServerLayout) -> list[Path]:
     """Return the machine's copies of the site list: the CA's and the bridge's."""
     own = CaFolder(layout.pki).site_list
-    return [own] * own.exists() + layout.bridge_site_lists()
+    of_bridges = layout.bridge_site_lists()
+    return [own, *of_bridges] if own.exists() else of_bridges
 
 
 def later_records(layout: ServerLayout, backup: ServerBackup) -> list[bytes]:
@@ -63,7 +64,8 @@ def add_records(layout: ServerLayout, lines: Iterable[bytes]) -> None:
     for line in lines:
         with suppress(RefusedError):
             records.append(SiteRecord.decode(line, authorities))
-    for file in {*site_lists_on(layout), *[ca.site_list] * ca.has_ca}:
+    of_ca = [ca.site_list] if ca.has_ca else []
+    for file in {*site_lists_on(layout), *of_ca}:
         stored = StoredSiteList(file)
         for record in records:
             stored.add(record)

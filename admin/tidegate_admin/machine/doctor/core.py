@@ -298,7 +298,8 @@ def _judge_access(reach: CoreReach) -> list[Finding]:
         ]
     if reach.component == "alarms":
         needed = (("read", _READ, (*ALARMS_READS, *ALARMS_WRITES)), ("write", _WRITE, (*ALARMS_WRITES, WATCHES_STREAM)))
-        lacking = ["describe the cluster"] * (_DESCRIBE not in allowed.cluster) + [
+        lacking = [] if _DESCRIBE in allowed.cluster else ["describe the cluster"]
+        lacking += [
             f"{verb} {some(denied)}"
             for verb, operation, names in needed
             if (denied := [name for name in names if operation not in allowed.topics.get(name, {operation})])

@@ -380,7 +380,7 @@ class MetadataImage:
             *topics,
             *users,
             *map(acl_added, self.acls),
-            *[access_changed(self.access_changed_ms)] * bool(self.access_changed_ms),
+            *([access_changed(self.access_changed_ms)] if self.access_changed_ms else []),
             producer_ids_taken(self.next_producer_id),
         ]
 
