@@ -9,7 +9,7 @@ from tidegate.delivery_notes import DeliveryNotes
 from tidegate.event import Event, StreamPartition
 from tidegate.kafka_reader import Reading
 from tidegate.next_offsets import NextOffsets
-from tidegate.progress import Progress
+from tidegate.progress import ConsumerPositions
 
 
 class EventBuffer:
@@ -26,7 +26,7 @@ class EventBuffer:
         """`Reading.positions`, which lie after `events`."""
         self.checked: int | None = None
         """See `Reading.checked`."""
-        self.progress = Progress()
+        self.progress = ConsumerPositions()
         self.notes = DeliveryNotes()
         self._recorded = 0  # how many of the events are recorded in `progress`
         self._evidence: Mapping[StreamPartition, Checkpoint] = {}

@@ -13,7 +13,7 @@ from tidegate.errors import CommitRefusedError
 from tidegate.event import Event, StreamPartition
 
 
-class Progress:
+class ConsumerPositions:
     """Delivered and committed positions by partition; a position is the offset of the next event."""
 
     def __init__(self) -> None:

@@ -41,7 +41,7 @@ class SiteState(StrEnum):
     """It has never reported."""
 
 
-class Verdict(NamedTuple):
+class SiteLiveness(NamedTuple):
     """Holds a site's state, and the evidence for it."""
 
     state: SiteState
@@ -75,7 +75,7 @@ def unreported_sites(bridges: Mapping[str, BridgeRecord], now_ms: int) -> set[st
     return {name for one in bridges.values() if one.is_running(now_ms) for name in one.report.unreported_sites}
 
 
-_ONLINE: Final = Verdict(SiteState.ONLINE)
+_ONLINE: Final = SiteLiveness(SiteState.ONLINE)
 
 
 class SiteRule:
@@ -107,7 +107,7 @@ class SiteRule:
             elif counted > sum(time_ms >= self._first_start_ms for time_ms in times_ms):
                 self._earlier = SiteState.SILENT
 
-    def judge(self, site: SiteRecord, *, heard_ms: int | None = None, is_unanswered: bool = False) -> Verdict:
+    def judge(self, site: SiteRecord, *, heard_ms: int | None = None, is_unanswered: bool = False) -> SiteLiveness:
         """Return the state of a site.
 
         Args:
@@ -117,16 +117,16 @@ class SiteRule:
         """
         report = site.report
         if not report.online:
-            return Verdict(SiteState.OFFLINE, site.written_ms)
+            return SiteLiveness(SiteState.OFFLINE, site.written_ms)
         age_ms = self._now_ms - (heard_ms or site.written_ms)
         verdict = self._by_bridges(site, is_fresh=age_ms <= _FRESH_MS)
         is_overdue = age_ms > SILENT_AFTER_MS * max(1, (report.interval_ms or 0) / _USUAL_INTERVAL_MS)
         if verdict.state is SiteState.ONLINE and (is_overdue or is_unanswered):
             since_ms = None if report.watched is False else heard_ms or site.written_ms
-            return Verdict(SiteState.SILENT, since_ms, "its uplink is down, or no bridge answers it")
+            return SiteLiveness(SiteState.SILENT, since_ms, "its uplink is down, or no bridge answers it")
         return verdict
 
-    def _by_bridges(self, site: SiteRecord, *, is_fresh: bool) -> Verdict:
+    def _by_bridges(self, site: SiteRecord, *, is_fresh: bool) -> SiteLiveness:
         if site.writer is not None and self._are_bridges_known:
             return self._by_own_bridge(site, site.writer, is_fresh=is_fresh)
         if (
@@ -136,28 +136,32 @@ class SiteRule:
         ):
             return _ONLINE
         if not self._is_any_running:
-            return Verdict(SiteState.SILENT, None, "no bridge is running")
+            return SiteLiveness(SiteState.SILENT, None, "no bridge is running")
         if self._earlier is SiteState.ONLINE:
             return _ONLINE
-        return Verdict(self._earlier, self._first_start_ms, "it has not reported since its bridge stopped")
+        return SiteLiveness(self._earlier, self._first_start_ms, "it has not reported since its bridge stopped")
 
-    def _by_own_bridge(self, site: SiteRecord, writer: BridgeProcess, *, is_fresh: bool) -> Verdict:
+    def _by_own_bridge(self, site: SiteRecord, writer: BridgeProcess, *, is_fresh: bool) -> SiteLiveness:
         name, bridge = writer.bridge, self._bridges.get(writer.bridge)
         is_same_run = bridge is not None and bridge.report.started_ms == writer.started_ms
         if bridge is None and self._now_ms - site.written_ms > _FAILOVER_MS:
-            return Verdict(SiteState.OFFLINE, None, f"its bridge {name} is gone")
+            return SiteLiveness(SiteState.OFFLINE, None, f"its bridge {name} is gone")
         if bridge is None or (not is_same_run and bridge.written_ms <= site.written_ms):
-            return _ONLINE if is_fresh else Verdict(SiteState.SILENT, None, f"its bridge {name} does not report")
+            return _ONLINE if is_fresh else SiteLiveness(SiteState.SILENT, None, f"its bridge {name} does not report")
         if not is_same_run:
             reason = f"it has not reconnected since bridge {name} restarted"
-            return Verdict(SiteState.OFFLINE, bridge.report.started_ms, reason)
+            return SiteLiveness(SiteState.OFFLINE, bridge.report.started_ms, reason)
         if not bridge.report.online:
-            return Verdict(SiteState.OFFLINE, bridge.written_ms, f"it has not reconnected since bridge {name} stopped")
+            return SiteLiveness(
+                SiteState.OFFLINE, bridge.written_ms, f"it has not reconnected since bridge {name} stopped"
+            )
         if is_fresh or bridge.is_running(self._now_ms):
             return _ONLINE
         if self._is_any_running and self._now_ms - bridge.written_ms > _FAILOVER_MS:
-            return Verdict(SiteState.OFFLINE, bridge.written_ms, f"it has not reconnected since bridge {name} failed")
-        return Verdict(SiteState.SILENT, bridge.written_ms, f"its bridge {name} does not report")
+            return SiteLiveness(
+                SiteState.OFFLINE, bridge.written_ms, f"it has not reconnected since bridge {name} failed"
+            )
+        return SiteLiveness(SiteState.SILENT, bridge.written_ms, f"its bridge {name} does not report")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,7 +15,7 @@ from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.sites.enrolment import LATE_MAX
 from tidegate_bridge.status.edge_roster import UNNAMED_WATCHED_MAX, EdgeRoster
 from tidegate_bridge.uplink import producer_progress, producers
-from tidegate_bridge.uplink.producer_progress import SUCCESSORS_MIN, ProducerRecord, Progress
+from tidegate_bridge.uplink.producer_progress import SUCCESSORS_MIN, ProducerRecord, ProgressTracker
 from tidegate_core.log.producers import EXPIRATION_MS_DEFAULT
 from tidegate_wire.uplink.resumption import Epoch, Mark, Reach
 from tidegate_wire.uplink.status_report import StatusReport, Watch
@@ -35,7 +35,7 @@ def started(progress, producer_id, *, streams=("events",), is_used=True, cluster
 
 
 def history(starts, **options):
-    progress = Progress(lambda *_: None)
+    progress = ProgressTracker(lambda *_: None)
     started(progress, 0)
     for producer_id in range(1, starts + 1):
         started(progress, producer_id, **options)
@@ -81,7 +81,7 @@ def test_unreadable_progress_is_ignored():
 
 @pytest.mark.usefixtures("large_fleet")
 def test_late_writes_of_earlier_ids_do_not_finish_the_newest():
-    progress = Progress(lambda *_: None)
+    progress = ProgressTracker(lambda *_: None)
     for producer_id in reversed(range(20)):
         started(progress, producer_id)
     assert progress.finished("edge", "c") == []

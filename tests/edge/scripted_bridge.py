@@ -16,7 +16,7 @@ from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.packets import Connect
 from tidegate_wire.records import BatchHeader, Record, check_batch, read_records
 from tidegate_wire.uplink.messages import Ack, AckError, Batch, Feature, Hello, StreamInfo, Welcome
-from tidegate_wire.uplink.receipts import CHECK_AGAIN, CHECK_REQUEST, Shortfall, Verdict
+from tidegate_wire.uplink.receipts import CHECK_AGAIN, CHECK_REQUEST, ReceiptAnswer, Shortfall
 from tidegate_wire.uplink.status_report import StatusReport
 from tidegate_wire.uplink.topics import FROM_EDGE, UplinkKind, filter_for, parse_topic, topic
 
@@ -91,12 +91,12 @@ class ScriptedBridge:
 
         return restore
 
-    def _verdicts(self, hello: Hello) -> dict[str, Verdict]:
+    def _verdicts(self, hello: Hello) -> dict[str, ReceiptAnswer]:
         verdicts = {}
         for stream, (_, receipts) in hello.receipts.items():
             held = tuple(self._ends.get((stream, one.partition, one.producer_id), 0) for one in receipts)
             if held != tuple(one.records for one in receipts):
-                verdicts[stream] = Verdict(held, self.cause)
+                verdicts[stream] = ReceiptAnswer(held, self.cause)
         return verdicts
 
     def _send(self, kind: UplinkKind, payload: bytes) -> None:

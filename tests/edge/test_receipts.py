@@ -18,7 +18,7 @@ from tidegate_edge.event_log.receipts import (
     Receipts,
 )
 from tidegate_wire.uplink.messages import Hello, UplinkMessageError, Welcome
-from tidegate_wire.uplink.receipts import SAMPLES_MAX, Receipt, Sample, StreamReceipts, Verdict
+from tidegate_wire.uplink.receipts import SAMPLES_MAX, Receipt, ReceiptAnswer, Sample, StreamReceipts
 
 
 def after(receipts, producer, records, first, ack):
@@ -76,6 +76,6 @@ def test_receipts_and_verdicts_cross_the_link_within_a_limit():
     with pytest.raises(UplinkMessageError, match="more than"):
         Hello.decode(hello(SAMPLES_MAX).encode())
     limits = {"batch_bytes_max": 1, "window_batches_max": 1}
-    verdicts = {"x": Verdict((4, -1), reason="no right to read")}
+    verdicts = {"x": ReceiptAnswer((4, -1), reason="no right to read")}
     welcome = Welcome(session="s", producer_id=None, producer_epoch=0, streams=(), verdicts=verdicts, **limits)
     assert Welcome.decode(welcome.encode()) == welcome

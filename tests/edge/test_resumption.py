@@ -11,7 +11,7 @@ import pytest
 from tests.edge.format1 import write_format1
 from tests.edge.support import event, open_log
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
-from tidegate_bridge.uplink.producer_progress import ProducerRecord, Progress
+from tidegate_bridge.uplink.producer_progress import ProducerRecord, ProgressTracker
 from tidegate_edge.event_log import AddBatchSet, Event, EventLog, LogLimits, SettleBatchSet, epochs
 from tidegate_edge.event_log.batches import BatchSetPlan
 from tidegate_edge.uplink.backlog import Resumption
@@ -32,7 +32,7 @@ class World:
     def __init__(self, seed):
         self.chance = Random(seed)
         self.partitions = 3 * (seed % 2)
-        self.progress = Progress(lambda *_: None)
+        self.progress = ProgressTracker(lambda *_: None)
         self.core = []
         self.count = self.producer_id = 0
 

@@ -12,7 +12,7 @@ import pytest
 from tidegate_edge.upgrade import formats, installer
 from tidegate_edge.upgrade.flow import SAMPLES_MAX, Flow, Readings
 from tidegate_edge.upgrade.installer import Phase, Request, State, known_fields
-from tidegate_edge.upgrade.progress import INSTALLS_MAX, RETRIES_MAX, EdgeHealth, Progress, Record
+from tidegate_edge.upgrade.progress import INSTALLS_MAX, RETRIES_MAX, EdgeHealth, Record, UpgradeProgress
 from tidegate_edge.upgrade.remote import FILE_NAME, RemoteUpgrades
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.json_fields import UplinkMessageError
@@ -26,7 +26,7 @@ class Site:
 
     def __init__(self):
         self.now_s, self.installer = 0, State()
-        self.progress = Progress("1", {"event log": 4}, Record())
+        self.progress = UpgradeProgress("1", {"event log": 4}, Record())
         self.sensors = lambda _now_s: Readings()
         """Returns the readings of one second."""
         self.readings = Readings()
@@ -57,7 +57,7 @@ class Site:
         self.installer = State(phase=phase, version="2", **fields)
         if runs:
             stored = json.loads(json.dumps(asdict(self.progress.record)))
-            self.progress = Progress(runs, {}, Record(**known_fields(Record(), stored)))
+            self.progress = UpgradeProgress(runs, {}, Record(**known_fields(Record(), stored)))
 
     def begin_trial(self, health=WELL):
         assert self.run(1, health) == "download"

@@ -15,7 +15,7 @@ from tests.support.waiting import until
 from tidegate_bridge.kafka import batch_search
 from tidegate_bridge.kafka import client as kafka_client
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.uplink.producer_progress import Progress
+from tidegate_bridge.uplink.producer_progress import ProgressTracker
 from tidegate_bridge.uplink.service import UplinkService
 
 
@@ -73,7 +73,7 @@ async def check_returning_site(address, stage, monkeypatch, *, bridge_crashes, b
             acks = []
             patched.setattr(UplinkService, "_send_ack", lambda _self, _edge, ack: acks.append(ack))
             if bridge_crashes:
-                patched.setattr(Progress, "stored", lambda *_: None)
+                patched.setattr(ProgressTracker, "stored", lambda *_: None)
             async with site.edge(default_stream=stream) as edge:
                 await edge.log.append([event(0, stream=stream, payload=b"autumn", event_time_ms=1_000)])
                 await until(lambda: any(ack.error is None for ack in acks))

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from tidegate_runtime.address import Address
 from tidegate_runtime.observability.endpoint import ObservabilityEndpoint
-from tidegate_runtime.observability.http import HttpLimits, HttpServer, Request, Response
+from tidegate_runtime.observability.http import HttpLimits, HttpRequest, HttpServer, Response
 from tidegate_runtime.observability.metric import Readiness, Reading, counter
 
 BODY = b"x" * 1_000
@@ -24,7 +24,7 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 @asynccontextmanager
 async def serving(limits: HttpLimits | None = None, body: bytes = BODY) -> AsyncIterator[Address]:
-    async def answer(request: Request) -> Response:
+    async def answer(request: HttpRequest) -> Response:
         return Response(body=body if request.path == "/page" else request.path.encode())
 
     server = HttpServer(answer, limits)

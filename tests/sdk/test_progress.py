@@ -6,7 +6,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from tidegate.errors import CommitRefusedError
 from tidegate.event import Event, StreamPartition
-from tidegate.progress import Progress
+from tidegate.progress import ConsumerPositions
 
 P0, P1 = StreamPartition("telemetry", 0), StreamPartition("telemetry", 1)
 
@@ -23,7 +23,7 @@ def event(offset: int, partition: StreamPartition = P0) -> Event:
 
 
 def test_what_was_delivered_may_be_committed_and_no_more() -> None:
-    progress = Progress()
+    progress = ConsumerPositions()
     assert progress.uncommitted() == {}
     progress.deliver([event(4), event(5), event(9, P1)])
     assert progress.uncommitted() == {P0: 6, P1: 10}
@@ -32,20 +32,20 @@ def test_what_was_delivered_may_be_committed_and_no_more() -> None:
 
 
 def test_what_was_committed_is_not_committed_again() -> None:
-    progress = Progress()
+    progress = ConsumerPositions()
     progress.deliver([event(4), event(9, P1)])
     progress.commit_done({P0: 5})
     assert progress.uncommitted() == {P1: 10}
 
 
 def test_a_commit_up_to_an_event_concerns_its_partition_only() -> None:
-    progress = Progress()
+    progress = ConsumerPositions()
     progress.deliver([event(4), event(5), event(9, P1)])
     assert progress.uncommitted_up_to(event(4)) == {P0: 5}
 
 
 def test_a_commit_never_moves_back() -> None:
-    progress = Progress()
+    progress = ConsumerPositions()
     progress.deliver([event(4), event(5)])
     progress.commit_done({P0: 6})
     assert progress.uncommitted_up_to(event(4)) == {}
@@ -54,7 +54,7 @@ def test_a_commit_never_moves_back() -> None:
 
 
 def test_a_revoked_partition_is_neither_committed_nor_remembered() -> None:
-    progress = Progress()
+    progress = ConsumerPositions()
     progress.deliver([event(4), event(9, P1)])
     progress.release([P0])
     assert progress.uncommitted() == {P1: 10}
@@ -70,7 +70,7 @@ class AnyOrderOfEvents(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.progress = Progress()
+        self.progress = ConsumerPositions()
         self.delivered: dict[StreamPartition, int] = {}
         self.committed: dict[StreamPartition, int] = {}
 

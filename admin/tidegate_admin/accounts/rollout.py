@@ -19,7 +19,7 @@ from tidegate_admin.contexts.lookup import check_same_gateway
 from tidegate_admin.desired.declaring import Declaring, declaring
 from tidegate_admin.desired.folder_records import AccountChange, all_pages
 from tidegate_admin.desired.following import Goal
-from tidegate_admin.rollout.engine import Cluster, Fleet, Pace, Request, Rollout
+from tidegate_admin.rollout.engine import Cluster, Fleet, Pace, Rollout, SiteRequest
 from tidegate_admin.rollout.outcomes import SiteOutcome, Status
 from tidegate_admin.sites.discovery import announce_passwords
 from tidegate_admin.sites.selection import select_sites, select_with_accounts
@@ -166,7 +166,7 @@ class AccountRollout:
         while True:
             query = AccountUpdate(export_from=f"{max(accounts)}\0" if accounts else "").encode()
             wait_s = max(self._wait_s, _QUERY_WAIT_S_MIN)
-            request = Request(ACCOUNTS_HANDLER, {site: [query]}, max(wait_s, _QUERY_EXPIRES_S_MIN))
+            request = SiteRequest(ACCOUNTS_HANDLER, {site: [query]}, max(wait_s, _QUERY_EXPIRES_S_MIN))
             (outcome,) = await Rollout(fleet, request, Pace(wait_s)).run()
             if outcome.status is Status.REFUSED and "export_from" in outcome.reason:
                 raise RefusedError(
@@ -187,7 +187,7 @@ class AccountRollout:
 
     async def _check(self, job: Declaring, sites: Sequence[str]) -> list[AccountsResult]:
         """Ask the online sites for their digests. This changes nothing at a site, and publishes nothing."""
-        request = Request(ACCOUNTS_HANDLER, dict.fromkeys(sites, (b"",)), max(self._wait_s, _QUERY_EXPIRES_S_MIN))
+        request = SiteRequest(ACCOUNTS_HANDLER, dict.fromkeys(sites, (b"",)), max(self._wait_s, _QUERY_EXPIRES_S_MIN))
         results = []
         for one in await Rollout(job.fleet, request, Pace(self._wait_s or _QUERY_WAIT_S_MIN)).run():
             result = AccountsResult(one.site, one.status, one.reason)

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from tidegate_admin.configuration.fleet import FleetFile, SentDocuments, differences
 from tidegate_admin.desired.declaring import Declaring, declaring
 from tidegate_admin.desired.following import FollowingEvent, Goal
-from tidegate_admin.rollout.engine import Cluster, Pace, Request, Rollout, why_not_online
+from tidegate_admin.rollout.engine import Cluster, Pace, Rollout, SiteRequest, why_not_online
 from tidegate_admin.rollout.outcomes import SiteOutcome, Status, WaveSent
 from tidegate_admin.settings.loading import read_toml
 from tidegate_admin.sites.selection import labels_dir, labels_of_sites, labels_of_tokens
@@ -176,7 +176,7 @@ class ConfigurationPlan:
     async def _answers(self, names: Iterable[str], handler: str, decode: Callable[[bytes], T]) -> dict[str, T]:
         """Query the edges, and return the answers that arrive in time."""
         answers: dict[str, T] = {}
-        request = Request(handler, {name: [b""] for name in names}, expires_s=ASK_TIMEOUT_S)
+        request = SiteRequest(handler, {name: [b""] for name in names}, expires_s=ASK_TIMEOUT_S)
         with suppress(RefusedError):  # an operator who may only read can still compare
             for outcome in await Rollout(self._job.fleet, request, Pace(ASK_TIMEOUT_S)).run():
                 with suppress(UplinkMessageError):

@@ -19,7 +19,7 @@ from tidegate_admin.desired.following import Following, FollowingEvent, Goal
 from tidegate_admin.desired.publishing import NO_STREAMS
 from tidegate_admin.desired.stand_in import StandIn
 from tidegate_admin.desired.store import DesiredStore, Records, is_denied
-from tidegate_admin.rollout.engine import Cluster, Fleet, Pace, Request, Rollout
+from tidegate_admin.rollout.engine import Cluster, Fleet, Pace, Rollout, SiteRequest
 from tidegate_admin.rollout.outcomes import SiteOutcome, Status
 from tidegate_runtime.desired.declarations import Declaration, id_at, time_of
 from tidegate_runtime.desired.progress import SiteProgress
@@ -152,7 +152,7 @@ class Declaring:
 
     async def queue(self, subject: Subject, payloads: Mapping[str, Sequence[bytes]]) -> None:
         """Send ordinary commands, which wait for 30 days, to the sites that a stand-in can't reach."""
-        await Rollout(self.fleet, Request(JUDGES[subject].handler, payloads), Pace(0)).start()
+        await Rollout(self.fleet, SiteRequest(JUDGES[subject].handler, payloads), Pace(0)).start()
 
     async def _queue_for_offline(
         self, goal: Goal, following: Following, to_queue: Callable[[str], Sequence[bytes]]

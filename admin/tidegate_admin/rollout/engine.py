@@ -1,6 +1,6 @@
 """Sends a request to sites and waits for their answers, for all sites at once or in waves.
 
-A job that queries or restarts sites builds a `Request`, and interprets the outcomes. Settings, accounts and versions
+A job that queries or restarts sites builds a `SiteRequest`, and interprets the outcomes. Settings, accounts and versions
 are declared instead (`tidegate_admin.desired`).
 """
 
@@ -80,7 +80,7 @@ class Cluster:
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class SiteRequest:
     """Commands for a handler in the edges."""
 
     handler: str
@@ -118,7 +118,7 @@ class Rollout:
     """
 
     def __init__(
-        self, fleet: Fleet, request: Request, pace: Pace, on_event: Callable[[Event], None] = lambda _event: None
+        self, fleet: Fleet, request: SiteRequest, pace: Pace, on_event: Callable[[Event], None] = lambda _event: None
     ) -> None:
         self._fleet, self._request, self._pace, self._on_event = fleet, request, pace, on_event
         self._unsent = sorted(request.payloads)

@@ -10,7 +10,7 @@ from typing import Final
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.contexts.lookup import check_same_gateway
-from tidegate_admin.rollout.engine import Cluster, Event, Pace, Request, Rollout
+from tidegate_admin.rollout.engine import Cluster, Event, Pace, Rollout, SiteRequest
 from tidegate_admin.rollout.outcomes import SiteOutcome, Status
 from tidegate_admin.sites.labels import nearest
 from tidegate_admin.sites.selection import SiteSelection
@@ -35,7 +35,7 @@ async def ask_site(cluster: Cluster, site: str, handler: str, payload: bytes, wa
                 f"no edge named {site} has reported to this cluster{nearest(site, fleet.sites)}",
                 hint="`tidegate site list` shows the sites that were added",
             )
-        (outcome,) = await Rollout(fleet, Request(handler, {site: [payload]}, expires_s=wait_s), Pace(wait_s)).run()
+        (outcome,) = await Rollout(fleet, SiteRequest(handler, {site: [payload]}, expires_s=wait_s), Pace(wait_s)).run()
     return answer_in(outcome)
 
 
@@ -43,7 +43,7 @@ async def examine_sites(cluster: Cluster, selection: SiteSelection, wait_s: floa
     """Run the checks at all selected sites at once. `answer_in` reads each outcome."""
     async with cluster.fleet() as fleet:
         payloads = dict.fromkeys(selection.among(fleet.sites, cluster.login), (b"",))
-        return await Rollout(fleet, Request(DOCTOR_HANDLER, payloads, expires_s=wait_s), Pace(wait_s)).run()
+        return await Rollout(fleet, SiteRequest(DOCTOR_HANDLER, payloads, expires_s=wait_s), Pace(wait_s)).run()
 
 
 async def restart_sites(
@@ -59,7 +59,7 @@ async def restart_sites(
 
     async with cluster.fleet() as fleet:
         payloads = dict.fromkeys(selection.among(fleet.sites, cluster.login), (b"",))
-        await Rollout(fleet, Request(RESTART_HANDLER, payloads, expires_s=pace.wait_s), pace, take).run()
+        await Rollout(fleet, SiteRequest(RESTART_HANDLER, payloads, expires_s=pace.wait_s), pace, take).run()
     return outcomes
 
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.streams import maybe_compacted
-from tidegate_admin.rollout.engine import Cluster, Event, Pace, Request, Rollout
+from tidegate_admin.rollout.engine import Cluster, Event, Pace, Rollout, SiteRequest
 from tidegate_admin.rollout.outcomes import SiteOutcome, Status
 from tidegate_admin.sites.selection import SiteSelection
 from tidegate_wire.uplink.json_fields import lenient_fields, number_in, to_json
@@ -54,7 +54,7 @@ async def resend_withheld(
     async with cluster.fleet() as fleet:
         request = to_json({"streams": list(streams), "except": [] if with_compacted else await _compacted(cluster)})
         payloads = dict.fromkeys(selection.among(fleet.sites, cluster.login), (request,))
-        return list(map(_read, await Rollout(fleet, Request(RESEND_HANDLER, payloads), pace, take).run()))
+        return list(map(_read, await Rollout(fleet, SiteRequest(RESEND_HANDLER, payloads), pace, take).run()))
 
 
 async def _compacted(cluster: Cluster) -> list[str]:

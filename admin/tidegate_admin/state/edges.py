@@ -17,14 +17,10 @@ from typing import Final, NamedTuple
 
 from tidegate.complete_times import CompleteTimes
 from tidegate.lost_periods import LostPeriod, UnknownPeriod
-from tidegate.site_state import BridgeRecord, SiteRecord, SiteRule, SiteState, Verdict
+from tidegate.site_state import BridgeRecord, SiteLiveness, SiteRecord, SiteRule, SiteState
 from tidegate_admin.state.devices import ReportedDevices
 from tidegate_admin.state.edge_problems import edge_problems
-from tidegate_admin.state.model import (
-    EdgeStreamView,
-    EdgeView,
-    Health,
-)
+from tidegate_admin.state.model import EdgeStreamView, EdgeView, Health
 from tidegate_admin.state.rates import CounterRate
 from tidegate_admin.state.reports import EdgeReport
 from tidegate_runtime.causes import BACKLOG_EVENTS_MIN
@@ -62,7 +58,7 @@ _OWN_PREFIX: Final = "tidegate."
 class _Edge:
     newest: EdgeReport
     record: SiteRecord = field(init=False)
-    verdict: Verdict = field(init=False)
+    verdict: SiteLiveness = field(init=False)
     is_unanswered: bool = False
     had_accounts: bool = False
     heard_ms: int = 0
@@ -143,7 +139,7 @@ class EdgeTracker:
             edge.rate_in.still()
             edge.rate_out.still()
         edge.record, edge.is_unanswered = SiteRecord(report.status, report.written_ms, report.writer), False
-        edge.verdict = Verdict(SiteState.ONLINE) if online else Verdict(SiteState.OFFLINE, report.written_ms)
+        edge.verdict = SiteLiveness(SiteState.ONLINE) if online else SiteLiveness(SiteState.OFFLINE, report.written_ms)
         edge.view, edge.viewed_ms = _view(edge, edge.heard_ms), edge.heard_ms
 
     def remove(self, name: str, at_ms: int) -> None:

@@ -14,10 +14,10 @@ from tidegate_bridge.kafka.duplicates import Duplicates, Finding
 from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_bridge.kafka.send_queue import (
     Answer,
+    BatchAction,
     QueuedBatch,
     SendQueue,
     Settled,
-    Verdict,
     is_refused_after_retries,
     tells_of_another_leader,
     verdict_of,
@@ -130,7 +130,7 @@ class Dispatcher:
 
     def _refuse(self, way: _QueueState, entry: QueuedBatch) -> None:
         if not self._closed:
-            way.lane.settle(entry, Answer(verdict=Verdict.REFUSED, error=MUST_CHECK), self._now_ms())
+            way.lane.settle(entry, Answer(verdict=BatchAction.REFUSED, error=MUST_CHECK), self._now_ms())
             self._pump(way)
 
     def _send(self, way: _QueueState, entry: QueuedBatch, connection: ProducerConnection, finding: Finding) -> None:
@@ -178,7 +178,7 @@ class Dispatcher:
         except (TidegateError, MessageError) as error:
             code = error.code.name if isinstance(error, CoreRefused) else ErrorCode.network_exception.name
             refusal = AckError(code=code, reason=str(error), retriable=True)
-            way.lane.unreachable(Answer(verdict=Verdict.RETRY, error=refusal), self._now_ms())
+            way.lane.unreachable(Answer(verdict=BatchAction.RETRY, error=refusal), self._now_ms())
         finally:
             way.search = None
         self._pump(way)
@@ -200,7 +200,7 @@ class Dispatcher:
             assert isinstance(error, CoreUnreachable), error
             self._client.forget_leader(stream, partition)
             refusal = AckError(code=ErrorCode.network_exception.name, reason=str(error), retriable=True)
-            answer = Answer(verdict=Verdict.RETRY, error=refusal)
+            answer = Answer(verdict=BatchAction.RETRY, error=refusal)
         if answer.offset is not None:
             self._fence.stored(entry.batch, answer.offset)
             self._duplicates.note_stored(entry.batch, answer.offset, may_be_duplicate=entry.may_be_duplicate)
@@ -221,15 +221,15 @@ class Dispatcher:
         producer_id, _, stream, partition = way.key
         code = result.error_code
         verdict = verdict_of(code, entry.batch.header.base_sequence)
-        if verdict is Verdict.STORED:
+        if verdict is BatchAction.STORED:
             known = code is ErrorCode.none and result.base_offset >= 0
             return Answer(verdict=verdict, offset=result.base_offset if known else None)
         if code is ErrorCode.message_too_large and entry.may_be_rewritten:  # the edge's own bytes may still fit
-            verdict, entry.may_be_rewritten = Verdict.RETRY, False
+            verdict, entry.may_be_rewritten = BatchAction.RETRY, False
         if tells_of_another_leader(code):
             self._client.forget_leader(stream, partition)
         details: dict[str, Any] = {"stream": stream, "partition": partition, "producer_id": producer_id}
         _log.debug("batch_not_stored", code=code.name, verdict=verdict.value, reason=result.message, **details)
-        retriable = verdict is not Verdict.REFUSED and not is_refused_after_retries(code)
+        retriable = verdict is not BatchAction.REFUSED and not is_refused_after_retries(code)
         reason = result.message or f"the core answered {code.name}"
         return Answer(verdict=verdict, error=AckError(code=code.name, reason=reason, retriable=retriable))

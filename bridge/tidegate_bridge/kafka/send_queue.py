@@ -24,7 +24,7 @@ from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import AckError
 
 
-class Verdict(Enum):
+class BatchAction(Enum):
     """What to do with a batch after an answer."""
 
     STORED = "stored"
@@ -80,13 +80,13 @@ _NOT_THE_LEADER: Final = frozenset(
 )
 
 
-def verdict_of(code: ErrorCode, base_sequence: int) -> Verdict:
+def verdict_of(code: ErrorCode, base_sequence: int) -> BatchAction:
     """The meaning of an error code in a Produce response to a batch that begins with that sequence."""
     if code in (ErrorCode.none, ErrorCode.duplicate_sequence_number):
-        return Verdict.STORED
+        return BatchAction.STORED
     if code in _BEFORE_IS_MISSING or (code is ErrorCode.unknown_producer_id and base_sequence > 0):
-        return Verdict.RETRY_IN_ORDER
-    return Verdict.REFUSED if code in _REFUSED else Verdict.RETRY
+        return BatchAction.RETRY_IN_ORDER
+    return BatchAction.REFUSED if code in _REFUSED else BatchAction.RETRY
 
 
 def is_refused_after_retries(code: ErrorCode) -> bool:
@@ -141,7 +141,7 @@ class QueuedBatch:
 class Answer:
     """The result of one attempt to produce a batch."""
 
-    verdict: Verdict
+    verdict: BatchAction
     offset: int | None = None
     error: AckError | None = None
     """The error, unless the batch is stored. `retriable` is what the edge is told when no retries are left."""
@@ -197,10 +197,10 @@ class SendQueue:
     def settle(self, entry: QueuedBatch, answer: Answer, now_ms: int) -> None:
         """Report what became of a batch that `take` gave."""
         self._in_flight.remove(entry)
-        if answer.verdict is Verdict.STORED:
+        if answer.verdict is BatchAction.STORED:
             self._failures = 0
             self._finish(entry, answer.offset, None)
-        elif answer.verdict is Verdict.REFUSED:
+        elif answer.verdict is BatchAction.REFUSED:
             self._finish(entry, None, answer.error)
         else:
             if not self._returned:
@@ -221,7 +221,7 @@ class SendQueue:
             self._wait_or_give_up(answer, now_ms)
 
     def _wait_or_give_up(self, answer: Answer, now_ms: int) -> None:
-        in_order = answer.verdict is Verdict.RETRY_IN_ORDER
+        in_order = answer.verdict is BatchAction.RETRY_IN_ORDER
         longest_ms = min(OUT_OF_ORDER_MS, self._retry_ms) if in_order else self._retry_ms
         self._failures += 1
         oldest_ms = min(entry.added_ms for entry in self._waiting)

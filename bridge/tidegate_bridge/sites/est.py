@@ -34,7 +34,7 @@ class BadRequestError(RefusedError):
         self.response = _response(status, f"{reason}\n".encode())
 
 
-class Request(NamedTuple):
+class EstRequest(NamedTuple):
     """A complete HTTP request."""
 
     question: dict[str, str]
@@ -53,7 +53,7 @@ class Request(NamedTuple):
         return _response(HTTPStatus.OK, base64.encodebytes(der), kind)
 
 
-def read_request(received: bytes, *, bytes_max: int) -> Request | None:
+def read_request(received: bytes, *, bytes_max: int) -> EstRequest | None:
     """Parse a request, or return None if it is incomplete.
 
     Raises:
@@ -73,13 +73,13 @@ def read_request(received: bytes, *, bytes_max: int) -> Request | None:
         return None
     route = head.method, head.target.removeprefix(EST_PATH.encode())
     if route == (b"GET", b"cacerts"):
-        return Request({"ask": "cacerts"}, wants_pem=False)
+        return EstRequest({"ask": "cacerts"}, wants_pem=False)
     if route == (b"POST", b"simplereenroll"):
-        return Request({"ask": "reenrol", "key": _key(body)}, wants_pem=b"-----" in body)
+        return EstRequest({"ask": "reenrol", "key": _key(body)}, wants_pem=b"-----" in body)
     if route != (b"POST", b"simpleenroll"):
         raise BadRequestError(HTTPStatus.NOT_FOUND, f"{EST_PATH} has GET cacerts, POST simpleenroll and simplereenroll")
     token = _token(dict(head.headers).get(b"authorization", b""))
-    return Request({"ask": "enrol", "statement": token, "key": _key(body)}, wants_pem=b"-----" in body)
+    return EstRequest({"ask": "enrol", "statement": token, "key": _key(body)}, wants_pem=b"-----" in body)
 
 
 def _token(authorization: bytes) -> str:

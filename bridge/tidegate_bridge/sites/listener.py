@@ -136,7 +136,7 @@ class _Connection(asyncio.BufferedProtocol):
         if self._task is not None:
             self._task.cancel()
 
-    async def _respond(self, http: est.Request | None) -> None:
+    async def _respond(self, http: est.EstRequest | None) -> None:
         try:
             answer = await self._listener.answer(http.question if http else self._question(), self.shown)
         except TidegateError as error:

@@ -42,7 +42,7 @@ _log = structlog.get_logger()
 Submit = Callable[[CheckedBatch, Settled], None]
 
 
-class Admission:
+class BatchAuthorizer:
     """Passes authorized batches to `submit`, and answers the others with an error."""
 
     def __init__(

@@ -101,7 +101,7 @@ class _Writing:
     """By stream and partition, the progress that is not in its record yet."""
 
 
-class Progress:
+class ProgressTracker:
     """Collects progress from records and stored batches, and passes updated records to `write(key, value)`."""
 
     def __init__(self, write: Callable[[str, bytes], object]) -> None:

@@ -28,7 +28,7 @@ from tidegate_bridge.kafka.internal_streams import PROMPT_COMPACTION, CompactedW
 from tidegate_bridge.kafka.limits import change_topic_setting, read_topic_settings
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
-from tidegate_bridge.uplink.producer_progress import RECORDS_OF_EDGE_MAX, ProducerRecord, Progress
+from tidegate_bridge.uplink.producer_progress import RECORDS_OF_EDGE_MAX, ProducerRecord, ProgressTracker
 from tidegate_runtime.kafka_client.topic_settings import RETENTION, SITE_OFFLINE_MS_MAX
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import ProducerId
@@ -148,7 +148,7 @@ class Producers:
         """While the topic is read again, the table that will replace `_table`."""
         self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC, self._start_again)
         self._writer = CompactedWriter(client, PRODUCERS_STREAM, chance=random.random, spec=TOPIC)
-        self.progress = Progress(self._writer.put)
+        self.progress = ProgressTracker(self._writer.put)
         self._reads: SharedRequest[None, None] = SharedRequest(lambda _: self._read())
         self._issues: SharedRequest[tuple[str, bytes], None] = SharedRequest(lambda new: self._writer.write(dict(new)))
 

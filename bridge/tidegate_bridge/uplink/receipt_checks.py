@@ -30,10 +30,10 @@ from tidegate_wire.uplink.receipts import (
     NEEDS_SAMPLES,
     UNKNOWN,
     Receipt,
+    ReceiptAnswer,
     Sample,
     Shortfall,
     StreamReceipts,
-    Verdict,
     count_near,
 )
 
@@ -56,7 +56,7 @@ _log = structlog.get_logger()
 
 
 class _Held(NamedTuple):
-    """One number of `Verdict.held`, and why it is `UNKNOWN`."""
+    """One number of `ReceiptAnswer.held`, and why it is `UNKNOWN`."""
 
     records: int
     reason: str = ""
@@ -121,7 +121,7 @@ class ReceiptChecks:
 
     async def check(
         self, hello: Hello, partitions: Mapping[str, int], topic_ids: Mapping[str, str]
-    ) -> dict[str, Verdict]:
+    ) -> dict[str, ReceiptAnswer]:
         """Return the verdicts of the granted streams, except where every receipt holds exactly.
 
         Raises:
@@ -137,7 +137,8 @@ class ReceiptChecks:
             claim.probe()
             for name, some in claims.items()
             for claim in some
-            if claim.receipt.partition < partitions[name] and (causes[name] or Verdict(())).cause != Shortfall.MOVED
+            if claim.receipt.partition < partitions[name]
+            and (causes[name] or ReceiptAnswer(())).cause != Shortfall.MOVED
         ]
         found = dict(zip(probes, await self._lookup.find_all(probes), strict=True))  # where one is lost, the core jumps
         self._charge(hello.edge, sum(_cost(one) for one in found.values() if isinstance(one, Location)))
@@ -160,21 +161,21 @@ class ReceiptChecks:
             _Claim(edge, stream, receipts.topic_id, one, owner(one.producer_id) == edge) for one in receipts.receipts
         ]
 
-    async def _cause(self, hello: Hello, stream: str, current_id: str) -> Verdict | None:
+    async def _cause(self, hello: Hello, stream: str, current_id: str) -> ReceiptAnswer | None:
         """Return a verdict without numbers if the receipts are of another cluster or topic."""
         cluster, topic_id = hello.cluster, hello.receipts[stream].topic_id
         if cluster and self._client.cluster_id and cluster != self._client.cluster_id:
             if self._client.former_clusters is None:
                 grant = f"tidegate acl add {self._user} --allow read --stream {MOVES_STREAM}"
                 reason = f"the cluster has changed, and the bridge can't see whether that was planned; run `{grant}`"
-                return Verdict((), Shortfall.OTHER_CLUSTER, reason)
+                return ReceiptAnswer((), Shortfall.OTHER_CLUSTER, reason)
             if cluster in self._client.former_clusters:
-                return Verdict((), Shortfall.MOVED)
+                return ReceiptAnswer((), Shortfall.MOVED)
             await self._was_deleted(stream, topic_id)  # so that `status` reports a stream that has lost its settings
-            return Verdict((), Shortfall.OTHER_CLUSTER)
+            return ReceiptAnswer((), Shortfall.OTHER_CLUSTER)
         if topic_id and current_id and topic_id != current_id:
             is_deleted = await self._was_deleted(stream, topic_id)
-            return Verdict((), Shortfall.DELETED if is_deleted else Shortfall.ROLLED_BACK)
+            return ReceiptAnswer((), Shortfall.DELETED if is_deleted else Shortfall.ROLLED_BACK)
         return None
 
     async def _was_deleted(self, stream: str, topic_id: str) -> bool:
@@ -183,7 +184,7 @@ class ReceiptChecks:
         except CoreRefused:  # in doubt, the operator decides whether the events come back
             return True
 
-    async def _confirm(self, hello: Hello, verdicts: Mapping[str, Verdict], topic_ids: Mapping[str, str]) -> None:
+    async def _confirm(self, hello: Hello, verdicts: Mapping[str, ReceiptAnswer], topic_ids: Mapping[str, str]) -> None:
         """Log the shortfalls. A stream that was replaced during the check has another cause, so it is checked again."""
         short = [
             name
@@ -198,7 +199,7 @@ class ReceiptChecks:
         causes = {name: str(verdicts[name].cause) for name in short}
         _log.warning("receipts_not_held", edge=hello.edge, causes=causes)
 
-    async def _judge(self, claims: list[_Claim], found: Mapping[Probe, Location | TidegateError]) -> Verdict:
+    async def _judge(self, claims: list[_Claim], found: Mapping[Probe, Location | TidegateError]) -> ReceiptAnswer:
         newest = [found.get(claim.probe()) for claim in claims]
         is_rolled_back = any(one is None or (isinstance(one, Location) and one.place is Place.LOST) for one in newest)
         results = []
@@ -211,7 +212,7 @@ class ReceiptChecks:
                 self._failing.pop((claim.stream, claim.receipt.partition), None)
                 results.append(await self._count(claim, location, is_rolled_back=is_rolled_back))
         reason = next((one.reason for one in results if one.reason), "")
-        return Verdict(tuple(one.records for one in results), Shortfall.ROLLED_BACK, reason)
+        return ReceiptAnswer(tuple(one.records for one in results), Shortfall.ROLLED_BACK, reason)
 
     def _without_leader(self, claim: _Claim, error: TidegateError) -> _Held:
         """Raise the error during a failover. After that the edge goes on, and is checked when the leader is back."""

@@ -43,7 +43,7 @@ from tidegate_bridge.status.refusals import Refusals
 from tidegate_bridge.status.report_pacing import Report, ReportPacing
 from tidegate_bridge.status.spent_tokens import SpentTokens
 from tidegate_bridge.status.unchecked_reports import without_claims
-from tidegate_bridge.uplink.authorization import Admission
+from tidegate_bridge.uplink.authorization import BatchAuthorizer
 from tidegate_bridge.uplink.batch_checks import CheckedBatch, StreamPolicy, check_form, make_ack, try_parse_header
 from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.certificate_checks import CertificateChecks
@@ -64,13 +64,7 @@ from tidegate_runtime.tls.certificates import Certificate
 from tidegate_runtime.tls.identity import certificate_expiries
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.uplink.bridge_report import (
-    REFUSALS_MAX,
-    UNREPORTED_SITES_MAX,
-    BridgeProcess,
-    BridgeReport,
-    Refusal,
-)
+from tidegate_wire.uplink.bridge_report import REFUSALS_MAX, UNREPORTED_SITES_MAX, BridgeProcess, BridgeReport, Refusal
 from tidegate_wire.uplink.certificate_check import Check
 from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX
@@ -226,7 +220,7 @@ class UplinkService:
         )
         self._births = Births(self.client, chance=chance)
         self._latest = LatestValues(self.client, streams)
-        self._admission = Admission(
+        self._authorizer = BatchAuthorizer(
             self.client,
             self._producers,
             streams,
@@ -306,7 +300,7 @@ class UplinkService:
         self._verifier.close()
         await self._say_goodbye()
         await self._hellos.close()
-        await self._admission.close()
+        await self._authorizer.close()
         await self._latest.close()
         await self._producers.close()
         await self._dispatcher.close()
@@ -486,7 +480,7 @@ class UplinkService:
             elif self._fence.refuses(result):
                 self._settle(result, size_bytes, done, None, MUST_CHECK)
             else:
-                self._admission.admit(result, partial(self._settle, result, size_bytes, done))
+                self._authorizer.admit(result, partial(self._settle, result, size_bytes, done))
 
         self._verifier.verify(checked, verified)
 

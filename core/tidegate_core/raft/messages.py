@@ -168,7 +168,7 @@ class Timing:
 
 
 @dataclass(slots=True)
-class Progress:
+class FollowerProgress:
     """What a leader knows of one follower in its epoch."""
 
     end_offset: Offset = Offset(-1)  # noqa: RUF009  # a NewType is an int
@@ -191,7 +191,7 @@ class FetchVerdict:
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class VoterRequest:
     """A message to send to `voter`."""
 
     voter: NodeId
@@ -213,7 +213,7 @@ class Ready(NamedTuple):
     """Whether the replica leads and has established its high watermark."""
     vote: VoteState | None
     """The state to sync to disk before calling `saved`. No response from this step may be sent before that."""
-    requests: Sequence[Request]
+    requests: Sequence[VoterRequest]
     """The requests to send. Each is returned once, and only after the vote that it depends on is saved."""
     deadline_ms: int | None
     """When to call `tick`."""

@@ -18,15 +18,15 @@ from tidegate_core.raft.messages import (
     BeginEpoch,
     EndEpoch,
     FetchVerdict,
+    FollowerProgress,
     Log,
-    Progress,
     Randomness,
     Ready,
-    Request,
     Role,
     Timing,
     VoteRequest,
     VoteResponse,
+    VoterRequest,
     VoteState,
     is_unsure,
 )
@@ -112,10 +112,10 @@ class Replica:
         """The leader's last high watermark, which may be beyond this log's end. -1 until the leader has committed."""
         self.epoch_start = Offset(-1)
         """Where the log ended when this replica was elected."""
-        self.progress: dict[NodeId, Progress] = {}
+        self.progress: dict[NodeId, FollowerProgress] = {}
         self._granted: dict[NodeId, bool] = {}
         """The voters that granted a vote, and whether each vote is unconditional."""
-        self._requests: list[Request] = []
+        self._requests: list[VoterRequest] = []
         self._misses_leader = False
         """Whether it has lost its leader and is waiting for its turn to stand for election."""
         self._stood_ms = 0
@@ -161,7 +161,7 @@ class Replica:
 
     def ready(self) -> Ready:
         """End a step, and return what the owner must do."""
-        requests: Sequence[Request] = ()
+        requests: Sequence[VoterRequest] = ()
         if self._requests and self.unsaved is None:
             requests, self._requests = self._requests, []
         standing = self.role is Role.LEADER, self.epoch, self.leader
@@ -303,7 +303,7 @@ class Replica:
             end_offset=self._log.log_end_offset,
             is_pre_vote=is_pre_vote,
         )
-        self._requests += [Request(voter, request) for voter in self._asked() if voter != self.node_id]
+        self._requests += [VoterRequest(voter, request) for voter in self._asked() if voter != self.node_id]
 
     def on_vote_response(self, voter: NodeId, response: VoteResponse, now_ms: int) -> None:
         """A voter answered."""
@@ -470,7 +470,7 @@ class Replica:
         """Reset a follower's progress at a new fetch session, because it may now have another disk."""
         known = self.progress.get(follower)
         if known is not None:
-            self.progress[follower] = Progress(
+            self.progress[follower] = FollowerProgress(
                 last_fetch_ms=known.last_fetch_ms, confirmed_offset=known.confirmed_offset
             )
 
@@ -516,8 +516,8 @@ class Replica:
             self.may_vote = True
             self.unsaved = self.vote_state()
 
-    def _progress_of(self, follower: NodeId) -> Progress:
-        return self.progress.get(follower) or self.progress.setdefault(follower, Progress())
+    def _progress_of(self, follower: NodeId) -> FollowerProgress:
+        return self.progress.get(follower) or self.progress.setdefault(follower, FollowerProgress())
 
     # --- replicating: the follower's side
 

@@ -114,7 +114,7 @@ class _Comparison:
     if_it_fails: str
 
 
-class Progress:
+class UpgradeProgress:
     """One edge's upgrade. The caller saves `record` before it passes a step on to the installer."""
 
     def __init__(self, own_version: str, formats: dict[str, int], record: Record) -> None:

@@ -1,4 +1,4 @@
-"""Handles `tidegate site upgrade` in the edge: connects `Progress` to the commands, the disk and the installer."""
+"""Handles `tidegate site upgrade` in the edge: connects `UpgradeProgress` to the commands, the disk and the installer."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tidegate_edge.upgrade import installer
 from tidegate_edge.upgrade.flow import Readings
 from tidegate_edge.upgrade.formats import KEPT_BYTES_FOR_OLD_VERSION, READS, check_rollback_is_safe, lacks_kept_events
 from tidegate_edge.upgrade.installer import Phase, Request, State, known_fields
-from tidegate_edge.upgrade.progress import ROOM_BYTES, EdgeHealth, Progress, Record
+from tidegate_edge.upgrade.progress import ROOM_BYTES, EdgeHealth, Record, UpgradeProgress
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.volatile_storage import why_writes_vanish
 from tidegate_wire.errors import RefusedError
@@ -70,7 +70,7 @@ class RemoteUpgrades:
             self._saved = Record()
         if self._installer.may_roll_back:
             check_rollback_is_safe(self._saved.formats)
-        self._progress = Progress(version("tidegate"), READS, self._saved)
+        self._progress = UpgradeProgress(version("tidegate"), READS, self._saved)
         self._lock, self._wake = asyncio.Lock(), asyncio.Event()
         self._disk_trouble = ""
         self._delivered_at_start = 0

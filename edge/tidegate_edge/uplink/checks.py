@@ -23,9 +23,9 @@ from tidegate_wire.uplink.receipts import (
     UNKNOWN,
     Check,
     Receipt,
+    ReceiptAnswer,
     Shortfall,
     StreamReceipts,
-    Verdict,
 )
 
 HELLO_SAMPLES: Final = 1_000
@@ -233,12 +233,12 @@ class Checks:
             receipts += [Receipt(*chain, 0) for chain in sorted(chains - {one[:2] for one in receipts})]
         return tuple(receipts)
 
-    def _judge(self, name: str, asked: tuple[Receipt, ...], verdict: Verdict | None) -> None:
+    def _judge(self, name: str, asked: tuple[Receipt, ...], verdict: ReceiptAnswer | None) -> None:
         stream = self._streams[name]
         if verdict is None:
-            verdict = Verdict(tuple(one.records for one in asked))
+            verdict = ReceiptAnswer(tuple(one.records for one in asked))
         elif len(verdict.held) != len(asked):
-            verdict = Verdict((UNKNOWN,) * len(asked), reason="the bridge's answer does not fit the receipts")
+            verdict = ReceiptAnswer((UNKNOWN,) * len(asked), reason="the bridge's answer does not fit the receipts")
         answers = list(zip(asked, verdict.held, strict=True))
         short = {
             (one.producer_id, one.partition): max(0, held)

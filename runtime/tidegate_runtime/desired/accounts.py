@@ -12,7 +12,7 @@ from typing import Final
 
 from tidegate_runtime.desired.account_history import NO_ACCOUNTS, AccountHistory
 from tidegate_runtime.desired.declarations import SiteAccounts, shared_accounts
-from tidegate_runtime.desired.judgement import Pages, Request, Site, Verdict
+from tidegate_runtime.desired.judgement import Correction, Judgement, Pages, Site
 from tidegate_runtime.desired.progress import AccountsSeen, AccountsTrack, State
 from tidegate_wire.uplink.device_accounts import ACCOUNTS_HANDLER, AccountReport, AccountUpdate, digest_of
 
@@ -29,7 +29,7 @@ class AccountsJudge:
 
     handler = ACCOUNTS_HANDLER
 
-    def judge(self, site: Site, track: AccountsTrack | None) -> Verdict | None:
+    def judge(self, site: Site, track: AccountsTrack | None) -> Judgement | None:
         """See `Judge`. A site of which the CA's folder has no accounts gets the shared ones."""
         everything: Sequence[bytes] | Pages
         if (wanted := site.desired.accounts.get(site.name)) is not None:
@@ -43,7 +43,7 @@ class AccountsJudge:
             history, channel = AccountHistory(digest=digest_of(accounts)), rules[-1].channel if rules else ""
             wanted = SiteAccounts(history=history, stamp_ms=0, pages=0, lacking=tuple(lacking), channel=channel)
         track, request = _compare(site, replace(track or AccountsTrack(), target=wanted.target), wanted, everything)
-        return Verdict(track=track, channel=wanted.channel, request=request)
+        return Judgement(track=track, channel=wanted.channel, request=request)
 
     def answered(self, site: Site, track: AccountsTrack, answers: Sequence[bytes]) -> AccountsTrack:
         """See `Judge`."""
@@ -61,7 +61,7 @@ class AccountsJudge:
 
 def _compare(
     site: Site, track: AccountsTrack, wanted: SiteAccounts, everything: Sequence[bytes] | Pages
-) -> tuple[AccountsTrack, Request | None]:
+) -> tuple[AccountsTrack, Correction | None]:
     history, digest, found = wanted.history, _digest(site, track), track.found
     aim = history.digest, history.changed_ms
     is_damaged = site.report.accounts == "damaged" and not site.trusts_answer
@@ -78,20 +78,20 @@ def _compare(
     track = replace(track, reason="it has lost its accounts" if digest == NO_ACCOUNTS and track.aim else "")
     attempt = track.attempt
     if found is None or found.digest != digest or attempt is None or attempt.target != track.target:
-        return track, Request(payloads=[b""], after=track, is_question=True)
+        return track, Correction(payloads=[b""], after=track, is_question=True)
     is_overruled = max(track.overwritten_ms, found.changed_ms) < wanted.overwrite_ms
     is_replacement = not (found.count or found.changed_ms) and site.now_ms < wanted.replaced_ms + REPLACEMENT_MS
     has_had_change = track.delivered == track.target or track.aim == aim
     if is_overruled or is_replacement or is_older(found, site.report.accounts, track, history):
         is_change = wanted.change_pages and found.digest == wanted.change_from and not is_damaged
         after = replace(track, aim=aim, left=None)
-        request = Request(payloads=Pages(wanted, of_change=True) if is_change else everything, after=after)
+        request = Correction(payloads=Pages(wanted, of_change=True) if is_change else everything, after=after)
     elif wanted.change_pages and found.changed_ms < wanted.stamp_ms and not has_had_change:
-        request = Request(payloads=Pages(wanted, of_change=True), after=replace(track, aim=None, left=None))
+        request = Correction(payloads=Pages(wanted, of_change=True), after=replace(track, aim=None, left=None))
     else:
         return replace(track, state=State.NEWER, reason=_NEWER), None
     if not (attempt.is_question and attempt.is_answered and site.now_ms < attempt.ended_ms + ANSWER_VALID_MS):
-        return track, Request(payloads=[b""], after=track, is_question=True)
+        return track, Correction(payloads=[b""], after=track, is_question=True)
     return track, request
 
 

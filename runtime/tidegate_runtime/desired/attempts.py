@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from tidegate_runtime.desired.judgement import REPORT_LAG_MS, Judge, Pages, Request, Site
+from tidegate_runtime.desired.judgement import REPORT_LAG_MS, Correction, Judge, Pages, Site
 from tidegate_runtime.desired.progress import Attempt, Failure, State, Track
 from tidegate_wire.uplink.commands import PAGE_BYTES, UNKNOWN_HANDLER, Outcome, Status, too_old
 from tidegate_wire.uplink.json_fields import UplinkMessageError
@@ -27,7 +27,7 @@ REFUSAL_KEPT_MS: Final = 6 * 3_600_000
 _REASON_LENGTH_MAX: Final = 600
 
 
-def begun(request: Request, site: Site, subject: str) -> Attempt:
+def begun(request: Correction, site: Site, subject: str) -> Attempt:
     """Return the attempt with which a request is sent."""
     payloads, last, target = request.payloads, request.after.attempt, request.target or request.after.target
     size_bytes = len(payloads) * PAGE_BYTES if isinstance(payloads, Pages) else sum(map(len, payloads))
@@ -46,7 +46,7 @@ def begun(request: Request, site: Site, subject: str) -> Attempt:
     )
 
 
-def not_before_ms(request: Request, site: Site) -> int:
+def not_before_ms(request: Correction, site: Site) -> int:
     """Return when a request may be sent. The pause doubles while a site keeps needing the same thing."""
     last = request.after.attempt
     if last is None or last.target != (request.target or request.after.target):

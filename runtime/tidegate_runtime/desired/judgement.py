@@ -89,7 +89,7 @@ class Pages:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Request:
+class Correction:
     """Commands that would bring a site nearer to its desired state."""
 
     payloads: Sequence[bytes] | Pages
@@ -104,13 +104,13 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
+class Judgement:
     """A judge's result. With a request, the reconciler decides the state."""
 
     track: Track
     declaration: Declaration | None = None
     channel: str = ""
-    request: Request | None = None
+    request: Correction | None = None
 
 
 class Judge(Protocol[T]):
@@ -119,7 +119,7 @@ class Judge(Protocol[T]):
     handler: str
     """The edge's handler of this subject's commands."""
 
-    def judge(self, site: Site, track: T | None) -> Verdict | None:
+    def judge(self, site: Site, track: T | None) -> Judgement | None:
         """Return where the site stands, or None if nothing is desired."""
 
     def answered(self, site: Site, track: T, answers: Sequence[bytes]) -> T:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from tidegate_runtime.desired import attempts
 from tidegate_runtime.desired.accounts import AccountsJudge
 from tidegate_runtime.desired.declarations import Declaration, DeclaredVersion, Waves
-from tidegate_runtime.desired.judgement import REPORT_LAG_MS, Judge, Pages, Reported, Site, Verdict
+from tidegate_runtime.desired.judgement import REPORT_LAG_MS, Judge, Judgement, Pages, Reported, Site
 from tidegate_runtime.desired.progress import Attempt, SiteProgress, State, Track
 from tidegate_runtime.desired.records import Subject
 from tidegate_runtime.desired.scope import Labels
@@ -231,7 +231,7 @@ class Reconciler:
             self._wake(site.name, attempts.retry_at_ms(failure, site), now_ms)
         return replace(track, failures=tuple(one for one in track.failures if now_ms < attempts.retry_at_ms(one, site)))
 
-    def _in_doubt(self, subject: Subject, before: Track | None, verdict: Verdict) -> Verdict | None:
+    def _in_doubt(self, subject: Subject, before: Track | None, verdict: Judgement) -> Judgement | None:
         """Hold a site back if a later declaration than the one that was found may count for it."""
         if verdict.declaration is None or (verdict.track.state is State.IN_SYNC and verdict.request is None):
             return None
@@ -239,14 +239,14 @@ class Reconciler:
         is_known_lost = before is not None and before.state is State.NEWER and had not in self.desired.declarations
         if had > found and (had > self.desired.newest_id or is_known_lost):
             track = replace(verdict.track, state=State.NEWER, reason="the gateway has lost a later declaration for it")
-            return Verdict(track=track)
+            return Judgement(track=track)
         if any(one is subject and name > found for name, one in self.desired.unreadable.items()):
             reason = "a later declaration can't be read; repeat it for all sites"
-            return Verdict(track=replace(verdict.track, state=State.UNABLE, reason=reason))
+            return Judgement(track=replace(verdict.track, state=State.UNABLE, reason=reason))
         return None
 
     def _act(
-        self, site: Site, subject: Subject, verdict: Verdict, output: Output, *, turn: str | None
+        self, site: Site, subject: Subject, verdict: Judgement, output: Output, *, turn: str | None
     ) -> tuple[Track, Role]:
         """Send the verdict's request if it is due, and otherwise record why not.
 

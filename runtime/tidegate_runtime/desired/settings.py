@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Final
 
 from tidegate_runtime.desired.declarations import DeclaredSettings
-from tidegate_runtime.desired.judgement import Request, Site, Verdict
+from tidegate_runtime.desired.judgement import Correction, Judgement, Site
 from tidegate_runtime.desired.progress import SettingsTrack, State
 from tidegate_wire.uplink.desired_config import SETTINGS_HANDLER, VERSION_MAX, Document, as_text
 from tidegate_wire.uplink.json_fields import UplinkMessageError
@@ -40,7 +40,7 @@ class SettingsJudge:
 
     handler = SETTINGS_HANDLER
 
-    def judge(self, site: Site, track: SettingsTrack | None) -> Verdict | None:
+    def judge(self, site: Site, track: SettingsTrack | None) -> Judgement | None:
         """See `Judge`. A site that has left a declaration's scope keeps following it, until another one selects it."""
         declared = site.desired.latest(DeclaredSettings, site.name, site.labels)
         last = site.desired.declarations.get(track.declaration) if track else None
@@ -56,10 +56,10 @@ class SettingsJudge:
             wanted = declared.document(site.name, site.labels, next_version)
         except UplinkMessageError as error:
             unfit = replace(track, target=declared.id, state=State.UNABLE, reason=str(error))
-            return Verdict(track=unfit, declaration=declared)
+            return Judgement(track=unfit, declaration=declared)
         target = f"{declared.id}/{zlib.crc32(content_of(wanted).encode()):08x}"
         track, request = _compare(site, replace(track, target=target), declared, wanted)
-        return Verdict(track=track, declaration=declared, channel=declared.channel, request=request)
+        return Judgement(track=track, declaration=declared, channel=declared.channel, request=request)
 
     def answered(self, site: Site, track: SettingsTrack, answers: Sequence[bytes]) -> SettingsTrack:  # noqa: ARG002
         """See `Judge`."""
@@ -78,7 +78,7 @@ class SettingsJudge:
 
 def _compare(
     site: Site, track: SettingsTrack, declared: DeclaredSettings, wanted: Document
-) -> tuple[SettingsTrack, Request | None]:
+) -> tuple[SettingsTrack, Correction | None]:
     version = _version(site, track)
     has, repair, failure = document_at(track, version), _repair(site, track), track.failure_at(track.target)
     is_equal = has is not None and content_of(has) == content_of(wanted)
@@ -94,19 +94,19 @@ def _compare(
     if failure:
         return replace(track, state=failure.state, reason=failure.reason), None
     if has is None and not repair:
-        return track, Request(payloads=[b""], after=track, is_question=True)
+        return track, Correction(payloads=[b""], after=track, is_question=True)
     if has is track.found and not (repair or is_equal) and version % VERSION_MAX >= declared.revision:
         reason = f"its configuration has version {version}, which the gateway has not sent"
         return replace(track, state=State.NEWER, reason=reason), None
     return track, replace(_offer(track, wanted), is_paced=not is_as_before)
 
 
-def _without_declaration(site: Site, track: SettingsTrack) -> Verdict:
+def _without_declaration(site: Site, track: SettingsTrack) -> Judgement:
     track = replace(_with_offer_taken(site, track), state=State.IN_SYNC, target="", reason="")
-    return Verdict(track=track, request=_repair(site, track))
+    return Judgement(track=track, request=_repair(site, track))
 
 
-def _repair(site: Site, track: SettingsTrack) -> Request | None:
+def _repair(site: Site, track: SettingsTrack) -> Correction | None:
     """Return the request that gives a new SD card or a restored edge the site's last working document."""
     if track.given is None or _version(site, track) >= track.given.version:
         return None
@@ -114,9 +114,9 @@ def _repair(site: Site, track: SettingsTrack) -> Request | None:
     return None if track.failure_at(target) else replace(_offer(track, track.given), target=target)
 
 
-def _offer(track: SettingsTrack, document: Document) -> Request:
+def _offer(track: SettingsTrack, document: Document) -> Correction:
     after = replace(track, offered=document, found=None)
-    return Request(payloads=[document.encode()], after=after, work_s=_TRIALS_MAX * document.trial_s)
+    return Correction(payloads=[document.encode()], after=after, work_s=_TRIALS_MAX * document.trial_s)
 
 
 def _with_offer_taken(site: Site, track: SettingsTrack) -> SettingsTrack:

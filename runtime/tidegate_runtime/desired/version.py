@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import Final
 
 from tidegate_runtime.desired.declarations import ID, DeclaredVersion, time_of
-from tidegate_runtime.desired.judgement import Request, Site, Verdict
+from tidegate_runtime.desired.judgement import Correction, Judgement, Site
 from tidegate_runtime.desired.progress import Failure, State, VersionTrack
 from tidegate_wire.uplink.commands import too_old
 from tidegate_wire.uplink.upgrade import (
@@ -29,7 +29,7 @@ _ROLLOUT: Final = re.compile(rf"{ID.pattern}\.(\d+)", re.ASCII)
 _STAGES: Final = {"dev": -4, "a": -3, "b": -2, "rc": -1, "post": 1}
 _VERSION: Final = re.compile(r"(\d{1,20}(?:\.\d{1,20})*)(?:\.?(dev|a|b|rc|post)(\d{0,20}))?", re.ASCII)
 
-Step = tuple[VersionTrack, Request | None]
+Step = tuple[VersionTrack, Correction | None]
 
 
 def is_later(one: str, other: str) -> bool:
@@ -49,17 +49,19 @@ class VersionJudge:
 
     handler = UPGRADE_HANDLER
 
-    def judge(self, site: Site, track: VersionTrack | None) -> Verdict | None:
+    def judge(self, site: Site, track: VersionTrack | None) -> Judgement | None:
         """See `Judge`."""
         if (declared := site.desired.latest(DeclaredVersion, site.name, site.labels)) is None:
-            return Verdict(track=replace(track, state=State.IN_SYNC, target="", step="", reason="")) if track else None
+            return (
+                Judgement(track=replace(track, state=State.IN_SYNC, target="", step="", reason="")) if track else None
+            )
         if track and track.step and not site.report.is_known:
             # A last will names the version that ran, but not whether it had passed its trial.
             state = State.OFFLINE if track.step in _BEFORE_INSTALLATION else State.WORKING
-            return Verdict(track=replace(track, target=declared.id, state=state), declaration=declared)
+            return Judgement(track=replace(track, target=declared.id, state=state), declaration=declared)
         track = replace(track or VersionTrack(), target=declared.id, step="", reason="")
         track, request = _compare(site, track, declared)
-        return Verdict(track=track, declaration=declared, channel=declared.channel, request=request)
+        return Judgement(track=track, declaration=declared, channel=declared.channel, request=request)
 
     def answered(self, site: Site, track: VersionTrack, answers: Sequence[bytes]) -> VersionTrack:  # noqa: ARG002
         """See `Judge`. The site's reports show what becomes of the request."""
@@ -144,7 +146,7 @@ def _with_failure(track: VersionTrack) -> Step | None:
     return (replace(track, state=failure.state, reason=failure.reason), None) if failure else None
 
 
-def _repair(site: Site, track: VersionTrack, declared: DeclaredVersion, upgrade: UpgradeReport) -> Request | None:
+def _repair(site: Site, track: VersionTrack, declared: DeclaredVersion, upgrade: UpgradeReport) -> Correction | None:
     """Return the request that brings a new SD card back to the site's last working version."""
     report, target = site.report, f"repair/{track.had}"
     is_interrupted = upgrade.state == UpgradeState.CANCELLED and upgrade.rollout == track.cancelled
@@ -156,16 +158,16 @@ def _repair(site: Site, track: VersionTrack, declared: DeclaredVersion, upgrade:
     return replace(_request(site, track, declared, track.had), target=target)
 
 
-def _request(site: Site, track: VersionTrack, declared: DeclaredVersion, version: str) -> Request:
+def _request(site: Site, track: VersionTrack, declared: DeclaredVersion, version: str) -> Correction:
     request = UpgradeRequest(version=version, rollout=f"{declared.id}.{site.now_ms}", metered=declared.metered)
-    return Request(payloads=[request.encode()], after=replace(track, requested_ms=site.now_ms))
+    return Correction(payloads=[request.encode()], after=replace(track, requested_ms=site.now_ms))
 
 
-def _cancellation(track: VersionTrack, upgrade: UpgradeReport) -> Request | None:
+def _cancellation(track: VersionTrack, upgrade: UpgradeReport) -> Correction | None:
     target = f"cancel/{upgrade.rollout}"
     is_done = track.attempt is not None and track.attempt.target == target and track.attempt.is_answered
     after = replace(track, cancelled=upgrade.rollout)
-    return None if is_done else Request(payloads=[UpgradeRequest().encode()], after=after, target=target)
+    return None if is_done else Correction(payloads=[UpgradeRequest().encode()], after=after, target=target)
 
 
 def _shows_request(track: VersionTrack, upgrade: UpgradeReport) -> bool:

@@ -25,7 +25,7 @@ from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from tidegate_runtime.address import Address
-from tidegate_runtime.observability.http import HttpLimits, HttpServer, Request, Response
+from tidegate_runtime.observability.http import HttpLimits, HttpRequest, HttpServer, Response
 from tidegate_runtime.observability.metric import Distribution, Kind, Metric, Observed, Reading, gauge
 from tidegate_runtime.tls.identity import certificate_expiries, certificates_in_use
 
@@ -145,7 +145,7 @@ class ObservabilityEndpoint:
         self._server = HttpServer(self._answer, limits)
         self._one_scrape = asyncio.Lock()
         """Serializes scrapes, so that a dozen scrapers cause no higher peak load than one."""
-        self._routes: dict[str, Callable[[Request], Awaitable[Response]]] = {
+        self._routes: dict[str, Callable[[HttpRequest], Awaitable[Response]]] = {
             "/metrics": self._metrics,
             "/healthz": self._healthz,
             "/readyz": self._readyz,
@@ -163,7 +163,7 @@ class ObservabilityEndpoint:
         """Stop listening."""
         await self._server.close()
 
-    async def _answer(self, request: Request) -> Response:
+    async def _answer(self, request: HttpRequest) -> Response:
         route = self._routes.get(request.path)
         if route is None:
             paths = ", ".join(self._routes)
@@ -182,16 +182,16 @@ class ObservabilityEndpoint:
             _log.exception("observability_failed", path=request.path)
             return Response(status=HTTPStatus.INTERNAL_SERVER_ERROR, body=b"failed; see the component's log\n")
 
-    async def _metrics(self, request: Request) -> Response:
+    async def _metrics(self, request: HttpRequest) -> Response:
         async with self._one_scrape:
             readings = await self._observed.read()
             text = await asyncio.to_thread(render, self._observed.part, readings, request.accept)
         return Response(content_type=text.content_type, body=text.body)
 
-    async def _healthz(self, _request: Request) -> Response:
+    async def _healthz(self, _request: HttpRequest) -> Response:
         return Response(body=b"ok\n")
 
-    async def _readyz(self, _request: Request) -> Response:
+    async def _readyz(self, _request: HttpRequest) -> Response:
         readiness = await self._observed.readiness()
         is_ready = not readiness.missing
         fields = {"ready": is_ready, "missing": readiness.missing, "details": dict(readiness.details)}

@@ -56,7 +56,7 @@ class HttpLimits:
     """Enough to send 3 MB of metrics over a 1 Mbit/s link."""
 
 
-class Request(NamedTuple):
+class HttpRequest(NamedTuple):
     """The parts of a request that a response may depend on."""
 
     method: str
@@ -75,7 +75,7 @@ class Response:
     allow: str = ""
 
 
-Answer = Callable[[Request], Awaitable[Response]]
+Answer = Callable[[HttpRequest], Awaitable[Response]]
 
 
 class HttpServer:
@@ -171,7 +171,7 @@ class _Peer:
         writer.transport.set_write_buffer_limits(high=0)  # so that `drain` returns only when the kernel has everything
         self._http = h11.Connection(h11.SERVER, max_incomplete_event_size=limits.head_bytes_max)
 
-    async def next_request(self, timeout_s: float, on_begin: Callable[[], object]) -> Request | None:
+    async def next_request(self, timeout_s: float, on_begin: Callable[[], object]) -> HttpRequest | None:
         """Read the next request's head. Return None if the peer closes, or sends nothing for `timeout_s`.
 
         Raises:
@@ -199,9 +199,9 @@ class _Peer:
             raise h11.RemoteProtocolError("only HTTP/1.0 and 1.1 are supported", error_status_hint=505)
         path = event.target.decode("ascii", "replace").partition("?")[0]
         accept = b",".join(value for name, value in event.headers if name == b"accept").decode("ascii", "replace")
-        return Request(event.method.decode("ascii", "replace"), path, accept)
+        return HttpRequest(event.method.decode("ascii", "replace"), path, accept)
 
-    async def send(self, request: Request, response: Response) -> bool:
+    async def send(self, request: HttpRequest, response: Response) -> bool:
         """Send a response, and return whether another request may follow on this connection."""
         has_body = not isinstance(self._http.next_event(), h11.EndOfMessage)
         self._write(response, with_body=request.method != "HEAD", is_last=has_body)

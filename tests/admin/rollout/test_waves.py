@@ -13,7 +13,7 @@ from tests.cli.commands.tidegate import in_process
 from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart, wait_until
 from tidegate_admin.contexts.login import LoginOptions
-from tidegate_admin.rollout.engine import Cluster, Pace, Request, Rollout
+from tidegate_admin.rollout.engine import Cluster, Pace, Rollout, SiteRequest
 from tidegate_admin.rollout.outcomes import Status, WaveSent
 from tidegate_devtools.local import topology
 from tidegate_wire.uplink.device_accounts import ACCOUNTS_HANDLER, Account, AccountReport, AccountUpdate, digest_of
@@ -59,7 +59,7 @@ def roll_out(gateway, request, pace):
 def test_waves_reach_the_offline_sites_last_and_payloads_are_answered_in_order(gateway):
     added = {"pump": Account()}
     payloads = [AccountUpdate(accounts=added).encode(), AccountUpdate(remove=("pump",)).encode()]
-    request = Request(ACCOUNTS_HANDLER, dict.fromkeys("abcd", payloads))
+    request = SiteRequest(ACCOUNTS_HANDLER, dict.fromkeys("abcd", payloads))
     outcomes, waves, stored = roll_out(gateway, request, Pace(WAIT_S, at_once=2))
     assert (waves, stored) == ([["b", "c"], ["d"], ["a"]], set("abcd"))
     assert [outcome.status for outcome in outcomes] == [Status.QUEUED, *[Status.ANSWERED] * 3]
@@ -68,7 +68,7 @@ def test_waves_reach_the_offline_sites_last_and_payloads_are_answered_in_order(g
 
 
 def test_a_refusal_stops_the_rollout(gateway):
-    request = Request(ACCOUNTS_HANDLER, dict.fromkeys("abd", (b"",)) | {"c": [b"no JSON"]})
+    request = SiteRequest(ACCOUNTS_HANDLER, dict.fromkeys("abd", (b"",)) | {"c": [b"no JSON"]})
     outcomes, _, stored = roll_out(gateway, request, Pace(WAIT_S, at_once=1))
     assert [one.status for one in outcomes] == [Status.SKIPPED, Status.ANSWERED, Status.REFUSED, Status.SKIPPED]
     assert stored == {"b", "c"}
@@ -78,14 +78,14 @@ def test_sites_that_have_gone_offline_together_are_not_changed_at_once(gateway):
     async def run():
         async with Cluster(gateway.address("core"), LoginOptions({})).fleet() as fleet:
             earlier = replace(fleet, sites={**fleet.sites, "y": fleet.sites["b"], "z": fleet.sites["b"]})
-            request = Request(ACCOUNTS_HANDLER, dict.fromkeys("byz", (b"",)))
+            request = SiteRequest(ACCOUNTS_HANDLER, dict.fromkeys("byz", (b"",)))
             return await Rollout(earlier, request, Pace(0.1, at_once=1, failures_max=1)).run()
 
     assert [outcome.status for outcome in asyncio.run(run())[1:]] == [Status.SKIPPED] * 2
 
 
 def test_a_query_is_not_queued(gateway):
-    request = Request(ACCOUNTS_HANDLER, dict.fromkeys("ab", (b"",)), expires_s=WAIT_S)
+    request = SiteRequest(ACCOUNTS_HANDLER, dict.fromkeys("ab", (b"",)), expires_s=WAIT_S)
     outcomes, _, stored = roll_out(gateway, request, Pace(WAIT_S))
     assert ([outcome.status for outcome in outcomes], stored) == ([Status.OFFLINE, Status.ANSWERED], {"b"})
 
@@ -110,7 +110,7 @@ def test_a_site_that_does_not_answer_stops_the_rollout(gateway):
     async def run():
         async with Cluster(gateway.address("core"), LoginOptions({})).fleet() as fleet:
             os.kill(gateway.edges["b"].pid, signal.SIGSTOP)
-            request = Request(ACCOUNTS_HANDLER, dict.fromkeys("bc", (b"",)))
+            request = SiteRequest(ACCOUNTS_HANDLER, dict.fromkeys("bc", (b"",)))
             return await Rollout(fleet, request, Pace(0.5, at_once=1)).run()
 
     try:

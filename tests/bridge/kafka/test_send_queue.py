@@ -10,19 +10,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.bridge.batches import checked
-from tidegate_bridge.kafka.send_queue import IN_FLIGHT_MAX, OUT_OF_ORDER_MS, Answer, QueuedBatch, SendQueue, Verdict
+from tidegate_bridge.kafka.send_queue import IN_FLIGHT_MAX, OUT_OF_ORDER_MS, Answer, BatchAction, QueuedBatch, SendQueue
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import AckError
 
 PRODUCER = 7
 RETRY_MS = 10_000
-STORED = Answer(verdict=Verdict.STORED, offset=1)
-REFUSED = Answer(verdict=Verdict.REFUSED, error=AckError(code="message_too_large", reason="too large", retriable=False))
+STORED = Answer(verdict=BatchAction.STORED, offset=1)
+REFUSED = Answer(
+    verdict=BatchAction.REFUSED, error=AckError(code="message_too_large", reason="too large", retriable=False)
+)
 AGAIN = Answer(
-    verdict=Verdict.RETRY, error=AckError(code="not_leader_or_follower", reason="not the leader", retriable=True)
+    verdict=BatchAction.RETRY, error=AckError(code="not_leader_or_follower", reason="not the leader", retriable=True)
 )
 OUT_OF_ORDER = Answer(
-    verdict=Verdict.RETRY_IN_ORDER,
+    verdict=BatchAction.RETRY_IN_ORDER,
     error=AckError(code="out_of_order_sequence_number", reason="one is missing", retriable=True),
 )
 
@@ -113,7 +115,7 @@ def test_an_error_that_is_the_batchs_own_fault_in_the_end_does_not_refuse_the_on
     lane, outcomes = _lane(), Outcomes()
     outcomes.add(lane, 0)
     outcomes.add(lane, 1)
-    corrupt = Answer(verdict=Verdict.RETRY, error=AckError(code="corrupt_message", reason="CRC", retriable=False))
+    corrupt = Answer(verdict=BatchAction.RETRY, error=AckError(code="corrupt_message", reason="CRC", retriable=False))
     for entry in _take_all(lane):
         lane.settle(entry, corrupt, RETRY_MS)
     assert outcomes.codes() == [(0, "corrupt_message"), (1, "corrupt_message")]
@@ -201,11 +203,11 @@ class ModelCore:
 
     def produce(self, sequence: int) -> Answer:
         if sequence < len(self.log):
-            return Answer(verdict=Verdict.STORED, offset=sequence)
+            return Answer(verdict=BatchAction.STORED, offset=sequence)
         if sequence > len(self.log):
             return OUT_OF_ORDER
         self.log.append(sequence)
-        return Answer(verdict=Verdict.STORED, offset=sequence)
+        return Answer(verdict=BatchAction.STORED, offset=sequence)
 
 
 @given(st.integers(min_value=0, max_value=2**32), st.integers(min_value=1, max_value=30))

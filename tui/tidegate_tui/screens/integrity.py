@@ -33,7 +33,7 @@ _NAMED_MAX = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
+class IntegritySummary:
     """Holds the overall result of the comparison, and the figures that support it."""
 
     health: Health
@@ -48,24 +48,28 @@ def verdict(
     stale: bool,
     damage: Sequence[Damage] = (),
     alerts: Sequence[Alert] = (),
-) -> Verdict:
+) -> IntegritySummary:
     """Sum up the table. With `stale` figures, or an alert whose cause may hide a loss, the verdict is never good."""
     if harmful := [str(damaged) for damaged in damage if damaged.is_loss]:
         text = "Records were lost to disk damage in the core. See `tidegate manual operate/troubleshooting`"
-        return Verdict(health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows)))
+        return IntegritySummary(
+            health=Health.DOWN, text=text, details=(*map(safe_text, harmful[:_NAMED_MAX]), *_sums(rows))
+        )
     doubts = [safe_text(alert.text, 300) for alert in alerts if alert.cause and alert.cause.hides_loss]
     if doubts and not _what_is_wrong(rows):
         text = "Not confirmed: some acknowledged events may not have arrived"
         more = [f"The overview has {len(doubts) - 2:,} more such alerts."] if len(doubts) > 2 else []
-        return Verdict(health=Health.WARNING, text=text, details=(*doubts[:2], *more, *(_sums(rows) if rows else ())))
+        return IntegritySummary(
+            health=Health.WARNING, text=text, details=(*doubts[:2], *more, *(_sums(rows) if rows else ()))
+        )
     if not rows:
-        return Verdict(
+        return IntegritySummary(
             health=Health.UNKNOWN,
             text="Nothing to compare yet: no edge has reported what it acknowledged",
             details=("Edges send status reports through a bridge to the stream tidegate.edges.",),
         )
     health, text = _what_is_wrong(rows) or _what_is_known(rows, losses, stale=stale)
-    return Verdict(health=health, text=text, details=_sums(rows))
+    return IntegritySummary(health=health, text=text, details=_sums(rows))
 
 
 def _what_is_wrong(rows: Sequence[IntegrityRow]) -> tuple[Health, str] | None:
@@ -190,7 +194,7 @@ class IntegrityScreen(MonitorScreen):
         self._losses: tuple[LossView, ...] | None = None
 
     def compose_body(self) -> ComposeResult:
-        """Verdict, table, losses."""
+        """IntegritySummary, table, losses."""
         symbols = self.context.symbols
         yield Static(id="verdict")
         yield TablePane(

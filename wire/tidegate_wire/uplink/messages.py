@@ -13,7 +13,7 @@ from json.encoder import encode_basestring
 from typing import Final, Self
 
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
-from tidegate_wire.uplink.receipts import StreamReceipts, Verdict, read_receipts, read_verdicts
+from tidegate_wire.uplink.receipts import ReceiptAnswer, StreamReceipts, read_receipts, read_verdicts
 from tidegate_wire.uplink.resumption import Behind, StreamLog, read_behind, read_logs
 
 PROTOCOL_VERSION: Final = 1
@@ -154,7 +154,7 @@ class Welcome:
     """Streams in which the edge had got further than its log knows. It gets no producer id until it has caught up."""
     topic_ids: dict[str, str] = field(default_factory=dict)
     """With `Feature.RECEIPTS`, the topic id of each granted stream, unless the `Hello`'s receipts name the same."""
-    verdicts: dict[str, Verdict] = field(default_factory=dict)
+    verdicts: dict[str, ReceiptAnswer] = field(default_factory=dict)
     """With `Feature.RECEIPTS`, the granted streams in which the core has more or less than the receipts say."""
     inherited: dict[str, StreamReceipts] = field(default_factory=dict)
     """For streams in `behind`: receipts for what the edge delivered before it was restored, oldest first."""

@@ -75,12 +75,12 @@ class Shortfall(StrEnum):
 
 
 UNKNOWN: Final = -1
-"""In `Verdict.held`: the bridge can't find out."""
+"""In `ReceiptAnswer.held`: the bridge can't find out."""
 NEEDS_SAMPLES: Final = -2
-"""In `Verdict.held`: records are missing, and the bridge needs earlier samples to find out how many."""
+"""In `ReceiptAnswer.held`: records are missing, and the bridge needs earlier samples to find out how many."""
 
 
-class Verdict(NamedTuple):
+class ReceiptAnswer(NamedTuple):
     """A bridge's answer to the receipts of one stream. A `Welcome` leaves it out if all of them hold exactly."""
 
     held: tuple[int, ...]
@@ -192,7 +192,7 @@ def _read_receipt(row: Any) -> Receipt:
     return Receipt(partition, producer_id, records, tuple(Sample(*read_row(one, int, int)) for one in samples))
 
 
-def read_verdicts(fields: Mapping[str, Any]) -> dict[str, Verdict]:
+def read_verdicts(fields: Mapping[str, Any]) -> dict[str, ReceiptAnswer]:
     """`Welcome.verdicts` from JSON.
 
     Raises:
@@ -204,5 +204,5 @@ def read_verdicts(fields: Mapping[str, Any]) -> dict[str, Verdict]:
             raise UplinkMessageError("welcome: a verdict is a list of numbers, a cause and a reason")
         if any(type(held) is not int or held < NEEDS_SAMPLES for held in row[0]):
             raise UplinkMessageError("welcome: a verdict has a wrong number of records")
-        verdicts[stream] = Verdict(tuple(row[0]), row[1], row[2])
+        verdicts[stream] = ReceiptAnswer(tuple(row[0]), row[1], row[2])
     return verdicts
