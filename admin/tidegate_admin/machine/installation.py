@@ -19,6 +19,7 @@ from typing import Any, Final
 from pydantic import BaseModel
 
 from tidegate_admin.machine import systemd
+from tidegate_admin.machine.file_groups import give_groups, groups_for
 from tidegate_admin.notices import Notice
 from tidegate_admin.service_names import ServiceName
 from tidegate_admin.settings.loading import load_settings, read_toml, variable_for
@@ -42,6 +43,7 @@ SECRETS: Final = (
 `password_file` is not one: systemd copies a credential only at start-up, and deleting an account must take effect
 immediately.
 """
+_READ_BY_EDGE: Final = ("password_file", "acl_file", "tls_certificate", "tls_key", "tls_authorities")
 _PASSWORD_IN_TEXT: Final = re.compile(r"(?m)://[^\s/:@]*:(?!PASSWORD@)[^\s\"]*@|password\s*=|^\s*proxy\s*=.*@")
 """The comments that `tidegate init` writes have the placeholder PASSWORD."""
 _NOTIFY_IN_TEXT: Final = re.compile(r"""(?m)^[ \t#\["']*notify["' \t]*[\]=]""")
@@ -201,8 +203,8 @@ class Installation:
             if values.get("id", before.values.get("id")) != before.values.get("id", values.get("id")):
                 raise ConfigError(
                     f"this machine is the edge {before.values['id']}, not {values['id']}",
-                    hint="to make it that site, wait until its backlog is sent, change its host name, and "
-                    "join with that site's token",
+                    hint=f"to rename it, run `tidegate site rename {before.values['id']} {values['id']}` on the "
+                    "server; if it is a copy of that site's SD card, change its host name first",
                 )
             defaults = {key: value for key, value in defaults.items() if key not in before.values}
             removable |= before.values.keys()
@@ -212,8 +214,10 @@ class Installation:
         parsed = dict(self.parse(text))
         return with_values(text, {name: parsed[name] for name in values if _is_literal(parsed.get(name), values[name])})
 
-    def install(self, settings_text: str) -> None:
+    def install(self, settings_text: str, *, gives_groups: bool = True) -> None:
         """Write the settings and the unit. Nothing is written unless all checks pass.
+
+        With `gives_groups`, an edge's private files get a group with which the service can read them.
 
         Raises:
             ConfigError: the service could not start with this installation of Tidegate, or with these files.
@@ -230,6 +234,8 @@ class Installation:
         if in_use and in_use != dict(settings).get("tls_certificate"):
             settings_text = with_values(settings_text, {"tls_certificate": str(in_use)})
         mode = self._config_mode(settings_text)
+        if gives_groups:
+            give_groups(self.root, self._read_in_place(settings))
         unit_text = self._unit_text(program, self.parse(settings_text), is_config_private=_is_private_mode(mode))
 
         for directory in (self.config.parent, self.unit.parent):
@@ -356,6 +362,8 @@ class Installation:
         # Otherwise a manually renewed certificate would be paired with the old key.
         if certificate and certificate != self.renewed and "tls_key" in files:
             files["tls_certificate"] = certificate
+        if groups := groups_for(self.root, self._read_in_place(settings)):
+            lines.append(f"SupplementaryGroups={' '.join(map(str, groups))}")
         named_by_properties = {}
         if (properties := values.get("client_properties")) and (named_by_properties := self._files_of(properties)):
             files["client_properties"] = properties  # its files are looked for next to it
@@ -378,6 +386,20 @@ class Installation:
             text = re.sub(r"(?m)^(CapabilityBoundingSet|AmbientCapabilities)=$", r"\1=CAP_NET_BIND_SERVICE", text)
         text = re.sub(r"(?m)^RequiresMountsFor=.*", lambda own: "\n".join([own[0], *mounts]), text)
         return re.sub(r"(?m)^ExecStart=.*", lambda _: "\n".join(lines), text)
+
+    def _read_in_place(self, settings: BaseModel) -> list[Path]:
+        """The files that an edge's service opens outside its own data, and not as credentials."""
+        if self.component != "edge":
+            return []
+        own, *listeners = _tables(settings)
+        if own["tls_key"] and self._is_private(own["tls_key"]):
+            own |= {"tls_key": None, "tls_certificate": None}
+        files = (
+            self.from_here(table[name]) for table in (own, *listeners) for name in _READ_BY_EDGE if table.get(name)
+        )
+        hidden = (self.root / folder.lstrip("/") for folder in HIDDEN_FROM_SERVICES)
+        others = [folder.resolve() for folder in (self.state.parent, self.private_state.parents[1], *hidden)]
+        return [file for file in files if not any(map(file.resolve().is_relative_to, others))]
 
     def _files_of(self, client_properties: Path) -> dict[str, Path]:
         """The files that a client.properties refers to and that the service could not open, by credential name.

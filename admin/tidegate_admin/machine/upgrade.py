@@ -91,7 +91,7 @@ def _leave_pip() -> None:
 def _rewrite_unit(service: ServiceName) -> Installation:
     model = settings_model(component_named(ComponentName(service.component)))
     installation = Installation(service.component, model, Path("/"), instance=service.instance)
-    installation.install(read_text(installation.config))
+    installation.install(read_text(installation.config), gives_groups=False)
     return installation
 
 

@@ -158,10 +158,9 @@ def judge_service(component: str, config: Path, settings: Mapping[str, Any]) -> 
     files = [config, *(Path(settings[one]) for one in _FILES if isinstance(settings.get(one), str))]
     files = [file for file in files if user != 0 and not any(map(file.is_relative_to, given))]
     closed = dict.fromkeys(path for file in files for path in _closed(file, root, user, groups))
-    remedy = (
-        f"`{service.install_command}` passes private keys to the service; other files need a group"
-        " (`tidegate manual install/by-hand`)"
-    )
+    remedy = f"`{service.install_command}` gives the service its private files"
+    if component != "edge":
+        remedy = f"`{service.install_command}` passes private keys to the service; let all users read certificates"
     found = [failed("service", f"{name} runs as a user who may not read {path}", remedy) for path in closed]
     data_dir = settings.get("data_dir")
     writable = [*given, *(Path(one.lstrip("-+")) for one in values("ReadWritePaths"))]
@@ -188,6 +187,7 @@ def _account(users: list[str], groups: list[str]) -> tuple[int | None, set[int]]
     named = {
         one.gr_gid for one in grp.getgrall() if {one.gr_name, str(one.gr_gid)} & {*groups} or {*one.gr_mem} & {*users}
     }
+    named |= {int(one) for one in groups if one.isdecimal()}
     return known[0].pw_uid if known else None, named | {one.pw_gid for one in known}
 
 
