@@ -65,13 +65,18 @@ class Packages:
         self._keyring.cleanup()
 
     def build(
-        self, *roles: str, version: str = "", architecture: str = "", releases: tuple[int, ...] = (DEBIAN,)
+        self,
+        *roles: str,
+        version: str = "",
+        architecture: str = "",
+        releases: tuple[int, ...] = (DEBIAN,),
+        tree: Path = CHECKOUT,
     ) -> None:
         """Build `edge` or `server`, and add them to the repository. `version` replaces that of the commit."""
         targets = [f"{role}:{one}:{architecture or self.architecture}" for role in roles for one in releases]
         environment = ("env", f"GNUPGHOME={self.keyring}", f"TIDEGATE_BUILD_VERSION={version}")
         options = ("--fast", f"--dist={self.dist}", f"--signing-key={KEY}")
-        run(*environment, sys.executable, CHECKOUT / "packaging/debian/build.py", *options, *targets)
+        run(*environment, sys.executable, tree / "packaging/debian/build.py", *options, *targets)
 
     def publish_edge(self, version: str, fault: Fault | None = None, *, new_libraries: bool = False) -> None:
         """Add another version of `tidegate-edge` to the repository, by repacking the one that was built last."""

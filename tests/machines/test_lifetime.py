@@ -171,7 +171,7 @@ def test_an_upgrade_downloads_no_libraries_and_restarts_the_services_that_ran(la
     server, before = lab["server"], versions(lab)["node"]
     packages.build("edge", "server", version="99.0")
     lab["plant-1"].run("cd /etc/apt/sources.list.d && sudo mv tidegate.list by-hand.list")  # the site opts out
-    printed = follow(lab, "operate/upgrade", "2. Upgrade the servers", on="plant-1", replacing={"-server": "-edge"})
+    printed = follow(lab, "operate/upgrade", "1. Upgrade the servers", on="plant-1", replacing={"-server": "-edge"})
     assert "restarting tidegate-edge" in printed
     assert "-deps-" not in printed
     mixed = {"node": before, "bridge": before, "edge": "99.0"}
