@@ -673,10 +673,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "Edge {{ $labels.edge }} has sent events since its start that may be stored twice"
+          summary: "Edge {{ $labels.edge }} has lately sent events that may be stored twice"
           description: >-
             The edge's status report shows this problem, and `tidegate status` gives the details. First:
-            read the reason in the edge's log. Duplicates have the same `sequence` header.
+            read the reason in the edge's log. The count ends after 24 hours online without a further one.
 
       - alert: TidegateEdgeEvictsSessions
         expr: >-

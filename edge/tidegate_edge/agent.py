@@ -93,6 +93,7 @@ class Agent:
         self._settings = settings
         self.handlers = dict(handlers or {})
         self._devices = DeviceTable()
+        self._held_duplicates = 0
         self._log: EventLog | None = None
         self._endpoint: MqttEndpoint | None = None
         self._recovery = recovery or DiskRecovery(settings.data_dir)
@@ -144,7 +145,7 @@ class Agent:
             accounts=self.accounts_state,
             upgrade=self.upgrade_state,
         )
-        self.running = Running(
+        self.running = running = Running(
             log=self._log,
             endpoint=endpoint,
             uplink=self._start_uplink(endpoint, downlink),
@@ -153,6 +154,8 @@ class Agent:
             access=rules[""],
             addresses=addresses,
         )
+        self._chores.append(spawn(self._recovery.duplicates.keep_aging(lambda: running.uplink.is_up)))
+        await self._recovery.duplicates.add(self._held_duplicates)
         return addresses["listen"]
 
     async def wait(self) -> None:
@@ -231,7 +234,8 @@ class Agent:
 
     def _start_uplink(self, endpoint: MqttEndpoint, downlink: Downlink) -> Uplink:
         assert self._log is not None
-        uplink = Uplink(self._log, self._status, self._uplink_options(), downlink, self.certificate_checks)
+        options, duplicates = self._uplink_options(), self._recovery.duplicates
+        uplink = Uplink(self._log, self._status, options, downlink, self.certificate_checks, duplicates=duplicates)
         self._forwarding = spawn(_unless_log_fails(uplink.run), name="uplink")
         if interval_s := self._settings.sys_interval_s:
             topics = spawn(_unless_log_fails(publish_uplink_topics, endpoint, uplink, self._log, interval_s))
@@ -256,6 +260,8 @@ class Agent:
             log.info("edge.former_limits_kept", **former, hint="on a machine with 512 MB, set each to half of this")
         kept = await store.load(self._recovery.unkept)
         self._recovery.unkept = store.failed_pages
+        if self._recovery.duplicates.is_rolled_back:  # the core may have them, and they get new sequence numbers
+            self._held_duplicates = store.screening.held_events()
         self._endpoint = endpoint = MqttEndpoint(
             store,
             limits=replace(settings.model_copy(update=former).endpoint_limits, reserved_topics=(COMMAND_TOPICS,)),

@@ -10,6 +10,7 @@ from typing import Final
 
 from tidegate_broker.storage.journal import Page
 from tidegate_edge.event_log.card import takes_writes
+from tidegate_edge.event_log.duplicates import PossibleDuplicates
 
 PROBE_INTERVAL_S: Final = 2.0
 PAUSE_S_MAX: Final = 3_600.0
@@ -24,6 +25,7 @@ class DiskRecovery:
     def __init__(self, directory: Path) -> None:
         self.unkept: list[Page] = []
         """The broker's changes and losses from while the disk was failing, oldest first."""
+        self.duplicates = PossibleDuplicates(directory)
         self._directory = directory
         self._attempted_s = self._due_s = -math.inf
         self._pause_s = 0.0

@@ -206,8 +206,8 @@ POSSIBLE_DUPLICATES: Final = Cause(
     _WARNING,
     ("EdgePossibleDuplicates",),
     test=lambda report: report.possible_duplicates,
-    summary="has sent events since its start that may be stored twice",
-    remedy="Read the reason in the edge's log. Duplicates have the same `sequence` header.",
+    summary="has lately sent events that may be stored twice",
+    remedy="Read the reason in the edge's log. The count ends after 24 hours online without a further one.",
 )
 LOSSES: Final = Cause("losses", _CRITICAL, ("EventsLost", "EventsLostFarAway"))
 INTEGRITY: Final = Cause("integrity", _CRITICAL)

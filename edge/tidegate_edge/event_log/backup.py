@@ -13,6 +13,7 @@ from typing import Final
 
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed
 from tidegate_edge.event_log.database import read_only
+from tidegate_edge.event_log.duplicates import mark_rolled_back
 from tidegate_edge.event_log.epochs import disown_epochs
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, owner_of, prepare_directory, verify
 from tidegate_edge.event_log.space import replace_database, sync_file
@@ -108,6 +109,7 @@ def restore(source: Path, data_dir: Path, *, replace: bool = False, resend: bool
                 owner = data_dir.stat()
                 for made in files:
                     shutil.chown(made, owner.st_uid, owner.st_gid)
+            mark_rolled_back(data_dir)
             replace_database(path, partial, "replaced")
         finally:
             lock.release()

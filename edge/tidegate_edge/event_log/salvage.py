@@ -22,6 +22,7 @@ from crc32c import crc32c
 from tidegate_edge.errors import EventLogDamaged
 from tidegate_edge.event_log import format1, runs, schema
 from tidegate_edge.event_log.database import read_only
+from tidegate_edge.event_log.duplicates import mark_rolled_back
 from tidegate_edge.event_log.event import NO_ROWS, Damage, EventEncoder, Rows
 from tidegate_edge.event_log.packing import check_run, unpack_runs
 from tidegate_edge.event_log.pages import Pages
@@ -80,6 +81,7 @@ def salvage(path: Path, edge: str, finding: str, *, is_stale: bool = False) -> i
             new.execute("REPLACE INTO meta VALUES ('host_bytes', ?)", (host_bytes,))
             kept, lost = _rebuild(remains, new, edge)
             new.execute("COMMIT")
+        mark_rolled_back(path.parent)
         replace_database(path, partial, "damaged")
     finally:
         partial.unlink(missing_ok=True)

@@ -21,6 +21,7 @@ from tidegate_edge.event_log import (
     StreamState,
 )
 from tidegate_edge.event_log import TakeProducer as RememberProducer
+from tidegate_edge.event_log.duplicates import PossibleDuplicates
 from tidegate_edge.event_log.epochs import DropDelivered, Renumber
 from tidegate_edge.event_log.receipts import NOWHERE, Place
 from tidegate_edge.event_log.repair import Inherit
@@ -239,12 +240,40 @@ def _first_to_ask(stream: StreamState) -> int:
 class Resumption:
     """Before a stream's first producer id, asks whether the log was restored from a backup, and catches up if so."""
 
-    def __init__(self, event_log: EventLog, by_device: Mapping[str, bool]) -> None:
+    def __init__(
+        self, event_log: EventLog, by_device: Mapping[str, bool], duplicates: PossibleDuplicates | None = None
+    ) -> None:
         self.is_busy = False
         """Whether events are being renumbered, so that no handshake may mention their sequences."""
         self._log = event_log
         self._by_device = by_device
         self._first_unsent = {name: _first_to_ask(stream) for name, stream in event_log.stats.streams.items()}
+        self._duplicates = duplicates or PossibleDuplicates()
+        self._is_rolled_back = self._duplicates.is_rolled_back and not event_log.failure
+        self._has_had_uplink = event_log.stats.producer is not None
+        self._old_ends = {name: one.next_sequence for name, one in event_log.stats.streams.items() if one.events}
+        """For each stream that began with a backlog and is not checked yet, the sequence after that backlog."""
+        self._uncounted = 0
+
+    @property
+    def has_uncounted(self) -> bool:
+        """Whether `count_duplicates` has work to do."""
+        return bool(self._uncounted) or (self._is_rolled_back and not self._old_ends)
+
+    async def count_duplicates(self) -> None:
+        """Save the possible duplicates that the checks have found."""
+        events, self._uncounted = self._uncounted, 0
+        if ends_rollback := self._is_rolled_back and not self._old_ends:
+            self._is_rolled_back = False
+        await self._duplicates.add(events, ends_rollback=ends_rollback)
+
+    def _checked(self, name: str, *, is_rolled_back: bool) -> None:
+        """The bridge's record of deliveries may lag, so the core may have whatever is left of a rolled-back backlog."""
+        stream, end = self._log.stats.streams[name], self._old_ends.pop(name, None)
+        if end is not None and is_rolled_back and (events := stream.events - (stream.next_sequence - end)) > 0:
+            self._uncounted += events
+            reason = "the event log was restored, salvaged or forwarded from a failed disk"
+            log.warning("uplink.may_store_twice", stream=name, events=events, reason=reason)
 
     def logs(self, streams: Set[str]) -> dict[str, StreamLog]:
         """Describe the streams for which a `Hello` requests a producer id.
@@ -272,6 +301,7 @@ class Resumption:
         if welcome.producer_id is not None:  # the bridge has not checked the streams that it refuses
             for name in asked & {info.name for info in welcome.streams}:
                 del self._first_unsent[name]
+                self._checked(name, is_rolled_back=self._is_rolled_back)
             return {}
         behind = {name: how_far for name, how_far in welcome.behind.items() if name in asked}
         self.is_busy = bool(behind)
@@ -297,6 +327,9 @@ class Resumption:
                     DropDelivered(stream=name, delivered=behind.delivered, first=first)
                 )
                 dropped += count
+            is_copy = bool(dropped) or (is_news and self._has_had_uplink)  # and not a new SD card
+            self._checked(name, is_rolled_back=self._is_rolled_back or is_copy)
+            await self.count_duplicates()
             while count := await self._log.change(Renumber(stream=name, behind=behind)):
                 renumbered += count
             del self._first_unsent[name]

@@ -15,6 +15,7 @@ import structlog
 
 from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.event_log.clock_repair import TrueTime
+from tidegate_edge.event_log.duplicates import PossibleDuplicates
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.uplink.broker_client import BrokerClient, in_words
 from tidegate_edge.uplink.checks import Checks
@@ -58,7 +59,7 @@ class Condition:
         self.trouble = "not connected yet"
         """Why events do not reach the core, or an empty string while they do."""
         self.connects = 0
-        self.possible_duplicates = 0
+        self.duplicates = PossibleDuplicates()
         self.address = ""
         """Where the uplink comes from, as the bridge sees it."""
         self.sent = Meter(time.monotonic())
@@ -309,7 +310,7 @@ class Reporter:
             report,
             backlog_drain_ms=None if drain_s is None or drain_s > DRAIN_S_MAX else round(1000 * drain_s),
             connects=condition.connects,
-            possible_duplicates=condition.possible_duplicates,
+            possible_duplicates=condition.duplicates.events,
             watched=watched,
             metered=options.metered,
             linger_ms=round(max(lingers_ms)),

@@ -20,6 +20,7 @@ from tidegate_edge.event_log import (
     LogStats,
     Refusal,
 )
+from tidegate_edge.event_log.duplicates import PossibleDuplicates
 from tidegate_edge.uplink.backlog import Backlog, Resumption
 from tidegate_edge.uplink.broker_client import (
     BrokerClient,
@@ -115,6 +116,8 @@ class Uplink:
         options: UplinkOptions,
         commands: CommandReceiver | None = None,
         certificate_checks: CertificateChecks | None = None,
+        *,
+        duplicates: PossibleDuplicates | None = None,
     ) -> None:
         self._commands = commands
         self._certificate_checks = certificate_checks or CertificateChecks(options.edge)
@@ -125,7 +128,9 @@ class Uplink:
         event_log.clock = self.condition.clock_header
         if options.clock_repair:
             event_log.true_time = self.condition.true_time
-        self._resumption = Resumption(event_log, options.by_device)
+        self.condition.duplicates = duplicates or self.condition.duplicates
+        self._counted_duplicates = 0
+        self._resumption = Resumption(event_log, options.by_device, self.condition.duplicates)
         self.fast_pings = FastPings()
         self._connector = Connector(
             options, self.fast_pings, on_message=self._received, on_lost=self._lost, on_look=self._looked
@@ -337,6 +342,11 @@ class Uplink:
         now_ms = _now_ms()
         self._take_inputs(now_ms)
         self._window.tick(now_ms)
+        if (more := self._window.possible_duplicates - self._counted_duplicates) or self._resumption.has_uncounted:
+            self._counted_duplicates += more
+            await self.condition.duplicates.add(more)  # before those events are sent
+            await self._resumption.count_duplicates()
+            self._reporter.look()
         for output in self._window.take_outputs():
             await self._carry_out(output)
         if self._wake.is_set():
@@ -390,7 +400,6 @@ class Uplink:
                 self._lost(output.reason)
             case Notice():
                 log.warning(output.event, **output.facts)
-                self.condition.possible_duplicates = self._window.possible_duplicates
 
     def _ask_log(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start an operation on the log.
@@ -458,6 +467,8 @@ class Uplink:
 
     async def _cut(self, wanted: BuildBatchSet) -> None:
         assert self._window.limit is not None
+        if self._log.failure:
+            self.condition.duplicates.note_unrecorded_batch()
         if (made := await self._backlog.cut(wanted, self._window.limit)) is None:
             self._input(lambda now_ms: self._window.build_failed(now_ms, wanted.stream))
         else:
@@ -476,7 +487,6 @@ class Uplink:
 
     def _repaired(self, name: str, now_ms: float) -> None:
         self._checks.repaired(now_ms, name)
-        self.condition.possible_duplicates = self._window.possible_duplicates
         self._reporter.look()
 
     async def _take_producer(self, take: TakeProducer) -> None:
