@@ -10,7 +10,7 @@ Every task is started by one of three functions, which differ in what happens if
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -182,15 +182,21 @@ class _StartedCoroutine(Coroutine[Any, Any, None]):
         raise TypeError("it is for a task to run")
 
 
+async def cancel_and_wait(tasks: Iterable[asyncio.Future[Any]]) -> None:
+    """Cancel the tasks, and wait until all have ended. Their results and errors are discarded."""
+    cancelled = list(tasks)
+    for task in cancelled:
+        task.cancel()
+    await asyncio.gather(*cancelled, return_exceptions=True)
+
+
 async def first_of(*coroutines: Coroutine[Any, Any, None]) -> None:
     """Run the coroutines until the first one finishes, cancel the others, and raise its exception if it failed."""
     tasks = [spawn_awaited(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(tasks)
     for task in done:
         task.result()
 

@@ -18,6 +18,7 @@ from tidegate.errors import ConfigError, IntegrityError, RefusedError, UnknownSt
 from tidegate.event import Event, has_site_key
 from tidegate.latest import Arrival, is_copy, original_of, replaces
 from tidegate.options import TableOptions
+from tidegate_runtime.tasks import cancel_and_wait
 from tidegate_wire.uplink.event import HEADER_EDGE
 from tidegate_wire.uplink.latest import STREAM_LENGTH_MAX, latest_stream
 
@@ -181,9 +182,7 @@ class Table(Mapping[Any, Event]):
         try:
             await asyncio.gather(*tasks)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(tasks)
 
     async def _follow_events(self, start: Mapping[int, str]) -> None:
         while True:

@@ -1,7 +1,7 @@
 """Sends a request to sites and waits for their answers, for all sites at once or in waves.
 
-A job that queries or restarts sites builds a `SiteRequest`, and interprets the outcomes. Settings, accounts and versions
-are declared instead (`tidegate_admin.desired`).
+A job that queries or restarts sites builds a `SiteRequest`, and interprets the outcomes. Settings, accounts and
+versions are declared instead (`tidegate_admin.desired`).
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from tidegate_admin.ca.revocations import REVOCATION_MS, locked_out_ms
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.contexts.lookup import possible_ca_dirs
 from tidegate_admin.rollout.outcomes import FAILURES, SiteOutcome, Status, WaveSent, why_refused
+from tidegate_runtime.tasks import cancel_and_wait
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.commands import EXPIRES_S_MAX, Outcome, too_old
 
@@ -200,9 +201,7 @@ class Rollout:
                         if not awaited:
                             break
         finally:
-            for reader in readers:
-                reader.cancel()
-            await asyncio.gather(*readers, return_exceptions=True)
+            await cancel_and_wait(readers)
         for name in awaited:
             self._finish(self._unanswered(name))
 

@@ -18,6 +18,7 @@ from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, to_der
 from tidegate_runtime.enrolment.site_list import SERVERS
 from tidegate_runtime.proxy import ProxyUrl
+from tidegate_runtime.tasks import cancel_and_wait
 from tidegate_runtime.tls.identity import unverified_context
 from tidegate_runtime.tls.rotations import Step, trusted_after
 from tidegate_runtime.tls.slow_clock import NO_CHECK_TIME
@@ -81,9 +82,7 @@ class BridgeClient:
                         self._bridges.sort(key=bridge.__ne__)
                         return answer
         finally:
-            for task in asked:
-                task.cancel()
-            await asyncio.gather(*asked, return_exceptions=True)
+            await cancel_and_wait(asked)
         for failure in failures:
             if isinstance(failure, RefusedError):
                 raise failure

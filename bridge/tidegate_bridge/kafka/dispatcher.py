@@ -27,7 +27,7 @@ from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.rollback_fence import MUST_CHECK, RollbackFence
 from tidegate_runtime.kafka_client.produce import ProduceResult
 from tidegate_runtime.observability.metric import Histogram
-from tidegate_runtime.tasks import spawn
+from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.uplink.messages import AckError
@@ -99,9 +99,7 @@ class Dispatcher:
         for way in self._ways.values():
             if way.timer is not None:
                 way.timer.cancel()
-        for search in searches:
-            search.cancel()
-        await asyncio.gather(*searches, return_exceptions=True)
+        await cancel_and_wait(searches)
 
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)

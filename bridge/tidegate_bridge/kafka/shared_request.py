@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Generic, TypeVar
 
-from tidegate_runtime.tasks import spawn_awaited
+from tidegate_runtime.tasks import cancel_and_wait, spawn_awaited
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -39,10 +39,7 @@ class SharedRequest(Generic[Item, Result]):
 
     async def close(self) -> None:
         """Cancel the running request and the next one."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
 
     async def _run(self) -> Result:
         async with self._running:

@@ -29,7 +29,7 @@ from tidegate_bridge.uplink.batch_checks import (
 from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.stream_finder import StreamFinder
-from tidegate_runtime.tasks import spawn_for_client
+from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.messages import AckError
@@ -83,10 +83,7 @@ class BatchAuthorizer:
 
     async def close(self) -> None:
         """Stop asking the core. Waiting batches get no answer."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
 
     def _is_known(self, batch: CheckedBatch) -> bool:
         """Whether a decision needs nothing from the core."""

@@ -23,7 +23,7 @@ from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.receipt_checks import ReceiptChecks
 from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_bridge.uplink.stream_finder import StreamFinder
-from tidegate_runtime.tasks import spawn_for_client
+from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.messages import PARTITION_BATCHES_MAX, Feature, Hello, StreamInfo, Welcome
 from tidegate_wire.uplink.resumption import Reach
@@ -110,10 +110,7 @@ class Handshakes:
 
     async def close(self) -> None:
         """Stop answering."""
-        tasks = list(self._tasks.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks.values())
 
     def _forget(self, edge: str) -> None:
         if (waiting := self._waiting.pop(edge, None)) is not None:

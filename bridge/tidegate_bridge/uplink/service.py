@@ -59,7 +59,7 @@ from tidegate_bridge.uplink.stream_finder import StreamFinder
 from tidegate_bridge.uplink.verifier import Verifier
 from tidegate_runtime.kafka_client.rights import principal
 from tidegate_runtime.observability.metric import Distribution
-from tidegate_runtime.tasks import closing_timeout, spawn
+from tidegate_runtime.tasks import cancel_and_wait, closing_timeout, spawn
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_runtime.tls.identity import certificate_expiries
 from tidegate_wire.errors import TidegateError
@@ -294,9 +294,7 @@ class UplinkService:
                 await self._window.empty()
 
     async def __aexit__(self, *_: object) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
         self._verifier.close()
         await self._say_goodbye()
         await self._hellos.close()

@@ -13,7 +13,7 @@ from tidegate_broker.connections.intake import Group
 from tidegate_broker.connections.server import Server
 from tidegate_broker.storage.host import PublishRefused
 from tidegate_broker.storage.journal import Page
-from tidegate_runtime.tasks import spawn
+from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_wire.errors import TidegateError
 
 log = structlog.get_logger()
@@ -150,6 +150,4 @@ async def _finish(tasks: Iterable[asyncio.Task[None]], deadline_s: float) -> Non
     """Wait for tasks, and cancel them at the deadline."""
     if pending := set(tasks):
         _, pending = await asyncio.wait(pending, timeout=max(0.0, deadline_s - asyncio.get_running_loop().time()))
-    for task in pending:
-        task.cancel()
-    await asyncio.gather(*pending, return_exceptions=True)
+    await cancel_and_wait(pending)

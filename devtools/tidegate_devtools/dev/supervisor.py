@@ -25,6 +25,7 @@ from tidegate_devtools.local.core_view import CoreView
 from tidegate_devtools.local.processes import ComponentProcess, Process, ProcessIdentity, free_ports
 from tidegate_devtools.local.relay import Relay
 from tidegate_runtime.address import Address
+from tidegate_runtime.tasks import cancel_and_wait
 
 _ALL_PARTITIONS: Final = ("--default-partition-by", "device")
 """With only two edges, partitioning by edge would leave most partitions empty."""
@@ -262,9 +263,7 @@ class Supervisor:
     async def _stop(self) -> None:
         if self._mending is not None:
             self._mending.cancel()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
         await self.parts.stop()
 
     async def _bound_logs(self) -> None:

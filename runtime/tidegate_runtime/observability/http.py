@@ -18,7 +18,7 @@ import h11
 import structlog
 
 from tidegate_runtime.address import Address
-from tidegate_runtime.tasks import spawn_for_client
+from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 
 READ_BYTES: Final = 4_096
 """The size of one read, which fits a scraper's whole request."""
@@ -105,9 +105,7 @@ class HttpServer:
         """Stop listening, and end every connection."""
         if self._server is not None:
             self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
         if self._server is not None:
             await self._server.wait_closed()
 

@@ -16,7 +16,7 @@ from tidegate_core.cluster.replication.transport.messages import Channel, Leader
 from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork, PeerRefused, PeerUnreachable
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_runtime.address import Address
-from tidegate_runtime.tasks import spawn
+from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
 IDLE_S: Final = 1.0
@@ -203,9 +203,7 @@ class Announcer:
     async def close(self) -> None:
         """Stop the announcements."""
         tasks, self._tasks = list(self._tasks.values()), {}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(tasks)
 
     async def _run(self, node: NodeId) -> None:
         news, has_news = self._news[node], self._has_news[node]

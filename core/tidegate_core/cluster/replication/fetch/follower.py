@@ -29,7 +29,7 @@ from tidegate_core.cluster.replication.wakeup import Wakeup
 from tidegate_core.errors import DiskFull, PartitionClosed, PartitionError, StorageFailed
 from tidegate_core.log.snapshots import PartitionSnapshot
 from tidegate_core.raft.messages import BeginEpoch, ReplicaKey
-from tidegate_runtime.tasks import spawn
+from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -149,9 +149,7 @@ class LeaderFetcher:
     async def close(self) -> None:
         """Stop fetching."""
         tasks = [self._task, *self._snapshots.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(tasks)
 
     def _mark(self, key: ReplicaKey) -> None:
         self._changed[key] = None

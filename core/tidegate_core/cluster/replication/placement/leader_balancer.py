@@ -22,7 +22,7 @@ from tidegate_core.cluster.replication.transport.messages import METADATA_KEY, C
 from tidegate_core.cluster.replication.transport.peers import PeerError, PeerNetwork, PeerRefused
 from tidegate_core.errors import DiskFull, PartitionDamaged, PartitionError
 from tidegate_core.raft.messages import ReplicaKey, is_unsure
-from tidegate_runtime.tasks import spawn
+from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -74,9 +74,7 @@ class LeaderBalancer:
     async def close(self) -> None:
         """Stop the periodic work."""
         tasks = [self._task, *self._handing_over.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(tasks)
 
     async def _run(self) -> None:
         while True:
