@@ -99,6 +99,6 @@ def _problem(alert: Alert) -> Problem:
 def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert]) -> Callable[[Alarm], bool]:
     """An unreadable source, such as `status:edges`, hides the problems of its subjects, such as `edge:plant-7`."""
     unread = {alert.subject for alert in alerts if alert.cause is causes.UNREADABLE}
-    unheard = {edge.name for edge in snapshot.edges if edge.silent or not edge.online}
+    unheard = {edge.name for edge in snapshot.edges if not edge.online}
     is_lost = snapshot.link.state is LinkState.LOST
     return lambda alarm: is_lost or alarm.site in unheard or f"status:{alarm.field.partition(':')[0]}s" in unread

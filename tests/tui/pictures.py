@@ -72,7 +72,7 @@ def edge(name: str, *, online: bool = True, backlog: int = 0, rate: float = 150.
     )
     return EdgeView(
         name=name,
-        online=online,
+        offline=not online,
         reported_at_ms=NOW_MS - 1_800 if online else NOW_MS - 4 * MINUTE_MS,
         offline_since_ms=None if online else NOW_MS - 4 * MINUTE_MS,
         started_at_ms=NOW_MS - 52 * 3600 * 1000,

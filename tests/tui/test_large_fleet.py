@@ -40,6 +40,7 @@ def test_only_an_edge_that_was_asked_is_expected_to_answer(state):
         report(state, status_report(name, **QUIET), NOW_MS)
     state.asked_edges(["asked"], "", NOW_MS)
     assert [edge.state for edge in state.snapshot(NOW_MS + 20_000, NOW_S).edges] == ["silent", "online"]
+    assert [edge.online for edge in state.snapshot(NOW_MS + 20_000, NOW_S).edges] == [False, True]
     state.asked_edges([], "", NOW_MS + 60_000)
     assert [edge.state for edge in state.snapshot(NOW_MS + 60_000, NOW_S).edges] == ["silent", "online"]
     report(state, status_report("asked", time_ms=NOW_MS + 61_000, **QUIET), NOW_MS + 61_000)

@@ -11,14 +11,7 @@ from typing import Final
 
 from tidegate_admin.state.causes import FINDERS, has_no_bridge, integrity, of_edge
 from tidegate_admin.state.finding import Finding
-from tidegate_admin.state.model import (
-    Alert,
-    EdgeView,
-    Health,
-    LinkState,
-    Snapshot,
-    worst_edges,
-)
+from tidegate_admin.state.model import Alert, EdgeView, Health, LinkState, Snapshot, worst_edges
 from tidegate_admin.units import count
 from tidegate_runtime import causes
 
@@ -86,7 +79,7 @@ def _edges_to_list(snapshot: Snapshot, edges_max: int = ALERTS_MAX) -> tuple[lis
 
 
 def _alert_count(edges: Iterable[EdgeView]) -> int:
-    return sum(len(edge.troubles) + (edge.silent or not edge.online) for edge in edges)
+    return sum(len(edge.troubles) + (not edge.online) for edge in edges)
 
 
 def _findings(snapshot: Snapshot, edges: Iterable[EdgeView]) -> Iterator[Finding]:

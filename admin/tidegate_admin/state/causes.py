@@ -77,7 +77,7 @@ def has_no_bridge(snapshot: Snapshot) -> bool:
 def of_edge(edge: EdgeView, now_ms: int, revoked_ms: int | None = None) -> Iterator[Finding]:
     """Report a site that is not online, and the problems in its report."""
     subject, since_ms = f"edge:{edge.name}", edge.offline_since_ms or edge.reported_at_ms
-    if not edge.online:
+    if edge.offline:
         reason = edge.reason and f": {edge.reason}"
         text = f"Edge {edge.name} has been offline since {when(since_ms, now_ms)}{reason}.{_outlook(edge, now_ms)}"
         hint = f"{_AT_SITE} If the site is gone for good, run `tidegate site remove {edge.name}`."
@@ -91,7 +91,7 @@ def of_edge(edge: EdgeView, now_ms: int, revoked_ms: int | None = None) -> Itera
     elif edge.silent:
         text = f"Edge {edge.name} is silent: {edge.reason}.{_outlook(edge, now_ms)}"
         yield Finding(causes.SILENT, subject, text, _AT_SITE, None if edge.quiet else since_ms)
-    ask = f"Run `tidegate site doctor {edge.name}`." if edge.online and not edge.silent else _AT_SITE
+    ask = f"Run `tidegate site doctor {edge.name}`." if edge.online else _AT_SITE
     for trouble in edge.troubles:
         yield Finding(
             trouble.cause, subject, f"Edge {edge.name}: {trouble.text}", trouble.hint or ask, word=trouble.word

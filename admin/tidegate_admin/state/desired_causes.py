@@ -96,7 +96,7 @@ def unpublished_accounts(snapshot: Snapshot) -> Iterator[Finding]:
     groups = defaultdict[causes.Cause, list[str]](list)
     for edge in snapshot.edges:
         history, digest = folder.accounts.get(edge.name), edge.accounts_digest
-        is_current = edge.online and not (edge.silent or edge.has_trouble(causes.NO_ACCOUNTS.kind))
+        is_current = edge.online and not edge.has_trouble(causes.NO_ACCOUNTS.kind)
         if history and is_current and digest not in ("", history.digest) and (edge.name, history.digest) not in known:
             is_blank = digest == NO_ACCOUNTS and not edge.has_accounts
             groups[causes.NO_ACCOUNTS if is_blank else causes.ACCOUNTS_DIFFER].append(edge.name)

@@ -268,7 +268,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
     health = troubles[0].health if troubles else Health.WARNING if silent else Health.OK
     return EdgeView(
         name=newest.edge,
-        online=online,
+        offline=not online,
         reported_at_ms=edge.heard_ms,
         silent=silent,
         quiet=online and newest.watched is False,

@@ -67,9 +67,9 @@ class HopTracker:
 
         It is unknown whether other edges' devices are connected.
         """
-        known = sum(edge.devices_known for edge in edges if edge.online)
-        connected = sum(edge.devices_connected for edge in edges if edge.online)
-        unheard = sum(edge.devices_known for edge in edges if not edge.online)
+        known = sum(edge.devices_known for edge in edges if not edge.offline)
+        connected = sum(edge.devices_connected for edge in edges if not edge.offline)
+        unheard = sum(edge.devices_known for edge in edges if edge.offline)
         if not known:
             return self._hop("devices", Health.UNKNOWN, (unheard, 0), per_s)
         note = f"{count(unheard)} unknown" if unheard else f"{count(known - connected)} offline"
@@ -78,11 +78,11 @@ class HopTracker:
 
     def _edges(self, edges: Sequence[EdgeView], per_s: float) -> Hop:
         online = sum(edge.online for edge in edges)
-        offline, silent = len(edges) - online, sum(edge.silent for edge in edges)
+        offline, silent = sum(edge.offline for edge in edges), sum(edge.silent for edge in edges)
         return self._hop(
             "edges",
             _health([edge.health for edge in edges]),
-            (len(edges), online - silent),
+            (len(edges), online),
             per_s,
             buffered=sum(edge.held_events for edge in edges),
             note=f"{offline} offline" if offline else f"{silent} silent" if silent else "",

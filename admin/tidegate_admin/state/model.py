@@ -161,7 +161,8 @@ class EdgeView:
     """Describes an edge as of its last status report."""
 
     name: str
-    online: bool
+    offline: bool
+    """Whether it is known to be disconnected. A silent edge is neither offline nor online."""
     reported_at_ms: int
     silent: bool = False
     """Whether its report is overdue although it is not known to be offline. An uplink outage first shows like this."""
@@ -236,16 +237,21 @@ class EdgeView:
     @property
     def state(self) -> SiteState:
         """`online`, `silent` or `offline`."""
-        return SiteState.OFFLINE if not self.online else SiteState.SILENT if self.silent else SiteState.ONLINE
+        return SiteState.OFFLINE if self.offline else SiteState.SILENT if self.silent else SiteState.ONLINE
+
+    @property
+    def online(self) -> bool:
+        """Whether it is connected, and its reports arrive on time."""
+        return self.state is SiteState.ONLINE
 
     @property
     def status_word(self) -> str:
         """The state, or the upgrade step or the worst problem of an edge that is online."""
-        if self.upgrade and self.upgrade.is_running and self.state == "online" and self.health is not Health.DOWN:
+        if self.upgrade and self.upgrade.is_running and self.online and self.health is not Health.DOWN:
             return self.upgrade.state
-        if self.state == "online" and not self.troubles and any(one.waiting for one in self.resends):
+        if self.online and not self.troubles and any(one.waiting for one in self.resends):
             return "resending"
-        return self.troubles[0].kind if self.troubles and self.state == "online" else self.state
+        return self.troubles[0].kind if self.troubles and self.online else self.state
 
     def has_trouble(self, *kinds: str) -> bool:
         """Return whether the edge has a problem of one of these kinds."""
@@ -262,7 +268,7 @@ class EdgeView:
 
         An edge that is down although it is online, as with a failed disk, comes before those that are only offline.
         """
-        held, severity = self.held_events, SEVERITY[self.health] + (self.online and self.health is Health.DOWN)
+        held, severity = self.held_events, SEVERITY[self.health] + (not self.offline and self.health is Health.DOWN)
         return (severity << 64) + (held if held >= BACKLOG_EVENTS_MIN else 0)
 
     @property

@@ -83,7 +83,7 @@ def open_checks(snapshot: Snapshot) -> Iterator[Finding]:
     by_trouble: defaultdict[str, list[str]] = defaultdict(list)
     slow = []
     for edge in snapshot.edges:
-        if not edge.checks or not edge.online:
+        if not edge.checks or edge.offline:
             continue
         if any(check != Check.PENDING for check in edge.checks.values()):
             by_trouble[edge.check_trouble[:500].removesuffix(".")].append(edge.name)

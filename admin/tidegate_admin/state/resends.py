@@ -90,7 +90,7 @@ def _unproven(edges: Sequence[EdgeView], noticed: NoticedLoss, *, skipped: Colle
     def has_checked(edge: EdgeView) -> bool:
         if any(one.noticed_ms > noticed.lost_ms for one in edge.resends):
             return True
-        is_heard = edge.online or (edge.last_online_ms or 0) > noticed.noticed_ms
+        is_heard = not edge.offline or (edge.last_online_ms or 0) > noticed.noticed_ms
         return is_heard and edge.has_receipts and edge.name not in noticed.blind
 
     return tuple(edge.name for edge in edges if edge.name not in skipped and not has_checked(edge))

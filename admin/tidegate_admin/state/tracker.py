@@ -230,7 +230,7 @@ class FeedState:
     def _integrity(self, views: Sequence[EdgeView]) -> tuple[IntegrityRow, ...]:
         """Combine what edges report about their streams with what was read back."""
         edges = self.edges.stream_views()
-        unheard, before = {view.name for view in views if view.silent or not view.online}, self._rows_of
+        unheard, before = {view.name for view in views if not view.online}, self._rows_of
         if before is not None and before[0] is self.audited and before[1] is edges and before[2] == unheard:
             return self._rows
         audited = {(found.edge, found.stream): found for found in self.audited if found.edge not in self.edges.removed}

@@ -1,4 +1,4 @@
-"""Handles `tidegate site upgrade` in the edge: connects `UpgradeProgress` to the commands, the disk and the installer."""
+"""Handles `tidegate site upgrade` in the edge: connects `UpgradeProgress` to commands, disk and installer."""
 
 from __future__ import annotations
 

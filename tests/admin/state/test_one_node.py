@@ -98,7 +98,7 @@ async def test_an_edge_that_dies_is_an_alert_and_its_way_back_ends_it(gateway: G
     async with watching(gateway.address("core")) as feed:
         await see(feed, lambda seen: bool(seen.edges) and seen.edges[0].online)
         gateway.kill("edge")
-        picture = await see(feed, lambda seen: not seen.edges[0].online)
+        picture = await see(feed, lambda seen: seen.edges[0].offline)
         assert picture.edges[0].offline_since_ms is not None
         await see(
             feed, lambda seen: any(alert.text.startswith("Edge edge-1 has been offline") for alert in seen.alerts)

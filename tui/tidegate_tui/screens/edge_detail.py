@@ -108,7 +108,7 @@ class EdgeDetailScreen(DetailScreen):
                     device.name,
                     (
                         Cell(safe_text(device.name, 80), device.name, Tone.STRONG),
-                        _device_state(device, symbols, is_heard=edge.online),
+                        _device_state(device, symbols, is_heard=not edge.offline),
                         Cell(units.rate(device.rate_per_s), device.rate_per_s),
                         Cell(units.count(device.events), device.events),
                         Cell(
@@ -124,7 +124,7 @@ class EdgeDetailScreen(DetailScreen):
             ],
             Content.styled(
                 f"{units.count(edge.devices_connected)} of {units.count(edge.devices_known)} connected"
-                if edge.online
+                if not edge.offline
                 else f"{units.count(edge.devices_known)} known; their state is unknown while the edge is offline",
                 "$foreground-muted",
             ),
@@ -141,7 +141,7 @@ class EdgeDetailScreen(DetailScreen):
 
     def _title(self, edge: EdgeView, now_ms: int) -> Content:
         health = edge.health
-        words = edge.state if edge.online else f"offline {units.age(edge.offline_since_ms, now_ms)}"
+        words = f"offline {units.age(edge.offline_since_ms, now_ms)}" if edge.offline else edge.state
         return Content.assemble(
             (f" Edge {safe_text(edge.name, 60)} ", "bold"),
             (f" {self.context.symbols.healths[health]} {words}", tone_style(health_tone(health))),

@@ -80,7 +80,7 @@ class EdgesScreen(TableScreen):
     def about(self, snapshot: Snapshot) -> Content:
         """How many are offline, and what all of them hold."""
         symbols = self.context.symbols
-        offline = sum(not edge.online for edge in snapshot.edges)
+        offline = sum(edge.offline for edge in snapshot.edges)
         backlog = sum(edge.held_events for edge in snapshot.edges)
         silent = sum(edge.silent for edge in snapshot.edges)
         health = Health.DOWN if offline else Health.WARNING if silent else Health.OK
@@ -171,7 +171,7 @@ def _trend(seen: _RowData) -> Cell:
 
 def _devices(seen: _RowData) -> Cell:
     edge = seen.edge
-    connected = edge.devices_connected if edge.online else None
+    connected = None if edge.offline else edge.devices_connected
     text = f"{'?' if connected is None else connected}/{edge.devices_known}"
     return Cell(text, connected, Tone.PLAIN if edge.devices_known else Tone.MUTED)
 

@@ -178,7 +178,7 @@ def _backlogs(snapshot: Snapshot) -> list[Waiting]:
             f"edge {safe_text(edge.name, 40)}",
             edge.held_events,
             units.age(edge.held_since_ms, snapshot.now_ms) if edge.held_since_ms is not None else "",
-            not edge.online or edge.held_events > _FULL_BAR_EVENTS_MIN,
+            edge.offline or edge.held_events > _FULL_BAR_EVENTS_MIN,
         )
         for edge in fullest
     ]
