@@ -53,7 +53,6 @@ class EndpointStats:
     messages_received: int = 0
     bytes_received: int = 0
     bytes_sent: int = 0
-    groups_appended: int = 0
     messages_appended: int = 0
     append_failures: int = 0
     """Groups for which `append` raised."""

@@ -10,9 +10,13 @@ from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log.event import EventEncoder, count_events
 from tidegate_edge.event_log.packing import pack_run, unpack_runs
-from tidegate_wire.mqtt.messages import Burst, find_bursts, messages_of
+from tidegate_wire.mqtt.messages import Burst, find_bursts
 
 NOW_MS = 1_800_000_000_000
+
+
+def messages_of(arrivals):
+    return [message for one in arrivals for message in (one if isinstance(one, Burst) else (one,))]
 
 
 @st.composite

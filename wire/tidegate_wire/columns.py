@@ -47,11 +47,6 @@ def decode_words(data: bytes | bytearray) -> array[int]:
     return words
 
 
-def has_zero(words: array[int]) -> bool:
-    """Like `0 in words`, but without creating an object for each number."""
-    return b"\0\0" in words.tobytes() and 0 in words
-
-
 def cut_evenly(data: bytes, start: int, count: int, size_bytes: int, gap_bytes: int = 0) -> tuple[bytes, ...]:
     """Split the data into pieces of equal size, each preceded by a gap."""
     return _layout(count, size_bytes, gap_bytes).unpack_from(data, start)

@@ -231,7 +231,6 @@ class Intake:
 
     def appended(self, group: Group) -> None:
         """Acknowledge a group that is stored."""
-        self._stats.groups_appended += 1
         self._stats.messages_appended += len(group.messages)
         self._release(group)
         for sender, acks in group.acks.items():

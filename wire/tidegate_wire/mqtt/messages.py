@@ -131,8 +131,3 @@ def find_bursts(messages: Sequence[ReceivedMessage]) -> Sequence[Arrival]:
         else:
             arrivals += run
     return arrivals
-
-
-def messages_of(arrivals: Iterable[Arrival]) -> list[ReceivedMessage]:
-    """Return the single messages, in their order."""
-    return [message for one in arrivals for message in (one if isinstance(one, Burst) else (one,))]

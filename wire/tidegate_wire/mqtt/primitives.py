@@ -75,11 +75,6 @@ class Reader:
         start = self._take(2)
         return self._buffer[start] << 8 | self._buffer[start + 1]
 
-    def u32(self) -> int:
-        """Four bytes, big-endian."""
-        start = self._take(4)
-        return int.from_bytes(self._buffer[start : start + 4], "big")
-
     def varint(self) -> int:
         """A variable byte integer in its shortest form."""
         value = 0
