@@ -120,23 +120,25 @@ def next_step(installation: Installation, site: str | None, token: str, *, is_at
     return Step.JOIN_AS_COPY if is_meant and parsed.statement.name != site else Step.JOIN
 
 
-def put_aside(installation: Installation, site: str) -> Path:
+def put_aside(installation: Installation, site: str, *, is_renamed: bool = False) -> Path:
     """Move the first site's files into a folder of the data directory, and return it. This may be repeated.
 
     That site's private key is deleted, because whoever stole this machine could act as that site with it.
+    A site that is only renamed keeps its device accounts and its desired configuration.
 
     Raises:
         EventLogInUse: the edge is running.
     """
     tls, data_dir = installation.state / "tls", installation.from_here(dict(installation.settings())["data_dir"])
-    aside = data_dir / f"copied-from-{site}-{digest(read_text(installation.state / NEXT_TLS / 'site.key'))[:6]}"
+    how, staying = ("renamed", ("wanted-settings.", "device-accounts.")) if is_renamed else ("copied", ())
+    aside = data_dir / f"{how}-from-{site}-{digest(read_text(installation.state / NEXT_TLS / 'site.key'))[:6]}"
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     lock = DirectoryLock(data_dir)
     try:
         aside.mkdir(mode=0o700, exist_ok=True)
         replace_file(aside / installation.config.name, installation.config.read_bytes(), mode=0o600)
         for entry in sorted(data_dir.iterdir()):
-            if _SITE_FILES.fullmatch(entry.name) and entry != lock.path:
+            if _SITE_FILES.fullmatch(entry.name) and entry != lock.path and not entry.name.startswith(staying):
                 entry.rename(aside / entry.name)
         for key in (tls / "site.key", *tls.glob("token-*.key")):
             key.unlink(missing_ok=True)

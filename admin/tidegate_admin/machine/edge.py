@@ -16,6 +16,7 @@ from tidegate_admin.machine.doctor.checks import check_server, make_plan, proxy_
 from tidegate_admin.machine.doctor.findings import Verdict
 from tidegate_admin.machine.identity import serial_number, site_name
 from tidegate_admin.machine.installation import Installation, holds_password
+from tidegate_admin.machine.join_settings import settings_to_send, with_inherited
 from tidegate_admin.machine.preflight import check_durable, check_ports, check_resolves
 from tidegate_admin.notices import Notice
 from tidegate_admin.settings.loading import read_toml
@@ -41,19 +42,21 @@ def join_site(
     given: Mapping[str, str],
     *,
     is_at_boot: bool = False,
+    is_renamed: bool = False,
     notify: Callable[[Notice], None] = lambda _notice: None,
 ) -> str:
     """Get the site's certificate, write the edge's settings and unit, and return the site's name.
 
     The settings, the disk, the host names and the ports are checked before the token is used. The service is not
     started. A machine that is a site already does not use a reusable token, but a copy of its SD card becomes a new
-    site. At boot, a wrong clock is set to the bridge's.
+    site. At boot, a wrong clock is set to the bridge's. With `is_renamed`, the site takes the token's name, and the
+    caller has sent its backlog.
 
     Raises:
         TidegateError, OSError: the site has not joined; this may be repeated with the same token.
     """
     site, tls, defaults = site_of(installation), installation.state / "tls", {"metrics_listen": _METRICS_LISTEN}
-    step = next_step(installation, site, token, is_at_boot=is_at_boot)
+    step = Step.JOIN_AS_COPY if is_renamed else next_step(installation, site, token, is_at_boot=is_at_boot)
     if site and step is Step.NOTHING:
         text = installation.settings_with(given, defaults)
         check_durable(installation, text)
@@ -62,8 +65,8 @@ def join_site(
     own = site_settings(token, installation.on_machine(tls))
     own["id"] = own["id"] or site_name(installation.root, by_serial=SiteToken.parse(token).statement.by_serial)
     before = dict(installation.settings()) if step is Step.JOIN_AS_COPY else {}
-    if before and before["default_stream"] == before["id"]:  # the first site's readers must not get this site's events
-        given = {"default_stream": "", **given}
+    if before and not is_renamed and before["default_stream"] == before["id"]:
+        given = {"default_stream": "", **given}  # the first site's readers must not get this site's events
     text = installation.settings_with({**given, **own, "id": before.get("id", own["id"])}, defaults)
     settings = dict(installation.parse(with_values(text, {"id": own["id"]})))
     check_durable(installation, text)
@@ -74,13 +77,16 @@ def join_site(
         check_ports(installation, text)
     installation.link_state_to_its_disk()
     files = installation.state / NEXT_TLS if before else tls
-    joined = enrol(token, files, proxy, site=own["id"], serial=serial_number(installation.root))
+    chosen = settings_to_send(text, given, defaults)
+    joined = enrol(token, files, proxy, site=own["id"], serial=serial_number(installation.root), settings=chosen)
     replace(Owner.this_machine(installation.root), token=digest(token), has_token_file=is_at_boot).write(files)
     text = with_values(text, {"id": joined.site})
+    if site != joined.site:
+        text = with_inherited(installation, text, joined.settings, chosen, notify)
     if is_at_boot and joined.time_s and installation.root == Path("/"):
         _correct_clock(joined.time_s)
     if before and before["id"] != joined.site:
-        notify(_leave_site(installation, before["id"], text))
+        notify(_leave_site(installation, before["id"], text, is_renamed=is_renamed))
     if joined.requires_login:
         _require_login(installation.from_here(settings["data_dir"]))
     if before:
@@ -95,12 +101,14 @@ def stop_edge(installation: Installation) -> None:
         systemd.systemctl("stop", installation.unit.name)
 
 
-def _leave_site(installation: Installation, site: str, settings_text: str) -> Notice:
+def _leave_site(installation: Installation, site: str, settings_text: str, *, is_renamed: bool) -> Notice:
     stop_edge(installation)
-    aside = installation.on_machine(put_aside(installation, site))
+    aside = installation.on_machine(put_aside(installation, site, is_renamed=is_renamed))
     if holds_password(settings_text):
         installation.config.chmod(0o600)
     replace_file(installation.config, settings_text.encode(), mode=0o600)
+    if is_renamed:
+        return Notice("note", f"{site} has sent its whole backlog; on the server, run `tidegate site remove {site}`")
     return Notice("note", f"this SD card was copied from {site}, whose events are kept in {aside} and are not sent")
 
 

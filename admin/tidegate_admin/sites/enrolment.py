@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import os
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_admin.machine.rollback import Rollback
@@ -31,6 +32,8 @@ class Enrolment(NamedTuple):
     """Whether the site has device passwords, which its edge has yet to get."""
     time_s: float | None
     """The bridge's clock. Earlier versions don't send it."""
+    settings: Mapping[str, Any]
+    """The settings of the edge that this machine replaces."""
 
 
 def site_settings(token: str, directory: Path) -> dict[str, str]:
@@ -64,10 +67,19 @@ def _pending_key(token: SiteToken, directory: Path, serial: str) -> Path:
     return directory / f"token-{owner}.key"
 
 
-def enrol(token: str, directory: Path, proxy: ProxyUrl | None = None, *, site: str = "", serial: str = "") -> Enrolment:
+def enrol(
+    token: str,
+    directory: Path,
+    proxy: ProxyUrl | None = None,
+    *,
+    site: str = "",
+    serial: str = "",
+    settings: Mapping[str, Any] | None = None,
+) -> Enrolment:
     """Generate a key in `directory` and have a bridge certify it.
 
-    With a reusable token, the machine with this `serial` number asks for the name `site`.
+    With a reusable token, the machine with this `serial` number asks for the name `site`. The gateway keeps
+    `settings` for a replacement.
 
     This is safe to repeat after any failure. Existing files are replaced only once the new certificate has arrived.
 
@@ -87,7 +99,7 @@ def enrol(token: str, directory: Path, proxy: ProxyUrl | None = None, *, site: s
         if not pending.exists():
             replace_file(pending, pem(new_key()), mode=0o600)
         key = read_key(pending)
-        answer = bridge.ask({**question, "key": pem(key.public_key()).decode()})
+        answer = bridge.ask({**question, "settings": settings, "key": pem(key.public_key()).decode()})
     site = answer.get("site", parsed.statement.name)
     if answer.get("is_waiting"):
         raise ApprovalPendingError(
@@ -103,4 +115,4 @@ def enrol(token: str, directory: Path, proxy: ProxyUrl | None = None, *, site: s
         owner = directory.parent.stat()
         for path in (directory, *directory.iterdir()):
             os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
-    return Enrolment(site, bool(answer.get("requires_login")), answer.get("time_s"))
+    return Enrolment(site, bool(answer.get("requires_login")), answer.get("time_s"), answer.get("settings") or {})

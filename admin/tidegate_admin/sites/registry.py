@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import secrets
 import shlex
 import time
@@ -10,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from tidegate_admin.ca.authority import check_name, issue_for_device, read_authority, site_authority
 from tidegate_admin.ca.bridge_addresses import BridgeAddresses
@@ -28,7 +29,7 @@ from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.enrolment import EST_PATH, LOST_ROTATION, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, read_pem
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
-from tidegate_runtime.enrolment.tokens import GATEWAY_NAME, REQUIRES_LOGIN, REVOKED_TOKEN
+from tidegate_runtime.enrolment.tokens import GATEWAY_NAME, REQUIRES_LOGIN, REVOKED_TOKEN, revoking_part
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_runtime.tls.identity import TlsTrust, read_certificate
@@ -39,6 +40,10 @@ UNLISTED_HINT: Final = (
     "`sudo tidegate site revoke SITE --force`"
 )
 REJECTED_HINT: Final = "if such a machine is yours, give it a new token from `tidegate site token`"
+_AGAIN: Final = (
+    "that is revoked once an edge with the new token has been the only one online for a minute; "
+    "for a new SD card, `tidegate site replace SITE` also passes on the old edge's settings"
+)
 _DOUBTS_AT_ONCE: Final = 40
 """Their names have to fit in one request to a bridge."""
 _TOKEN_CHARS_MAX: Final = 6_000
@@ -139,21 +144,28 @@ class SiteRegistry:
         return "the gateway's own certificates or logins" if GATEWAY_NAME.fullmatch(name) and not is_site else ""
 
     def _add(self, sites: Mapping[str, ListedSite], new: Sequence[str], hours: float) -> dict[str, str]:
-        tokens = {name: self._join_token(name, sites[name].hosts, hours) for name in new}
+        listed = StoredSiteList(self._folder.site_list)
+        existing = {*self._taken_names().values(), *listed.joined.keys() - listed.removed}.intersection(new)
+        tokens = {name: self._join_token(name, sites[name].hosts, hours, revokes=name in existing) for name in new}
+        if existing:
+            self.notices.append(Notice("note", f"{some_names(existing)} had a token or certificate before; {_AGAIN}"))
         with self._inventory.locked():
             self._inventory.change_labels({name: site.labels for name, site in sites.items()})
         for name, signed in tokens.items():
             note_token(self._folder, name, signed)
         return tokens
 
-    def _join_token(self, name: str, hosts: Sequence[str], hours: float) -> str:
+    def _join_token(self, name: str, hosts: Sequence[str], hours: float, *, revokes: bool = False) -> str:
+        starts_s, nonce = starts_now_s(), secrets.token_hex(8)
+        if revokes:
+            nonce += revoking_part(self._signer, name, starts_s)
         token = Statement(
             kind="join",
             name=name,
-            starts_s=starts_now_s(),
+            starts_s=starts_s,
             expires_s=int(time.time() + hours * 3_600),
             hosts=[str(host_name(host).value) for host in hosts],
-            nonce=secrets.token_hex(8) + REQUIRES_LOGIN * self._inventory.requires_login(name),
+            nonce=nonce + REQUIRES_LOGIN * self._inventory.requires_login(name),
         )
         if len(signed := self._signer.state(self.addressed(token))) > _TOKEN_CHARS_MAX:
             raise ConfigError(f"{len(hosts)} hosts don't fit in a token", hint="give fewer --host options")
@@ -164,11 +176,11 @@ class SiteRegistry:
         bridges, authority = BridgeAddresses.read(self._directory), fingerprint(self._signer.certificate)
         return replace(token, join=str(bridges.site_join), uplink=bridges.site_uplink, authority=authority)
 
-    def open_replacement(self, name: str, *, hosts: Sequence[str], hours: float) -> str:
+    def open_replacement(self, name: str, *, hosts: Sequence[str], hours: float, inherits: bool = True) -> str:
         """Revoke a site's edge, let one machine with a reusable token take its place, and return a one-time token.
 
         Whichever of the two is used first counts. The site's devices keep their certificates, and `hosts` default to
-        those of the old edge.
+        those of the old edge. With `inherits`, the new edge gets the settings with which the old one has joined.
         """
         self._check_site(self._taken_names(), name, hosts)
         self.compare()
@@ -183,9 +195,30 @@ class SiteRegistry:
         signed = self._join_token(name, hosts or (before.statement.hosts if before else ()), hours)
         note_token(self._folder, name, signed)
         if self.site_list.ask("list", "list").get("has_tokens"):
-            self.site_list.record(replace(Statement.unverified(signed), kind="replace"))
+            settings = self._inherited(before) if before and inherits else None
+            self.site_list.record(replace(Statement.unverified(signed), kind="replace"), settings)
             self.sync()
         return signed
+
+    def _inherited(self, join: SiteRecord) -> Mapping[str, Any] | None:
+        """Return a join's settings, and show them to the operator, because a machine has chosen them."""
+        if join.settings is None:
+            text = f"the gateway has no record of the options with which {join.name} has joined, so give them again"
+            self.notices.append(Notice("note", text))
+            return None
+        if values := {name: value for name, value in join.settings.items() if value is not None}:
+            self.notices.append(Notice("note", f"the new edge gets these settings: {json.dumps(values)}"))
+        if others := sorted(join.settings.keys() - values.keys()):
+            self._warn(f"these settings have never left the site, so set them there again: {json.dumps(others)}")
+        return join.settings
+
+    def check_new_name(self, name: str) -> None:
+        """Raise `ConfigError` unless a site may have this name, and no edge has a certificate for it."""
+        self._check_site(self._taken_names(), name, ())
+        listed = self.site_list.remembered
+        has_joined = name in listed.joined and name not in listed.removed
+        if has_joined or name in self._applicants() or self._folder.issued(name).certificate.exists():
+            raise ConfigError(f"the site {name} already exists", hint="choose another name, or remove that site first")
 
     def require_logins(self, sites: Sequence[str]) -> None:
         """Have the bridges tell any new edge of these sites to admit no anonymous device."""

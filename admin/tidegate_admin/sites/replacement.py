@@ -38,13 +38,20 @@ class Replacement(NamedTuple):
 
 
 async def replace_site(
-    registry: SiteRegistry, cluster: Cluster, directory: Path, site: str, *, hosts: Sequence[str], hours: float
+    registry: SiteRegistry,
+    cluster: Cluster,
+    directory: Path,
+    site: str,
+    *,
+    hosts: Sequence[str],
+    hours: float,
+    inherits: bool = True,
 ) -> Replacement:
     """Prepare a site for a new edge. After a failure, this may be repeated. Raises `TidegateError` or `OSError`."""
     check_same_gateway(directory, cluster.login)
     inventory = Inventory(directory)
     async with declaring(replace(cluster, ca_dir=directory)) as job:  # nothing is revoked unless the cluster answers
-        token = await asyncio.to_thread(registry.open_replacement, site, hosts=hosts, hours=hours)
+        token = await asyncio.to_thread(registry.open_replacement, site, hosts=hosts, hours=hours, inherits=inherits)
         with inventory.locked():
             await job.publish(inventory, {site: AccountChange(is_replacement=True, channel=job.channel)})
         await keep_sent_document(job, site)

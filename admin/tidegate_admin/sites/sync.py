@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, Literal
@@ -121,6 +121,8 @@ class SiteListReader:
                     listed.add(record)
                 if self.remembered.lacks(record):
                     self._learn(value)
+                elif self.remembered.corrects_settings(record):
+                    self.remembered.replace_signature(record)
             offset += len(page["records"])
             if not page["records"] or offset >= page["count"]:
                 missing = self.remembered.missing_from(listed)
@@ -156,9 +158,9 @@ class SiteListSync(SiteListReader):
         super().__init__(remembered, authorities, bridges, order)
         self._signer = signer
 
-    def record(self, statement: Statement) -> SiteRecord:
+    def record(self, statement: Statement, settings: Mapping[str, Any] | None = None) -> SiteRecord:
         """Sign a statement, and add it to the folder's list in memory. `sync` saves and delivers it."""
-        record = SiteRecord(statement, self._signer.state(statement))
+        record = SiteRecord(statement, self._signer.state(statement), settings=settings)
         self.remembered.add(record)
         return record
 

@@ -134,6 +134,13 @@ class EdgeRoster:
         """Return the state of an edge that has reported to this bridge."""
         return self._edges.get(edge)
 
+    def sole_report(self, edge: str) -> StatusReport | None:
+        """Return the last report of an edge that is online here, unless another process with its id has reported."""
+        state, known = self._edges.get(edge), self._reporters.get(edge)
+        if state is None or known is None or not state.last.online or state.last.twin_address:
+            return None
+        return state.last if str(state.last.started_ms) == next(reversed(known.addresses)) else None
+
     def gives_brief_reports(self, edge: str) -> bool:
         """Return whether to pass a consumer's request for a report on to this edge."""
         state = self._edges.get(edge)

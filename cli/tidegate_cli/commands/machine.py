@@ -189,6 +189,9 @@ def join(
         Path | None, typer.Option(metavar="FILE", help="A file with the proxy as http://USER:PASSWORD@HOST:PORT.")
     ] = None,
     values: Values = None,
+    rename_from: Annotated[
+        str | None, typer.Option(metavar="SITE", help="Send this site's backlog, and then take the token's name.")
+    ] = None,
     first_boot: Annotated[
         bool,
         typer.Option(
@@ -204,15 +207,22 @@ def join(
 
     installation = _installation(context, root)
     if first_boot:
-        if token or token_file or values or proxy or proxy_file:
+        if token or token_file or values or proxy or proxy_file or rename_from:
             raise USAGE_ERROR("--first-boot takes the token and the settings from the file tidegate-token")
         _join_at_boot(replace(installation, is_image=False))
         return
     token, given = _token_and_settings(token, token_file)
     given |= parse_settings(values) | _proxy_setting(proxy, proxy_file)
-    if not installation.has_systemd and _prepare_image(installation, token, given):
+    if rename_from:
+        from tidegate_admin.machine.renaming import rename_site
+        from tidegate_runtime.observability.logs import LogSettings, configure_logs
+
+        configure_logs(LogSettings(log_level="warning", log_format="console"))
+        site = rename_site(installation, rename_from, token, given, _show)
+    elif not installation.has_systemd and _prepare_image(installation, token, given):
         return
-    site = join_site(installation, token, given, notify=_show)
+    else:
+        site = join_site(installation, token, given, notify=_show)
     say(f"{site} has joined; its settings are in {installation.config}")
     if exit_code := examine(ComponentName.EDGE, installation.config, {}, asks_running=False):
         say("hint: fix what failed, then run the same command again")

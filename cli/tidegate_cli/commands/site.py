@@ -58,6 +58,9 @@ Examples:
 Print a one-time command with which a machine joins as this site. For SITE/DEVICE, the printed command has that device's
 certificate request signed. Keep the command secret: anyone who has it can use it.
 
+If the site exists, its earlier certificates and tokens are revoked once an edge with the new token has been the site's
+only edge online for a minute.
+
 With --from, add every site of a CSV file, and print their commands as CSV. The file has the column `site`, and
 optionally `host`. Every other column is a label. Sites that exist get their labels updated, and no new token.
 """
@@ -139,6 +142,7 @@ def make_app() -> typer.Typer:
     app.command("replace", help=site_tokens.REPLACE_HELP, short_help="Prepare a site for a new SD card.")(
         site_tokens.replace
     )
+    app.command("rename", help=site_tokens.RENAME_HELP, short_help="Give a site another name.")(site_tokens.rename)
     app.command("desired", help=site_desired.HELP, short_help="Show what is declared, and which sites differ.")(
         site_desired.desired
     )

@@ -56,9 +56,19 @@ Examples:
 
 Prepare a site for a new SD card or machine. The old edge is revoked, and the events that it has not sent stay on its
 card. The site keeps its labels, and its device accounts and desired configuration are queued for the new edge.
+The new edge also gets the settings with which the old one has joined, except for files, access rules and the proxy.
 
 The next machine that asks for this name with a valid reusable token becomes the site. That needs no approval, and does
 not count as a use. For any other machine, the command prints a one-time token. Whichever is used first counts.
+"""
+
+RENAME_HELP = """\b
+Examples:
+  tidegate site rename plant-7 mill
+
+Give a new name the labels, device accounts, desired configuration and version of a site, and print the command with
+which the site's machine takes that name. That command first sends the whole backlog under the old name. Afterwards,
+remove the old name with `tidegate site remove`. Delivered events keep the old name.
 """
 
 
@@ -145,6 +155,7 @@ def replace(  # one parameter per option
     host: Annotated[
         list[str] | None, typer.Option(help="As for `site add`; by default, the hosts of the old edge.")
     ] = None,
+    fresh: Annotated[bool, typer.Option("--fresh", help="Don't pass on the old edge's join options.")] = False,
     core: Core,
     channel: Channel = "",
     directory: Path,
@@ -156,7 +167,15 @@ def replace(  # one parameter per option
 
     hours, registry = _validity_s(expires, days_max=29) / 3_600, SiteRegistry(directory)
     try:
-        job = replace_site(registry, cluster_of(core, login, channel), directory, name, hosts=host or (), hours=hours)
+        job = replace_site(
+            registry,
+            cluster_of(core, login, channel),
+            directory,
+            name,
+            hosts=host or (),
+            hours=hours,
+            inherits=not fresh,
+        )
         done = finished(job, if_interrupted="run the command again")
     finally:
         show_notices(registry.notices)
@@ -169,6 +188,31 @@ def replace(  # one parameter per option
     with_image = f"boot a fresh card whose machine takes the name {name}, or " * done.takes_image
     say(f"within {expires}, {with_image}save this line as tidegate-token on a fresh card's boot partition:")
     typer.echo(f"sudo tidegate edge join {done.token}")
+
+
+@with_login
+@with_ca_dir
+def rename(
+    old: Annotated[str, typer.Argument(help="The site's name.", show_default=False)],
+    new: Annotated[str, typer.Argument(help="Its new name.", show_default=False)],
+    *,
+    core: Core,
+    channel: Channel = "",
+    directory: Path,
+    login: LoginOptions,
+) -> None:
+    """Prepare a new name for a site."""
+    from tidegate_admin.sites.registry import SiteRegistry
+    from tidegate_admin.sites.renaming import prepare_name
+
+    registry = SiteRegistry(directory)
+    try:
+        job = prepare_name(registry, cluster_of(core, login, channel), directory, old, new)
+        signed = finished(job, if_interrupted="run the command again")
+    finally:
+        show_notices(registry.notices)
+    say(f"within a day, run this line at {old}:")
+    typer.echo(f"sudo tidegate edge join --rename-from {old} {signed}")
 
 
 def _validity_s(text: str, *, days_max: int) -> float:

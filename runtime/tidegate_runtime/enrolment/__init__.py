@@ -6,6 +6,7 @@ A connection uses TLS, and carries one line of JSON each way. A refusal is `{"er
     authorities   none                                        authorities (PEM), to compare with a token's fingerprint
     join          a statement (the token)      key (PEM)      certificate; devices, the CA of devices that enrol
     claim         a reusable token's secret    key, site      as join, with the site's name; or site and is_waiting
+                                               settings       both: settings, if the machine replaces another
     enrol         a device's token             key (PEM)      certificate
     reenrol       a device, its certificate    key (PEM)      certificate
     cacerts       none                                        certificate: the CAs of the gateway, sites and devices
@@ -21,6 +22,7 @@ A connection uses TLS, and carries one line of JSON each way. A refusal is `{"er
     records       a statement                  offset,        a page of the site list's records; count, version, closed,
                                                version        unreadable
     sync          a statement                  records        closed: why the bridge admits no edge, or empty
+    settings      a bridge, its certificate                   settings: those that all bridges share
     status        none                                        closed
     gateway       a statement, or a server's   port           nodes, is_built_in, needs_login, bridge_settings;
                   token                                       unreachable: why the bridge can't connect to that port

@@ -21,10 +21,10 @@ from __future__ import annotations
 import json
 import os
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from cryptography import x509
 
@@ -41,6 +41,13 @@ REVOCATIONS: Final = ("revoke", "remove")
 CLAIMS: Final = ("reusable", "approve", "reserve", "replace")
 RECORD_BYTES_MAX: Final = 16 * 1024
 """Twice the size of the largest request that a bridge accepts."""
+SETTINGS_BYTES_MAX: Final = 1_200
+"""The limit for a record's settings. With the longest token, the record still fits in a request to a bridge."""
+
+
+def settings_fit(settings: object) -> bool:
+    """Whether a value may be a record's settings. A request holds the record as a string, so it is encoded twice."""
+    return isinstance(settings, dict) and len(json.dumps(json.dumps(settings))) <= SETTINGS_BYTES_MAX
 
 
 class SiteRecord(NamedTuple):
@@ -51,6 +58,13 @@ class SiteRecord(NamedTuple):
     key: str | None = None
     site: str = ""
     """For a reusable token, the name that the key's machine has chosen."""
+    settings: Mapping[str, Any] | None = None
+    """The settings with which the machine has joined, or those for the machine that a `replace` admits.
+
+    The CA does not sign them. A setting whose value stays at the site has the value None.
+    """
+    used_s: int = 0
+    """When a bridge first got the settings of a one-time token (Unix time)."""
 
     @classmethod
     def decode(cls, value: bytes | str, authorities: Sequence[x509.Certificate] | None) -> SiteRecord:
@@ -69,11 +83,14 @@ class SiteRecord(NamedTuple):
         if not isinstance(signed, str) or not isinstance(key, str | None) or not isinstance(site, str):
             raise RefusedError("this is not a record of the site list")
         statement = Statement.unverified(signed) if authorities is None else Statement.verified(signed, authorities)
-        return cls(statement, signed, key, site if statement.kind == "reusable" else "")
+        settings = fields["settings"] if isinstance(fields.get("settings"), dict) else None
+        used_s = fields["used_s"] if isinstance(fields.get("used_s"), int) else 0
+        return cls(statement, signed, key, site if statement.kind == "reusable" else "", settings, used_s)
 
     def encode(self) -> str:
         """Return one line of JSON."""
-        fields = {"statement": self.signed, "key": self.key, "site": self.site or None}
+        fields: dict[str, object] = {"statement": self.signed, "key": self.key, "site": self.site or None}
+        fields |= {"settings": self.settings, "used_s": self.used_s or None}
         return json.dumps({name: value for name, value in fields.items() if value is not None})
 
     @property
@@ -166,9 +183,21 @@ class SiteList:
         if not self.has_other_signature(record):
             return False
         self.records[record.identity] = record.encode()
+        if self.corrects_settings(record):
+            self.joins[record.name, record.statement.starts_s] = record
         if record.statement.kind == "reusable" and record.key is None:  # each claim copies this signature
             self.tokens[record.statement.nonce] = record
         return True
+
+    def corrects_settings(self, record: SiteRecord) -> bool:
+        """Whether the list has this join with other settings, because its machine has repeated `edge join`."""
+        before = self.joins.get((record.name, record.statement.starts_s))
+        return before is not None and record.settings not in (None, before.settings) and before[:3] == record[:3]
+
+    def settings_for(self, token: Statement) -> Mapping[str, Any]:
+        """Return the settings that `site replace` has left for the machine with this token."""
+        opened = self._replacements.get(token.name.casefold())
+        return (opened.settings or {}) if opened and opened.statement.nonce == token.nonce else {}
 
     def add_unverified(self, values: Iterable[bytes | str]) -> int:
         """Add records without verifying their signatures, and return how many values were not records."""

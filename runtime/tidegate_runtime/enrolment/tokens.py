@@ -6,11 +6,13 @@ the secret. So the site list can hold the statement, and reading that list does 
 
 from __future__ import annotations
 
+import base64
 import hashlib
+import json
 import re
 from typing import Final, NamedTuple, Self
 
-from tidegate_runtime.enrolment.signing import Statement
+from tidegate_runtime.enrolment.signing import Signer, Statement
 from tidegate_wire.errors import RefusedError
 
 GATEWAY_NAME: Final = re.compile(r"admin|anonymous|(core|bridge)-[0-9]+", re.IGNORECASE)
@@ -20,6 +22,8 @@ REVOKED_TOKEN: Final = "token:"
 """A reusable token is revoked under this prefix and its id. No certificate has such a name."""
 REQUIRES_LOGIN: Final = "-login"
 """Ends the nonce of a token for a site that has device passwords. Earlier versions would reject a new field."""
+_REVOKES: Final = "~"
+"""Encloses, in a token's nonce, the signature of the revocation of the site's earlier certificates."""
 
 _CLAIMABLE: Final = re.compile(r"(?!(site-)?authority$)[a-z0-9][a-z0-9._-]{0,63}")
 
@@ -51,6 +55,21 @@ class SiteToken(NamedTuple):
 def nonce_of(secret: str) -> str:
     """Return the nonce of the reusable token that has this secret."""
     return hashlib.sha256(secret.encode(errors="replace")).hexdigest()[:32]
+
+
+def revoking_part(signer: Signer, site: str, starts_s: int) -> str:
+    """Return the part of a nonce with which a bridge can revoke what was issued for the site before the token."""
+    signed = signer.state(Statement(kind="revoke", expires_s=1, name=site, starts_s=starts_s - 1))
+    return f"{_REVOKES}{signed.partition('.')[2]}{_REVOKES}"
+
+
+def revocation_in(token: Statement) -> str | None:
+    """Return the signed revocation of `revoking_part`. The nonce lacks its body, because it has to fit a file name."""
+    if _REVOKES not in token.nonce:
+        return None
+    fields = {"kind": "revoke", "expires_s": 1, "name": token.name, "starts_s": token.starts_s - 1}
+    body = base64.urlsafe_b64encode(json.dumps(fields, separators=(",", ":")).encode()).decode().rstrip("=")
+    return f"{body}.{token.nonce.split(_REVOKES)[1]}"
 
 
 def token_id(token: Statement) -> str:
