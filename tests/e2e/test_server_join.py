@@ -128,6 +128,13 @@ def test_a_node_that_the_gateway_cannot_reach_does_not_join(gateway, tmp_path):
     assert "can't connect to 127.0.0.1" in str(refusal(tmp_path, gateway.invite(), listen=elsewhere))
 
 
+def test_a_node_asks_for_the_readers_port_of_its_gateway(gateway, tmp_path):
+    machine = Machine(tmp_path, systemd=False)
+    options = (f"--set={name}={one}" for name, one in free_settings(machine, "node").items() if name != "listeners")
+    done = machine.run("server", "join", gateway.invite(), *options)
+    assert f"port {gateway.server.ports['readers']}, which is in use" in done.stderr
+
+
 def test_a_bridge_joins_without_a_copied_key_and_its_token_works_once(gateway, tmp_path):
     token, signer = gateway.add("bridge")
     taken = f"127.0.0.1:{gateway.server.ports['uplink']}"

@@ -24,6 +24,8 @@ class BridgeAddresses:
     """The first bridge's uplink URL."""
     shared: Address | None = None
     """The first bridge's `shared_listen`. If it has one, new sites use no other port."""
+    readers_port: int | None = None
+    """The port at which readers log in to the first node. A gateway that was created up to version 0.3.0 has none."""
 
     @property
     def site_join(self) -> Address:
@@ -41,7 +43,8 @@ class BridgeAddresses:
         try:
             noted = json.loads(read_text(CaFolder(directory).bridge_addresses))
             joins = [Address.parse(one) for one in (noted["join"], *noted.get("bridges", ()))]
-            return cls(joins, noted["uplink"], Address.parse(noted["shared"]) if "shared" in noted else None)
+            shared = Address.parse(noted["shared"]) if "shared" in noted else None
+            return cls(joins, noted["uplink"], shared, int(noted.get("readers_port", 0)) or None)
         except (ConfigError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ConfigError(f"{directory} has no bridge address: {error}", hint="run `tidegate site init`") from error
 
@@ -50,4 +53,6 @@ class BridgeAddresses:
         noted = {"join": str(self.joins[0]), "uplink": self.uplink, "bridges": [*dict.fromkeys(map(str, self.joins))]}
         if self.shared:
             noted["shared"] = str(self.shared)
+        if self.readers_port:
+            noted["readers_port"] = str(self.readers_port)
         replace_file(CaFolder(directory).bridge_addresses, json.dumps(noted).encode(), mode=0o644)

@@ -86,10 +86,11 @@ class SiteRegistry:
                 "--uplink must be mqtts://HOST:PORT without a password, because sites authenticate with certificates"
             )
         host_name(url.address.host)
-        bridges = [join_address(join)]
+        bridges, readers_port = [join_address(join)], None
         with suppress(ConfigError):
-            bridges += BridgeAddresses.read(self._directory).joins
-        BridgeAddresses(bridges, uplink.strip(), shared).write(self._directory)
+            known = BridgeAddresses.read(self._directory)
+            bridges, readers_port = [*bridges, *known.joins], known.readers_port
+        BridgeAddresses(bridges, uplink.strip(), shared, readers_port).write(self._directory)
         return site_authority(self._directory)
 
     def token(self, name: str, *, hosts: Sequence[str], hours: float, labels: Mapping[str, str] | None = None) -> str:

@@ -2,10 +2,12 @@
 
 import shutil
 import socket
+from dataclasses import replace
 
 import pytest
 
 from tests.support.server import Machine
+from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.machine import preflight
 from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.layout import ServerLayout
@@ -126,3 +128,18 @@ def test_a_rollback_restores_files_and_keeps_data_that_was_there(server):
     with pytest.raises(KeyboardInterrupt):
         interrupted()
     assert server.installed() == before
+
+
+@pytest.mark.parametrize(("noted", "port"), [({}, 9097), ({"readers_port": None}, 9094)])
+def test_a_restored_ca_folder_keeps_the_readers_port_of_its_version(server, tmp_path, monkeypatch, noted, port):
+    def install(machine):
+        machine.must(*(word for word in machine.server_install() if "core.listeners" not in word))
+        return ServerLayout(machine.root).installation("core").settings().advertised_listeners
+
+    # Another test's server may listen on a default port.
+    monkeypatch.setattr("tidegate_admin.machine.server.install.check_ports", lambda *_, **__: None)
+    assert install(server) == ("readers=localhost:9097",)
+    restored = Machine(tmp_path / "restored", systemd=False)
+    shutil.copytree(server.etc / "pki", pki := restored.etc / "pki")
+    replace(BridgeAddresses.read(pki), **noted).write(pki)
+    assert install(restored) == install(restored) == (f"readers=localhost:{port}",)

@@ -32,7 +32,14 @@ from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.lost_data import bridge_refusal
 from tidegate_admin.machine.server.new_cluster import check_has_data, give_up_cluster
 from tidegate_admin.machine.server.progress import CaCreated, OnProgress, ServiceStarted
-from tidegate_admin.machine.server.settings import bridge_settings, node_settings, public_address
+from tidegate_admin.machine.server.settings import (
+    FORMER_READERS_PORT,
+    PORTS,
+    READERS_LISTENER,
+    bridge_settings,
+    node_settings,
+    public_address,
+)
 from tidegate_admin.machine.server.switch import check_has_moved
 from tidegate_admin.notices import Notice
 from tidegate_admin.settings.loading import read_toml
@@ -112,7 +119,7 @@ def install_server(
     given = _with_known_ports(layout, given)
     record = replace(before, uses_kafka=client_properties is not None or (before.uses_kafka and not use_core))
     switches = record != before
-    host = record.hosts[0]
+    host, readers_port = record.hosts[0], _readers_port(layout)
     check_resolves(host)
     given = _with_shared_port(given, host, port)
     has_node = with_core or not record.uses_kafka or layout.has_service("core")
@@ -143,6 +150,7 @@ def install_server(
         if is_moving and not _knows_addresses(layout, join, uplink, shared):
             rollback.protect(CaFolder(layout.pki).bridge_addresses)
             SiteRegistry(layout.pki).open(join=str(join), uplink=f"mqtts://{uplink}", shared=shared)
+        _save_readers_port(layout, services, texts, readers_port, rollback)
         for name, service in services.items():
             rollback.install(service, texts[name])
         has_moved = is_new or switches or client_properties is not None or "listen" in given.get("core", {})
@@ -256,6 +264,32 @@ def _with_known_ports(layout: ServerLayout, given: Settings) -> Settings:
     return {**given, "bridge": {**listens, **given.get("bridge", {})}}
 
 
+def _readers_port(layout: ServerLayout) -> int | None:
+    """Return the gateway's port for readers, or None if it is from before the CA's folder had that."""
+    with suppress(ConfigError):
+        return BridgeAddresses.read(layout.pki).readers_port
+    return None if layout.record.exists() else PORTS[READERS_LISTENER]
+
+
+def _save_readers_port(
+    layout: ServerLayout,
+    services: Mapping[str, Installation],
+    texts: Mapping[str, str],
+    port: int | None,
+    rollback: Rollback,
+) -> None:
+    """Added nodes get this port, and so does a server that is installed over a restored CA's folder."""
+    if port is None:
+        return
+    node = dict(services["core"].parse(texts["core"])) if "core" in services else {}
+    for entry in node.get("listeners", ()):
+        if entry.startswith(f"{READERS_LISTENER}="):
+            port = Address.parse(entry.rpartition("/")[2]).port
+    if (known := BridgeAddresses.read(layout.pki)).readers_port != port:
+        rollback.protect(CaFolder(layout.pki).bridge_addresses)
+        replace(known, readers_port=port).write(layout.pki)
+
+
 def _with_shared_port(given: Settings, host: str, port: int | None) -> Settings:
     if port is None:
         return given
@@ -328,7 +362,8 @@ def _defaults(layout: ServerLayout, record: ServerRecord, chosen: Settings) -> d
     if "core" not in chosen:
         return {"bridge": bridge}
     join = public_address(host, chosen["bridge"].get("join_listen", bridge["join_listen"]), "join_listen")
-    node = node_settings(layout, NODE, host, node_id=1, join=str(join), given=chosen["core"])
+    port = _readers_port(layout) or FORMER_READERS_PORT
+    node = node_settings(layout, NODE, host, node_id=1, join=str(join), readers_port=port, given=chosen["core"])
     if not record.uses_kafka:
         bridge = bridge_settings(layout, BRIDGE, host, core=node["advertise"], given=chosen["bridge"])
     return {"core": node, "bridge": bridge}

@@ -15,6 +15,7 @@ from tidegate_admin.machine.preflight import check_resolves
 from tidegate_admin.machine.server.token import ServerToken
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_admin.sites.sync import ORDER_S, starts_now_s
+from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.tls.identity import TlsTrust
@@ -51,6 +52,7 @@ def invite(directory: Path, role: Literal["node", "bridge"], hosts: Sequence[str
     taken = [f"core-{node}" for node in gateway["nodes"]] if role == "node" else ["bridge-1"]
     name = _choose_name(directory, "core" if role == "node" else "bridge", hosts[0], taken)
     earliest = earliest_start(authority, StoredSiteList(CaFolder(directory).site_list).revoked, name)
+    readers_port = BridgeAddresses.read(directory).readers_port if role == "node" else None
     statement = Statement(
         kind=role,
         name=name,
@@ -58,6 +60,8 @@ def invite(directory: Path, role: Literal["node", "bridge"], hosts: Sequence[str
         expires_s=int(time.time() + hours * 3_600),
         hosts=[str(host_name(host).value) for host in hosts],
         join=str(bridges.preferred),
+        # Where readers reach a node. An earlier version would reject a token with a field of its own for that.
+        uplink=str(Address(hosts[0], readers_port)) if readers_port else "",
         authority=fingerprint(authority.certificate),
     )
     token = ServerToken.make(authority, statement)

@@ -27,7 +27,7 @@ from tidegate_admin.machine.server.kafka import check_kafka, copy_properties
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.lost_data import forget_cluster
 from tidegate_admin.machine.server.progress import NodeGrowing, OnProgress
-from tidegate_admin.machine.server.settings import bridge_settings, node_settings, public_address
+from tidegate_admin.machine.server.settings import FORMER_READERS_PORT, bridge_settings, node_settings, public_address
 from tidegate_admin.machine.server.token import ServerToken
 from tidegate_admin.sites.bridge_client import BridgeClient, pinned_bridge
 from tidegate_runtime.address import Address
@@ -145,7 +145,12 @@ class Joining:
             if node_id in gateway["nodes"]:
                 raise RefusedError(f"the cluster already has a node {node_id}; {UNCHANGED}", hint=NEW_SERVER_TOKEN)
             voters = ",".join(f"{node}@{address}" for node, address in gateway["nodes"].items())
-            return node_settings(layout, name, host, node_id=int(node_id), join=join, given=given) | {"voters": voters}
+            readers = self._token.statement.uplink
+            readers_port = Address.parse(readers).port if readers else FORMER_READERS_PORT
+            node = node_settings(
+                layout, name, host, node_id=int(node_id), join=join, readers_port=readers_port, given=given
+            )
+            return node | {"voters": voters}
         core = None if client_properties else ",".join(gateway["nodes"].values())
         own = bridge_settings(layout, name, host, core=core, given=given)
         if port := gateway.get("shared_port"):

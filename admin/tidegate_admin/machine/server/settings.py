@@ -17,17 +17,26 @@ from tidegate_wire.errors import ConfigError
 READERS_LISTENER: Final = "readers"
 """The name of the core's listener at which readers log in with a password."""
 
-PORTS: Final = {"core": 9092, READERS_LISTENER: 9094, "uplink": 8883, "join": 8884}
+PORTS: Final = {"core": 9092, READERS_LISTENER: 9097, "uplink": 8883, "join": 8884}
+FORMER_READERS_PORT: Final = 9094
+"""The default up to version 0.3.0, which those gateways keep. It is also Alertmanager's cluster port."""
 _NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 
 
 def node_settings(
-    layout: ServerLayout, name: str, host: str, *, node_id: int, join: str, given: Mapping[str, Any] = _NOTHING
+    layout: ServerLayout,
+    name: str,
+    host: str,
+    *,
+    node_id: int,
+    join: str,
+    readers_port: int,
+    given: Mapping[str, Any] = _NOTHING,
 ) -> dict[str, str]:
     """The settings of a core node that others reach at `host`, and that renews its certificate at `join`."""
     everywhere = all_interfaces(host)
     listen = Address(everywhere, PORTS["core"])
-    listeners = f"{READERS_LISTENER}=sasl_ssl://{Address(everywhere, PORTS[READERS_LISTENER])}"
+    listeners = f"{READERS_LISTENER}=sasl_ssl://{Address(everywhere, readers_port)}"
     chosen = given.get("listeners", listeners)
     entries = [entry.strip() for entry in (chosen.split(",") if isinstance(chosen, str) else chosen) if entry.strip()]
     advertised = (
