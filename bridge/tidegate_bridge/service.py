@@ -15,6 +15,7 @@ from tidegate_bridge.errors import BridgeConfigError, Chance
 from tidegate_bridge.kafka.cluster_fence import ClusterFence, cluster_file
 from tidegate_bridge.metrics import BridgeMetrics
 from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.shared_settings import SharedSettings
 from tidegate_bridge.uplink.admission import EdgeRoles, UplinkGate
 from tidegate_bridge.uplink.broker_transport import BrokerTransport
 from tidegate_bridge.uplink.certificate_checks import CertificateChecks
@@ -24,7 +25,7 @@ from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.gc_pacing import paced_collections
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
-from tidegate_runtime.tasks import spawn, spawn_awaited, supervised
+from tidegate_runtime.tasks import first_of, spawn, spawn_awaited, supervised
 from tidegate_runtime.tls.acceptor import Guest
 from tidegate_runtime.tls.identity import read_certificate
 from tidegate_wire.uplink.topics import UplinkKind, topic
@@ -51,15 +52,28 @@ async def run(settings: BridgeSettings) -> None:
     chance = SystemRandom().random
     if settings.tls_identity is not None:
         settings.tls_identity.client_context()  # raises now if its files are wrong, not at the first connection
+    shared = SharedSettings(settings)
     with paced_collections():
-        if settings.listen is not None:
-            await _listen(settings, Address.parse(settings.listen), chance)
-        else:
-            assert settings.broker is not None, "the settings check that there is one of the two"
-            await _subscribe(settings, MqttUrl.parse(settings.broker), chance)
+        if settings.join is None:
+            await _serve(shared, chance)
+            return
+        await shared.refresh()
+        while True:
+            await first_of(_serve(shared, chance), shared.until_changed())
 
 
-async def _listen(settings: BridgeSettings, address: Address, chance: Chance) -> None:
+async def _serve(shared: SharedSettings, chance: Chance) -> None:
+    settings = shared.settings
+    if settings.listen is not None:
+        await _listen(settings, Address.parse(settings.listen), chance, lambda: shared.warnings)
+    else:
+        assert settings.broker is not None, "the settings check that there is one of the two"
+        await _subscribe(settings, MqttUrl.parse(settings.broker), chance, lambda: shared.warnings)
+
+
+async def _listen(
+    settings: BridgeSettings, address: Address, chance: Chance, warnings: Callable[[], tuple[str, ...]]
+) -> None:
     identity, gate = settings.tls_identity, UplinkGate()
     transport = EndpointTransport(
         batch_bytes_max=settings.batch_bytes_max,
@@ -69,6 +83,7 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
     )
     service = UplinkService(settings, transport.publish, chance=chance)
     service.closed_because = lambda: gate.closed_because
+    service.further_warnings = warnings
     fence = ClusterFence(service.client, cluster_file(settings))
     async with (
         service,
@@ -106,7 +121,9 @@ async def _listen(settings: BridgeSettings, address: Address, chance: Chance) ->
             _log.info("bridge_stopped", **service.stats.to_log())
 
 
-async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) -> None:
+async def _subscribe(
+    settings: BridgeSettings, broker: MqttUrl, chance: Chance, warnings: Callable[[], tuple[str, ...]]
+) -> None:
     transport = BrokerTransport(
         broker,
         tls=settings.broker_tls,
@@ -118,6 +135,7 @@ async def _subscribe(settings: BridgeSettings, broker: MqttUrl, chance: Chance) 
     service = UplinkService(settings, transport.publish, chance=chance)
     gate = UplinkGate()
     service.closed_because = lambda: gate.closed_because or ("" if transport.is_up else _NO_BROKER)
+    service.further_warnings = warnings
     fence = ClusterFence(service.client, cluster_file(settings))
     async with (
         service,

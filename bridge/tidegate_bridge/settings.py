@@ -122,7 +122,8 @@ class BridgeSettings(BaseModel):
     join: str | None = Field(
         default=None,
         examples=["bridge-1.example:8884"],
-        description="HOST:PORT of another bridge's join_listen, at which this bridge renews its certificate. With it, "
+        description="HOST:PORT of another bridge's join_listen, at which this bridge renews its certificate, and whose "
+        "streams, command_channels, site_key_streams and limits for edges it follows. With it, "
         "site_authority may be site-authority.crt, which has no key. This bridge then signs no certificates.",
     )
     site_list_file: Path | None = Field(
@@ -151,8 +152,7 @@ class BridgeSettings(BaseModel):
     site_key_streams: tuple[str, ...] = Field(
         default=(),
         max_length=SITE_KEY_STREAMS_MAX,
-        description="The streams whose record key is SITE/DEVICE instead of DEVICE, as patterns with * and ?. Give all "
-        "bridges the same list.",
+        description="The streams whose record key is SITE/DEVICE instead of DEVICE, as patterns with * and ?.",
     )
     command_channels: tuple[str, ...] = Field(
         default=(),

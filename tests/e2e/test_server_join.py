@@ -10,6 +10,7 @@ import socket
 from contextlib import ExitStack, suppress
 
 import pytest
+from paho.mqtt import publish
 
 from tests.support import site_gateway
 from tests.support.processes import TidegatePart, wait_until
@@ -180,6 +181,27 @@ def test_three_nodes_survive_a_new_disk_in_the_first_and_a_bridge_starts_without
     health = gateway.health()
     assert (health["fragile"], [one["votes"] for one in health["nodes"]]) == (0, [True, True, True])
     assert (server.root / "tidegate-core.log").read_text().count("cluster_founded") == 1
+
+
+@pytest.mark.long
+def test_an_added_bridge_follows_the_first_ones_settings_also_while_that_is_offline(tmp_path):
+    with ExitStack() as stack:
+        gateway = Gateway(tmp_path, stack)
+        server, second, site = gateway.server, gateway.machine("bridge-2"), gateway.machine("site")
+        joined(second, "bridge", gateway.add("bridge")[0])
+        site.must(*site.edge_join(server.token("mill")))
+        server.must("bridge", "install", "--set=streams=events,early,late", "--set=site_key_streams=early,late")
+        log = second.root / "tidegate-bridge.log"
+        wait_until(lambda: log.read_text().count("bridge_listens") == 2, PATIENCE_S, "the bridge follows")
+        server.must("bridge", "uninstall")
+        for stream in ("early", "late"):
+            site.must("edge", "install", f"--set=default_stream={stream}")
+            publish.single("flow", "1", 1, hostname="127.0.0.1", port=site.ports["devices"], client_id="pump")
+            wait_until(lambda one=stream: one in server.must("stream", "list").stdout.split(), PATIENCE_S, stream)
+            assert "pump" in server.must("tail", stream, "--from", "earliest", "--count", "1").stdout
+            segments = server.root.glob(f"var/lib/tidegate/core/**/{stream}-*/*")
+            assert any(b"mill/pump" in file.read_bytes() for file in segments)
+            second.must("bridge", "install")
 
 
 def test_a_node_joins_a_gateway_that_was_set_up_by_hand(tmp_path):

@@ -18,13 +18,14 @@ import structlog
 
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.shared_settings import SHARED_SETTINGS, shared_values
 from tidegate_bridge.sites.follower import SiteListFollower
 from tidegate_bridge.sites.listener import Answer
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import NEW_SERVER_TOKEN
 from tidegate_runtime.enrolment.signing import Statement
 from tidegate_runtime.enrolment.site_list import SERVERS, SiteRecord
-from tidegate_runtime.tls.certificates import REVOKED
+from tidegate_runtime.tls.certificates import REVOKED, Certificate
 from tidegate_wire.errors import RefusedError
 
 COLLECT_S: Final = 20.0
@@ -35,12 +36,6 @@ APPLICATIONS_MAX: Final = 8
 PARTS_MAX: Final = 64
 """A certificate with its sealed renewals is larger than a request may be, so a reply arrives in parts."""
 _PROBE_S: Final = 5.0
-
-SHARED_SETTINGS: Final = (
-    *("streams", "site_key_streams", "command_channels", "stream_partitions", "edges_without_role", "edge_streams_max"),
-    *("site_certificate_days", "batch_bytes_max", "records_bytes_max", "in_flight_bytes_max", "partition_batches_max"),
-)
-"""A new bridge copies these settings, so that an edge is treated in the same way after a failover."""
 
 _log = structlog.get_logger()
 
@@ -74,6 +69,12 @@ class Servers:
             "shared_port": settings.shared_listen and Address.parse(settings.shared_listen).port,
             "bridge_settings": settings.model_dump(mode="json", include=shared, exclude_none=True),
         }
+
+    def shared_settings(self, shown: Certificate) -> Answer:
+        """Return the settings that another bridge follows. The caller has checked that it is not revoked."""
+        if shown.role != "bridge":
+            raise RefusedError("only a bridge may read the shared settings")
+        return {"settings": shared_values(self._settings)}
 
     async def inspect(self, token: Statement, port: object) -> Answer:
         """Check a token without using it up. With `port`, also try to connect to the token's host."""

@@ -143,6 +143,7 @@ class UplinkService:
     """Returns the sites that wait for approval."""
     contested: Callable[[], Iterable[str]] = tuple
     """Returns the names of sites that a new machine has asked for lately."""
+    further_warnings: Callable[[], tuple[str, ...]] = tuple
     certificate_checks: CertificateChecks | None = None
     """None unless this bridge answers certificate checks on the uplink."""
 
@@ -582,7 +583,7 @@ class UplinkService:
             join_address=self._advertised[1],
             shared_address=self._advertised[2],
             site_key_streams=self._verifier.site_keys.patterns,
-            warnings=self._streams.warnings + self._retention.warnings,
+            warnings=self._streams.warnings + self._retention.warnings + self.further_warnings(),
             closed_because=self.closed_because(),
             refused_edges=len(refused),
             refusals=tuple(Refusal(edge, refused[edge]) for edge in islice(refused, REFUSALS_MAX)),

@@ -100,7 +100,7 @@ def make_plan(component: str | None, settings: Mapping[str, Any], config: Path |
     mqtt = {name: _mqtt_url(settings.get(name)) for name in ("uplink", "broker")}
     targets = settings.get("target") if isinstance(settings.get("target"), list) else []
     mqtt |= {f"target {number}": _mqtt_url(target) for number, target in enumerate(targets or [], start=1)}
-    names = ("listen", "tls_listen", "join_listen", "shared_listen", "metrics_listen")
+    names = ("listen", "tls_listen", "listen_ws", "listen_wss", "join_listen", "shared_listen", "metrics_listen")
     listens = {name: _address(settings.get(name)) for name in names}
     further = settings.get("listeners")
     for number, one in enumerate(further if isinstance(further, list) else []):  # an edge's tables, a core's URLs
