@@ -23,7 +23,6 @@ from tidegate_wire.errors import RefusedError, TidegateError
 _HEALTHY_WITHIN_S: Final = 90.0
 """How long a core node's restart waits for the other nodes, one of which may just have been upgraded."""
 
-_PKI: Final = Path("/etc/tidegate/pki")
 _UNITS: Final = Path("/etc/systemd/system")
 _PROGRAM_OF_PIP: Final = "/opt/tidegate/bin/tidegate"
 
@@ -62,11 +61,11 @@ async def upgrade_services() -> AsyncIterator[str]:
                 yield f"hint: {hint}"
             failures += [unit] * is_running
     _systemctl("daemon-reload")
-    if not failures and _systemctl("is-active", "tidegate-bridge") == "active" and _PKI.is_dir():
-        from tidegate_admin.desired.publishing import publish_folder  # noqa: PLC0415 # an edge has no Kafka client
+    if not failures and _systemctl("is-active", "tidegate-bridge") == "active":
+        from tidegate_admin.machine.server import migration  # noqa: PLC0415 # an edge has no Kafka client
 
-        for notice in publish_folder(_PKI, everything=True):  # versions up to 0.3.0 kept this only in the folder
-            yield f"warning: {notice.text}"
+        for notice in await asyncio.to_thread(migration.migrate_gateway, Path("/")):
+            yield f"{notice.kind}: {notice.text}"
     if failures:
         raise RefusedError(
             f"this version is installed, but these services don't run on it: {', '.join(failures)}",

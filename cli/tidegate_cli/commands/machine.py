@@ -131,7 +131,12 @@ def install(context: typer.Context, *, values: Values = None, root: Root = SYSTE
         from tidegate_admin.machine.server.context import provide_context
 
         provide_context(installation)
-    if _start(installation) and installation.component == "edge":
+    is_running = _start(installation)
+    if is_running and installation.component == "bridge":
+        from tidegate_admin.machine.server.migration import migrate_gateway
+
+        show_notices(migrate_gateway(installation.root))
+    if is_running and installation.component == "edge":
         from tidegate_admin.machine.edge import check_uplink
 
         show_notices(check_uplink(installation))
