@@ -5,6 +5,9 @@ from __future__ import annotations
 import csv
 import io
 import re
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 import cbor2
@@ -13,11 +16,16 @@ from pydantic_core import from_json
 from tidegate.event import Event
 from tidegate.values.line_protocol import points_of
 from tidegate.values.model import TEXT_CHARS_MAX
+from tidegate.values.scalars import time_ms_of
 from tidegate.values.standards import is_senml
 
 _CBOR_MAGIC: Final = b"\xd9\xd9\xf7"
 _CBOR_COSTLY_TAGS: Final = (2, 3, 5, 29, 30, 35, 36)
 """These are read as null, because they can take minutes to build: big numbers, references, patterns and MIME."""
+_CBOR_VALUELESS_TAGS: Final = (37, 52, 54, 100, 258, 260, 261, 1004, 43000)
+"""cbor2 validates these, but they give no value: UUIDs, addresses, dates without a time, sets and complex numbers."""
+_CBOR_ERRORS: Final = (cbor2.CBORError, ValueError, OverflowError, RecursionError)
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _CBOR_BYTES_MAX: Final = 256 * 1024
 """CBOR allows keys whose hashes collide, so the time to decode a map can grow with the square of its size."""
 _STRING_OR_NOT_A_NUMBER: Final = re.compile(
@@ -68,10 +76,12 @@ def cbor_document(event: Event) -> Any:
     is_container = b"\x80" < payload[:1] <= b"\xbf"
     if not (is_declared or is_container) or len(payload) > _CBOR_BYTES_MAX:
         return NOTHING
-    stream = io.BytesIO(payload)
-    try:
-        document = cbor2.CBORDecoder(stream, semantic_decoders=_CBOR_DECODERS).decode()
-    except (cbor2.CBORError, ValueError, OverflowError, RecursionError):
+    for decoders in (_CBOR_DECODERS, _LENIENT_CBOR_DECODERS):
+        stream = io.BytesIO(payload)
+        with suppress(*_CBOR_ERRORS):
+            document = cbor2.CBORDecoder(stream, semantic_decoders=decoders).decode()
+            break
+    else:
         return NOTHING
     is_named = isinstance(document, dict) and all(isinstance(key, str) and key.isprintable() for key in document)
     is_whole = not stream.read(1)
@@ -85,4 +95,20 @@ def _decimal_fraction(parts: Any, _immutable: bool) -> float | None:
     return None
 
 
+def _lenient_time(tag: int, raw: Any, _immutable: bool) -> Any:
+    """Read an invalid time as a JSON field would be read. If that fails too, return a time that is implausible."""
+    if isinstance(raw, str | int | float):
+        with suppress(*_CBOR_ERRORS):
+            return cbor2.loads(cbor2.dumps(cbor2.CBORTag(tag, raw)))
+        with suppress(OverflowError):
+            return _EPOCH + timedelta(milliseconds=time_ms_of(raw) or 0)
+    return _EPOCH
+
+
 _CBOR_DECODERS: Final[dict[int, Any]] = {**dict.fromkeys(_CBOR_COSTLY_TAGS, lambda *_: None), 4: _decimal_fraction}
+_LENIENT_CBOR_DECODERS: Final[dict[int, Any]] = {
+    **_CBOR_DECODERS,
+    **dict.fromkeys(_CBOR_VALUELESS_TAGS, lambda *_: object()),
+    **{tag: partial(_lenient_time, tag) for tag in (0, 1)},
+}
+"""For a second attempt, so that one invalid tag does not cost a payload its other values. These are slower."""
