@@ -3,6 +3,9 @@
     BACKUP/node-N/               as the data directory, each partition as a crash would have left it
     BACKUP/node-N/backup.json    its node and time, the end of each log, and the CRC-32C of each file
 
+A backup may be written or copied to a disk that ignores case, such as exFAT. So if two partitions differ only in case,
+the folder of the second gets a suffix, and the manifest records its real name.
+
 The nodes need not be backed up at the same moment. A restored node detects the rollback and votes only in unanimous
 elections (ADR 0023), so the replica with the longest log leads each partition. If records can be missing, the
 partition's offsets then jump ahead (ADR 0055).
@@ -43,7 +46,8 @@ from tidegate_wire.identifiers import NodeId
 from tidegate_wire.records import HEADER_BYTES
 from tidegate_wire.uplink.event import EDGES_STREAM, PRODUCERS_STREAM
 
-FORMAT_VERSION: Final = 1
+FORMAT_VERSION: Final = 2
+"""Format 2 adds `renamed`. A backup that renames nothing has format 1, so that earlier versions can restore it."""
 MANIFEST_NAME: Final = "backup.json"
 
 TRIES: Final = 8
@@ -56,6 +60,8 @@ _COPIED_FIRST: Final = ("__consumer_offsets-", f"{PRODUCERS_STREAM}-", f"{EDGES_
 """These record the progress of consumers and edges, which must not be ahead of the copied streams."""
 _PASSING: Final = frozenset({PARTIAL_SUFFIX, DELETED_SUFFIX, CLEANED_SUFFIX})
 _NAMED_MAX: Final = 8
+_RENAMED_CHARS_MAX: Final = 240
+"""This leaves room for the suffix in a file name of 255 characters."""
 
 
 @dataclass(slots=True)
@@ -83,6 +89,8 @@ class NodeCopy:
     """Topic id and replicas of all partitions of the cluster, as this node knew them."""
     crcs: dict[str, int] = field(default_factory=dict)
     size_bytes: int = 0
+    renamed: dict[str, str] = field(default_factory=dict)
+    """The partitions whose folder in the backup has another name, by that name."""
 
     @property
     def name(self) -> str:
@@ -118,7 +126,9 @@ def back_up(data_dir: Path, backup: Path) -> NodeCopy:
         allow_open_files()
         with _staging(backup / f"{copy.name}{PARTIAL_SUFFIX}") as target:
             _copy_node(data_dir, target, copy)
-            fields = {"format_version": FORMAT_VERSION, **asdict(copy)}
+            fields = {"format_version": FORMAT_VERSION if copy.renamed else 1, **asdict(copy)}
+            if not copy.renamed:
+                del fields["renamed"]
             replace_file(target / MANIFEST_NAME, json.dumps(fields | {"crc32c": _crc(fields)}).encode(), durable=True)
             target.rename(backup / copy.name)
             sync_directory(backup)
@@ -134,11 +144,17 @@ def node_of(data_dir: Path) -> int | None:
 
 def _copy_node(data_dir: Path, target: Path, copy: NodeCopy) -> None:
     """Copy the streams, then the metadata (so that it covers their producer ids), then any new partitions."""
+    taken = {_METADATA}
     for _ in range(2):
         names = {path.parent.name for path in data_dir.glob(f"*/{IDENTITY_NAME}")} - copy.logs.keys()
         for name in sorted(names, key=lambda name: (name == _METADATA, not name.startswith(_COPIED_FIRST), name)):
             if name.rpartition("-")[2].isdecimal():
-                _copy_partition(data_dir / name, target / name, copy)
+                folder = name
+                if name != _METADATA and name.lower() in taken:
+                    folder = f"{name[:_RENAMED_CHARS_MAX]}+{len(copy.renamed) + 1}"  # no stream's name has a plus
+                    copy.renamed[folder] = name
+                taken.add(name.lower())
+                _copy_partition(data_dir / name, target / folder, copy)
     for path in data_dir.iterdir():
         if path.is_file() and path.stem not in (LOCK_NAME, "seal") and path.suffix not in _PASSING:
             with suppress(FileNotFoundError):
@@ -165,7 +181,7 @@ def _copy_partition(source: Path, target: Path, copy: NodeCopy) -> None:
                 raise IntegrityError(f"{source} can't be copied: {error}", hint=hint) from error
             time.sleep(tried * RETRY_S)
         else:
-            copy.crcs |= {f"{source.name}/{name}": crc for name, crc in crcs.items()}
+            copy.crcs |= {f"{target.name}/{name}": crc for name, crc in crcs.items()}
             sync_directory(target)
             return
 
@@ -268,9 +284,9 @@ def _read_manifest(path: Path) -> NodeCopy:
         is_whole = False
     if not is_whole:
         raise IntegrityError(f"{path} is damaged", hint=f"move {path.parent} away to check the other nodes' copies")
-    if version != FORMAT_VERSION:
+    if version not in range(1, FORMAT_VERSION + 1):
         raise ConfigError(
-            f"{path} has format {version}, but this version reads format {FORMAT_VERSION}",
+            f"{path} has format {version}, but this version reads up to format {FORMAT_VERSION}",
             hint="run the version that wrote it",
         )
     return NodeCopy(**fields | {"logs": {name: LogCopy(**log) for name, log in fields["logs"].items()}})
@@ -368,12 +384,16 @@ def restore(backup: Path, copy: NodeCopy, data_dir: Path, *, replace: bool = Fal
 
 
 def _unpack(source: Path, copy: NodeCopy, target: Path) -> None:
+    folders = set()
     for name, crc in copy.crcs.items():
-        if not (target / name).resolve().is_relative_to(target.resolve()):
+        first, slash, rest = name.partition("/")
+        file = target / (copy.renamed.get(first, first) + slash + rest)
+        if not file.resolve().is_relative_to(target.resolve()):
             raise IntegrityError(f"{source / MANIFEST_NAME} names {name!r}, which is outside of the copy")
-        (target / name).parent.mkdir(mode=0o700, exist_ok=True)
-        _write(target / name, _checked(source / name, crc))
-    for folder in {(target / name).parent for name in copy.crcs}:
+        file.parent.mkdir(mode=0o700, exist_ok=True)
+        _write(file, _checked(source / name, crc))
+        folders.add(file.parent)
+    for folder in folders:
         sync_directory(folder)
 
 
