@@ -34,23 +34,32 @@ _ALL_STREAMS: Final = "_tidegate/all+streams"
 _log = structlog.get_logger()
 
 
+def _digest(cluster_id: str, stream_id: str) -> str:
+    return hashlib.sha256(f"{cluster_id} {stream_id}".encode()).hexdigest()[:12]
+
+
 class PartitionFiles:
     """The data files and the progress file of one partition. All calls block."""
 
     def __init__(self, store: Store, source: Source, partition: int, values: ValueColumn | None) -> None:
         self._values = values
-        digest = hashlib.sha256(f"{source.cluster_id} {source.stream_id}".encode()).hexdigest()[:12]
         self._store = store
         self._stream = source.stream
-        self._name = f"{digest}-{partition}"
-        self._state = f"_tidegate/{source.stream}/{self._name}"
+        self._name = f"{_digest(source.cluster_id, source.stream_id)}-{partition}"
+        self._unshared_name = f"{_digest(source.cluster_id, source.stream_id or source.stream)}-{partition}"
+        """Without topic ids, `Plant` and `plant` have the same `_name`, and some disks give them one folder."""
+        self._lock = f"{self._state}.lock"
         self._last_id = ""  # these three come from the progress file
         self._evidence = Checkpoint(0)
         self._rewinds = 0
 
+    @property
+    def _state(self) -> str:
+        return f"_tidegate/{self._stream}/{self._name}"
+
     def next_offset(self) -> int:
         """The offset after the last event that is in a file."""
-        with self._store.lock(f"{self._state}.lock"):
+        with self._store.lock(self._lock):
             return self._read_progress()
 
     def checkpoint(self, offset: int) -> Checkpoint:
@@ -60,14 +69,14 @@ class PartitionFiles:
 
     def rewind(self, offset: int) -> None:
         """Continue at an earlier offset, in files whose names differ from those of all earlier files."""
-        with self._store.lock(f"{self._state}.lock"):
+        with self._store.lock(self._lock):
             offset = min(offset, self._read_progress())
             self._last_id, self._rewinds, self._evidence = "", self._rewinds + 1, self._evidence.at(offset)
             self._write_progress(next_offset=offset)
 
     def append(self, events: Sequence[Event], known_offset: int, checkpoint: str | None = None) -> int:
         """Write those of the events that no file has yet, and return their number."""
-        with self._store.lock(f"{self._state}.lock"):
+        with self._store.lock(self._lock):
             offset = self._read_progress()
             if offset < known_offset:
                 raise OffsetsRewoundError(f"{self._state}.json went back from offset {known_offset} to {offset}")
@@ -90,7 +99,7 @@ class PartitionFiles:
 
     def pass_over(self, event: Event, known_offset: int) -> None:
         """Continue after an event that no topic filter selects, so that its later expiry does not count as a loss."""
-        with self._store.lock(f"{self._state}.lock"):
+        with self._store.lock(self._lock):
             if (offset := self._read_progress()) < known_offset:
                 raise OffsetsRewoundError(f"{self._state}.json went back from offset {known_offset} to {offset}")
             if offset <= event.offset:
@@ -103,6 +112,9 @@ class PartitionFiles:
             return 0
         try:
             progress = json.loads(content)
+            if progress.get("stream", self._stream) != self._stream and self._name != self._unshared_name:
+                self._name = self._unshared_name
+                return self._read_progress()
             self._last_id, self._rewinds = str(progress.get("last_id", "")), int(progress.get("rewinds", 0))
             # A released version drops the evidence when it rewinds, because it writes only the fields that it knows.
             self._evidence = Checkpoint.decode(progress.get("evidence", "0;;"))
@@ -129,6 +141,7 @@ class PartitionFiles:
         return False
 
     def _write_progress(self, **progress: int | str) -> None:
+        progress["stream"] = self._stream
         progress |= {"last_id": self._last_id, "rewinds": self._rewinds, "evidence": self._evidence.encode()}
         self._store.write(f"{self._state}.json", json.dumps(progress).encode(), scratch=f"{self._state}.partial")
 
