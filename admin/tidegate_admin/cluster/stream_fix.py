@@ -92,6 +92,9 @@ async def fix_streams(
     if few:
         text = f"the {REPLICATION} is below {REPLICAS}, so the loss of one disk can lose acknowledged events"
         report.left.append(Left(tuple(few), REPLICATION, text, MORE_NODES))
+    if unenforced := await streams.unenforced_retentions(admin, report.checked):
+        lack = topic_settings.NO_TOPIC_IDS
+        report.left.append(Left(tuple(unenforced), lack.setting, lack.text, topic_settings.TOPIC_IDS_REMEDY))
     expiration_ms = topic_settings.number(await streams.read_defaults(admin), PRODUCER_EXPIRATION)
     if problem := topic_settings.expiration_problem(expiration_ms):
         report.left.append(Left((), problem.setting, problem.text, expiration_remedy(core)))

@@ -325,9 +325,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
             return read_created(response)
 
         asked = StreamOptions(settings=spec.configs)
-        safeguards: list[topic_settings.Safeguard] = [
-            (StreamOptions(settings=dict([one])),) for one in spec.configs_if_known.items()
-        ]
+        safeguards = [topic_settings.optional_setting(*one) for one in spec.configs_if_known.items()]
         if defaults is not None:
             # The spec's own settings come last, so that they take precedence.
             safeguards[:0] = topic_settings.safeguards(name, asked, node=defaults, nodes=len(self.nodes()))

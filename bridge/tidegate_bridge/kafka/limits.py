@@ -22,6 +22,7 @@ from tidegate_runtime.kafka_client.configs import (
     describe_configs_request,
 )
 from tidegate_runtime.kafka_client.conversation import ApiMissing
+from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED
 from tidegate_runtime.kafka_client.topic_settings import (
     COMPRESSION,
     MESSAGE_BYTES,
@@ -208,6 +209,8 @@ class ClusterLimits:
             self._not_created.add(topic)
             settings = "".join(f", {name}={value}" for name, value in spec.configs.items())
             remedy = f"create {topic} yourself: partitions={spec.partitions}{settings}"
+            if refusal.code in OPTION_REFUSED:
+                remedy += "; replace the value that the cluster has refused with the nearest one that it allows"
             _log.warning("core_limit", limit=f"can't create {refusal}", remedy=remedy)
 
 

@@ -138,7 +138,7 @@ class Retention:
             await self._take_checkpoints(own, identified, topics, ends, now)
             await self._delete(own, [stream for stream in identified if topics[stream.name].may_delete], ends, now)
         if len(identified) < len(streams):
-            raise RefusedError("the cluster has no topic ids", hint="upgrade it to Apache Kafka 2.8 or later")
+            raise RefusedError("the cluster has no topic ids", hint=topic_settings.TOPIC_IDS_REMEDY)
         if forbidden := [stream.name for stream in streams if not topics[stream.name].may_delete]:
             raise RefusedError(
                 f"this bridge may not delete records of {_some(forbidden)}",

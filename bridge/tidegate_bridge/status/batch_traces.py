@@ -31,11 +31,8 @@ _MIB: Final = 1024 * 1024
 
 TOPIC: Final = TopicSpec(
     partitions=1,
-    configs={
-        "retention.ms": "3600000",
-        "segment.bytes": str(16 * _MIB),
-        "retention.bytes": str(64 * _MIB),
-    },
+    configs={"retention.ms": "3600000", "retention.bytes": str(64 * _MIB)},
+    configs_if_known={"segment.bytes": str(16 * _MIB)},
 )
 """The settings of the traces' stream. It keeps an hour, and at most 64 MiB at any rate."""
 

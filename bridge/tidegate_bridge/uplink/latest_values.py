@@ -27,10 +27,10 @@ TOPIC_SETTINGS: Final = {
     "cleanup.policy": "compact,delete",
     "retention.ms": str(7 * 86_400_000),
     "retention.bytes": str(1024**3),
-    "segment.bytes": str(16 * 1024**2),
 }
 """A copy is only needed until the backlog has drained. Retention removes the keys that are no longer used."""
 
+_SMALL_SEGMENTS: Final = {"segment.bytes": str(16 * 1024**2)}
 _RECORDS_A_STEP: Final = 128
 
 
@@ -69,7 +69,9 @@ class LatestValues:
             return refuse(TOO_LARGE, f"the copies have {batch.records_bytes} bytes; the limit is {BATCH_BYTES_MAX}")
         if (refusal := await self._refusal(batch.edge, batch.stream.removeprefix(LATEST_PREFIX))) is not None:
             return refuse(STREAM_NOT_ALLOWED, refusal)
-        specs = {batch.stream: replace(self._streams.policy.spec(batch.stream), partitions=1, configs=TOPIC_SETTINGS)}
+        usual = self._streams.policy.spec(batch.stream)
+        optional = {**usual.configs_if_known, **_SMALL_SEGMENTS}
+        specs = {batch.stream: replace(usual, partitions=1, configs=TOPIC_SETTINGS, configs_if_known=optional)}
         partitions = self._client.partition_count(batch.stream)
         found = partitions or (await self._client.ensure_topics(specs))[batch.stream]
         if isinstance(found, CoreRefused):

@@ -388,8 +388,12 @@ def _show(report: StreamReport, *, as_json: bool) -> None:
 
 
 def _warn(report: StreamReport) -> None:
+    from tidegate_runtime.kafka_client.topic_settings import NO_TOPIC_IDS, TOPIC_IDS_REMEDY
+
     for problem in report.problems:
-        if problem.fix:
+        if problem == NO_TOPIC_IDS:
+            say(f"warning: {problem.text}; {TOPIC_IDS_REMEDY}")
+        elif problem.fix:
             say(printable(f"warning: {problem.text}; run `tidegate stream fix {report.name}`"))
         elif problem.setting == stream_changes.RETENTION_MS:
             say(printable(f"warning: {problem.text}; run `tidegate stream alter {report.name} --retention DURATION`"))

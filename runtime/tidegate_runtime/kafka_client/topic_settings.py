@@ -22,6 +22,7 @@ MIN_IN_SYNC: Final = "min.insync.replicas"
 MESSAGE_BYTES: Final = "max.message.bytes"
 TIMESTAMP_TYPE: Final = "message.timestamp.type"
 COMPRESSION: Final = "compression.type"
+SEGMENT_BYTES: Final = "segment.bytes"
 REPLICATION: Final = "replication factor"
 PRODUCER_EXPIRATION: Final = "producer.id.expiration.ms"
 
@@ -40,6 +41,9 @@ SITE_OFFLINE_MS_MAX: Final = (3_650 + 365) * 86_400_000
 
 The built-in core and `tidegate.producers` remember an idle producer for this long.
 """
+
+_SEGMENT_BYTES_FALLBACKS: Final = (50 * 1024**2, 128 * 1024**2)
+"""The first is the minimum on Confluent Cloud. Kafka's default of 1 GiB would delay compaction much longer."""
 
 _NO_LIMIT: Final = str(2**63 - 1)
 _CENTURY_MS: Final = 100 * 365 * 86_400_000
@@ -180,6 +184,13 @@ Safeguard = tuple[StreamOptions, ...]
 """The ways to protect a new stream against one risk, the best first. A cluster may refuse all of them."""
 
 
+def optional_setting(name: str, value: str) -> Safeguard:
+    """Return the ways to apply a setting that a stream can do without. A small segment size is raised if needed."""
+    wanted_bytes = number({name: value}, SEGMENT_BYTES)
+    larger = [str(size) for size in _SEGMENT_BYTES_FALLBACKS if wanted_bytes is not None and size > wanted_bytes]
+    return tuple(StreamOptions(settings={name: one}) for one in (value, *larger))
+
+
 def safeguards(stream: str, asked: StreamOptions, *, node: Mapping[str, str], nodes: int) -> list[Safeguard]:
     """Return what to add to a new stream on a cluster other than the built-in core.
 
@@ -227,6 +238,17 @@ class Problem:
 
     In a stream with event times, its `retention.ms` is the retention by arrival.
     """
+
+
+NO_TOPIC_IDS: Final = Problem(
+    setting="topic ids",
+    text="the cluster has no topic ids, so retention by time deletes nothing, and its disks fill up",
+)
+"""Without ids, a bridge could take a recreated topic for the old one, and delete events that have just arrived."""
+TOPIC_IDS_REMEDY: Final = (
+    "upgrade it to Apache Kafka 2.8 or later, or limit each stream with `tidegate stream alter NAME --retention-size "
+    "SIZE --retention forever`"
+)
 
 
 def stream_problems(

@@ -8,9 +8,10 @@ from typing import Final
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
-from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.requests import check
 from tidegate.kafka_admin.values import EARLIEST, LATEST
+from tidegate_runtime.kafka_client.metadata import read_metadata, topic_ids_request
 from tidegate_runtime.kafka_client.retention import RetentionRecords
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_wire.identifiers import Offset
@@ -24,6 +25,16 @@ NEEDS: Final = Right("read,write,create", (RETENTION_STREAM,))
 
 _PARTITION: Final = StreamPartition(RETENTION_STREAM, 0)
 _FETCH_BYTES_MAX: Final = 1024 * 1024
+
+
+async def has_topic_ids(admin: KafkaAdmin) -> bool:
+    """Whether the cluster has topic ids, without which the bridges delete nothing. Raises `CoreUnreachable`."""
+    sample = list((await admin.known_cluster()).topics)[:1]
+    try:
+        topics = read_metadata(await admin.call_any(topic_ids_request(sample))).topics
+    except ApiMissing:
+        return False
+    return all(topic.topic_id for topic in topics.values())  # a cluster can offer the field, and leave it empty
 
 
 async def read_records(admin: KafkaAdmin) -> RetentionRecords:

@@ -150,11 +150,12 @@ async def describe_streams(admin: KafkaAdmin, topics: Sequence[TopicInfo]) -> li
         admin.is_built_in_core(),
     )
     effective = settings if is_built_in else await _effective(admin, settings)
+    unenforced = [] if is_built_in else await unenforced_retentions(admin, list(settings))
     return [
         StreamReport(
             name=topic.name,
             settings=effective.get(topic.name, {}),
-            problems=() if is_built_in else _problems(topic, settings.get(topic.name, {})),
+            problems=() if is_built_in else _problems(topic, settings.get(topic.name, {}), unenforced),
             partitions=tuple(
                 PartitionReport(
                     partition=part.partition,
@@ -204,9 +205,15 @@ async def retained_by_arrival(admin: KafkaAdmin, names: Sequence[str]) -> set[st
     return {name for name, kept_ms in (await _by_arrival(admin, stored)).items() if kept_ms not in (None, FOREVER)}
 
 
-def _problems(topic: TopicInfo, stored: Mapping[str, Setting]) -> tuple[Problem, ...]:
+async def unenforced_retentions(admin: KafkaAdmin, names: Sequence[str]) -> list[str]:
+    """Return those of the streams whose retention no bridge enforces, because the cluster has no topic ids."""
+    return [] if not names or await retention.has_topic_ids(admin) else sorted(await retained_by_arrival(admin, names))
+
+
+def _problems(topic: TopicInfo, stored: Mapping[str, Setting], unenforced: Sequence[str] = ()) -> tuple[Problem, ...]:
     replicas = min((len(part.replicas) for part in topic.partitions), default=0)
-    return tuple(topic_settings.stream_problems(topic.name, _values(stored), replicas=replicas))
+    found = topic_settings.stream_problems(topic.name, _values(stored), replicas=replicas)
+    return (*found, topic_settings.NO_TOPIC_IDS) if topic.name in unenforced else tuple(found)
 
 
 def _values(stored: Mapping[str, Setting]) -> dict[str, str]:

@@ -19,7 +19,7 @@ from tidegate_admin.cluster.move.comparison import Kind, kind_of
 from tidegate_admin.sites.sync import some_names
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED, create_topic_request, read_created
-from tidegate_runtime.kafka_client.topic_settings import RETENTION, TIMESTAMP_TYPE, StreamOptions
+from tidegate_runtime.kafka_client.topic_settings import RETENTION, TIMESTAMP_TYPE, StreamOptions, optional_setting
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.retention_records import RETENTION_STREAM
 from tidegate_wire.moves import MOVES_SETTINGS, MOVES_STREAM
@@ -149,8 +149,11 @@ async def _accepted_settings(
     await accepts({})
     accepted: dict[str, str] = {}
     for setting, value in requested.items():
-        if await accepts({**accepted, setting: value}):
-            accepted[setting] = value
+        ways = optional_setting(setting, value)
+        for way in ways if name.startswith("tidegate.") else ways[:1]:  # an operator's value is not replaced
+            if await accepts({**accepted, **way.settings}):
+                accepted |= way.settings
+                break
     if kind_of(name) in (Kind.SITES, Kind.OUTCOMES) and "retention.ms" not in accepted:
         await new.call(_validate, name, partitions, requested)  # raises: forgetting these would undo revocations
     return accepted

@@ -7,12 +7,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tidegate.kafka_admin import KafkaAdmin, stream_safety, streams
+from tidegate.kafka_admin import KafkaAdmin, retention, stream_safety, streams
 from tidegate_admin.cluster.stream_fix import MORE_NODES
 from tidegate_admin.machine.doctor.findings import Finding, ok, warning
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import Right, grant_hint
-from tidegate_runtime.kafka_client.topic_settings import REPLICAS, REPLICATION, Problem, has_event_times
+from tidegate_runtime.kafka_client.topic_settings import (
+    NO_TOPIC_IDS,
+    REPLICAS,
+    REPLICATION,
+    TOPIC_IDS_REMEDY,
+    Problem,
+    has_event_times,
+)
 from tidegate_wire.kafka.acls import Operation
 
 _CHECK: Final = "stream settings"
@@ -30,6 +37,7 @@ class KafkaSettings:
     """The other streams."""
     undeletable: Sequence[str] = ()
     """The streams whose retention follows arrival, but from which this bridge may not delete."""
+    has_topic_ids: bool = True
 
 
 async def measure_settings(admin: KafkaAdmin, *, is_bridge: bool) -> KafkaSettings:
@@ -46,6 +54,7 @@ async def measure_settings(admin: KafkaAdmin, *, is_bridge: bool) -> KafkaSettin
         problems=problems,
         hidden=[topic.name for topic in topics if topic.name not in problems],
         undeletable=undeletable,
+        has_topic_ids=await retention.has_topic_ids(admin),
     )
 
 
@@ -62,6 +71,8 @@ def judge_settings(found: KafkaSettings, core: str, login: Login) -> list[Findin
         )
         for (setting, text), names in affected.items()
     ]
+    if not found.has_topic_ids:
+        findings.append(warning(_CHECK, NO_TOPIC_IDS.text, TOPIC_IDS_REMEDY))
     if found.hidden:
         remedy = grant_hint(login, core, Right("describe-configs", ("*",)).options())
         findings.append(warning(_CHECK, f"those of {some(found.hidden)} can't be read, and were not checked", remedy))
