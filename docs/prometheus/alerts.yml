@@ -634,7 +634,7 @@ groups:
           summary: "Edge {{ $labels.edge }} keeps its event log in RAM, so a reboot or a power cut loses acknowledged events"
           description: >-
             The edge's status report shows this problem, and `tidegate status` gives the details. First:
-            turn the overlay off, or move the edge's data to a data partition; see docs/sites/read-only-root.md.
+            turn the overlay off, or move the edge's data to a data partition; see `tidegate manual sites/read-only-root`.
 
       - alert: TidegateEdgeBudgetDelaysDevices
         expr: >-
