@@ -23,6 +23,7 @@ from tidegate_admin.sites.enrolment import enrol
 from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.enrolment.signing import pem, read_key, read_pem
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
+from tidegate_wire.records import read_fetched_records
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -193,14 +194,17 @@ def test_an_added_bridge_follows_the_first_ones_settings_also_while_that_is_offl
         server.must("bridge", "install", "--set=streams=events,early,late", "--set=site_key_streams=early,late")
         log = second.root / "tidegate-bridge.log"
         wait_until(lambda: log.read_text().count("bridge_listens") == 2, PATIENCE_S, "the bridge follows")
+        known, port = site.root / "var/lib/tidegate/edge/bridges.json", str(second.ports["uplink"])
+        wait_until(lambda: known.exists() and port in known.read_text(), PATIENCE_S, "the edge can fail over")
         server.must("bridge", "uninstall")
         for stream in ("early", "late"):
             site.must("edge", "install", f"--set=default_stream={stream}")
             publish.single("flow", "1", 1, hostname="127.0.0.1", port=site.ports["devices"], client_id="pump")
             wait_until(lambda one=stream: one in server.must("stream", "list").stdout.split(), PATIENCE_S, stream)
             assert "pump" in server.must("tail", stream, "--from", "earliest", "--count", "1").stdout
-            segments = server.root.glob(f"var/lib/tidegate/core/**/{stream}-*/*")
-            assert any(b"mill/pump" in file.read_bytes() for file in segments)
+            segments = server.root.glob(f"var/lib/tidegate/core/**/{stream}-*/*.log")
+            keys = [one.key for file in segments for one in read_fetched_records(file.read_bytes(), 0).records]
+            assert b"mill/pump" in keys
             second.must("bridge", "install")
 
 
