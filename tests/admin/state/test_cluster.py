@@ -44,11 +44,11 @@ def _is_well(picture: Snapshot) -> bool:
     )
 
 
-def _produce(cluster: Cluster, first: int, count: int, partition: int) -> None:
+def _produce(cluster: Cluster, first: int, count: int, partition: int, edge: bytes = b"oslo-1") -> None:
     """Events of an edge, numbered as it numbers them."""
     producer = Producer({"bootstrap.servers": cluster.bootstrap, "enable.idempotence": True})
     for number in range(first, first + count):
-        headers: list[tuple[str, bytes]] = [("edge", b"oslo-1"), ("topic", b"t"), ("sequence", b"%d" % number)]
+        headers: list[tuple[str, bytes]] = [("edge", edge), ("topic", b"t"), ("sequence", b"%d" % number)]
         producer.produce(STREAM, b"{}", key=b"d", partition=partition, headers=headers)  # type: ignore[arg-type]  # the stub wants str or bytes or None as values
     assert producer.flush(30) == 0
 
@@ -60,7 +60,7 @@ async def test_a_leaders_death_is_an_election_and_a_node_down_and_nothing_that_i
         assert picture.elections == ()
         assert picture.controller in cluster.node_ids
         assert sum(node.leads for node in picture.nodes) >= PARTITIONS
-        await see(feed, lambda seen: bool(seen.integrity) and seen.integrity[0].read == 500)
+        await see(feed, lambda seen: any(row.read == 500 for row in seen.integrity))
         victim = _partitions(picture)[0].leader
         assert victim is not None
         led = [part.partition for part in _partitions(picture) if part.leader == victim]
@@ -88,8 +88,8 @@ async def test_a_leaders_death_is_an_election_and_a_node_down_and_nothing_that_i
         assert any(STREAM in text and "lagging replicas" in text for text in texts), texts
         assert picture.hops[3].count_ok == 2
         await asyncio.to_thread(_produce, cluster, 501, 500, 0)
-        picture = await see(feed, lambda seen: seen.integrity[0].read == 1_000)
-        (row,) = picture.integrity
+        picture = await see(feed, lambda seen: any(row.read == 1_000 for row in seen.integrity))
+        (row,) = (row for row in picture.integrity if row.edge == "oslo-1")
         assert (row.gaps, row.doubles, row.out_of_order) == (0, 0, 0)
         await asyncio.to_thread(cluster.start, victim)
         await see(feed, lambda seen: _is_well(seen) and not gateway_alerts(seen))
@@ -142,7 +142,7 @@ async def test_a_node_that_stands_still_holds_nothing_up_but_itself(cluster: Clu
                 ),
             )
             assert picture.link.state is LinkState.CONNECTED
-            await asyncio.to_thread(_produce, cluster, 1, 10, 3)
+            await asyncio.to_thread(_produce, cluster, 1, 10, 3, b"oslo-2")
             end = _partitions(picture)[3].high_watermark + 10
             await see(feed, lambda seen: _partitions(seen)[3].high_watermark == end)
         finally:
