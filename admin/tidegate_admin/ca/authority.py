@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from tidegate_admin.ca.folder import CaFolder, KeyPair, is_ca_name
+from tidegate_runtime.enrolment.cross_signing import for_clients
 from tidegate_runtime.enrolment.signing import SITE_CA_NAME, PublicKey, Signer, hosts_of, new_key, pem, read_pem, to_der
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.files import replace_file
@@ -71,7 +72,7 @@ def site_authority(directory: Path) -> Path:
     if not file.exists():
         own = read_authority(directory).certificate
         made = Signer.new(SITE_CA_NAME, starts=own.not_valid_before_utc, ends=own.not_valid_after_utc)
-        replace_file(public, pem(made.certificate), mode=0o644)
+        replace_file(public, pem(for_clients(made)), mode=0o644)
         replace_file(file, pem(made.certificate) + pem(made.key), mode=0o600)
     return file
 

@@ -5,7 +5,7 @@ site-authority.pem             the site CA, with which bridges sign (and .crt, f
 NAME.crt, NAME.key             a certificate from `pki issue`; a server that joined has its key elsewhere
 next-authority.pem             during a rotation, the new CA and site CA with their keys
 rotations                      the signed steps of all rotations
-handout/                       the files that readers need after a rotation
+handout/                       the files that readers and devices need after a rotation
 sites.json                     where new sites join, their uplink, and the join listeners of all bridges
 site-list.jsonl                every revocation, and every join that a command has read from a cluster
 list-order                     a signed request to read the site list; it exists once a reusable token does
@@ -98,6 +98,16 @@ class CaFolder:
     def handout(self) -> Path:
         """The folder with the files that readers need after a rotation."""
         return self.path / "handout"
+
+    @property
+    def device_anchor(self) -> Path:
+        """The new site CA for devices that hold only one CA. It works once the rotation is cross-signed."""
+        return self.handout / "new-site-authority.crt"
+
+    @property
+    def old_device_anchor(self) -> Path:
+        """During the overlap, the old site CA alone, in the form that accepts a cross-signed successor."""
+        return self.handout / "old-site-authority.crt"
 
     @property
     def bridge_addresses(self) -> Path:

@@ -21,7 +21,7 @@ from tidegate_runtime.enrolment.signing import (
     Signer,
     Statement,
     fingerprint,
-    has_issued,
+    has_signed,
     hosts_of,
     read_pem,
     to_der,
@@ -67,7 +67,7 @@ def recovered_join(folder: CaFolder, signer: Signer, doubts: Mapping[str, Token]
         certificate = x509.load_pem_x509_certificate(text.encode())
         shown = Certificate.decode(to_der(certificate))
         site, starts_s = shown.name or "", int(shown.starts.timestamp())
-        is_ours = any(has_issued(one, certificate) for one in read_pem(folder.site_ca.certificate))
+        is_ours = any(has_signed(one, certificate) for one in read_pem(folder.site_ca.certificate))
         if is_ours and shown.role == "edge" and site in doubts and not 0 < doubts[site].starts_s < starts_s:
             nonce = doubts[site].nonce if doubts[site].starts_s == starts_s else secrets.token_hex(8)
             hosts = list(hosts_of(certificate))

@@ -16,6 +16,7 @@ from cryptography import x509
 
 from tidegate_admin.ca import authority as pki
 from tidegate_admin.ca.folder import CA_CERTIFICATE, CaFolder
+from tidegate_runtime.enrolment import cross_signing
 from tidegate_runtime.enrolment.signing import (
     SITE_CA_NAME,
     Signer,
@@ -39,7 +40,7 @@ from tidegate_runtime.tls.rotations import (
     replacements,
     trusted_after,
 )
-from tidegate_wire.errors import RefusedError
+from tidegate_wire.errors import ConfigError, RefusedError
 
 _STOLEN = "stolen"
 
@@ -83,6 +84,18 @@ class FolderRotation:
             return False
         new = x509.load_der_x509_certificate(self.steps[-1].new.main)
         return new.public_key() == read_key(self._folder.ca.key).public_key()
+
+    @property
+    def is_cross_signed(self) -> bool:
+        """Whether the newest site CA is cross-signed."""
+        return cross_signing.certifies(self._chain(), Signer.read_all(self._folder.site_ca.key)[0])
+
+    def cross_sign(self) -> None:
+        """Have the old site CA certify the new one's key. Call it during the overlap, after `update_files`."""
+        if len(sites := Signer.read_all(self._folder.site_ca.key)) < 2:
+            hint = "finish the rotation with `tidegate pki rotate --retire`"
+            raise ConfigError("the old site CA's key is gone, so it can't sign the new one", hint=hint)
+        self._write_site_ca(sites, cross_signing.cross_signed(self._chain(), sites))
 
     def check_key(self) -> None:
         """Check that the CA's key is there, and belongs to this folder."""
@@ -134,7 +147,8 @@ class FolderRotation:
         held += [] if step.retires else Signer.read_all(folder.site_ca.key)
         by_certificate = {to_der(one.certificate): one for one in held}
         sites = [by_certificate[one.sites] for one in (step.new, *replaced) if one.sites in by_certificate]
-        self._write_site_ca(sites)  # the renewals of new certificates are sealed with it
+        chain = cross_signing.after_retirement(self._chain(), sites[0]) if step.retires else self._chain()
+        self._write_site_ca(sites, chain)  # the renewals of new certificates are sealed with it
         if step.retires:
             self._carry_over(new)
             replace_file(folder.ca.key.resolve(), pem(new.key), mode=0o600)
@@ -144,14 +158,30 @@ class FolderRotation:
         replace_file(folder.ca.certificate, bundle, mode=0o644)
         if not step.abandons:  # the abandoned CA's certificates stay valid
             self._reissue(new, step, replaced)
-        self._write_site_ca(sites)
+        self._write_site_ca(sites, chain)
         self._write_handout(bundle)
+        if step.introduces:
+            anchor = cross_signing.device_anchor(x509.load_der_x509_certificate(step.old.sites), sites[0])
+            replace_file(folder.device_anchor, pem(anchor), mode=0o644)
+            if old := by_certificate.get(step.old.sites):
+                replace_file(folder.old_device_anchor, pem(cross_signing.for_clients(old)), mode=0o644)
+            return
+        folder.old_device_anchor.unlink(missing_ok=True)
+        if step.abandons or not chain:
+            folder.device_anchor.unlink(missing_ok=True)
 
     def valid_names(self) -> list[str]:
         """Return the names in the folder whose certificates are not revoked."""
         revoked, folder = StoredSiteList(self._folder.site_list).revoked, self._folder
         starts = {name: read_certificate(folder.issued(name).certificate).starts for name in folder.issued_names()}
         return [name for name, start in starts.items() if not revoked.has(name, start.timestamp())]
+
+    def _chain(self) -> cross_signing.Chain:
+        file = self._folder.site_ca.key
+        try:
+            return cross_signing.decode_chain(file.read_bytes()) if file.exists() else []
+        except ValueError as error:
+            raise ConfigError(f"{file} is damaged: {error}", hint="copy the bridge's site_authority over it") from error
 
     def _new_signers(self) -> list[Signer]:
         file = self._folder.next_ca
@@ -191,13 +221,15 @@ class FolderRotation:
             elif step.retires or not pki.is_server(facts.hosts, facts.role):
                 pki.sign_again(new, self._directory, name)
 
-    def _write_site_ca(self, sites: Sequence[Signer]) -> None:
+    def _write_site_ca(self, sites: Sequence[Signer], chain: cross_signing.Chain) -> None:
         folder, steps = self._folder, self.steps
         servers = [name for name in self.valid_names() if folder.role_of(name) in SERVERS] if steps[1:] else []
         blocks = [pem_block(step.signed.encode(), ROTATION_STEP) for step in steps]
         blocks += [pem_block(folder.issued(name).certificate.read_bytes(), SERVER_CERTIFICATE) for name in servers]
+        blocks.append(cross_signing.encode_chain(chain))
         replace_file(folder.site_ca.key, _with_keys(sites) + b"".join(blocks), mode=0o600)
-        replace_file(folder.site_ca.certificate, b"".join(pem(one.certificate) for one in sites), mode=0o644)
+        public = b"".join(pem(cross_signing.for_clients(one)) for one in sites)
+        replace_file(folder.site_ca.certificate, public, mode=0o644)
 
     def _write_handout(self, bundle: bytes) -> None:
         """Write the files that replace those of `tidegate reader add`, under the same names."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -9,10 +10,11 @@ from typing import NamedTuple
 import structlog
 from cryptography import x509
 
-from tidegate_runtime.enrolment.signing import Signer
-from tidegate_runtime.tls.certificates import ROTATION_STEP, SERVER_CERTIFICATE, pem_blocks
-from tidegate_runtime.tls.rotations import Step
-from tidegate_wire.errors import ConfigError
+from tidegate_runtime.enrolment.cross_signing import Chain, decode_chain, issuers_in
+from tidegate_runtime.enrolment.signing import Signer, has_signed, pem, to_der
+from tidegate_runtime.tls.certificates import ROTATION_STEP, SERVER_CERTIFICATE, Certificate, pem_blocks
+from tidegate_runtime.tls.rotations import Step, retired_issuers
+from tidegate_wire.errors import ConfigError, RefusedError
 
 _log = structlog.get_logger()
 
@@ -27,6 +29,8 @@ class SiteAuthorityFile(NamedTuple):
     steps: list[Step]
     server_certificates: list[bytes]
     """The certificate files of nodes and bridges, which fetch them when the old CA is retired."""
+    chain: Chain = ()
+    """The cross-signed certificates that edges present to their devices."""
 
     @classmethod
     def read(cls, file: Path) -> SiteAuthorityFile:
@@ -34,7 +38,8 @@ class SiteAuthorityFile(NamedTuple):
         sites, content = Signer.read_all(file), file.read_bytes()
         try:
             steps = [Step.unverified(block.decode()) for block in pem_blocks(content, ROTATION_STEP)]
-            return cls(sites, [one.for_devices() for one in sites], steps, pem_blocks(content, SERVER_CERTIFICATE))
+            servers = pem_blocks(content, SERVER_CERTIFICATE)
+            return cls(sites, [one.for_devices() for one in sites], steps, servers, decode_chain(content))
         except ValueError as error:
             raise ConfigError(f"site_authority: {file} is damaged: {error}", hint="copy it again") from error
 
@@ -43,6 +48,27 @@ class SiteAuthorityFile(NamedTuple):
         """The index of the site CA and device CA that everybody trusts. During a rotation, those are the old ones."""
         return min(len(self.steps) % 2, len(self.sites) - 1)
 
+    @property
+    def issuers(self) -> list[Signer]:
+        """Every CA that may have signed a site's certificate, the cross-signed ones first."""
+        return [*issuers_in(self.chain, self.sites), *self.sites]
+
+    def signer_for(self, hosts: Sequence[str]) -> Signer:
+        """Return the CA for a site's new certificate. Devices verify a certificate that has hosts."""
+        return self.issuers[0] if hosts and self.chain else self.sites[self.established]
+
+    def chain_of(self, signer: Signer) -> bytes:
+        """Return what follows this CA's certificates in a site's file."""
+        is_cross_signed = signer.certificate in self.chain
+        return b"".join(map(pem, self.chain[self.chain.index(signer.certificate) :])) if is_cross_signed else b""
+
+    def unsealed(self, sealed: str, current: x509.Certificate) -> tuple[x509.Certificate, int]:
+        """Decrypt a renewal, which may be sealed for an old or an abandoned site CA."""
+        for signer in self.sites[1:]:
+            with suppress(RefusedError):
+                return signer.unseal(sealed, of=current)
+        return self.sites[0].unseal(sealed, of=current)
+
     def server_certificate(self, old: x509.Certificate) -> bytes | None:
         """Return the certificate file for the name and key of a node's or bridge's earlier certificate."""
         for content in self.server_certificates:
@@ -50,6 +76,14 @@ class SiteAuthorityFile(NamedTuple):
             if (new.subject, new.public_key()) == (old.subject, old.public_key()):
                 return content
         return None
+
+
+def is_of_former_site_ca(certificate: x509.Certificate, steps: Sequence[Step]) -> bool:
+    """Whether a retired or abandoned site CA has issued the certificate, or a cross-signed one under a retired name."""
+    has_retired_name = Certificate.decode(to_der(certificate)).serial.issuer in retired_issuers(steps)
+    former = [step.old.sites for step in steps if not step.introduces]
+    former += [step.new.sites for step in steps if step.retires and has_retired_name]
+    return any(has_signed(x509.load_der_x509_certificate(one), certificate) for one in former)
 
 
 class Progress:

@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import cached_property
 from itertools import islice
 from typing import Any, Final, cast
 
@@ -23,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.sites.authorities import Progress, SiteAuthorityFile
+from tidegate_bridge.sites.authorities import Progress, SiteAuthorityFile, is_of_former_site_ca
 from tidegate_bridge.sites.claims import ContestedNames, NameTakenError, claim, lost_claim
 from tidegate_bridge.sites.follower import SiteListFollower, default_copy_file
 from tidegate_bridge.sites.listener import Answer, JoinListener
@@ -33,6 +34,7 @@ from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, NEW_SERVER_TOKEN, WAIT_S
+from tidegate_runtime.enrolment.cross_signing import PROGRESS_SUFFIX, for_clients
 from tidegate_runtime.enrolment.renewal import asking, follow_rotations, keep_renewed
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import (
@@ -42,6 +44,7 @@ from tidegate_runtime.enrolment.signing import (
     Statement,
     fingerprint,
     has_issued,
+    host_name,
     hosts_of,
     pem,
     read_pem,
@@ -144,6 +147,10 @@ class Sites:
             )
         return self._own_file
 
+    @cached_property
+    def _for_clients(self) -> list[x509.Certificate]:
+        return [for_clients(one) for one in self._signers().sites]
+
     def _device_cas(self) -> str:
         return b"".join(pem(one.certificate) for one in self._signers().devices).decode()
 
@@ -203,7 +210,7 @@ class Sites:
             return {"authorities": b"".join(map(pem, self._list.authorities())).decode()}
         if asked == "cacerts":
             # An EST client trusts only these from now on, so they include the CA of the bridge's own certificate.
-            anchors = [*self._list.authorities(), *(one.certificate for one in self._signers().sites)]
+            anchors = [*self._list.authorities(), *self._for_clients]
             return {"certificate": b"".join(dict.fromkeys(map(pem, anchors))).decode() + self._device_cas()}
         if asked == "rotations":
             return self._rotations(question.get("next"))
@@ -350,10 +357,9 @@ class Sites:
         self._contested.settle(site)
         self._spent_tokens.settle(site)
         starts = datetime.fromtimestamp(token.starts_s, UTC)
-        signers = self._signers()
         return {
             "site": site,
-            "certificate": self._certify(signers.sites[signers.established], site, key, starts, token.hosts),
+            "certificate": self._certify(self._signers().signer_for(token.hosts), site, key, starts, token.hosts),
             "devices": self._device_cas(),
             "requires_login": token.nonce.endswith(REQUIRES_LOGIN) or self._list.listed.requires_login(site),
             "time_s": time.time(),
@@ -476,8 +482,7 @@ class Sites:
     def _succession(self, der: bytes, sealed: str) -> Answer:
         """Answer the renewal request of a node or a bridge."""
         self._check_not_revoked(Certificate.decode(der))
-        signers, current = self._signers().sites, x509.load_der_x509_certificate(der)
-        successor, due_s = _unsealed(signers, sealed, current)
+        successor, due_s = self._signers().unsealed(sealed, x509.load_der_x509_certificate(der))
         if (left_s := due_s - time.time()) > 0:
             return {"again_s": min(left_s, CHECK_INTERVAL_S)}
         return {"certificate": pem(successor).decode(), "again_s": 0}
@@ -511,12 +516,16 @@ class Sites:
         is_old = shown.ends < datetime.now(UTC) + self._lifetime * 2 / 3
         if self._own_file is None or not (is_old or len(self._own_file.sites) > 1):
             return None  # finding the issuer costs a signature check, which is a tenth of a TLS handshake
-        if (signer := _issuer_among(self._own_file.sites, certificate)) is None:
+        if (signer := _issuer_among(self._own_file.issuers, certificate)) is None:
             return None
         name, hosts, newest = shown.name or "", hosts_of(certificate), self._own_file.sites[0]
         key = cast("PublicKey", certificate.public_key())
-        # Devices verify a certificate that has hosts, so it stays with the old CA until that is retired.
-        if signer is not newest and not hosts and self._has_followed(name) and self._join_of(shown, key):
+        # Devices verify a certificate that has hosts, so it stays with the old CA unless the new one is cross-signed.
+        if hosts and self._own_file.chain and signer.key is not (crossed := self._own_file.signer_for(hosts)).key:
+            token = self._join_of(shown, key)  # the new key must not sign a host that a thief of the old one has added
+            if token and set(map(host_name, hosts)) <= set(map(host_name, token.hosts)):
+                return crossed
+        if signer.key is not newest.key and not hosts and self._has_followed(name) and self._join_of(shown, key):
             return newest
         return signer if is_old and shown.ends < signer.certificate.not_valid_after_utc else None
 
@@ -550,8 +559,7 @@ class Sites:
         if content := signers.server_certificate(old):
             self._check_not_revoked(Certificate.decode(pem_blocks(content)[0]))
             return {"certificate": content.decode()}
-        retired = [x509.load_der_x509_certificate(step.old.sites) for step in steps if not step.introduces]
-        if not any(has_issued(one, old) for one in retired):
+        if not is_of_former_site_ca(old, steps):
             raise RefusedError(
                 f"the CA of {shown.name} is retired, and the bridge has no new certificate for its key",
                 hint="copy the new files from the CA's folder to this machine",
@@ -561,20 +569,15 @@ class Sites:
         if (token := self._join_of(shown, key)) is None:
             raise RefusedError(f"the site list has no join of {shown.name} with this key", hint=_NEW_TOKEN)
         _log.info("site_certificate_renewed", site=token.name)
-        signer = signers.sites[signers.established]
+        signer = signers.signer_for(token.hosts)
         return {"certificate": self._certify(signer, token.name, key, shown.starts, token.hosts)}
 
     def _certify(self, signer: Signer, name: str, key: PublicKey, starts: datetime, hosts: Sequence[str]) -> str:
         ends = datetime.now(UTC) + self._lifetime
-        return pem(signer.certify(name, key, starts=starts, ends=ends, hosts=hosts, role="edge")).decode()
-
-
-def _unsealed(signers: Sequence[Signer], sealed: str, current: x509.Certificate) -> tuple[x509.Certificate, int]:
-    """Decrypt a renewal, which may be sealed for an old or an abandoned site CA."""
-    for signer in signers[1:]:
-        with suppress(RefusedError):
-            return signer.unseal(sealed, of=current)
-    return signers[0].unseal(sealed, of=current)
+        chain = self._signers().chain_of(signer) if hosts else b""
+        if chain and signer.key is self._signers().sites[0].key:
+            self._progress.note(name + PROGRESS_SUFFIX, self._step)
+        return (pem(signer.certify(name, key, starts=starts, ends=ends, hosts=hosts, role="edge")) + chain).decode()
 
 
 def _issuer_among(signers: Sequence[Signer], certificate: x509.Certificate) -> Signer | None:

@@ -26,6 +26,7 @@ HELP = """\b
 Examples:
   sudo tidegate pki rotate
   sudo tidegate pki rotate --status
+  sudo tidegate pki rotate --cross-sign
   sudo tidegate pki rotate --retire
   sudo tidegate pki rotate --abandon
   sudo tidegate pki rotate --stolen
@@ -40,6 +41,7 @@ _REMEDIES: Final = {
     "bridge": "offline, too old, or without the setting `join`; start or upgrade it",
     "site": "offline or too old; it follows once it is online with this version, also after the retirement",
     "device": "it has to call EST's cacerts and simplereenroll before the retirement, or needs a new token afterwards",
+    "devices of": "the edge has no cross-signed certificate yet; it fetches one within a day, or when it restarts",
     "listed device": "run `tidegate site devices FILE --renew`, and install the new files",
     "reader": "can't be checked; replace its files with those in {handout}",
     "operator": "can't be checked; on other machines, import `tidegate context export` again",
@@ -59,6 +61,12 @@ _ABANDON_COSTS: Final = (
     "Nobody is locked out, because that CA stays trusted until you retire the old CA in another rotation.",
     "Sites and servers that run version 0.3.0 have to be upgraded before that retirement.",
 )
+_CROSS_SIGN_COSTS: Final = (
+    "Edges get certificates that devices can verify with the old site CA, or with {folder.device_anchor}.",
+    "That file also works after the retirement, so give it to each device that holds only one CA.",
+    "This locks out clients with mbedTLS (ESP32) or Go (Telegraf) whose CA file was made by version 0.3.0 or earlier.",
+    "For those, first run `tidegate pki rotate` without options, and give them {folder.old_device_anchor}.",
+)
 _NAMES_SHOWN_MAX: Final = 20
 
 
@@ -70,6 +78,9 @@ def rotate(
     retire: Annotated[bool, typer.Option("--retire", help="Stop trusting the old CA, after confirmation.")] = False,
     abandon: Annotated[bool, typer.Option("--abandon", help="Give up the new CA, after confirmation.")] = False,
     stolen: Annotated[bool, typer.Option("--stolen", help="Replace and retire the CA at once.")] = False,
+    cross_sign: Annotated[
+        bool, typer.Option("--cross-sign", help="Let devices that hold one CA switch early, after confirmation.")
+    ] = False,
     yes: Yes = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON object, with every name.")] = False,
     root: Root = Path("/"),
@@ -78,8 +89,10 @@ def rotate(
     from tidegate_admin.machine.server.layout import ServerLayout  # noqa: PLC0415 # `--help` must not load cryptography
     from tidegate_admin.machine.server.rotation import Rotation  # noqa: PLC0415 # as above
 
-    if status + retire + abandon + stolen > 1:
-        raise ConfigError("--status, --retire, --abandon and --stolen exclude each other", hint="give one of them")
+    if status + retire + abandon + stolen + cross_sign > 1:
+        raise ConfigError(
+            "--cross-sign, --status, --retire, --abandon and --stolen exclude each other", hint="give one of them"
+        )
     rotation = Rotation(directory, ServerLayout(root.absolute()), on_instruction=say)
     try:
         if stolen:
@@ -90,10 +103,16 @@ def rotate(
             confirm(_ABANDON_COSTS, "Abandon the rotation?", yes=yes)
             rotation.abandon()
             say("The rotation is abandoned. Begin another with `tidegate pki rotate`.")
+        elif cross_sign and rotation.state == "retiring":
+            hint = "finish the rotation with `tidegate pki rotate --retire`"
+            raise ConfigError("the old CA is retired already, so it can't sign the new one", hint=hint)
         elif retire or (rotation.state == "retiring" and not status):
             _retire(rotation, directory, yes=yes)
         elif not status:
-            _print(rotation.introduce(), directory, as_json=as_json)
+            if cross_sign:
+                costs = [line.format(folder=CaFolder(directory)) for line in _CROSS_SIGN_COSTS]
+                confirm(costs, "Cross-sign the new site CA?", yes=yes)
+            _print(rotation.introduce(cross_sign=cross_sign), directory, as_json=as_json)
             say(f"The new CA's key is in {CaFolder(directory).next_ca}.")
             say("Back up that file now. Without it, you have to abandon this rotation and begin again.")
             return

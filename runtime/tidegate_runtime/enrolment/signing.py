@@ -191,6 +191,11 @@ class Signer:
         builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
         return _signed(builder, self.certificate.subject, self.key)
 
+    def certify_ca(self, ca: x509.Certificate, *, subject: x509.Name, issuer: x509.Name) -> x509.Certificate:
+        """Sign a CA's key and validity under other names, without a limit on the path length."""
+        key, times = cast("PublicKey", ca.public_key()), (ca.not_valid_before_utc, ca.not_valid_after_utc)
+        return _signed(_builder(subject, key, *times, is_authority=True, path_length=None), issuer, self.key)
+
     def has_issued(self, certificate: x509.Certificate) -> bool:
         """Whether this CA signed the certificate."""
         return has_issued(self.certificate, certificate)
@@ -233,6 +238,16 @@ def has_issued(authority: x509.Certificate, certificate: x509.Certificate) -> bo
     except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
         return False
     return True
+
+
+def has_signed(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
+    """Whether the CA's key signed the certificate, under any name. A cross-signed CA has two."""
+    key = authority.public_key()
+    if isinstance(key, ec.EllipticCurvePublicKey):
+        with suppress(InvalidSignature):
+            key.verify(certificate.signature, certificate.tbs_certificate_bytes, _ECDSA)
+            return True
+    return False
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
@@ -321,7 +336,13 @@ def _subject(name: str, unit: str | None) -> x509.Name:
 
 
 def _builder(
-    subject: x509.Name, key: PublicKey, starts: datetime, ends: datetime, *, is_authority: bool
+    subject: x509.Name,
+    key: PublicKey,
+    starts: datetime,
+    ends: datetime,
+    *,
+    is_authority: bool,
+    path_length: int | None = 0,
 ) -> x509.CertificateBuilder:
     usage = x509.KeyUsage(
         digital_signature=not is_authority,
@@ -342,7 +363,7 @@ def _builder(
         .not_valid_before(starts)
         .not_valid_after(ends)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
-        .add_extension(x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None), critical=True)
+        .add_extension(x509.BasicConstraints(is_authority, path_length if is_authority else None), critical=True)
         .add_extension(usage, critical=True)
     )
 

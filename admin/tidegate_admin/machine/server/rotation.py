@@ -20,6 +20,7 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.sites.bridge_client import PAUSES_S
 from tidegate_admin.sites.registry import UNLISTED_HINT, SiteRegistry
 from tidegate_admin.sites.sync import some_names, starts_now_s
+from tidegate_runtime.enrolment.cross_signing import PROGRESS_SUFFIX
 from tidegate_runtime.enrolment.signing import Statement, read_pem, to_der
 from tidegate_runtime.enrolment.site_list import JOINS, SERVERS, SiteRecord, StoredSiteList
 from tidegate_runtime.enrolment.tokens import REVOKED_TOKEN, token_id
@@ -36,8 +37,8 @@ _RESTART_PAUSES_S: Final = (1.0,) * 10 + (4.0,) * 20
 _CA_FILE_BYTES_MAX: Final = 64 * 1024
 _STUCK_HINT: Final = "upgrade them first, a site with `tidegate site upgrade`, or revoke them"
 
-Kind = Literal["node", "bridge", "site", "device", "listed device", "reader", "operator", "certificate"]
-"""A bridge sees the progress of the first four. The others get their files by hand."""
+Kind = Literal["node", "bridge", "site", "device", "devices of", "listed device", "reader", "operator", "certificate"]
+"""A bridge sees the progress of the first five. The others get their files by hand."""
 
 
 class Dependent(NamedTuple):
@@ -81,13 +82,20 @@ class Rotation:
         """Whether the newest rotation is complete."""
         return self.state is State.NONE and any(step.retires for step in self._rotation.steps[-1:])
 
-    def introduce(self) -> Report:
-        """Add a new CA beside the old one, unless that has been done, and report who has followed."""
+    def introduce(self, *, cross_sign: bool = False) -> Report:
+        """Add a new CA beside the old one, unless that has been done, and report who has followed.
+
+        With `cross_sign`, edges also get certificates that devices can verify with either site CA's key.
+        """
         with Inventory(self._directory).locked():
             if is_new := self.state is State.NONE:
                 self._rotation.begin()
             self._rotation.update_files()
+            if cross_sign:
+                self._rotation.cross_sign()
             is_here = self._install()
+            if cross_sign and not is_here:
+                self._on_instruction(self._copy_hint)
             deadline_s = time.monotonic() + REPORTS_S * (is_new and is_here)
             while True:
                 report = self.report()
@@ -203,6 +211,11 @@ class Rotation:
         for name in listed.joined.keys() - followed:
             if not listed.is_revoked(name):
                 yield Dependent("device" if "/" in name else "site", name)
+        if self._rotation.is_cross_signed:
+            for (name, starts_s), join in listed.joins.items():
+                is_current = starts_s == listed.joined.get(name) and not listed.is_revoked(name)
+                if is_current and join.statement.hosts and name + PROGRESS_SUFFIX not in followed:
+                    yield Dependent("devices of", name)
         new = Certificate.decode(self._rotation.steps[-1].new.main).serial.issuer
         for name, file in folder.device_certificates().items():
             one = read_certificate(file)
@@ -283,7 +296,8 @@ class Rotation:
         if not self._is_here():
             return False
         done = layout.tls / "rotation-step"
-        if done.exists() and done.read_bytes() == step.signed.encode():
+        mark = step.signed.encode() + (b" cross-signed" if self._rotation.is_cross_signed else b"")
+        if done.exists() and done.read_bytes() == mark:
             return True
         replace_file(layout.site_authority, self._folder.site_ca.key.read_bytes(), mode=0o600)
         self._replace_ca_files()
@@ -302,7 +316,7 @@ class Rotation:
                     self._warn(f"tidegate-{component} has not started again: {error}")
         if not bridge.has_systemd:
             self._on_instruction("systemd is not running, so restart this machine's Tidegate services now")
-        replace_file(done, step.signed.encode(), mode=0o644)
+        replace_file(done, mark, mode=0o644)
         return True
 
     def _replace_ca_files(self) -> None:
