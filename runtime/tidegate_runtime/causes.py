@@ -160,7 +160,8 @@ VOLATILE_STORAGE: Final = Cause(
     lasts_offline=True,
     hides_loss=True,
     summary="keeps its event log in RAM, so a reboot or a power cut loses acknowledged events",
-    remedy="Turn the overlay off, or move the edge's data to a data partition; see `tidegate manual sites/read-only-root`.",
+    remedy="Turn the overlay off, or move the edge's data to a data partition; "
+    "see `tidegate manual sites/read-only-root`.",
 )
 DISK_FAILED: Final = Cause(
     "disk failed", _CRITICAL, ("EdgeTakesNothing",), test=lambda report: report.disk_trouble, hides_loss=True
