@@ -122,7 +122,7 @@ class FolderRotation:
     def retire(self, *, is_stolen: bool) -> None:
         """Have the new CA sign the step that retires the old one. If that `is_stolen`, the folder's keys change too."""
         last = self.steps[-1]
-        self._add_step(self._new_signers()[0], last.old, last.new, _STOLEN * is_stolen)
+        self._add_step(self._new_signers()[0], last.old, last.new, _STOLEN if is_stolen else "")
 
     def abandon(self) -> None:
         """Have the old CA sign the step that gives up the new one. That needs no new key."""

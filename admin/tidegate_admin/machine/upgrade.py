@@ -59,7 +59,8 @@ async def upgrade_services() -> AsyncIterator[str]:
             yield f"{'error' if is_running else 'warning'}: {unit}: {error}"
             if hint := getattr(error, "hint", None):
                 yield f"hint: {hint}"
-            failures += [unit] * is_running
+            if is_running:
+                failures.append(unit)
     _systemctl("daemon-reload")
     if not failures and _systemctl("is-active", "tidegate-bridge") == "active":
         from tidegate_admin.machine.server import migration  # noqa: PLC0415 # an edge has no Kafka client

@@ -162,5 +162,7 @@ def _dependents(report: Report, directory: Path) -> Iterator[str]:
     for kind, group in groupby(report.dependents, key=lambda one: one.kind):
         names = [one.name for one in group]
         more = len(names) - _NAMES_SHOWN_MAX
-        shown = ", ".join(names[:_NAMES_SHOWN_MAX]) + f" and {more:,} more (see --json)" * (more > 0)
+        shown = ", ".join(names[:_NAMES_SHOWN_MAX])
+        if more > 0:
+            shown += f" and {more:,} more (see --json)"
         yield f"  {kind} {shown}: {_REMEDIES[kind].format(directory=directory, handout=CaFolder(directory).handout)}"

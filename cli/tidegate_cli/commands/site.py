@@ -233,7 +233,8 @@ def _print_tokens(tokens: Mapping[str, str | None]) -> None:
     rows = [(name, f"{_JOIN} {token}") for name, token in tokens.items() if token is not None]
     sys.stdout.write(csv_text([("site", "command"), *rows]))
     sys.stdout.flush()
-    existing = f"; the other {len(tokens) - len(rows)} exist, and get one with --renew" * (len(rows) < len(tokens))
+    others = len(tokens) - len(rows)
+    existing = f"; the other {others} exist, and get one with --renew" if others > 0 else ""
     say(f"{len(rows)} of {len(tokens)} sites got a token{existing}")
 
 
@@ -282,7 +283,7 @@ def _list(
         typer.echo(json.dumps(fields if with_labels or with_uplink else {n: one.state for n, one in entries.items()}))
     elif entries:  # scripts may rely on the name's column
         rows = [
-            (f"{one.state:<8} {name}", *[uplinks.get(name, "-")] * with_uplink, format_labels(one.labels))
+            (f"{one.state:<8} {name}", *([uplinks.get(name, "-")] if with_uplink else []), format_labels(one.labels))
             for name, one in entries.items()
         ]
         typer.echo(table((), rows))

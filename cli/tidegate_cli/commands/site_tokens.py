@@ -185,7 +185,7 @@ def replace(  # one parameter per option
         say(f"configuration queued for the new edge: version {done.configuration_version}")
     if done.version:
         say(f"the new edge is upgraded to {done.version}")
-    with_image = f"boot a fresh card whose machine takes the name {name}, or " * done.takes_image
+    with_image = f"boot a fresh card whose machine takes the name {name}, or " if done.takes_image else ""
     say(f"within {expires}, {with_image}save this line as tidegate-token on a fresh card's boot partition:")
     typer.echo(f"sudo tidegate edge join {done.token}")
 

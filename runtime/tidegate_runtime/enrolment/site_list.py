@@ -378,7 +378,8 @@ class StoredSiteList(SiteList):
         with os.fdopen(os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_APPEND, 0o600), "ab") as file:
             size_bytes = os.fstat(file.fileno()).st_size
             is_torn = size_bytes > 0 and os.pread(file.fileno(), 1, size_bytes - 1) != b"\n"
-            file.write(b"\n" * is_torn + "".join(f"{line}\n" for line in lines).encode())
+            line_end = b"\n" if is_torn else b""
+            file.write(line_end + "".join(f"{line}\n" for line in lines).encode())
             file.flush()
             os.fsync(file.fileno())
         if not size_bytes:

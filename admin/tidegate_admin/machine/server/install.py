@@ -234,7 +234,7 @@ def _check_no_other_gateway(layout: ServerLayout, hosts: list[str]) -> list[str]
     bridge = folder.issued(BRIDGE)
     is_restored = folder.bridge_addresses.exists() and all(file.exists() for file in bridge)
     signs = [layout.etc / "core.toml", layout.etc / "bridge.toml", layout.authorities]
-    for file in (*signs, *[folder.bridge_addresses] * (not is_restored)):
+    for file in signs if is_restored else (*signs, folder.bridge_addresses):
         if file.exists():
             raise RefusedError(
                 f"this machine already belongs to a gateway that `server install` did not create: it has {file}; "

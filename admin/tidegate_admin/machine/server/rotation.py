@@ -96,7 +96,7 @@ class Rotation:
             is_here = self._install()
             if cross_sign and not is_here:
                 self._on_instruction(self._copy_hint)
-            deadline_s = time.monotonic() + REPORTS_S * (is_new and is_here)
+            deadline_s = time.monotonic() + (REPORTS_S if is_new and is_here else 0)
             while True:
                 report = self.report()
                 waiting = {one.kind for one in report.dependents}
@@ -306,7 +306,8 @@ class Rotation:
         bridge = layout.installation("bridge")
         readers = [one.name for one in COMPONENTS if one.is_reader]
         # The bridge comes first, because the other nodes need it before this one can be part of a majority.
-        for component in ["bridge", *["core"] * step.retires, *readers]:
+        servers = ["bridge", "core"] if step.retires else ["bridge"]
+        for component in [*servers, *readers]:
             if bridge.has_systemd and layout.has_service(component):
                 try:
                     replace(bridge, component=component).start()
