@@ -12,7 +12,7 @@ from tests.cli.commands.tidegate import tidegate
 from tests.support.certificates import Authority
 from tests.support.processes import wait_until
 from tests.support.site_gateway import ACCEPTED, API_VERSIONS, CONNECT, PATIENCE_S, Gateway, heard, local, wait_for
-from tidegate_admin.machine.doctor.findings import Verdict
+from tidegate_admin.machine.doctor.findings import CheckResult
 from tidegate_admin.machine.doctor.site_list import check_against_folder, check_at_bridge
 from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_core.cluster.replication.transport.messages import PEER_API
@@ -140,7 +140,7 @@ def test_a_revocation_survives_a_restore_and_a_bridge_that_is_down(gateway, tmp_
     assert "revoked  stolen" in listed.stdout
     assert "lacks the revocation of kept-out, stolen" in listed.stderr
     for (finding,) in (check_against_folder(gateway.pki), check_at_bridge(Address.parse(second), gateway.admin)):
-        assert (finding.verdict, "tidegate site sync" in finding.remedy) == (Verdict.FAILED, True)
+        assert (finding.verdict, "tidegate site sync" in finding.remedy) == (CheckResult.FAILED, True)
     gateway.site("sync")
     assert (admits("stolen"), admits("kept")) == (False, True)
 
@@ -155,4 +155,4 @@ def test_a_revocation_survives_a_restore_and_a_bridge_that_is_down(gateway, tmp_
     wait_for(gateway.parts["bridge-2"], "does not list the join of stolen")
     gateway.site("sync")
     assert (admits("stolen"), admits("kept")) == (False, True)
-    assert [finding.verdict for finding in check_against_folder(gateway.pki)] == [Verdict.OK]
+    assert [finding.verdict for finding in check_against_folder(gateway.pki)] == [CheckResult.OK]

@@ -10,7 +10,7 @@ from tests.admin.state.states import NOW_MS, NOW_S, report
 from tests.observability.scrape import values_in
 from tests.observability.time_lapse import RULES, Camera, Scene
 from tidegate_admin.machine.doctor.data_dir import DataDir, judge_room
-from tidegate_admin.machine.doctor.findings import Verdict
+from tidegate_admin.machine.doctor.findings import CheckResult
 from tidegate_admin.machine.doctor.running import Running, judge_card, judge_running
 from tidegate_admin.state.model import Health
 from tidegate_admin.state.tracker import FeedState
@@ -82,7 +82,7 @@ def in_doctor(own):
         *judge_card(running, budget_gb_day=0, card_bytes=own.card_bytes),
         judge_room(disk, free_bytes_min=0, backlog_bytes_max=None),
     ]
-    return [one for one in findings if one.verdict is not Verdict.OK]
+    return [one for one in findings if one.verdict is not CheckResult.OK]
 
 
 def in_prometheus(own, directory, sites_before=0):
@@ -109,7 +109,7 @@ def test_all_report_a_site_beyond_one_threshold_with_one_severity(name, tmp_path
     severity = re.search(rf"- alert: Tidegate{name}\n.*?severity: (\w+)", RULES.read_text(), re.DOTALL)[1]
     assert alert.health is {"critical": Health.DOWN, "warning": Health.WARNING}[severity]
     fails = severity == "critical" and name != "DiskNearlyFull"  # gigabytes may be left, so the edge can run
-    assert in_doctor(own)[0].verdict is (Verdict.FAILED if fails else Verdict.WARNING)
+    assert in_doctor(own)[0].verdict is (CheckResult.FAILED if fails else CheckResult.WARNING)
 
 
 @pytest.mark.peer("promtool")

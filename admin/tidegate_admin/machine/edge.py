@@ -13,7 +13,7 @@ from typing import Final
 from tidegate_admin.machine import systemd
 from tidegate_admin.machine.copied_card import NEXT_TLS, Owner, Step, next_step, put_aside
 from tidegate_admin.machine.doctor.checks import check_server, make_plan, proxy_in
-from tidegate_admin.machine.doctor.findings import Verdict
+from tidegate_admin.machine.doctor.findings import CheckResult
 from tidegate_admin.machine.identity import serial_number, site_name
 from tidegate_admin.machine.installation import Installation, holds_password
 from tidegate_admin.machine.join_settings import settings_to_send, with_inherited
@@ -139,7 +139,7 @@ def check_uplink(installation: Installation) -> list[Notice]:
     """Warn if an installed edge can't use its uplink. That is no failure, because the edge stores events meanwhile."""
     plan = make_plan("edge", installation.settings().model_dump(mode="json"))
     found = check_server(plan, "uplink", plan.mqtt["uplink"])
-    if found.verdict is not Verdict.FAILED:
+    if found.verdict is not CheckResult.FAILED:
         return []
     return [Notice("warning", f"the edge stores events, but can't forward them: {found.check}: {found.found}")]
 

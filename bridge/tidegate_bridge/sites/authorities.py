@@ -86,7 +86,7 @@ def is_of_former_site_ca(certificate: x509.Certificate, steps: Sequence[Step]) -
     return any(has_signed(x509.load_der_x509_certificate(one), certificate) for one in former)
 
 
-class Progress:
+class RotationProgress:
     """The newest step that each site, device, node and bridge has followed, in an append-only file.
 
     A lost line only makes `tidegate pki rotate` list a component until its next report, so the file is not synced.

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.sites.authorities import Progress, SiteAuthorityFile, is_of_former_site_ca
+from tidegate_bridge.sites.authorities import RotationProgress, SiteAuthorityFile, is_of_former_site_ca
 from tidegate_bridge.sites.claims import ContestedNames, NameTakenError, claim, lost_claim
 from tidegate_bridge.sites.follower import SiteListFollower, default_copy_file
 from tidegate_bridge.sites.listener import Answer, JoinListener
@@ -107,7 +107,7 @@ class Sites:
         self._issuer = Certificate.decode(to_der(site_ca)).serial.issuer
         file = settings.site_list_file or default_copy_file(identity.certificate)
         self._list = SiteListFollower(service.client, gate, identity=identity, file=file, forget=service.forget)
-        self._progress = Progress(file.with_suffix(".rotation"))
+        self._progress = RotationProgress(file.with_suffix(".rotation"))
         self._told: dict[str, int] = {}
         """The components that have reported another step than the bridge's, with the step that they were told."""
         self._lacks_retirement = False

@@ -169,14 +169,14 @@ def examine(
 
 def sum_up(findings: Sequence[Finding], *, as_json: bool) -> int:
     """Print the totals, and with `as_json` all findings. Return the exit code."""
-    from tidegate_admin.machine.doctor.findings import Verdict  # noqa: PLC0415 # as above
+    from tidegate_admin.machine.doctor.findings import CheckResult  # noqa: PLC0415 # as above
 
     counts = Counter(finding.verdict for finding in findings)
-    exit_code = next((finding.exit_code for finding in findings if finding.verdict is Verdict.FAILED), 0)
+    exit_code = next((finding.exit_code for finding in findings if finding.verdict is CheckResult.FAILED), 0)
     if as_json:
         answer = {"exit_code": exit_code, "findings": [finding.as_dict() for finding in findings]}
         typer.echo(json.dumps(answer, ensure_ascii=False))
-    say(f"{len(findings)} checks: " + ", ".join(f"{counts[kind]} {kind.value}" for kind in Verdict if counts[kind]))
+    say(f"{len(findings)} checks: " + ", ".join(f"{counts[kind]} {kind.value}" for kind in CheckResult if counts[kind]))
     return exit_code
 
 

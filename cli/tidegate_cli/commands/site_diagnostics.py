@@ -101,7 +101,7 @@ def doctor(
 
 def _show_site(outcome: SiteOutcome, *, as_json: bool) -> int:
     """Print what needs attention at one of several sites, and return its exit code."""
-    from tidegate_admin.machine.doctor.findings import Finding, Verdict, failed  # noqa: PLC0415 # as in `doctor`
+    from tidegate_admin.machine.doctor.findings import CheckResult, Finding, failed  # noqa: PLC0415 # as in `doctor`
     from tidegate_admin.sites.diagnostics import answer_in  # noqa: PLC0415 # as above
     from tidegate_cli.commands.doctor import show_finding  # noqa: PLC0415 # as above
 
@@ -109,12 +109,12 @@ def _show_site(outcome: SiteOutcome, *, as_json: bool) -> int:
         findings = [Finding.from_dict(entry) for entry in answer_in(outcome).entries]
     except TidegateError as error:
         findings = [failed("answer", str(error), error.hint or "", error.exit_code)]
-    exit_code = next((one.exit_code for one in findings if one.verdict is Verdict.FAILED), 0)
+    exit_code = next((one.exit_code for one in findings if one.verdict is CheckResult.FAILED), 0)
     if as_json:
         fields = {"site": outcome.site, "exit_code": exit_code, "findings": [one.as_dict() for one in findings]}
         typer.echo(json.dumps(fields, ensure_ascii=False))
         return exit_code
-    problems = [one for one in findings if one.verdict in (Verdict.WARNING, Verdict.FAILED)]
+    problems = [one for one in findings if one.verdict in (CheckResult.WARNING, CheckResult.FAILED)]
     typer.echo(f"{outcome.site}: {'failed' if exit_code else 'passed with warnings' if problems else 'passed'}")
     for finding in problems:
         show_finding(finding, as_json=False)

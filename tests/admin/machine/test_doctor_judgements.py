@@ -22,7 +22,7 @@ from tidegate_admin.machine.doctor.data_dir import (
     judge_room,
     judge_sync,
 )
-from tidegate_admin.machine.doctor.findings import Finding, Verdict
+from tidegate_admin.machine.doctor.findings import CheckResult, Finding
 from tidegate_admin.machine.doctor.machine import (
     ClockState,
     Limits,
@@ -77,8 +77,8 @@ def sync_times(*times_us: int, write_cache: str | None = None) -> SyncTimes:
 
 
 def assert_helps(finding: Finding) -> None:
-    assert bool(finding.remedy) == (finding.verdict in {Verdict.WARNING, Verdict.FAILED})
-    assert bool(finding.exit_code) == (finding.verdict is Verdict.FAILED)
+    assert bool(finding.remedy) == (finding.verdict in {CheckResult.WARNING, CheckResult.FAILED})
+    assert bool(finding.exit_code) == (finding.verdict is CheckResult.FAILED)
 
 
 @pytest.mark.parametrize(
@@ -93,16 +93,16 @@ def test_the_mount_of_a_path_is_the_longest_and_the_last(path: str, kind: str) -
 @pytest.mark.parametrize(
     ("kind", "verdict"),
     [
-        ("ext4", Verdict.OK),
-        ("xfs", Verdict.OK),
-        ("btrfs", Verdict.OK),
-        ("tmpfs", Verdict.WARNING),
-        ("overlay", Verdict.WARNING),
-        ("nfs4", Verdict.WARNING),
-        ("cifs", Verdict.WARNING),
+        ("ext4", CheckResult.OK),
+        ("xfs", CheckResult.OK),
+        ("btrfs", CheckResult.OK),
+        ("tmpfs", CheckResult.WARNING),
+        ("overlay", CheckResult.WARNING),
+        ("nfs4", CheckResult.WARNING),
+        ("cifs", CheckResult.WARNING),
     ],
 )
-def test_file_systems_that_do_not_keep_what_they_are_given_are_warned_of(kind: str, verdict: Verdict) -> None:
+def test_file_systems_that_do_not_keep_what_they_are_given_are_warned_of(kind: str, verdict: CheckResult) -> None:
     volatile = "/data is a RAM file system (tmpfs)" if kind == "tmpfs" else None
     finding = judge_file_system(replace(data_dir(mount=mount(kind)), volatile=volatile))
     assert finding is not None
@@ -112,7 +112,7 @@ def test_file_systems_that_do_not_keep_what_they_are_given_are_warned_of(kind: s
 
 def test_ram_fails_the_check_of_an_edge_that_does_not_allow_it() -> None:
     found = replace(data_dir(mount=mount("tmpfs")), volatile="/data is a RAM file system (tmpfs)")
-    assert judge_file_system(found, must_last=True).verdict is Verdict.FAILED
+    assert judge_file_system(found, must_last=True).verdict is CheckResult.FAILED
 
 
 def test_a_file_system_that_is_not_known_is_not_spoken_of() -> None:
@@ -122,13 +122,13 @@ def test_a_file_system_that_is_not_known_is_not_spoken_of() -> None:
 @pytest.mark.parametrize(
     ("found", "verdict"),
     [
-        (data_dir(), Verdict.OK),
-        (data_dir(there=False), Verdict.OK),
-        (data_dir(problem="/data: Read-only file system"), Verdict.FAILED),
-        (data_dir(problem="/data: No space left on device"), Verdict.FAILED),
+        (data_dir(), CheckResult.OK),
+        (data_dir(there=False), CheckResult.OK),
+        (data_dir(problem="/data: Read-only file system"), CheckResult.FAILED),
+        (data_dir(problem="/data: No space left on device"), CheckResult.FAILED),
     ],
 )
-def test_a_data_directory_has_to_be_writable(found: DataDir, verdict: Verdict) -> None:
+def test_a_data_directory_has_to_be_writable(found: DataDir, verdict: CheckResult) -> None:
     finding = judge_data_dir(found)
     assert finding.verdict is verdict
     assert ("free up space" in finding.remedy) == ("No space" in found.problem)
@@ -138,15 +138,15 @@ def test_a_data_directory_has_to_be_writable(found: DataDir, verdict: Verdict) -
 @pytest.mark.parametrize(
     ("free", "least", "backlog", "verdict"),
     [
-        (50 * GIB, 0, None, Verdict.OK),
-        (50 * GIB, 0, 10 * GIB, Verdict.OK),
-        (GIB // 2, 0, None, Verdict.WARNING),
-        (5 * GIB, 0, 10 * GIB, Verdict.WARNING),
-        (GIB, 2 * GIB, None, Verdict.FAILED),
-        (1_000, 0, None, Verdict.FAILED),
+        (50 * GIB, 0, None, CheckResult.OK),
+        (50 * GIB, 0, 10 * GIB, CheckResult.OK),
+        (GIB // 2, 0, None, CheckResult.WARNING),
+        (5 * GIB, 0, 10 * GIB, CheckResult.WARNING),
+        (GIB, 2 * GIB, None, CheckResult.FAILED),
+        (1_000, 0, None, CheckResult.FAILED),
     ],
 )
-def test_room(free: int, least: int, backlog: int | None, verdict: Verdict) -> None:
+def test_room(free: int, least: int, backlog: int | None, verdict: CheckResult) -> None:
     finding = judge_room(data_dir(free=free), free_bytes_min=least, backlog_bytes_max=backlog)
     assert finding.verdict is verdict
     assert_helps(finding)
@@ -159,7 +159,7 @@ def test_a_backlog_that_does_not_fit_is_answered_with_one_that_does() -> None:
 
 def test_a_disk_of_200_samples_is_ok() -> None:
     finding = judge_sync(sync_times(*range(300, 500), write_cache="write through"), EXT4, component="edge")
-    assert finding.verdict is Verdict.OK
+    assert finding.verdict is CheckResult.OK
     assert finding.found == (
         "fdatasync of 512 bytes: p50 400 us, p99 498 us; a solid-state disk, write cache: write through"
     )
@@ -167,21 +167,21 @@ def test_a_disk_of_200_samples_is_ok() -> None:
 
 def test_a_disk_that_is_too_fast_is_not_believed() -> None:
     finding = judge_sync(sync_times(*[4] * 190, *[200] * 10), EXT4, component="edge")
-    assert finding.verdict is Verdict.WARNING
+    assert finding.verdict is CheckResult.WARNING
     assert "acknowledges before it has written, or it is RAM" in finding.found
     assert_helps(finding)
 
 
 def test_ram_is_called_ram_though_it_is_slow() -> None:
     finding = judge_sync(sync_times(*[4_000] * 200), mount("tmpfs"), component="core")
-    assert finding.verdict is Verdict.WARNING
+    assert finding.verdict is CheckResult.WARNING
     assert "this is RAM" in finding.found
 
 
 @pytest.mark.parametrize(("component", "remedy"), [("edge", "--commit-interval-ms"), ("core", "a faster disk")])
 def test_a_slow_disk_is_warned_of_with_what_helps_the_part(component: str, remedy: str) -> None:
     finding = judge_sync(sync_times(*[5_000] * 190, *[250_000] * 10), EXT4, component=component)
-    assert finding.verdict is Verdict.WARNING
+    assert finding.verdict is CheckResult.WARNING
     assert "p99 250.0 ms" in finding.found
     assert remedy in finding.remedy
 
@@ -203,14 +203,14 @@ def clock(*, is_synchronized: bool, error_ms_max: int, year: int = 2026) -> Cloc
 @pytest.mark.parametrize(
     ("state", "verdict"),
     [
-        (None, Verdict.SKIPPED),
-        (clock(is_synchronized=True, error_ms_max=20), Verdict.OK),
-        (clock(is_synchronized=True, error_ms_max=16_000), Verdict.WARNING),
-        (clock(is_synchronized=False, error_ms_max=0), Verdict.WARNING),
-        (clock(is_synchronized=True, error_ms_max=20, year=1970), Verdict.FAILED),
+        (None, CheckResult.SKIPPED),
+        (clock(is_synchronized=True, error_ms_max=20), CheckResult.OK),
+        (clock(is_synchronized=True, error_ms_max=16_000), CheckResult.WARNING),
+        (clock(is_synchronized=False, error_ms_max=0), CheckResult.WARNING),
+        (clock(is_synchronized=True, error_ms_max=20, year=1970), CheckResult.FAILED),
     ],
 )
-def test_the_clock(state: ClockState | None, verdict: Verdict) -> None:
+def test_the_clock(state: ClockState | None, verdict: CheckResult) -> None:
     assert judge_clock(state).verdict is verdict
 
 
@@ -221,15 +221,15 @@ def port(error: int, *holders: str) -> PortState:
 @pytest.mark.parametrize(
     ("state", "verdict", "words"),
     [
-        (port(0), Verdict.OK, "free"),
-        (port(errno.EADDRINUSE, "77 mosquitto -p 1883"), Verdict.FAILED, "77 mosquitto"),
-        (port(errno.EADDRINUSE, "78 python -m tidegate edge --id a"), Verdict.WARNING, "78 python"),
-        (port(errno.EADDRINUSE), Verdict.FAILED, "only root can see"),
-        (port(errno.EACCES), Verdict.FAILED, "reason"),
-        (port(errno.EADDRNOTAVAIL), Verdict.FAILED, "no such address"),
+        (port(0), CheckResult.OK, "free"),
+        (port(errno.EADDRINUSE, "77 mosquitto -p 1883"), CheckResult.FAILED, "77 mosquitto"),
+        (port(errno.EADDRINUSE, "78 python -m tidegate edge --id a"), CheckResult.WARNING, "78 python"),
+        (port(errno.EADDRINUSE), CheckResult.FAILED, "only root can see"),
+        (port(errno.EACCES), CheckResult.FAILED, "reason"),
+        (port(errno.EADDRNOTAVAIL), CheckResult.FAILED, "no such address"),
     ],
 )
-def test_ports(state: PortState, verdict: Verdict, words: str) -> None:
+def test_ports(state: PortState, verdict: CheckResult, words: str) -> None:
     finding = judge_port(state, component="edge")
     assert finding.verdict is verdict
     assert words in finding.found
@@ -239,13 +239,15 @@ def test_ports(state: PortState, verdict: Verdict, words: str) -> None:
 @pytest.mark.parametrize(
     ("holders", "user", "verdict"),
     [
-        (["7 tidegate edge"], 61000, Verdict.OK),
-        ([], 61000, Verdict.OK),  # without sudo, only the socket's owner is visible
-        (["8 tidegate edge"], 61000, Verdict.WARNING),
-        ([], 110, Verdict.FAILED),
+        (["7 tidegate edge"], 61000, CheckResult.OK),
+        ([], 61000, CheckResult.OK),  # without sudo, only the socket's owner is visible
+        (["8 tidegate edge"], 61000, CheckResult.WARNING),
+        ([], 110, CheckResult.FAILED),
     ],
 )
-def test_a_port_that_the_running_service_holds_is_no_problem(holders: list[str], user: int, verdict: Verdict) -> None:
+def test_a_port_that_the_running_service_holds_is_no_problem(
+    holders: list[str], user: int, verdict: CheckResult
+) -> None:
     service = Service(unit="tidegate-edge", pid=7, user=61000, open_files=1, resident_bytes=1)
     state = replace(port(errno.EADDRINUSE, *holders), users=frozenset({user}))
     assert judge_port(state, component="edge", service=service).verdict is verdict
@@ -259,17 +261,17 @@ def test_only_sockets_that_listen_on_the_port_are_its_holders() -> None:
 
 def test_open_files_and_how_to_have_more() -> None:
     limits = Limits(open_files=4096, memory_bytes=GIB)
-    assert judge_open_files(limits, needed=4000).verdict is Verdict.OK
+    assert judge_open_files(limits, needed=4000).verdict is CheckResult.OK
     assert judge_open_files(limits, needed=6000).remedy.startswith("LimitNOFILE=6000")
 
 
 def test_memory() -> None:
     (free,) = available_bytes("MemTotal:  16 kB\nMemAvailable:    2097152 kB\n")
     limits = Limits(open_files=1, memory_bytes=free)
-    assert judge_memory(limits, needed_bytes=2 * GIB).verdict is Verdict.OK
-    assert judge_memory(limits, needed_bytes=2 * GIB + 1).verdict is Verdict.WARNING
+    assert judge_memory(limits, needed_bytes=2 * GIB).verdict is CheckResult.OK
+    assert judge_memory(limits, needed_bytes=2 * GIB + 1).verdict is CheckResult.WARNING
     unknown = Limits(open_files=1, memory_bytes=None)
-    assert judge_memory(unknown, needed_bytes=1).verdict is Verdict.SKIPPED
+    assert judge_memory(unknown, needed_bytes=1).verdict is CheckResult.SKIPPED
 
 
 REQUIREMENTS = (
@@ -289,14 +291,14 @@ def test_an_extra_brings_the_packages_of_the_extras_it_names() -> None:
 @pytest.mark.parametrize(
     ("python", "kio", "verdict"),
     [
-        ((3, 11, 0), "0.6.5", Verdict.OK),
-        ((3, 13, 1), "0.10.0", Verdict.OK),
-        ((3, 10, 9), "0.6.5", Verdict.FAILED),
-        ((3, 11, 0), "0.6.4", Verdict.FAILED),
-        ((3, 11, 0), None, Verdict.FAILED),
+        ((3, 11, 0), "0.6.5", CheckResult.OK),
+        ((3, 13, 1), "0.10.0", CheckResult.OK),
+        ((3, 10, 9), "0.6.5", CheckResult.FAILED),
+        ((3, 11, 0), "0.6.4", CheckResult.FAILED),
+        ((3, 11, 0), None, CheckResult.FAILED),
     ],
 )
-def test_versions(python: tuple[int, ...], kio: str | None, verdict: Verdict) -> None:
+def test_versions(python: tuple[int, ...], kio: str | None, verdict: CheckResult) -> None:
     installed = {"tidegate": "0.1.0"} | ({} if kio is None else {"kio": kio})
     versions = Versions(python=python, system="Linux", needed={"kio": "0.6.5"}, installed=installed)
     finding = judge_versions(versions, "core")
@@ -307,14 +309,14 @@ def test_versions(python: tuple[int, ...], kio: str | None, verdict: Verdict) ->
 @pytest.mark.parametrize(
     ("answer", "verdict", "exit_code"),
     [
-        (MqttAnswer.ACCEPTED, Verdict.OK, 0),
-        (MqttAnswer.REFUSED, Verdict.FAILED, 4),
-        (MqttAnswer.STRANGE, Verdict.FAILED, 4),
-        (MqttAnswer.SILENT, Verdict.FAILED, 3),
-        (MqttAnswer.UNREACHABLE, Verdict.FAILED, 3),
+        (MqttAnswer.ACCEPTED, CheckResult.OK, 0),
+        (MqttAnswer.REFUSED, CheckResult.FAILED, 4),
+        (MqttAnswer.STRANGE, CheckResult.FAILED, 4),
+        (MqttAnswer.SILENT, CheckResult.FAILED, 3),
+        (MqttAnswer.UNREACHABLE, CheckResult.FAILED, 3),
     ],
 )
-def test_what_answers_to_a_connect(answer: MqttAnswer, verdict: Verdict, exit_code: int) -> None:
+def test_what_answers_to_a_connect(answer: MqttAnswer, verdict: CheckResult, exit_code: int) -> None:
     finding = judge_mqtt(MqttReach(url=MqttUrl(HERE), answer=answer, reason="why"), name="uplink")
     assert (finding.verdict, finding.exit_code) == (verdict, exit_code)
     assert_helps(finding)
@@ -333,15 +335,15 @@ def cluster(
 @pytest.mark.parametrize(
     ("reach", "verdicts"),
     [
-        (cluster(leader=1, in_sync=(1, 2)), [Verdict.OK, Verdict.OK]),
-        (cluster(leader=1, in_sync=(1,)), [Verdict.OK, Verdict.WARNING]),
-        (cluster(leader=None, in_sync=()), [Verdict.OK, Verdict.FAILED]),
-        (cluster(leader=1, in_sync=(1, 2), controller=None), [Verdict.OK, Verdict.FAILED, Verdict.OK]),
-        (cluster(leader=1, in_sync=(1,), there=(1,)), [Verdict.OK, Verdict.FAILED]),
-        (CoreReach(core="a:1", problem="refused"), [Verdict.FAILED]),
+        (cluster(leader=1, in_sync=(1, 2)), [CheckResult.OK, CheckResult.OK]),
+        (cluster(leader=1, in_sync=(1,)), [CheckResult.OK, CheckResult.WARNING]),
+        (cluster(leader=None, in_sync=()), [CheckResult.OK, CheckResult.FAILED]),
+        (cluster(leader=1, in_sync=(1, 2), controller=None), [CheckResult.OK, CheckResult.FAILED, CheckResult.OK]),
+        (cluster(leader=1, in_sync=(1,), there=(1,)), [CheckResult.OK, CheckResult.FAILED]),
+        (CoreReach(core="a:1", problem="refused"), [CheckResult.FAILED]),
     ],
 )
-def test_what_a_cluster_says(reach: CoreReach, verdicts: list[Verdict]) -> None:
+def test_what_a_cluster_says(reach: CoreReach, verdicts: list[CheckResult]) -> None:
     findings = judge_core(reach)
     assert [finding.verdict for finding in findings] == verdicts
     for finding in findings:
@@ -377,7 +379,7 @@ def test_what_no_acl_allows_is_told_with_the_one_to_add(
     _, *about_access, _ = judge_core(reach)
     assert [finding.remedy.partition("acl add x ")[2].partition(" --core")[0] for finding in about_access] == options
     for finding in about_access:
-        assert finding.verdict is (Verdict.FAILED if component == "bridge" else Verdict.WARNING)
+        assert finding.verdict is (CheckResult.FAILED if component == "bridge" else CheckResult.WARNING)
         assert_helps(finding)
 
 
@@ -385,7 +387,7 @@ def test_what_no_acl_allows_is_told_with_the_one_to_add(
 def test_edges_are_cut_off_for_longer_than_apache_kafka_remembers_producers(days: int | None, is_enough: bool) -> None:
     expiration_ms = None if days is None else days * 24 * 3_600_000
     findings = judge_core(replace(cluster(leader=1, in_sync=(1, 2)), producer_expiration_ms=expiration_ms))
-    assert [finding.verdict for finding in findings][2:] == ([] if is_enough else [Verdict.WARNING])
+    assert [finding.verdict for finding in findings][2:] == ([] if is_enough else [CheckResult.WARNING])
     assert_helps(findings[-1])
 
 

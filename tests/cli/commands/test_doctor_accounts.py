@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tidegate_admin.machine.doctor.checks import checks, make_plan
-from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, Verdict
+from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, CheckResult
 from tidegate_admin.machine.doctor.start import judge_accounts
 from tidegate_broker.password_file import PasswordHash
 
@@ -15,14 +15,14 @@ def test_files_that_do_files_that_others_read_and_files_with_mistakes(tmp_path: 
     passwords.write_text(f"ann:{PasswordHash.of(b'x', bytes(12), 1)}\n")
     acl.write_text("topic read #\n")
     passwords.chmod(0o640)
-    assert judge_accounts(passwords, acl).verdict is Verdict.OK
+    assert judge_accounts(passwords, acl).verdict is CheckResult.OK
     passwords.chmod(0o644)
     readable = judge_accounts(passwords, None)
-    assert readable.verdict is Verdict.WARNING
+    assert readable.verdict is CheckResult.WARNING
     assert str(passwords) in readable.remedy
     acl.write_text("topic reed #\n")
     broken = judge_accounts(passwords, acl)
-    assert (broken.verdict, broken.exit_code) == (Verdict.FAILED, EXIT_SETTINGS)
+    assert (broken.verdict, broken.exit_code) == (CheckResult.FAILED, EXIT_SETTINGS)
     assert "acl, line 1" in broken.found
 
 
@@ -30,4 +30,4 @@ def test_a_port_where_devices_log_in_is_not_warned_of(tmp_path: Path) -> None:
     settings = {"listen": "0.0.0.0:0", "password_file": str(tmp_path / "passwords")}
     for known, warnings in ((settings, 0), ({"listen": "0.0.0.0:0"}, 1)):
         (port,) = [check for check in checks(make_plan("edge", known)) if check.doing.startswith("trying port")]
-        assert [finding.verdict for finding in port.run()].count(Verdict.WARNING) == warnings
+        assert [finding.verdict for finding in port.run()].count(CheckResult.WARNING) == warnings

@@ -11,7 +11,7 @@ from tests.faults.test_cluster_backup import produce
 from tests.support.cluster import Cluster
 from tidegate import Consumer
 from tidegate_admin.machine.doctor.core import judge_core, measure_core
-from tidegate_admin.machine.doctor.findings import Verdict
+from tidegate_admin.machine.doctor.findings import CheckResult
 from tidegate_admin.machine.doctor.ports import PortState, judge_port
 from tidegate_runtime.address import Address
 from tidegate_wire.uplink.event import LOSS_STREAM
@@ -36,9 +36,9 @@ def test_loss_records_that_no_group_has_read_are_named(tmp_path):
         assert losses()[1].startswith(f"no consumer group reads {LOSS_STREAM}")
         produce(core, LOSS_STREAM, [1])
         asyncio.run(read_one())
-        assert losses() == (Verdict.OK, f"{LOSS_STREAM} is read by pager")
+        assert losses() == (CheckResult.OK, f"{LOSS_STREAM} is read by pager")
         produce(core, LOSS_STREAM, [2, 3])
-        assert losses() == (Verdict.WARNING, f"{LOSS_STREAM} is read by pager, but 2 loss records are unread")
+        assert losses() == (CheckResult.WARNING, f"{LOSS_STREAM} is read by pager, but 2 loss records are unread")
 
 
 def test_a_misspelt_setting_is_not_also_missing(tmp_path):
@@ -57,6 +57,6 @@ def test_a_port_that_another_part_has_is_a_failure():
         holders=("7 tidegate bridge",),
     )
     assert [judge_port(state, component=component).verdict for component in ("core", "bridge")] == [
-        Verdict.FAILED,
-        Verdict.WARNING,
+        CheckResult.FAILED,
+        CheckResult.WARNING,
     ]

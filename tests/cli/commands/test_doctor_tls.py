@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import Authority
-from tidegate_admin.machine.doctor.findings import Verdict
+from tidegate_admin.machine.doctor.findings import CheckResult
 from tidegate_admin.machine.doctor.tls import judge_exposure, judge_identity
 from tidegate_runtime.address import Address
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -16,10 +16,10 @@ from tidegate_runtime.tls.identity import TlsIdentity
 def test_a_certificate_that_is_bad_or_out_of_date_fails_and_one_that_ends_soon_warns(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     soon, late = authority.identity("soon", age_days=10), authority.identity("late", age_days=31)
-    assert judge_identity(soon).verdict is Verdict.WARNING
-    assert judge_identity(late).verdict is Verdict.FAILED
+    assert judge_identity(soon).verdict is CheckResult.WARNING
+    assert judge_identity(late).verdict is CheckResult.FAILED
     mixed = judge_identity(TlsIdentity(soon.certificate, late.key, soon.authorities))
-    assert mixed.verdict is Verdict.FAILED
+    assert mixed.verdict is CheckResult.FAILED
     assert "is not the key of" in mixed.found
 
 

@@ -21,7 +21,7 @@ from tidegate_admin.machine.doctor.data_dir import (
     measure_data_dir,
     measure_sync,
 )
-from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, Finding, Verdict, failed, ok, skipped, warning
+from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, CheckResult, Finding, failed, ok, skipped, warning
 from tidegate_admin.machine.doctor.machine import (
     MEMORY_BYTES_BASE,
     OPEN_FILES_BASE,
@@ -294,7 +294,7 @@ def _port(plan: Plan, setting: str, address: Address) -> list[Finding]:
 
 def _certificate(plan: Plan, identity: TlsIdentity) -> list[Finding]:
     found = judge_identity(identity, renews_itself=bool(plan.settings.get("join")))
-    name = None if found.verdict is Verdict.FAILED else judge_name(plan.component, identity, plan.settings)
+    name = None if found.verdict is CheckResult.FAILED else judge_name(plan.component, identity, plan.settings)
     if name is not None and (uplink := plan.mqtt.get("uplink")):
         as_another_edge = asyncio.run(measure_mqtt(uplink, identity, prefix=client_id(""), proxy=plan.proxy))
         if as_another_edge.answer is MqttAnswer.ACCEPTED:  # a third-party broker, which ignores the name
@@ -304,7 +304,7 @@ def _certificate(plan: Plan, identity: TlsIdentity) -> list[Finding]:
 
 def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
     """Check the connections. None is tried with a certificate that has failed, so one cause gives one finding."""
-    is_unusable = plan.tls is not None and judge_identity(plan.tls).verdict is Verdict.FAILED
+    is_unusable = plan.tls is not None and judge_identity(plan.tls).verdict is CheckResult.FAILED
     found = [
         skipped(f"{setting} {url.address}", _UNUSABLE)
         if is_unusable and url.is_tls
@@ -313,11 +313,11 @@ def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
     ]
     if plan.core is not None:
         about_core = [skipped(f"core {plan.core}", _UNUSABLE)] if is_unusable else _core(plan.core, plan)
-        is_answered = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in about_core)
+        is_answered = all(one.verdict in (CheckResult.OK, CheckResult.WARNING) for one in about_core)
         if lost := judge_lost_cluster(plan.core, answers=is_answered):  # the cause takes the place of its symptoms
             return [*found, lost]
         found += about_core
-    answers = all(one.verdict in (Verdict.OK, Verdict.WARNING) for one in found)
+    answers = all(one.verdict in (CheckResult.OK, CheckResult.WARNING) for one in found)
     if answers and plan.tls is not None and plan.settings.get("join"):
         found.append(_join(_join_address(plan), plan.tls, plan.proxy))
     if answers and plan.component is None:

@@ -15,7 +15,7 @@ EXIT_REFUSED: Final = RefusedError.exit_code
 """Also used when the problem is on this machine."""
 
 
-class Verdict(Enum):
+class CheckResult(Enum):
     """The outcome of a check."""
 
     OK = "ok"
@@ -32,7 +32,7 @@ class Finding:
     """What a check found."""
 
     check: str
-    verdict: Verdict
+    verdict: CheckResult
     found: str
     remedy: str = ""
     """What to do or type; empty where nothing needs to be done."""
@@ -46,7 +46,7 @@ class Finding:
     @classmethod
     def from_dict(cls, fields: Mapping[str, Any]) -> Finding:
         """Read a finding that an edge has sent. A verdict of a later version counts as a warning."""
-        verdict = next((one for one in Verdict if one.value == fields.get("verdict")), Verdict.WARNING)
+        verdict = next((one for one in CheckResult if one.value == fields.get("verdict")), CheckResult.WARNING)
         check, found, remedy = (str(fields.get(name, "")) for name in ("check", "found", "remedy"))
         exit_code = next(
             (one for one in (EXIT_SETTINGS, EXIT_UNREACHABLE) if one == fields.get("exit_code")), EXIT_REFUSED
@@ -56,19 +56,19 @@ class Finding:
 
 def ok(check: str, found: str) -> Finding:
     """Report that a check passed."""
-    return Finding(check=check, verdict=Verdict.OK, found=found)
+    return Finding(check=check, verdict=CheckResult.OK, found=found)
 
 
 def warning(check: str, found: str, remedy: str) -> Finding:
     """Report a problem that does not stop the component."""
-    return Finding(check=check, verdict=Verdict.WARNING, found=found, remedy=remedy)
+    return Finding(check=check, verdict=CheckResult.WARNING, found=found, remedy=remedy)
 
 
 def failed(check: str, found: str, remedy: str, exit_code: int = EXIT_REFUSED) -> Finding:
     """Report a problem that stops the component, or that loses events."""
-    return Finding(check=check, verdict=Verdict.FAILED, found=found, remedy=remedy, exit_code=exit_code)
+    return Finding(check=check, verdict=CheckResult.FAILED, found=found, remedy=remedy, exit_code=exit_code)
 
 
 def skipped(check: str, found: str, remedy: str = "") -> Finding:
     """Report that a check could not be made."""
-    return Finding(check=check, verdict=Verdict.SKIPPED, found=found, remedy=remedy)
+    return Finding(check=check, verdict=CheckResult.SKIPPED, found=found, remedy=remedy)
