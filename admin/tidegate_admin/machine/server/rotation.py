@@ -14,7 +14,6 @@ from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.ca.lost_joins import joins_in_doubt
 from tidegate_admin.ca.rotation import FolderRotation, State
-from tidegate_admin.components import COMPONENTS
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.bridge_client import PAUSES_S
@@ -304,7 +303,7 @@ class Rotation:
         if step.retires:
             self._copy_pairs(servers=True)
         bridge = layout.installation("bridge")
-        readers = [one.name for one in COMPONENTS if one.is_reader]
+        readers = [name for name in layout.installed() if name not in ("core", "bridge")]
         # The bridge comes first, because the other nodes need it before this one can be part of a majority.
         servers = ["bridge", "core"] if step.retires else ["bridge"]
         for component in [*servers, *readers]:
