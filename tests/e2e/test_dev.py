@@ -151,6 +151,20 @@ def test_cut_uplink_fills_the_edge_drains_it_and_proves_that_nothing_is_lost(dev
     assert not dev.status()["uplink_cut"]
 
 
+@pytest.mark.parametrize(
+    ("seconds", "program", "error"),
+    [
+        ("300", "false", "failed with exit code 1"),
+        ("300", "./missing", "can't run"),
+        ("1", "sleep 300", "stopped after 1 s"),
+    ],
+)
+def test_cut_uplink_reports_a_failed_program_and_restores_the_uplink(dev: Dev, seconds, program, error) -> None:
+    result = dev.command("cut-uplink", seconds, "--during", program)
+    assert (result.returncode, error in result.stderr) == (2, True), result.stderr
+    assert not dev.status()["uplink_cut"]
+
+
 def test_cut_uplink_that_is_interrupted_mends_the_uplink(dev: Dev) -> None:
     command = [sys.executable, "-m", "tidegate", "dev", "cut-uplink", "300"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=dev.environment) as cutting:

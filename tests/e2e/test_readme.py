@@ -43,6 +43,7 @@ def test_the_tutorial_plots_readings_that_were_taken_during_an_outage(tmp_path):
         )
         dev.terminate()
     assert first.count("thermometer office/temperature") == outage.count("the edge has stored") == 3
+    assert "the uplink is back: 3 events wait" in outage
     assert [plot] == programs_of(page, "text")
     assert re.search(r'edge=dev-edge,topic=office/temperature,sequence=1,received=\d+.* {"celsius": 18.0}', records)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shlex
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -67,6 +68,7 @@ CUT_UPLINK_HELP = """\b
 Examples:
   tidegate dev cut-uplink
   tidegate dev cut-uplink 30
+  tidegate dev cut-uplink --during 'python publish.py'
 
 Simulate an outage of dev-edge's uplink. The edge keeps acknowledging events and stores them on its disk. When the
 uplink is restored, it forwards the backlog. The exit code is 5 if an acknowledged event is lost, duplicated or out of
@@ -239,13 +241,25 @@ def kill_broker(*, context: typer.Context, data_dir: DataDirOption = None) -> No
 def cut_uplink(
     *,
     context: typer.Context,
-    seconds: Annotated[float, typer.Argument(min=1, max=3600, help="The length of the outage in seconds.")] = 10.0,
+    seconds: Annotated[
+        float | None,
+        typer.Argument(min=1, max=3600, help="The length of the outage in seconds: 10, or up to 600 with --during."),
+    ] = None,
+    during: Annotated[
+        str | None,
+        typer.Option(metavar="COMMAND", help="Run this program once the uplink is down. Its exit ends the outage."),
+    ] = None,
     data_dir: DataDirOption = None,
 ) -> None:
     """Simulate an uplink outage and show the recovery."""
     from tidegate_devtools.dev import faults  # noqa: PLC0415 # as above
 
-    _end(run_until_stopped(faults.cut_uplink(_data_dir(context, data_dir), seconds)))
+    try:
+        program = shlex.split(during or "")
+    except ValueError as error:
+        raise ConfigError(f"--during is not a command: {error}", hint="check its quotes") from error
+    seconds = seconds or (600.0 if program else 10.0)
+    _end(run_until_stopped(faults.cut_uplink(_data_dir(context, data_dir), seconds, program)))
 
 
 def status(*, context: typer.Context, data_dir: DataDirOption = None, as_json: JsonOption = False) -> None:

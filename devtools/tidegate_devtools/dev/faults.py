@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +23,7 @@ from tidegate_devtools.local.amqtt_broker import BROKER
 from tidegate_devtools.local.core_access import CoreAccess
 from tidegate_devtools.local.core_view import PATIENT_TIMEOUT_S, CoreView, busiest_leader
 from tidegate_devtools.local.narrator import TROUBLE, WATER, Narrator
+from tidegate_wire.errors import ConfigError
 
 EXIT_OK: Final = 0
 EXIT_BROKEN: Final = 5
@@ -344,8 +345,10 @@ MEND_TIMEOUT_S: Final = 5.0
 _MEND_POLL_S: Final = 0.05
 
 
-async def cut_uplink(data_dir: Path, seconds: float) -> int:
+async def cut_uplink(data_dir: Path, seconds: float, during: Sequence[str] = ()) -> int:
     """Interrupt the uplink, watch the recovery, and report the result.
+
+    `during` is a program to run while the uplink is down. Its exit ends the outage, and `seconds` is its time limit.
 
     Returns:
         0 if nothing was lost, 5 if not.
@@ -353,20 +356,22 @@ async def cut_uplink(data_dir: Path, seconds: float) -> int:
     Raises:
         NotRunningError: no dev environment runs on this data, or it ended meanwhile.
         CommandRefusedError: the uplink is already down.
+        ConfigError: the program can't be started, fails, or exceeds its time limit.
     """
     status = await remote.status(data_dir)
     async with _verifying(status) as verifier:
-        return await _CutUplink(data_dir, seconds, verifier).run()
+        return await _CutUplink(data_dir, seconds, during, verifier).run()
 
 
 class _CutUplink:
-    def __init__(self, data_dir: Path, seconds: float, verifier: VerifyingConsumer) -> None:
+    def __init__(self, data_dir: Path, seconds: float, during: Sequence[str], verifier: VerifyingConsumer) -> None:
+        self._during = during
         self._data_dir = data_dir
         self._seconds = seconds
         self._verifier = verifier
         self._cut = False
         self._cut_s = 0.0
-        self._narrator = Narrator(picture=self._picture)
+        self._narrator = Narrator(picture=None if during else self._picture)  # it would overwrite a program's output
 
     async def run(self) -> int:
         narrator, verifier = self._narrator, self._verifier
@@ -374,18 +379,16 @@ class _CutUplink:
         async with counting(verifier, narrator):
             answer = await remote.ask(DataDir(self._data_dir).socket, control.CutUplink(seconds=self._seconds))
             self._cut_s, self._cut = float(answer["at_s"]), True
-            narrator.say(
-                f"the uplink is down for {self._seconds:g} s; the edge stores new events on its disk", trouble=True
-            )
+            length = f"while {self._during[0]} runs" if self._during else f"for {self._seconds:g} s"
+            narrator.say(f"the uplink is down {length}; the edge stores new events on its disk", trouble=True)
             try:
-                await self._until_mended()
-            except asyncio.CancelledError:  # nobody watches any more
+                await (self._run_program() if self._during else self._until_mended())
+                await verifier.look()
+                waiting = verifier.stored.buffered
+            finally:
                 await remote.ask(DataDir(self._data_dir).socket, control.RestoreUplink())
-                raise
             self._cut = False
             mended_s = time.monotonic()
-            await verifier.look()
-            waiting = verifier.stored.buffered
             narrator.say(f"the uplink is back: {waiting:,} events wait, and are forwarded oldest first")
             end = await until_all_is_read(verifier)
             drained_s = time.monotonic() - mended_s
@@ -397,6 +400,25 @@ class _CutUplink:
             cut += f"; {waiting:,} events waited on the edge's disk, and took {drained_s:.1f} s to be read"
         narrator.verdict(f"{cut}. {words}", holds=holds)
         return EXIT_OK if holds else EXIT_BROKEN
+
+    async def _run_program(self) -> None:
+        name, hint = self._during[0], "the uplink is restored; check the command after --during"
+        try:
+            program = await asyncio.create_subprocess_exec(*self._during)
+        except OSError as error:
+            raise ConfigError(f"can't run {name}: {error.strerror}", hint=hint) from error
+        try:
+            exit_code = await asyncio.wait_for(program.wait(), self._seconds)
+        except TimeoutError:
+            raise ConfigError(
+                f"{name} was stopped after {self._seconds:g} s", hint="give cut-uplink more SECONDS"
+            ) from None
+        finally:
+            with suppress(ProcessLookupError):
+                program.kill()
+            await program.wait()
+        if exit_code:
+            raise ConfigError(f"{name} failed with exit code {exit_code}", hint=hint)
 
     async def _until_mended(self) -> None:
         """Sleep through the outage, and then until the supervisor says that it is over."""

@@ -320,7 +320,7 @@ class Supervisor:
         if self._relay.is_cut:
             raise CommandRefusedError("the uplink is already down", hint="wait until the current outage is over")
         self._relay.cut()
-        self._tell(f"the uplink of {EDGE} is down for {seconds:g} s, as requested")
+        self._tell(f"the uplink of {EDGE} is down for up to {seconds:g} s, as requested")
         self._mending = asyncio.get_running_loop().call_later(seconds, self._mend)
         return time.monotonic()
 
