@@ -10,9 +10,8 @@ from typing import Any, Self
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_runtime.address import Address, MqttUrl
-from tidegate_runtime.kafka_client.login import Login, bootstrap_servers
+from tidegate_runtime.kafka_client.login import Login, with_core_from_properties
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
-from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink import commands
 from tidegate_wire.uplink.bridge_report import SITE_KEY_STREAMS_MAX
 
@@ -318,13 +317,7 @@ class BridgeSettings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _core_from_properties(cls, values: dict[str, Any]) -> dict[str, Any]:
-        if "core" in values or not isinstance(values.get("client_properties"), str | Path):
-            return values
-        try:
-            servers = bootstrap_servers(Path(values["client_properties"]))
-        except ConfigError as error:
-            raise ValueError(f"client_properties: {error}") from error
-        return values | {"core": servers} if servers else values
+        return with_core_from_properties(values)
 
     @model_validator(mode="before")
     @classmethod

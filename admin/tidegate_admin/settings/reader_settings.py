@@ -11,9 +11,8 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 from tidegate import Login
 from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_runtime.address import Address
-from tidegate_runtime.kafka_client.login import bootstrap_servers
+from tidegate_runtime.kafka_client.login import with_core_from_properties
 from tidegate_runtime.tls.identity import TlsIdentity
-from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter
 
@@ -125,13 +124,7 @@ class ReaderSettings(BaseModel):
     @model_validator(mode="before")
     @classmethod
     def _core_from_properties(cls, values: dict[str, Any]) -> dict[str, Any]:
-        if "core" in values or not isinstance(values.get("client_properties"), str | Path):
-            return values
-        try:
-            servers = bootstrap_servers(Path(values["client_properties"]))
-        except ConfigError as error:
-            raise ValueError(f"client_properties: {error}") from error
-        return values | {"core": servers} if servers else values
+        return with_core_from_properties(values)
 
     @model_validator(mode="after")
     def _check_identity(self) -> Self:

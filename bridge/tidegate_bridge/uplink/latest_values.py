@@ -14,7 +14,7 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.send_queue import Settled
 from tidegate_bridge.uplink.batch_checks import INTERNAL_ERROR, STREAM_NOT_ALLOWED, TOO_LARGE, CheckedBatch, refuse
 from tidegate_bridge.uplink.stream_finder import StreamFinder
-from tidegate_runtime.tasks import spawn_for_client
+from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Compression, RecordBatchBuilder, read_records
@@ -50,10 +50,7 @@ class LatestValues:
 
     async def close(self) -> None:
         """Stop writing."""
-        tasks = list(self._tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._tasks)
 
     async def _settle(self, batch: CheckedBatch, settled: Settled) -> None:
         try:

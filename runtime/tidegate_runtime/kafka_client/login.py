@@ -270,6 +270,17 @@ def bootstrap_servers(client_properties: Path) -> list[str]:
     return [server.rpartition("://")[2] for server in servers.replace(",", " ").split()]
 
 
+def with_core_from_properties(values: dict[str, Any]) -> dict[str, Any]:
+    """Fill in a missing setting `core` from `client_properties`. Raise ValueError if that file can't be read."""
+    if "core" in values or not isinstance(values.get("client_properties"), str | Path):
+        return values
+    try:
+        servers = bootstrap_servers(Path(values["client_properties"]))
+    except ConfigError as error:
+        raise ValueError(f"client_properties: {error}") from error
+    return values | {"core": servers} if servers else values
+
+
 def _fields_of(path: Path) -> dict[str, Any]:
     """Read the fields of `Login` from a properties file, by Java's key names or else by librdkafka's."""
     file = ClientProperties.read(path)
