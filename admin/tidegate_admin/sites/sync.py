@@ -6,7 +6,7 @@ import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, Literal
 
 from cryptography import x509
@@ -209,7 +209,8 @@ class SiteListSync(SiteListReader):
         statement = Statement(kind="version", starts_s=max(starts_now_s(), self.remembered.version_s + 1), expires_s=1)
         if is_restored:
             before = self.remembered.version
-            statement = replace(statement, nonce=(before and before.statement.nonce) or str(self.remembered.version_s))
+            earlier_s = before.statement.restored_from_s if before else None
+            statement = statement.as_restored_from(self.remembered.version_s if earlier_s is None else earlier_s)
         version = SiteRecord(statement, self._signer.state(statement))
         closed_because = self.ask("sync", "sync", records=[version.encode()])["closed"]
         self.remembered.add(version)

@@ -6,7 +6,7 @@ A bridge can know this in three ways:
 - An operator's command or an edge shows a signed version that is newer than the cluster's.
 - An edge shows a certificate from a join that the cluster does not list, and that no version covers.
 
-A restored server signs a new version, whose nonce is the time of the last version that it knew. A version between those
+A restored server signs a new version, which records the time of the last version that it knew. A version between those
 two is evidence too: the CA's folder has then lost a change.
 
 The bridge can't know what else the cluster has lost, so it waits for `tidegate site sync`. That command writes the
@@ -216,9 +216,10 @@ class SiteListFollower:
     def _was_lost(self, shown: SiteRecord) -> bool:
         """Whether this is a version that the CA signed after the backup from which the server was restored."""
         current, other = self.known.version, shown.statement
-        if current is None or not current.statement.nonce.isdecimal() or other.kind != "version" or other.nonce:
+        if current is None or other.kind != "version" or other.restored_from_s is not None:
             return False
-        return int(current.statement.nonce) < other.starts_s < current.statement.starts_s
+        backup_s = current.statement.restored_from_s
+        return backup_s is not None and backup_s < other.starts_s < current.statement.starts_s
 
     def _covers(self, certificate: Certificate) -> bool:
         joined_s = self.listed.joined.get(certificate.full_name or "", 0)

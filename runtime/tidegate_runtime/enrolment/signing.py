@@ -14,7 +14,7 @@ import os
 import re
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from typing import Final, Literal, Self, TypeAlias, cast
@@ -79,6 +79,15 @@ class Statement:
     approve: bool = False
     by_serial: bool = False
     """For `reusable`, the options of `tidegate site token`."""
+
+    @property
+    def restored_from_s(self) -> int | None:
+        """For a `version` that a restored server has signed, the time of the last version in its backup."""
+        return int(self.nonce) if self.kind == "version" and self.nonce.isdecimal() else None
+
+    def as_restored_from(self, version_s: int) -> Self:
+        """Set `restored_from_s`. It travels in the field `nonce`, because earlier releases reject a new field."""
+        return replace(self, nonce=str(version_s))
 
     @classmethod
     def unverified(cls, text: str) -> Self:
