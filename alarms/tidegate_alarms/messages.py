@@ -47,13 +47,11 @@ def compose(records: Sequence[Alarm], chars_max: int) -> Message:
 
 def describe(alarm: Alarm, *, is_new: bool = False) -> str:
     """Word a record on one line, without control characters. With `is_new`, the reader has not seen its raise."""
-    is_named_by_topic = set(re.split("[,/]", alarm.device)) <= {"", *alarm.topic.split("/")}
-    sensor = alarm.topic if is_named_by_topic else f"{alarm.topic} {alarm.device}"
     if alarm.rule != STATUS_RULE:
         figures = [f"peak {alarm.peak:.10g}"] if alarm.peak not in (None, alarm.value) else []
         value = str(alarm.value).lower() if isinstance(alarm.value, bool) else alarm.value
         figures += [] if value is None else [f"{'last value' if alarm.ended_ms is None else 'then'} {value}"]
-        what = f"{sensor}: {alarm.text}" + (f" ({', '.join(figures)})." if figures else ".")
+        what = f"{alarm.sensor}: {alarm.text}" + (f" ({', '.join(figures)})." if figures else ".")
     else:
         what = (
             alarm.text if alarm.state == "raised" else f"No longer true: {alarm.text.partition('. ')[0].rstrip('.')}."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -51,6 +52,12 @@ class Alarm(BaseModel):
     late: bool = False
     """Whether the service learned of it only afterwards, usually because the site was offline."""
     written_ms: int = 0
+
+    @property
+    def sensor(self) -> str:
+        """The topic, followed by the device unless the topic already names it."""
+        is_named_by_topic = set(re.split("[,/]", self.device)) <= {"", *self.topic.split("/")}
+        return self.topic if is_named_by_topic else f"{self.topic} {self.device}".strip()
 
     def encode(self) -> bytes:
         """Return the record's value, which is JSON."""

@@ -53,6 +53,14 @@ async def test_the_overview_has_the_services_own_problems_and_repeats_no_alert()
         await shows(app, "1 open alarm (key a): rule:door matches nothing")
 
 
+async def test_the_overview_does_not_repeat_what_the_topic_says():
+    hot = alarm(0, rule="hot", site="a", topic="s/boiler-1/temperature", device="boiler-1,temperature")
+    app = monitor(with_alarms(healthy_picture(), [hot]))
+    async with app.run_test(size=SMALL):
+        await shows(app, "hot at a s/boiler-1/temperature")
+        assert screen_text(app).count("boiler-1") == 1
+
+
 async def test_a_devices_text_stays_text():
     text = "[/b]\x1b[2J\u202e"
     odd = alarm(0, began_ms=2**62, **dict.fromkeys(("rule", "site", "topic", "device", "field", "value", "text"), text))

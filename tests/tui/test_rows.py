@@ -30,7 +30,7 @@ def row(key: str, value: float | None) -> Row:
 
 @given(st.integers(min_value=0, max_value=300))
 def test_columns_fill_the_width_and_never_overlap(width: int) -> None:
-    placed = place_columns(COLUMNS, width)
+    placed = place_columns(COLUMNS, width, [4, 4, 4, 4])
     assert [one.column for one in placed] == sorted(one.column for one in placed)
     for left, right in pairwise(placed):
         assert left.x + left.width + GAP == right.x
@@ -39,10 +39,15 @@ def test_columns_fill_the_width_and_never_overlap(width: int) -> None:
 
 
 def test_columns_of_the_highest_rank_are_left_out_first() -> None:
-    assert [one.column for one in place_columns(COLUMNS, 60)] == [0, 1, 2, 3]
-    assert [one.column for one in place_columns(COLUMNS, 40)] == [0, 1, 3]
-    assert [one.column for one in place_columns(COLUMNS, 20)] == [0, 1]
-    assert [one.column for one in place_columns(COLUMNS, 5)] == [0, 1]
+    assert [one.column for one in place_columns(COLUMNS, 60, [4, 4, 4, 4])] == [0, 1, 2, 3]
+    assert [one.column for one in place_columns(COLUMNS, 40, [4, 4, 4, 4])] == [0, 1, 3]
+    assert [one.column for one in place_columns(COLUMNS, 20, [4, 4, 4, 4])] == [0, 1]
+    assert [one.column for one in place_columns(COLUMNS, 5, [4, 4, 4, 4])] == [0, 1]
+
+
+@pytest.mark.parametrize(("name", "widths"), [(20, [20, 11, 5]), (27, [27, 11]), (40, [27, 11])])
+def test_a_long_name_takes_padding_and_then_minor_columns_but_never_a_numbers_room(name, widths) -> None:
+    assert [one.width for one in place_columns(COLUMNS, 40, [name, 11, 4, 4])] == widths
 
 
 def test_unknown_values_come_last_in_both_orders() -> None:

@@ -54,10 +54,14 @@ def _escaped(char: str) -> str:
 
 
 def fitted(text: str, width: int, *, right: bool = False, keep_end: bool = False, ellipsis: str = "…") -> str:
-    """The text in exactly `width` cells: padded, or cut with an ellipsis."""
+    """Return the text in exactly `width` cells: padded, or shortened with an ellipsis.
+
+    With `keep_end` it loses its middle, because names differ at their beginnings and, more often, at their ends.
+    """
     length = cell_len(text)
     if length > width > 0 and keep_end:
-        return set_cell_size(ellipsis + _end_of(text, width - 1), width)
+        start = (width - 1) // 3
+        return set_cell_size(set_cell_size(text, start) + ellipsis + _end_of(text, width - 1 - start), width)
     if length > width:
         return set_cell_size(text, max(0, width - 1)) + (ellipsis if width > 0 else "")
     return " " * (width - length) + text if right else text + " " * (width - length)

@@ -26,7 +26,7 @@ class Column(NamedTuple):
     ink: TextRole
     text: Callable[[Event], str]
     keep_end: bool = False
-    """Whether to truncate at the front, because names of devices and topics differ at their ends."""
+    """Whether to shorten in the middle, because names of devices and topics differ at their ends."""
     right: bool = False
 
 

@@ -6,11 +6,13 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
+from rich.cells import cell_len
+
 from tidegate_admin import units
 from tidegate_admin.state.feed import Trace, TraceStep
 from tidegate_admin.state.model import Health
 from tidegate_tui.symbols import Symbols
-from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, safe_text
+from tidegate_tui.text import Line, Piece, TextRole, cut_line, fitted, plain, safe_text
 
 CLOCKS_DIFFER: Final = "(clocks differ)"
 CLOCK_WENT_BACK: Final = "(clock set back)"
@@ -121,14 +123,20 @@ def timeline_lines(trace: Trace | None, refusal: str, symbols: Symbols, *, width
     ending = _summary(trace)
     roomy = 2 * len(found) + len(ending) + len(lines) <= height
     hop_width = min(_HOP_WIDTH_MAX, max((len(station.step.hop) for station in found), default=0))
+    spare = height - len(lines) - len(ending) - (2 * len(found) if roomy else len(found) + 1)
     for index, station in enumerate(found):
         if index and roomy:
             lines.append(_between(station, symbols))
-        lines.append(cut_line(_station(station, symbols, hop_width, roomy=roomy), width, symbols.ellipsis))
+        columns, words = _station(station, symbols, hop_width, roomy=roomy)
+        if spare > 0 and cell_len(plain(columns + words)) > width:  # the words move to a line of their own
+            lines.append(cut_line(columns, width, symbols.ellipsis))
+            columns, spare = (Piece(" " * (_TIME_WIDTH + _CLOCK_WIDTH + 4)),), spare - 1
+        lines.append(cut_line(columns + words, width, symbols.ellipsis))
     return [*lines, (), *ending]
 
 
-def _station(station: TimelineStep, symbols: Symbols, hop_width: int, *, roomy: bool) -> Line:
+def _station(station: TimelineStep, symbols: Symbols, hop_width: int, *, roomy: bool) -> tuple[Line, Line]:
+    """Return a step's columns, and the words that follow them."""
     step = station.step
     time = station.time or (_NOT_KNOWN if step.done else _OUTSTANDING)
     time_ink = TextRole.PLAIN if station.time else TextRole.NOTE if step.done else TextRole.WARNING
@@ -144,10 +152,10 @@ def _station(station: TimelineStep, symbols: Symbols, hop_width: int, *, roomy: 
     if not roomy:
         pieces.append(Piece(f"{station.since_before:<{_SINCE_WIDTH}} ", _since_ink(station)))
     what = step.detail if step.detail and not step.done and not roomy else step.what  # why it is still to come
-    pieces.append(Piece(safe_text(what, 80), TextRole.PLAIN if step.done else TextRole.WARNING))
+    words = [Piece(safe_text(what, 80), TextRole.PLAIN if step.done else TextRole.WARNING)]
     if step.detail and what is not step.detail:
-        pieces.append(Piece(f"  {safe_text(step.detail, 200)}", TextRole.NOTE))
-    return tuple(pieces)
+        words.append(Piece(f"  {safe_text(step.detail, 200)}", TextRole.NOTE))
+    return tuple(pieces), tuple(words)
 
 
 def _between(station: TimelineStep, symbols: Symbols) -> Line:

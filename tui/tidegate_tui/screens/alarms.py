@@ -19,16 +19,15 @@ from tidegate_tui.export import Export, tail_command
 from tidegate_tui.screens.base import TableScreen
 from tidegate_tui.symbols import Tone
 from tidegate_tui.text import safe_text
-from tidegate_tui.widgets.alarm_line import sensor_of
 from tidegate_tui.widgets.rows import Cell, Column, LazyCells, Row
 
 _COLUMNS: Final = (
     Column(name="began_ms", title="Began UTC", width=11, descending=True),
     Column(name="rule", title="Rule", width=16, grows=1),
     Column(name="site", title="Site", width=10, grows=1),
-    Column(name="sensor", title="Sensor", width=23, grows=4, keep_end=True),
+    Column(name="sensor", title="Sensor", width=23, grows=4),
     Column(name="value", title="Value", width=8, right=True, descending=True),
-    Column(name="text", title="Condition", width=20, grows=3, rank=1),
+    Column(name="text", title="Condition", width=20, grows=3, rank=1, is_elastic=True),
     Column(name="late", title="Late", width=6, rank=2, descending=True),
 )
 _TIME: Final = "%Y-%m-%d %H:%M:%S UTC"
@@ -125,7 +124,7 @@ class AlarmsScreen(TableScreen):
     def _show_selected(self) -> None:
         text = ""
         if (alarm := self._selected()) is not None:
-            where = "" if alarm.rule == STATUS_RULE else f"{alarm.site} {safe_text(sensor_of(alarm), 80)}: "
+            where = "" if alarm.rule == STATUS_RULE else f"{alarm.site} {safe_text(alarm.sensor, 80)}: "
             began = f"It began {units.age(alarm.began_ms, self.shown.now_ms)} ago"
             late = ", and was reported late" if alarm.late else ""
             text = safe_text(f"{where}{alarm.text.removesuffix('.')}. {began}{late}.")
@@ -160,7 +159,7 @@ _CELLS: Final[tuple[Callable[[Alarm], Cell], ...]] = (
     lambda alarm: Cell(units.utc(alarm.began_ms, "%m-%d %H:%M"), alarm.began_ms),
     lambda alarm: _text(alarm.rule, Tone.MUTED if alarm.rule == STATUS_RULE else Tone.WARNING),
     lambda alarm: _text(alarm.site, Tone.STRONG),
-    lambda alarm: _text(sensor_of(alarm) or alarm.field),
+    lambda alarm: _text(alarm.sensor or alarm.field),
     _value_cell,
     lambda alarm: _text(alarm.text),
     lambda alarm: Cell("late" if alarm.late else "", alarm.late, Tone.MUTED),

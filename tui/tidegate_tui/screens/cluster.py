@@ -20,12 +20,12 @@ _NODES: Final = (
     Column(name="node", title="Node", width=6, right=True),
     Column(name="state", title="State", width=12),
     Column(name="address", title="Address", width=15, grows=1),
-    Column(name="leads", title="Leads", width=6, right=True, descending=True),
+    Column(name="leads", title="Leads", width=6, right=True, rank=1, descending=True),
     Column(name="replicas", title="Replicas", width=8, right=True, rank=3, descending=True),
     Column(name="behind", title="Lagging", width=7, right=True, descending=True),
     Column(name="answer_ms", title="Latency", width=10, right=True, rank=2, descending=True),
     Column(name="disk_used_bytes", title="Log", width=9, right=True, rank=4, descending=True),
-    Column(name="disk_free_bytes", title="Disk free", width=15, right=True, rank=1),
+    Column(name="disk_free_bytes", title="Disk free", width=15, right=True),
     Column(name="disk_part", title="Disk", width=14, rank=5, grows=1, descending=True),
 )
 _BRIDGES: Final = (

@@ -23,10 +23,10 @@ _COLUMNS: Final = (
     Column(name="edge", title="Edge", width=11, grows=1),
     Column(name="device", title="Device", width=11, grows=1),
     Column(name="state", title="State", width=13),
-    Column(name="since_ms", title="Since", width=10, right=True, descending=True),
+    Column(name="since_ms", title="Since", width=10, right=True, rank=1, descending=True),
     Column(name="expires_in_ms", title="Expires in", width=10, right=True, rank=3),
-    Column(name="payload", title="Command", width=18, grows=2, rank=1),
-    Column(name="result", title="Answer or reason", width=18, grows=3, rank=2),
+    Column(name="payload", title="Command", width=18, grows=2, is_elastic=True),
+    Column(name="result", title="Answer or reason", width=18, grows=3, rank=2, is_elastic=True),
     Column(name="sender", title="Sender", width=14, rank=4),
 )
 _WHERE: Final = {None: "in the core", Status.SENT: "on the link", Status.DELIVERED: "unanswered"}

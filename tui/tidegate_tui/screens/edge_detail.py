@@ -37,6 +37,8 @@ _DEVICES: Final = (
     Column(name="events", title="Events", width=11, right=True, descending=True),
     Column(name="last_event_ms", title="Last event", width=11, right=True),
 )
+_FACT_WIDTH: Final = 36
+"""The room for a fact in a terminal of 80 columns."""
 
 
 class EdgeDetailScreen(DetailScreen):
@@ -150,22 +152,19 @@ class EdgeDetailScreen(DetailScreen):
         )
 
     def _facts(self, edge: EdgeView, now_ms: int, complete_ms: int | None) -> list[tuple[str, str, Tone]]:
-        backlog = units.number_of(edge.backlog_events, "events")
-        if edge.estimated_backlog_events is not None:
-            backlog = f"about {units.number_of(edge.estimated_backlog_events, 'events')}"
-        used = units.size(edge.backlog_bytes)
-        if edge.backlog_bytes_max:
-            used += f" ({units.percent(edge.backlog_bytes, edge.backlog_bytes_max)} of limit)"
         complete = "not known yet" if complete_ms is None else f"{units.clock(complete_ms, now_ms)} UTC"
         dropped = f"{units.count(edge.lost_events)} lost, {units.number_of(edge.repeats, 'duplicates')}"
+        events = f"{edge.stored_events:,} stored, {edge.committed_events:,} in core"
+        if len(events) > _FACT_WIDTH:
+            events = f"{units.count(edge.stored_events)} stored, {units.count(edge.committed_events)} in core"
         free = f"{units.size(edge.disk_free_bytes)} free of {units.size(edge.disk_total_bytes)}"
         software = safe_text(edge.software, 30) or "unknown version"
         return [
-            ("backlog", f"{backlog}, {used}", Tone.WARNING if edge.held_events else Tone.PLAIN),
+            ("backlog", _backlog_text(edge), Tone.WARNING if edge.held_events else Tone.PLAIN),
             ("oldest event", _oldest_text(edge, now_ms), Tone.PLAIN),
             ("complete up to", complete, Tone.PLAIN),
             ("rate", f"{units.rate(edge.rate_in_per_s)} in, {units.rate(edge.rate_out_per_s)} out", Tone.PLAIN),
-            ("events", f"{edge.stored_events:,} stored, {edge.committed_events:,} in core", Tone.PLAIN),
+            ("events", events, Tone.PLAIN),
             ("dropped", dropped, Tone.DOWN if edge.lost_events else Tone.PLAIN),
             ("disk", free, Tone.PLAIN),
             ("uptime", f"{units.age(edge.started_at_ms, now_ms)}, {software}", Tone.PLAIN),
@@ -211,6 +210,17 @@ def _device_state(device: DeviceView, symbols: Symbols, *, is_heard: bool) -> Ce
     if device.connected:
         return Cell(f"{symbols.healths[Health.OK]} connected", True, Tone.OK)
     return Cell(f"{symbols.healths[Health.UNKNOWN]} offline", False, Tone.MUTED)
+
+
+def _backlog_text(edge: EdgeView) -> str:
+    about = "" if edge.estimated_backlog_events is None else "about "
+    size = units.size(edge.backlog_bytes)
+    text = f"{about}{units.number_of(edge.held_events, 'events')}, {size}"
+    if not edge.backlog_bytes_max:
+        return text
+    share = units.percent(edge.backlog_bytes, edge.backlog_bytes_max)
+    text += f" ({share} of limit)"
+    return text if len(text) <= _FACT_WIDTH else f"{about}{units.count(edge.held_events)}, {size}, {share} full"
 
 
 def _oldest_text(edge: EdgeView, now_ms: int) -> str:

@@ -36,14 +36,14 @@ _COLUMNS: Final = (
 _MEMBERS: Final = (
     Column(name="client_id", title="Member", width=18, grows=1),
     Column(name="host", title="Host", width=16, rank=1),
-    Column(name="partitions", title="Reads", width=24, grows=2),
-    Column(name="member_id", title="Member id", width=22, grows=1, rank=2),
+    Column(name="partitions", title="Reads", width=24, grows=2, is_elastic=True),
+    Column(name="member_id", title="Member id", width=22, grows=1, rank=2, is_elastic=True),
 )
 _PARTITIONS: Final = (
     Column(name="stream", title="Stream", width=16, grows=1),
     Column(name="partition", title="Partition", width=9, right=True),
-    Column(name="committed", title="Committed", width=12, right=True, descending=True, keep_end=True),
-    Column(name="high_watermark", title="End", width=12, right=True, descending=True, keep_end=True),
+    Column(name="committed", title="Committed", width=12, right=True, descending=True),
+    Column(name="high_watermark", title="End", width=12, right=True, descending=True),
     Column(name="lag_events", title="Lag", width=10, right=True, descending=True),
     Column(name="member", title="Member", width=20, grows=1, rank=1),
 )

@@ -159,7 +159,7 @@ LOSS_COLUMNS: Final = (
     Column(name="count", title="Events", width=7, right=True, descending=True),
     Column(name="first_sequence", title="From", width=10, right=True, rank=1),
     Column(name="last_sequence", title="To", width=10, right=True, rank=1),
-    Column(name="reason", title="Reason", width=12, grows=3),
+    Column(name="reason", title="Reason", width=12, grows=3, is_elastic=True),
 )
 
 

@@ -27,7 +27,7 @@ from tidegate_wire.uplink.event import EDGES_STREAM
 
 _COLUMNS: Final = (
     Column(name="health", title="State", width=10, descending=True),
-    Column(name="what", title="Alert", width=56, grows=1),
+    Column(name="what", title="Alert", width=56, grows=1, is_elastic=True),
     Column(name="since_ms", title="For", width=11, right=True, rank=1),
 )
 

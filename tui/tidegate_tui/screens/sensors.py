@@ -34,13 +34,13 @@ SENSORS_A_REDRAW: Final = 10_000
 
 _TREND_WIDTH: Final = 10
 _COLUMNS: Final = (
-    Column(name="edge", title="Site", width=10, grows=1, keep_end=True),
-    Column(name="device", title="Device", width=12, grows=1, keep_end=True),
-    Column(name="topic", title="Topic", width=30, grows=2, keep_end=True, rank=1),
-    Column(name="field", title="Field", width=15, grows=1, keep_end=True),
+    Column(name="edge", title="Site", width=10, grows=1),
+    Column(name="device", title="Device", width=12, grows=1),
+    Column(name="topic", title="Topic", width=30, grows=2, rank=2),
+    Column(name="field", title="Field", width=15, grows=1),
     Column(name="value", title="Last value", width=12, right=True, descending=True),
     Column(name="age_ms", title="Age", width=6, right=True, descending=True),
-    Column(name="trend_change", title="Trend", width=_TREND_WIDTH, grows=2, descending=True),
+    Column(name="trend_change", title="Trend", width=_TREND_WIDTH, grows=2, rank=1, descending=True, is_elastic=True),
 )
 
 

@@ -37,9 +37,9 @@ _PARTITIONS: Final = (
     Column(name="leader", title="Leader", width=8, right=True),
     Column(name="in_step", title="In sync", width=12, grows=1),
     Column(name="replicas", title="Replicas", width=12, rank=3, grows=1),
-    Column(name="leader_epoch", title="Epoch", width=7, right=True, rank=2, descending=True, keep_end=True),
-    Column(name="log_start", title="Log start", width=12, right=True, rank=4, descending=True, keep_end=True),
-    Column(name="high_watermark", title="High watermark", width=15, right=True, descending=True, keep_end=True),
+    Column(name="leader_epoch", title="Epoch", width=7, right=True, rank=2, descending=True),
+    Column(name="log_start", title="Log start", width=12, right=True, rank=4, descending=True),
+    Column(name="high_watermark", title="High watermark", width=15, right=True, descending=True),
     Column(name="size_bytes", title="Size", width=9, right=True, rank=1, descending=True),
     Column(name="rate_per_s", title="Rate", width=9, right=True, descending=True),
 )

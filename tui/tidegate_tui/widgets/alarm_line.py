@@ -13,13 +13,8 @@ from tidegate_tui.symbols import Symbols, Tone, tone_style
 from tidegate_tui.text import safe_text
 
 
-def sensor_of(alarm: Alarm) -> str:
-    """Return the topic, and the device if the topic does not name it. The text is not escaped yet."""
-    return alarm.topic if alarm.device in ("", *alarm.topic.split("/")) else f"{alarm.topic} {alarm.device}".strip()
-
-
 def _brief(alarm: Alarm) -> str:
-    return alarm.field if alarm.rule == STATUS_RULE else f"{alarm.rule} at {alarm.site} {sensor_of(alarm)}"
+    return alarm.field if alarm.rule == STATUS_RULE else f"{alarm.rule} at {alarm.site} {alarm.sensor}"
 
 
 class AlarmLine(Static):

@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from operator import attrgetter
 from typing import Final, NamedTuple
 
+from rich.cells import cell_len
 from textual.content import Content
 from textual.widgets import Static
 
@@ -15,6 +16,7 @@ from tidegate_admin.state.model import EdgeView, Snapshot, worst_edges
 from tidegate_tui.events.plot import curve
 from tidegate_tui.symbols import Symbols, Tone, health_tone, tone_style
 from tidegate_tui.text import fitted, safe_text
+from tidegate_tui.widgets.rows import GAP, Column, PlacedColumn, place_columns
 
 # A list of names and values.
 
@@ -36,7 +38,12 @@ _SCALE_WIDTH: Final = 8
 _NAME_WIDTH: Final = 18
 _BAR_WIDTH_MIN: Final = 3
 _EDGES_LISTED_MAX: Final = 20
-_COMPLETE_COLUMN_FROM: Final = 52
+_EDGE_COLUMNS: Final = (
+    Column(name="edge", title="Edge", width=11, grows=1),
+    Column(name="state", title="State", width=12),
+    Column(name="backlog_events", title="Backlog", width=9, right=True),
+    Column(name="complete_up_to_ms", title="Complete up to", width=16, right=True, rank=1),
+)
 """The width from which the list of worst edges has room for its last column."""
 _FULL_BAR_EVENTS_MIN: Final = 1_000
 """The fewest events that fill a bar, so that events in flight never do."""
@@ -146,7 +153,7 @@ class WaitingPanel(Static):
         counts = max(len(units.count(backlog.events)) for backlog in shown)
         since = max(len(backlog.since) for backlog in shown)
         room = width - counts - since - 3  # three blanks between
-        names = max(1, min(_NAME_WIDTH, room - _BAR_WIDTH_MIN))
+        names = max(1, min(max(_NAME_WIDTH, *(cell_len(backlog.name) for backlog in shown)), room - _BAR_WIDTH_MIN))
         widths = _Widths(names, max(_BAR_WIDTH_MIN, room - names), counts, since)
         lines = [self._line(backlog, most, widths) for backlog in shown]
         if len(shown) < len(self._waiting):
@@ -159,7 +166,7 @@ class WaitingPanel(Static):
 
     def _line(self, backlog: Waiting, most: int, widths: _Widths) -> Content:
         return Content.assemble(
-            fitted(backlog.name, widths.name, ellipsis=self._symbols.ellipsis),
+            fitted(backlog.name, widths.name, keep_end=True, ellipsis=self._symbols.ellipsis),
             " ",
             (self._symbols.bar(backlog.events / most, widths.bar), "$warning" if backlog.warns else "$primary"),
             " ",
@@ -223,25 +230,28 @@ class WorstEdgesPanel(Static):
         snapshot, (width, height) = self._snapshot, self.content_size
         if snapshot is None or width < 20 or height < 2:
             return
-        is_wide = width >= _COMPLETE_COLUMN_FROM
-        name_width = width - 24 - (17 if is_wide else 0)
-        header = f"{'Edge':<{name_width}} {'State':<13} {'Backlog':>9}" + (
-            f" {'Complete up to':>16}" if is_wide else ""
-        )
-        lines = [Content.styled(header, "$foreground-muted")]
+        rows = [[(column.title, "$foreground-muted") for column in _EDGE_COLUMNS]]
         for edge in self.edges[: height - 1]:
             about = "" if edge.estimated_backlog_events is None else "~"
             complete = units.clock(snapshot.complete_up_to_ms.get(edge.name), snapshot.now_ms)
             state = f"{self._symbols.healths[edge.health]} {edge.status_word}"
-            lines.append(
-                Content.assemble(
-                    (fitted(safe_text(edge.name, 80), name_width, ellipsis=self._symbols.ellipsis), "bold"),
-                    (f" {fitted(state, 13)}", tone_style(health_tone(edge.health))),
-                    f" {about + units.count(edge.held_events):>9}",
-                    (f" {complete:>16}" if is_wide else "", "$foreground-muted"),
-                )
+            rows.append(
+                [
+                    (safe_text(edge.name), "bold"),
+                    (state, tone_style(health_tone(edge.health))),
+                    (about + units.count(edge.held_events), ""),
+                    (complete, "$foreground-muted"),
+                ]
             )
-        drawn = Content("\n").join(lines)
+        contents = [max(cell_len(text) for text, _ in column) for column in zip(*rows, strict=True)]
+        placed = place_columns(_EDGE_COLUMNS, width, contents)
+        drawn = Content("\n").join(
+            Content(" " * GAP).join(self._cell(*row[one.column], one) for one in placed) for row in rows
+        )
         if not drawn.is_same(self._drawn):
             self._drawn = drawn
             self.update(drawn, layout=False)
+
+    def _cell(self, text: str, style: str, placed: PlacedColumn) -> Content:
+        right, ellipsis = _EDGE_COLUMNS[placed.column].right, self._symbols.ellipsis
+        return Content.styled(fitted(text, placed.width, right=right, keep_end=True, ellipsis=ellipsis), style)

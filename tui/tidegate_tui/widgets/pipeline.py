@@ -91,11 +91,13 @@ class HopBox(Static, can_focus=True):
         if hop.buffered_events:
             word = _WAITING.get(hop.name, "waiting")
             style = "bold $warning" if hop.health in (Health.WARNING, Health.DOWN) else ""
-            text = f"{units.count(hop.buffered_events)} {word}"
-            if len(text) > self.content_size.width:
-                text = f"{units.count(hop.buffered_events)} queued"
-            return Content.styled(text, style)
-        return Content.styled(safe_text(hop.note, 60) or "", "$foreground-muted")
+            count = units.count(hop.buffered_events)
+            return Content.styled(self._first_that_fits(f"{count} {word}", f"{count} queued", count), style)
+        note = safe_text(hop.note, 60)
+        return Content.styled(self._first_that_fits(note, note.replace("in flight", "sent")), "$foreground-muted")
+
+    def _first_that_fits(self, *texts: str) -> str:
+        return next((text for text in texts if len(text) <= self.content_size.width), texts[-1])
 
     def action_open(self) -> None:
         """Post `Opened`."""
@@ -116,7 +118,9 @@ def _counted(hop: Hop, width: int) -> str:
         text = f"{units.count(hop.count)} {_COUNTED.get(hop.name, '')}"
     else:
         text = f"{units.count(hop.count_ok)} of {units.count(hop.count)} {_COUNTED.get(hop.name, '')}"
-    return text if len(text) <= width else text.rpartition(" ")[0]
+    if len(text) > width:
+        text = text.rpartition(" ")[0]
+    return text if len(text) <= width else text.replace(" of ", "/").replace(",", "")
 
 
 class HopArrow(Static):

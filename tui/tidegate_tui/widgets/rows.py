@@ -11,6 +11,10 @@ from tidegate_tui.symbols import Tone
 
 GAP: Final = 2
 """Cells between two columns."""
+_NEEDED_MAX: Final = 48
+"""One absurdly long name must not push all other columns out."""
+_NAME_WIDTH_MIN: Final = 12
+"""Names are shortened to this width before any other column is."""
 
 Thing = TypeVar("Thing")
 
@@ -71,12 +75,12 @@ class Column:
     """Its name in exports; units last (`backlog_events`)."""
     title: str
     width: int
-    """The width in cells, or the minimum width if the column grows."""
+    """Its usual width in cells. It widens for longer content, and narrows if another column needs the room."""
     grows: int = 0
     """Its share of the cells that are left over."""
     right: bool = False
-    keep_end: bool = False
-    """Whether a long text loses its beginning. Topics and device names differ at their ends."""
+    is_elastic: bool = False
+    """Whether it holds free text or a chart, which loses its end rather than take room from other columns."""
     rank: int = 0
     """If there is no room, the columns of the highest rank are left out first. Rank 0 is never left out."""
     descending: bool = False
@@ -91,21 +95,37 @@ class PlacedColumn(NamedTuple):
     width: int
 
 
-def place_columns(columns: Sequence[Column], width: int) -> tuple[PlacedColumn, ...]:
-    """Which columns are shown where in `width` cells."""
+def place_columns(columns: Sequence[Column], width: int, contents: Sequence[int]) -> tuple[PlacedColumn, ...]:
+    """Lay columns out in `width` cells. `contents` has the width of each column's longest text, including its title.
+
+    If room is short, padding is given up first, and then whole columns by their rank. Last, the longest names are
+    shortened.
+    """
+    usual = [max(column.width, len(column.title) + 2) for column in columns]  # the title, and how it is sorted
+    needed = [
+        min(content, usual[index] if columns[index].is_elastic else _NEEDED_MAX)
+        for index, content in enumerate(contents)
+    ]
     indexes = list(range(len(columns)))
 
-    widths = [max(column.width, len(column.title) + 2) for column in columns]  # the title, and how it is sorted
+    def excess(widths: Sequence[int]) -> int:
+        return sum(widths[index] for index in indexes) + GAP * (len(indexes) - 1) - width
 
-    def needed() -> int:
-        return sum(widths[index] for index in indexes) + GAP * (len(indexes) - 1)
-
-    while needed() > width:
+    while excess(usual) > 0 or excess(needed) > 0:
         worst = max(indexes, key=lambda index: (columns[index].rank, index))
         if columns[worst].rank == 0:
             break
         indexes.remove(worst)
-    spare = max(0, width - needed())
+    widths = list(map(max, usual, needed))
+
+    def readiness_to_narrow(index: int) -> tuple[int, bool, int]:
+        padding = max(0, widths[index] - needed[index])
+        return padding, columns[index].grows > 0 and widths[index] > _NAME_WIDTH_MIN, widths[index]
+
+    for _ in range(excess(widths)):
+        index = max(indexes, key=readiness_to_narrow)
+        widths[index] = max(0, widths[index] - 1)
+    spare = max(0, -excess(widths))
     shares = sum(columns[index].grows for index in indexes)
     placed: list[PlacedColumn] = []
     x = 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
+from rich.cells import cell_len
 from rich.segment import Segment
 from rich.style import Style
 from textual import events
@@ -114,6 +115,8 @@ class LiveTable(ScrollView, can_focus=True):
         self._cursor_key: str | None = None
         self._hovered: int | None = None
         self._placed: tuple[PlacedColumn, ...] = ()
+        self._longest: dict[int, int] = {}
+        """The widest cell of each column since the last resize or filter. It only grows, so columns don't jitter."""
         self._inks: dict[str, Style] = {}
 
     # ------------------------------------------------------------------ what it holds
@@ -147,6 +150,7 @@ class LiveTable(ScrollView, can_focus=True):
         """Show only rows that hold all of these words (`-word`: that do not)."""
         self.filter_text = text
         self._filter = RowFilter.parse(text)
+        self._longest.clear()
         self._rearrange()
         self.refresh_bindings()
 
@@ -176,6 +180,7 @@ class LiveTable(ScrollView, can_focus=True):
             [row for row in self._rows if lets_through(row)], self.sort_index, descending=self.descending
         )
         self._find_cursor()
+        self._place_columns()
         if len(self._shown) != count_before or not self._shown:  # what an empty table says may be new as well
             self._resize_content()
             self.refresh()
@@ -232,14 +237,16 @@ class LiveTable(ScrollView, can_focus=True):
             return self._line(index, width)
         return self._blank(y, width)
 
+    def _title(self, index: int) -> str:
+        title, arrow = self.columns[index].title, self.symbols.falling if self.descending else self.symbols.rising
+        return f"{title} {arrow}" if index == self.sort_index else title
+
     def _header(self, width: int) -> Strip:
         plain, marked = self._ink("table--header"), self._ink("table--header-sorted")
         segments = [Segment(" " * MARGIN, plain)]
         for number, placed in enumerate(self._placed):
             column = self.columns[placed.column]
-            title, ink = column.title, plain
-            if placed.column == self.sort_index:
-                title, ink = f"{title} {self.symbols.falling if self.descending else self.symbols.rising}", marked
+            title, ink = self._title(placed.column), marked if placed.column == self.sort_index else plain
             segments.append(Segment(fitted(title, placed.width, right=column.right, ellipsis=""), ink))
             if number < len(self._placed) - 1:
                 segments.append(Segment("  ", plain))
@@ -260,7 +267,11 @@ class LiveTable(ScrollView, can_focus=True):
             cell, column = row.cells[placed.column], self.columns[placed.column]
             ink = self._ink(f"tone--{cell.tone.value}")
             text = fitted(
-                cell.text, placed.width, right=column.right, keep_end=column.keep_end, ellipsis=self.symbols.ellipsis
+                cell.text,
+                placed.width,
+                right=column.right,
+                keep_end=not column.is_elastic,
+                ellipsis=self.symbols.ellipsis,
             )
             segments.append(Segment(text, ink + under if under else ink))
             if number < len(self._placed) - 1:
@@ -287,12 +298,31 @@ class LiveTable(ScrollView, can_focus=True):
         self._inks.clear()
         super().notify_style_update()
 
+    def _place_columns(self) -> None:
+        """Fit the columns to the visible rows. Measuring all rows would be too slow for a large fleet."""
+        rows, width = self.visible_rows, self.size.width - MARGIN - RIGHT_MARGIN
+        contents = [cell_len(self._title(index)) for index in range(len(self.columns))]
+        for index, _, _ in place_columns(self.columns, width, contents):  # the others have no room even when empty
+            longest = max((cell_len(row.cells[index].text) for row in rows), default=0)
+            self._longest[index] = max(longest, self._longest.get(index, 0))
+            contents[index] = max(contents[index], self._longest[index])
+        placed = place_columns(self.columns, width, contents)
+        if placed != self._placed:
+            self._placed = placed
+            self.refresh()
+
+    def watch_scroll_y(self, old_value: float, new_value: float) -> None:
+        """Fit the columns to the rows that have come into view."""
+        super().watch_scroll_y(old_value, new_value)
+        self._place_columns()
+
     def _resize_content(self) -> None:
-        self._placed = place_columns(self.columns, self.size.width - MARGIN - RIGHT_MARGIN)
         self.virtual_size = Size(self.size.width, len(self._shown) + HEADER_LINES)
 
     def on_resize(self) -> None:
         """Lay the columns out anew."""
+        self._longest.clear()
+        self._place_columns()
         self._resize_content()
         self._scroll_to_cursor()
         self.refresh()

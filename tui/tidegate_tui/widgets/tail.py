@@ -110,7 +110,7 @@ class EventList(StyledTextView):
 
     def render_line(self, y: int) -> Strip:
         """The header, or an event."""
-        width = self.size.width
+        width = self.scrollable_content_region.width
         base = self.base_style
         if y == 0:
             header = base + self.ground("event-list--header")
