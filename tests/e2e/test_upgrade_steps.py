@@ -1,0 +1,77 @@
+"""Sets up a server, a site and a sink with the last release, and upgrades them by the manual's three steps, with pip.
+
+tests/machines/test_from_release.py does the same with the Debian packages.
+"""
+
+import json
+import time
+from importlib.metadata import version
+
+import pytest
+from paho.mqtt.publish import multiple
+
+from tests.support.commits import V0_3_0, every_release
+from tests.support.postgres import Postgres, query, row_count
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S, Machine
+from tidegate_admin.machine.installation import shipped
+
+VALUES = "SELECT field, value FROM readings_fields WHERE topic = 'tags' ORDER BY value"
+
+
+def eventually(machine, *words, printing=""):
+    deadline_s = time.monotonic() + PATIENCE_S
+    while (done := machine.run(*words)).returncode or printing not in done.stdout:
+        assert time.monotonic() < deadline_s, done.stdout + done.stderr
+        time.sleep(1)
+
+
+@pytest.mark.slow
+@pytest.mark.peer("postgres")
+@pytest.mark.timeout(900)
+@every_release(since=V0_3_0)
+def test_three_steps_leave_nothing_that_needs_attention(tmp_path, release):
+    def publish(*numbers):
+        messages = [("tags", json.dumps({"values": [{"id": "oven", "v": one}]}), 1) for one in numbers]
+        login = {"username": "pump", "password": password}
+        multiple(messages, "127.0.0.1", plant.ports["devices"], "pump", auth=login)
+        wait_until(lambda: len(query(dsn, VALUES)) == numbers[-1], PATIENCE_S, "the sink has the values")
+
+    with Postgres() as postgres, Machine(tmp_path / "server") as server, Machine(tmp_path / "plant") as plant:
+        dsn = postgres.new_database()
+        server.env["PYTHONPATH"] = plant.env["PYTHONPATH"] = release.python_path()
+        server.must(*server.server_install())
+        plant.must(*plant.edge_join(server.token("plant")))
+        server.must("sink", "postgres", "install", f"--set=dsn={dsn}", "--set=metrics_listen=127.0.0.1:0")
+        (server.home / "fleet.toml").write_text('[all]\nlocal = ["lamps/#"]\n')
+        server.must("config", "apply", "fleet.toml", "--all", f"--wait={PATIENCE_S}")
+        password = server.must("device", "add", "plant/pump", f"--wait={PATIENCE_S}").stdout.strip()
+        server.must("reader", "add", "audit", "--stream=*", "--stream=tidegate.sites")
+        server.must("acl", "add", "other-bridge", "--role=bridge")
+        server.must("monitoring", server.root / "etc/prometheus")
+        wait_until(lambda: row_count(dsn), PATIENCE_S, "the sink has made its tables")
+        publish(1, 2)
+        server.must("server", "backup", tmp_path / "backup")
+
+        del server.env["PYTHONPATH"]  # step 1
+        for component in ("core", "bridge", "sink postgres"):
+            assert "warning" not in server.must(*component.split(), "install").stderr
+        publish(3)
+        del plant.env["PYTHONPATH"]  # step 2
+        plant.must("edge", "install")
+        publish(4)
+        server.must("sink", "postgres", "remap", "--config", server.etc / "sink-postgres.toml")  # step 3
+
+        assert query(dsn, VALUES) == [("values.oven", number) for number in (1, 2, 3, 4)]
+        assert (server.root / "etc/prometheus/alerts.yml").read_text() == (
+            shipped("prometheus") / "alerts.yml"
+        ).read_text()
+        assert "tidegate.alarms*" in server.must("acl", "list", "other-bridge").stdout
+        assert "warning" not in server.must("reader", "list").stderr
+        eventually(server, "version", "--all", printing=f"all run {version('tidegate')}")
+        eventually(server, "site", "desired", printing="version 1")
+        eventually(server, "status", "--check", printing="Nothing needs attention")
+        for machine, *component in ((server,), (server, "bridge"), (server, "sink-postgres"), (plant, "edge")):
+            findings = json.loads(machine.must("doctor", *component, "--json").stdout)["findings"]
+            problems = [one for one in findings if one["verdict"] not in ("ok", "skipped")]
+            assert [one for one in problems if one["check"] != "clock"] == []  # the test's machine may have no NTP
