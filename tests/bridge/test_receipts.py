@@ -313,3 +313,9 @@ async def test_a_restored_edge_inherits_receipts_only_for_what_the_core_has(gate
 )
 def test_a_sequence_that_has_wrapped_gives_the_whole_count(sequence, records, count):
     assert count_near(sequence, records) == count
+
+
+async def test_a_partition_that_the_restored_stream_lacks_holds_nothing(gateway):
+    edge = await gateway.edge()
+    await edge.write(2)
+    assert await edge.verdict(edge.receipt(), edge.receipt()._replace(partition=1)) == ((4, 0), ROLLED_BACK)

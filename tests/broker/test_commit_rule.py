@@ -4,6 +4,7 @@ import pytest
 
 from tests.broker.virtual_site import COMMIT_BYTES, VirtualSite
 from tests.support.seeds import seeded
+from tidegate_broker.connections.commit_rule import CommitRule, CommitTiming, Pending
 
 DAY_S = 86_400
 SD_CARD_S = 0.01
@@ -117,3 +118,9 @@ def test_a_mixed_site_on_default_settings_waits_no_longer_after_a_week():
         for name, bound_s in bounds_s.items():
             assert 0 < site.wait_s_max[name] <= bound_s + 1e-6, (day, name)
         assert site.stored["poller"] > 0.9 * 1_800 / (SD_CARD_S + 0.002)
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_sessions_and_retained_messages_wait_for_the_write_budget_and_no_longer(is_urgent):
+    rule, pending = CommitRule(CommitTiming()), Pending(has_changes=True, is_urgent=is_urgent)
+    assert [rule.due_s(now_s, pending, host_delay_s=2) for now_s in (100, 101)] == [102, 102]

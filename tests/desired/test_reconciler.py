@@ -311,3 +311,18 @@ def test_versions_are_ordered():
     assert [[is_later(one, other) for other in versions] for one in versions] == [
         [row > column for column in range(len(versions))] for row in range(len(versions))
     ]
+
+
+def test_an_overwrite_in_a_backup_does_not_revive_an_account_that_was_removed_later(gateway, tmp_path):
+    add(gateway, "a/kept")
+    add(gateway, "a/stolen")
+    gateway.run(HOUR_MS)
+    gateway.overwrite_accounts()
+    backup = gateway.back_up(tmp_path / "backup")  # before the site has got the overwrite
+    gateway.run(HOUR_MS)
+    remove(gateway, "a/stolen")
+    gateway.run(HOUR_MS)
+    gateway.restore(backup, with_later_folder=False)
+    gateway.run(HOUR_MS)
+    assert set(gateway.edges["a"].card.accounts) == {"kept"}
+    assert gateway.track("a", "accounts").state is State.NEWER

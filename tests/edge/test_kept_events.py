@@ -186,3 +186,15 @@ async def test_a_lower_limit_or_no_time_deletes_what_was_kept(tmp_path):
         await until(lambda: not log.stats.kept_events)
         await store(log, 3)
         assert not await kept(log)
+
+
+@pytest.mark.parametrize("first", [4, 5, 6])
+async def test_a_rewind_returns_the_events_that_were_delivered_from_the_middle_of_the_backlog(tmp_path, first):
+    async with open_log(tmp_path) as log:
+        await log.append([event(number) for number in range(1, 10)])
+        await log.change(DropDelivered(stream="events", delivered=(Delivered(4, 6),), first=0, keeps=True))
+        for last in (3, 9):
+            (batch,) = await cut(log, last - 2, last)
+            await log.change(SettleBatchSet(cut=batch.cut))
+        assert await log.change(Rewind(first)) == 10 - first
+        assert (await drained(log)).sequences() == list(range(first, 10))

@@ -79,3 +79,12 @@ def test_receipts_and_verdicts_cross_the_link_within_a_limit():
     verdicts = {"x": ReceiptAnswer((4, -1), reason="no right to read")}
     welcome = Welcome(session="s", producer_id=None, producer_epoch=0, streams=(), verdicts=verdicts, **limits)
     assert Welcome.decode(welcome.encode()) == welcome
+
+
+def test_an_idle_partition_keeps_its_receipt_however_often_the_edge_starts():
+    idle = after(Receipts(), 0, range(1), 1, (0, 1)).trails[0]._replace(partition=1)
+    receipts = Receipts(trails=(idle,))
+    for producer in range(1, 2 * TRAILS_MAX):
+        receipts = after(receipts, producer, range(1), producer + 1, (producer, 1))
+    assert len(receipts.trails) == TRAILS_MAX + 2 * EXTRA_PER_PARTITION
+    assert idle in receipts.trails

@@ -11,6 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.edge import courier
 from tests.edge.scripted_bridge import ScriptedBridge
 from tests.edge.support import event, open_log
 from tests.edge.test_uplink import drained, options, running, sequences
@@ -348,3 +349,19 @@ async def test_a_loss_that_an_older_bridge_could_not_check_is_found_later(tmp_pa
         bridge.roll_back(len(bridge.batches))
         await repaired(log, bridge, returned=20, lost=0)
         assert sorted(sequences(bridge)) == list(range(1, 41))
+
+
+async def test_lost_events_that_have_no_receipts_get_a_loss_record_although_all_others_return(tmp_path, broker):
+    async with open_log(tmp_path, limits=KEEPS_NOTHING) as log:  # like a version without receipts
+        await log.append([event(n) for n in range(1, 11)])
+        await courier.drained(log)
+    async with (
+        open_log(tmp_path) as log,
+        ScriptedBridge(broker, checks_receipts=True) as bridge,
+        running(log, options(broker)),
+    ):
+        await deliver(log, 10)
+        bridge.roll_back(0)
+        await repaired(log, bridge, returned=10)
+        assert sequences(bridge) == list(range(11, 21))
+        assert [(loss["first_sequence"], loss["last_sequence"]) for loss in losses(bridge)] == [(1, 10)]

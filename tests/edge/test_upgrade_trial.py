@@ -1,10 +1,13 @@
 """Tests the trial of a real edge, to which a device publishes. The test writes the installer's state."""
 
 import json
+from contextlib import contextmanager
 from importlib.metadata import version
+from itertools import count
 
 import pytest
 
+from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
 from tidegate_edge.upgrade.installer import Request
@@ -15,6 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 WAIT_S = 120
 REDIRECTION = """
 import pathlib
+from tidegate_broker.connections.publisher import Publisher
 from tidegate_broker.connections.topic_verdicts import TopicVerdicts
 from tidegate_edge.devices.router import Router
 from tidegate_edge.upgrade import flow, installer, progress, remote
@@ -45,6 +49,21 @@ def site(tmp_path_factory):
         yield gateway, home, record.read_text()
 
 
+@contextmanager
+def on_trial(site, bug):
+    """Run an edge that has a bug. Yields the files of its request and of its record."""
+    gateway, home, before = site
+    (record := gateway.data_dir("edge") / FILE_NAME).write_text(before)
+    (request := home / "request").unlink(missing_ok=True)
+    (home / "sitecustomize.py").write_text(REDIRECTION + bug)
+    (home / "state.json").write_text(json.dumps({"version": version("tidegate"), "phase": "trial"}))
+    gateway.start("edge")
+    try:
+        yield request, record
+    finally:
+        gateway.stop("edge")
+
+
 @pytest.mark.parametrize(
     ("bug", "words"),
     [
@@ -56,14 +75,21 @@ def site(tmp_path_factory):
     ids=["good", "raises", "refuses", "drops"],
 )
 def test_only_a_version_on_which_readings_flow_is_kept(site, bug, words):
-    gateway, home, before = site
-    (record := gateway.data_dir("edge") / FILE_NAME).write_text(before)
-    (request := home / "request").unlink(missing_ok=True)
-    (home / "sitecustomize.py").write_text(REDIRECTION + bug)
-    (home / "state.json").write_text(json.dumps({"version": version("tidegate"), "phase": "trial"}))
-    gateway.start("edge")
-    try:
+    with on_trial(site, bug) as (request, record):
         wait_until(lambda: request.exists() or (bug and words in record.read_text()), WAIT_S, "the trial has a result")
         assert Request.read(request) == (None if bug else Request("keep", version("tidegate")))
-    finally:
-        gateway.stop("edge")
+
+
+def test_a_version_that_stores_readings_and_sends_no_puback_is_not_kept(site):
+    """This device does not wait for its PUBACKs, so its readings keep flowing."""
+    gateway, packet_ids = site[0], count(1)
+    bug = "Publisher.acknowledge = lambda self, acks: None"
+    with on_trial(site, bug) as (request, record), Device(gateway.ports["edge"], "meter") as device:
+        device.connect()
+
+        def has_result():
+            device.publish(b"1", next(packet_ids))
+            return request.exists() or "acknowledged no readings" in record.read_text()
+
+        wait_until(has_result, WAIT_S, "the trial has a result")
+        assert not request.exists()

@@ -182,3 +182,11 @@ async def test_the_tracker_waits_for_the_reader_and_asks_an_idle_edge_for_a_repo
         assert await tracker.complete_up_to(consumer.next_offsets) == complete
     async with Consumer("tidegate.watches", core=core.address, start={0: 1}) as watches:
         assert Watch.decode((await anext(watches)).payload).edges == ("north",)
+
+
+def test_no_time_is_reached_while_the_core_lacks_loss_records() -> None:
+    times = CompleteTimes(["a"])
+    note(times, 100)
+    times.checkpoint({A: 5})
+    note(times, 600, resends=(Resend(stream="tidegate.losses", cause="rolled_back", noticed_ms=600, waiting=1),))
+    assert times.in_core() == times.at({A: 5}) == {"north": None}

@@ -289,3 +289,18 @@ async def test_running_consumers_continue_on_a_cluster_that_their_clients_reject
     for one in programs:
         assert one.numbers == [*range(1, 301)]
         assert len(one.rewinds) == (loss == "wiped")
+
+
+async def test_a_program_goes_back_if_the_restored_stream_ends_before_its_position(tmp_path):
+    with BuiltInSnapshots(tmp_path) as cluster:
+        core = create_stream(cluster.core, "events")
+        program = Program(core, stores="checkpoints")
+        produce(core, 1, 10)
+        cluster.take()
+        produce(core, 11, 30)
+        await program.run()
+        cluster.roll_back()
+        produce(core, 101, 105)
+        await program.run()
+    assert program.numbers[-5:] == [*range(101, 106)]
+    assert [one.from_offset for one in program.rewinds] == [30]

@@ -73,6 +73,12 @@ class PowerCutDisks:
             self._image(number, "after").replace(self._image(number))
             self._insert(number)
 
+    def erase(self, number: int, data: bytes) -> None:
+        """Overwrite these bytes on a disk, but not in its page cache. A failed sync leaves that state."""
+        with self._image(number).open("r+b") as image:
+            image.seek(image.read().index(data))
+            image.write(bytes(len(data)))
+
     def _image(self, number: int, state: str = "now") -> Path:
         return self._store / f"disk-{number}-{state}.img"
 

@@ -9,13 +9,16 @@ from typer.testing import CliRunner
 
 from tests.admin.machine.test_server_backup import alerts, contents, folder, new, server  # noqa: F401 # fixtures
 from tests.support.server import Machine
+from tidegate_admin.accounts.changes import AccountEditor, Target
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.machine.backup import changes
 from tidegate_admin.machine.backup.changes import keep_changes
 from tidegate_admin.machine.backup.folder import find_backup, write_manifest
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_cli.commands import make_app
+from tidegate_runtime.desired.declarations import id_at
 from tidegate_wire.errors import UnreachableError
+from tidegate_wire.uplink.device_accounts import Account
 
 # ruff: noqa: F811 # the fixtures are imported
 pytestmark = pytest.mark.slow
@@ -132,3 +135,15 @@ def test_a_share_that_hangs_is_reported_and_gets_the_changes_once_it_is_back(ser
     assert alerts(server, monkeypatch) == []
     new.must("server", "restore", folder)
     assert region(new) == "south"
+
+
+def test_the_accounts_of_a_site_that_was_removed_after_the_backup_stay_deleted(server, folder, new):
+    editor = AccountEditor(Inventory(server.etc / "pki"))
+    editor.add(Target("plant-1/pump"), Account(), has_certificate=True)
+    editor.save(id_at(1), digest_at=lambda _site: "")
+    server.must("server", "backup", folder)
+    assert "plant-1" in Inventory(server.etc / "pki").sites_with_accounts()
+    Inventory(server.etc / "pki").forget("plant-1")
+    assert not keep_changes(ServerLayout(server.root), timeout_s=120)
+    new.must("server", "restore", folder)
+    assert "plant-1" not in Inventory(new.etc / "pki").sites_with_accounts()
