@@ -43,16 +43,16 @@ class GroupOffsets:
         offsets = {partition: record.offset for partition, record in records.items() if record.is_commit}
         new_streams = {partition.stream for partition in partitions} - {partition.stream for partition in offsets}
         if new_streams and self._options.start != "earliest":
-            self._uncommitted_starts |= self._offsets.resolve(
-                [partition for partition in known if partition.stream in new_streams]
-            )
-            _log.warning(
-                "the group %r has no committed offsets in %s (it is new, or has expired): skipping everything before"
-                " start=%s",
-                self._options.group,
-                ", ".join(sorted(new_streams)),
-                self._options.start,
-            )
+            starts = self._offsets.resolve([partition for partition in known if partition.stream in new_streams])
+            self._uncommitted_starts |= starts
+            if skipped := {partition.stream for partition, offset in starts.items() if offset != 0}:
+                _log.warning(
+                    "the group %r has no committed offsets in %s (it is new, or has expired): skipping everything"
+                    " before start=%s",
+                    self._options.group,
+                    ", ".join(sorted(skipped)),
+                    self._options.start,
+                )
         offsets = self._uncommitted_starts | offsets
         return {partition: offsets.get(partition, OFFSET_BEGINNING) for partition in partitions}
 

@@ -104,6 +104,7 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
     fleets = {site: site.start_fleet(devices=4, rate_hz=5, arguments=("--trace", str(trace))) for site in (near, far)}
     second.wait_ready()
     rig.wait_for(site="far", rule="warm")
+    assert "no committed offsets" not in first.output()
 
     link.cut()
     cut_ms = 1000 * time.time()
