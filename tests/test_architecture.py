@@ -159,6 +159,40 @@ def test_every_module_says_what_it_is() -> None:
     assert silent == []
 
 
+def _is_sequence(node: ast.expr) -> bool:
+    is_text = isinstance(node, ast.Constant) and isinstance(node.value, str | bytes)
+    return is_text or isinstance(node, ast.JoinedStr | ast.List | ast.Tuple | ast.ListComp)
+
+
+def _is_condition(node: ast.expr) -> bool:
+    match node:
+        case ast.Compare() | ast.UnaryOp(op=ast.Not()):
+            return True
+        case ast.BoolOp(values=values):
+            return any(map(_is_condition, values))
+        case ast.Call(func=function):
+            return _is_condition(function)
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            return bool(re.fullmatch(r"bool|any|all|isinstance|exists|_?(is|has|was|with|needs)_\w+", name))
+    return False
+
+
+def _multiplied_conditions(source: str) -> list[int]:
+    return [
+        node.lineno
+        for node in (ast.walk(ast.parse(source)) if " * " in source else ())
+        if isinstance(node, ast.BinOp) and isinstance(node.op, ast.Mult)
+        for one, other in ((node.left, node.right), (node.right, node.left))
+        if _is_sequence(one) and _is_condition(other)
+    ]
+
+
+def test_no_condition_is_written_as_a_multiplication() -> None:
+    assert _multiplied_conditions('"s" * (n > 1)\n[a] * bool(a)\nb.is_new * (b,)\n" " * width') == [1, 2, 3]
+    found = [f"{path}:{line}" for path in _sources() for line in _multiplied_conditions(path.read_text("utf-8"))]
+    assert found == [], "write `text if condition else ...`, or an if statement"
+
+
 def test_every_file_that_a_page_names_is_there() -> None:
     text = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "ARCHITECTURE.md", *ROOT.glob("docs/**/*.md")))
     named = set(
