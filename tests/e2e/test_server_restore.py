@@ -71,7 +71,8 @@ def test_after_a_restore_sites_readers_and_sinks_carry_on_and_revoked_sites_stay
         waiting = [f"waited {number}" for number in range(5)]
         send(plant, *waiting)
         send(stolen, "forged")
-        server.follow(manual("operate/backup", "Restore a server"))
+        page = manual("operate/backup", "Restore a server")
+        server.follow(page.replace("bridge, sink-postgres", "bridge, sink-postgres, sink-postgres_archive"))
 
         resend = json.loads(server.must("status", "--json").stdout)["resend"]
         assert (resend["sites_checked"], resend["returned"], resend["sites_unknown"]) == (2, 3, ["stolen"])
