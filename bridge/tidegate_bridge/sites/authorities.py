@@ -9,9 +9,12 @@ from typing import NamedTuple
 
 import structlog
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from tidegate_runtime.enrolment.cross_signing import Chain, decode_chain, issuers_in
-from tidegate_runtime.enrolment.signing import Signer, has_signed, pem, to_der
+from tidegate_runtime.enrolment.signing import PublicKey, Signer, has_signed, pem, to_der
 from tidegate_runtime.tls.certificates import ROTATION_STEP, SERVER_CERTIFICATE, Certificate, pem_blocks
 from tidegate_runtime.tls.rotations import Step, retired_issuers
 from tidegate_wire.errors import ConfigError, RefusedError
@@ -111,3 +114,14 @@ class RotationProgress:
                 file.write(f"{step} {name}\n")
         except OSError as error:
             _log.warning("rotation_progress_not_saved", file=str(self._file), reason=error.strerror)
+
+
+def public_key(text: object) -> PublicKey:
+    """Read the key in a request. Raises `RefusedError` unless the site CA may certify it."""
+    with suppress(ValueError, UnsupportedAlgorithm):
+        key = load_pem_public_key(str(text).encode())
+        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1):
+            return key
+        if isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2_048:
+            return key
+    raise RefusedError("the public key must be P-256, P-384, or RSA with 2,048 bits or more")

@@ -20,15 +20,15 @@ from typing import Any, Final, cast
 import structlog
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.sites.authorities import RotationProgress, SiteAuthorityFile, is_of_former_site_ca
+from tidegate_bridge.sites.authorities import RotationProgress, SiteAuthorityFile, is_of_former_site_ca, public_key
 from tidegate_bridge.sites.claims import ContestedNames, NameTakenError, claim, lost_claim
 from tidegate_bridge.sites.follower import SiteListFollower, default_copy_file
+from tidegate_bridge.sites.join_settings import join_to_write, with_settings
 from tidegate_bridge.sites.listener import Answer, JoinListener
 from tidegate_bridge.sites.servers import Servers
+from tidegate_bridge.sites.superseded import SupersededCertificates
 from tidegate_bridge.status.spent_tokens import TokenSpentError
 from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_bridge.uplink.service import UplinkService
@@ -120,6 +120,7 @@ class Sites:
         service.waiting = lambda: self._list.listed.waiting()  # noqa: PLW0108 # a restore replaces `listed`
         service.convergence.site_list = lambda: self._list.listed if self._list.has_read else None
         service.contested = lambda: self._contested.current(time.monotonic())
+        self._superseded = SupersededCertificates(service.roster)
         gate.checks.append(self._check_listed)
         self._servers = Servers(settings, service.client, self._list)
         self.listener = JoinListener(self._answer)
@@ -166,6 +167,7 @@ class Sites:
             if self._own_file:
                 await self._follow_own_file()
             stack.callback(spawn(self._list.run(), name="sites").cancel)
+            stack.callback(spawn(self._superseded.run(self._list)).cancel)
             stack.callback(spawn(keep_renewed(self._identity, ask, is_server=not self._own_file)).cancel)
             await self._list.wait_for_first_read()
             listen = self._settings.join_listen
@@ -189,6 +191,7 @@ class Sites:
             await self._list.note_joined(shown)
             self._gate.check_open()
             await self._restore_claim(shown)
+            self._superseded.note(self._list.listed, shown, time.monotonic())
             if shown.role == "edge" and self._is_unlisted(shown) and len(self._unlisted) < _UNLISTED_MAX:
                 self._unlisted[shown.name or ""] = shown
         self._gate.check_open()
@@ -220,11 +223,16 @@ class Sites:
             return {"closed": self._gate.closed_because}
         if asked == "check" and shown is not None:
             return {**await self._check(shown, question), **({"step": self._step} if self._step else {})}
+        if asked == "settings" and shown is not None:
+            self._check_not_revoked(bridge := Certificate.decode(shown))
+            return self._servers.shared_settings(bridge)
         if asked == "reenrol":
-            return await self._reenrol(shown, _public_key(str(question.get("key"))))
+            return await self._reenrol(shown, public_key(question.get("key")))
         if asked == "claim":
-            key = _public_key(str(question.get("key")))
-            return await self._claim(str(question.get("secret")), str(question.get("site")), key)
+            key = public_key(question.get("key"))
+            return await self._claim(
+                str(question.get("secret")), str(question.get("site")), key, question.get("settings")
+            )
         return await self._answer_with_statement(question)
 
     async def _answer_with_statement(self, question: Mapping[str, Any]) -> Answer:
@@ -235,7 +243,7 @@ class Sites:
             return await self._answer_about_server(question, statement)
         match asked, statement.kind:
             case ("join", "join") | ("enrol", "enrol"):
-                return await self._join(statement, signed, _public_key(str(question.get("key"))))
+                return await self._join(statement, signed, public_key(question.get("key")), question.get("settings"))
             case "revoke", "revoke" | "remove":
                 return await self._revoke(statement, signed)
             case "list", "list":
@@ -303,14 +311,14 @@ class Sites:
             await self._list.delete_status(site)
         return {"closed": self._gate.closed_because}
 
-    async def _join(self, token: Statement, signed: str, key: PublicKey) -> Answer:
+    async def _join(self, token: Statement, signed: str, key: PublicKey, settings: object) -> Answer:
         """Enrol with a token. The same key may use a token again, because the response may have been lost."""
         self._signers()
         if REVOKED.has(token.name, token.starts_s):
             raise RefusedError(f"{token.name} was revoked after this token was made", hint=_NEW_TOKEN)
         self._gate.check_open()
-        if token.nonce not in self._list.listed.keys:
-            await self._list.write([SiteRecord(token, signed, fingerprint(key))])
+        if join := join_to_write(self._list.listed, SiteRecord(token, signed, fingerprint(key)), settings, time.time()):
+            await self._list.write([join])
             await self._list.read()
         first = self._list.listed.keys.get(token.nonce)
         if first is None:
@@ -328,7 +336,7 @@ class Sites:
             return self._certify_device(site, device, key, starts)
         return self._admit(site, token, key)
 
-    async def _claim(self, secret: str, site: str, key: PublicKey) -> Answer:
+    async def _claim(self, secret: str, site: str, key: PublicKey, settings: object) -> Answer:
         """Enrol with a reusable token. A key that asks again gets the same site, and uses nothing up."""
         self._signers()
         for _ in range(2):
@@ -349,7 +357,7 @@ class Sites:
                 if join is None or join.key != own:
                     return {"site": record.name, "is_waiting": True}
                 return self._admit(record.name, record.statement, key)
-            await self._list.write([record])
+            await self._list.write([with_settings(listed, record, settings)])
         raise UnreachableError("the core has not returned the record that was just written")
 
     def _admit(self, site: str, token: Statement, key: PublicKey) -> Answer:
@@ -363,6 +371,7 @@ class Sites:
             "devices": self._device_cas(),
             "requires_login": token.nonce.endswith(REQUIRES_LOGIN) or self._list.listed.requires_login(site),
             "time_s": time.time(),
+            "settings": self._list.listed.settings_for(token),
         }
 
     async def _restore_claim(self, shown: Certificate) -> None:
@@ -582,13 +591,3 @@ class Sites:
 
 def _issuer_among(signers: Sequence[Signer], certificate: x509.Certificate) -> Signer | None:
     return next((one for one in signers if has_issued(one.certificate, certificate)), None)
-
-
-def _public_key(text: str) -> PublicKey:
-    with suppress(ValueError, UnsupportedAlgorithm):
-        key = load_pem_public_key(text.encode())
-        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1):
-            return key
-        if isinstance(key, rsa.RSAPublicKey) and key.key_size >= 2_048:
-            return key
-    raise RefusedError("the public key must be P-256, P-384, or RSA with 2,048 bits or more")

@@ -1,0 +1,157 @@
+"""Tests with real services what a site keeps when it is replaced, added again or renamed."""
+
+import json
+import tomllib
+from contextlib import ExitStack
+
+import pytest
+from paho.mqtt import publish
+
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S, Machine
+from tests.support.site_gateway import ACCEPTED, CONNECT, heard
+from tidegate_admin.accounts.password_file import set_password
+from tidegate_admin.ca.inventory import Inventory
+from tidegate_admin.machine.edge import join_site
+from tidegate_admin.machine.installation import Installation
+from tidegate_edge import last_backlog
+from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.tls.identity import TlsIdentity
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Machine(tmp_path_factory.mktemp("lifecycle")) as server:
+        server.must(*server.server_install())
+        yield server
+
+
+@pytest.fixture
+def machine(tmp_path):
+    with ExitStack() as stack:
+        yield lambda name: stack.enter_context(Machine(tmp_path / name))
+
+
+def join(root, token, **given):
+    """Join without starting the edge. Return its settings, and what the command says."""
+    notices, installation = [], Installation("edge", EdgeSettings, root)
+    join_site(installation, token, {"metrics_listen": "127.0.0.1:0", **given}, notify=notices.append)
+    return tomllib.loads(installation.config.read_text()), " ".join(one.text for one in notices)
+
+
+def replace(server, site, *options):
+    done = server.must("site", "replace", site, *options)
+    return done.stdout.split()[-1], done.stderr
+
+
+def is_admitted(server, site):
+    files = (site.root / "var/lib/tidegate/edge/tls" / name for name in ("site.crt", "site.key", "authority.crt"))
+    return heard(f"localhost:{server.ports['uplink']}", TlsIdentity(*files), CONNECT) == ACCEPTED
+
+
+def route_flow(site, stream):
+    site.etc.mkdir(parents=True)
+    (site.etc / "edge.toml").write_text(f'streams = [{{name = "{stream}", topics = ["flow"]}}]\n')
+
+
+def send(site, *payloads, **options):
+    publish.multiple([("flow", one, 1) for one in payloads], "127.0.0.1", site.ports["devices"], "pump", **options)
+
+
+def stored(server, stream, count):
+    """Wait for this many events, and return their payloads and sites."""
+    lines = server.must("tail", stream, "--from", "earliest", "--count", count, "--json").stdout.splitlines()
+    return sorted((one["payload"], one["edge"]) for one in map(json.loads, lines))
+
+
+def test_each_replacement_gets_the_join_options(server, tmp_path):
+    token = server.token("mill")
+    join(tmp_path / "first", token, listen="127.0.0.2:0", default_stream="mistake", metered="true")
+    join(tmp_path / "first", token, default_stream="mill")
+    token, shown = replace(server, "mill")
+    assert '"default_stream": "mill"' in shown
+    second, _ = join(tmp_path / "second", token, metered="", keepalive_s="77")
+    assert (second["listen"], second["default_stream"], "metered" in second) == ("127.0.0.2:0", "mill", False)
+
+    replace(server, "mill")
+    (tmp_path / "third/etc").mkdir(parents=True)
+    (tmp_path / "third/etc/hostname").write_text("mill\n")
+    third, _ = join(tmp_path / "third", server.must("site", "token").stdout.split()[-1])
+    assert (third["default_stream"], third["keepalive_s"], "metered" in third) == ("mill", 77, False)
+    fourth, _ = join(tmp_path / "fourth", replace(server, "mill", "--fresh")[0], listen="127.0.0.1:0")
+    assert "default_stream" not in fourth
+
+
+def test_a_replacement_opens_no_listener_without_the_old_password_file(server, tmp_path):
+    set_password(file := tmp_path / "passwords", "pump", "wet")
+    own = {"listen": "127.0.0.1:0"}
+    join(tmp_path / "old", server.token("dam"), password_file=str(file), listen_ws="127.0.0.2:0", **own)
+    token, shown = replace(server, "dam")
+    settings, said = join(tmp_path / "new", token, **own)
+    assert ("password_file" in shown, "listen_ws, password_file" in said) == (True, True)
+    assert not settings.keys() & {"listen_ws", "password_file"}
+
+
+@pytest.mark.long
+def test_a_second_token_revokes_the_first_edge_only_once_that_has_stopped(server, machine):
+    old, new = machine("old"), machine("new")
+    route_flow(old, "quay")
+    old.must(*old.edge_join(server.token("quay")))
+    again = server.must("site", "add", "quay")
+    assert "site replace" in again.stderr
+    new.run(*new.edge_join(again.stdout.split()[-1]))  # its first event may have to wait for its turn
+    wait_until(lambda: "uplink.twin" in (new.root / "tidegate-edge.log").read_text(), PATIENCE_S, "the duplicate id")
+    assert is_admitted(server, old)
+
+    old.must("edge", "install", "--set=uplink=mqtts://127.0.0.1:1")
+    send(old, "late")
+    new.must("edge", "uninstall")
+    server.must("bridge", "install")  # both would remember the duplicate id for five minutes
+    new.must("edge", "install")
+    log = server.root / "tidegate-bridge.log"
+    wait_until(lambda: "earlier_certificates_revoked" in log.read_text(), PATIENCE_S, "the revocation")
+    wait_until(lambda: not is_admitted(server, old), PATIENCE_S, "the old edge is rejected")
+    assert is_admitted(server, new)
+    assert json.loads(server.must("site", "list", "--json").stdout)["quay"] == "joined"
+
+    new.kill()
+    old.must(*old.edge_join(server.token("quay")))
+    assert stored(server, "quay", 1) == [("late", "quay")]
+
+
+@pytest.mark.long
+def test_a_renamed_site_keeps_its_backlog_accounts_labels_and_settings(server, machine, monkeypatch):
+    site, login = machine("site"), {"auth": {"username": "pump", "password": "wet and cold"}}
+    route_flow(site, "plant-7")
+    site.must(*site.edge_join(server.token("plant-7", "--label", "link=lte")))
+    (server.home / "devices.csv").write_text("site,device,password\nplant-7,pump,wet and cold\n")
+    server.must("device", "add", "--from", "devices.csv")
+    (server.home / "fleet.toml").write_text("[sites.plant-7.devices.pump]\nspeed = 3\n")
+    server.must("config", "apply", "fleet.toml", "--site", "plant-7")
+    assert "already exists" in server.run("site", "rename", "plant-7", "plant-7").stderr
+    assert "did you mean plant-7" in server.run("site", "rename", "plant7", "weir").stderr
+    line = server.must("site", "rename", "plant-7", "weir").stdout.split()[2:]
+    assert "is no site, not plant-7" in machine("other").run(*line).stderr
+
+    settings = (site.etc / "edge.toml").read_text()
+    site.must("edge", "install", "--set=uplink=mqtts://127.0.0.1:1")
+    send(site, "a", **login)
+    with monkeypatch.context() as patch:
+        patch.setattr(last_backlog, "STALL_S", 0.5)
+        assert "the site keeps its name" in site.run(*line).stderr
+    send(site, "b", **login)
+    (site.etc / "edge.toml").write_text(settings)
+    for _ in range(2):  # the command can be repeated
+        assert "weir has joined" in site.must(*line).stderr
+    send(site, "c", **login)
+    server.must("site", "remove", "plant-7")
+
+    expected = [("a", "plant-7"), ("b", "plant-7"), ("c", "weir")]
+    assert stored(server, "plant-7", 3) == expected
+    inventory = Inventory(server.etc / "pki")
+    assert (inventory.sites()["weir"], list(inventory.accounts("weir"))) == ({"link": "lte"}, ["pump"])
+    assert inventory.declarations()[-1].document("weir", {}, 0).devices == {"pump": {"speed": 3}}
+    assert "weir: applied" in server.must("device", "add", "weir/valve").stderr
+    wait_until(lambda: "STATE" not in server.must("site", "desired").stdout, PATIENCE_S, "no site differs")
