@@ -7,7 +7,7 @@ import json
 import random
 from collections import defaultdict
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -352,9 +352,10 @@ async def test_a_loss_that_an_older_bridge_could_not_check_is_found_later(tmp_pa
 
 
 async def test_lost_events_that_have_no_receipts_get_a_loss_record_although_all_others_return(tmp_path, broker):
-    async with open_log(tmp_path, limits=KEEPS_NOTHING) as log:  # like a version without receipts
+    async with open_log(tmp_path, limits=KEEPS_NOTHING) as log:
         await log.append([event(n) for n in range(1, 11)])
-        await courier.drained(log)
+        with patch("tidegate_edge.event_log.changes.note_stored"):  # like a version without receipts
+            await courier.drained(log)
     async with (
         open_log(tmp_path) as log,
         ScriptedBridge(broker, checks_receipts=True) as bridge,

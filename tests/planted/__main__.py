@@ -1,4 +1,4 @@
-"""Checks that each test in bugs.toml passes without its bug, and fails with it. The checkout is never changed."""
+"""Checks that each test in bugs.toml passes without its bug, and fails with it. The bugs go into a copy."""
 
 from __future__ import annotations
 

@@ -44,6 +44,9 @@ class Tree:
             if (checkout / name).is_file():
                 (root / name).parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(checkout / name, root / name)
+        (systems := checkout / "build/machines").mkdir(parents=True, exist_ok=True)  # Debian takes minutes to install
+        (root / "build").mkdir()
+        (root / "build/machines").symlink_to(systems)
         folders = sorted(str(file.parents[1]) for file in root.glob("*/tidegate*/__init__.py"))
         venv.create(root / ".venv", symlinks=True)
         (libraries,) = root.glob(".venv/lib/*/site-packages")

@@ -300,6 +300,7 @@ async def test_a_program_goes_back_if_the_restored_stream_ends_before_its_positi
         produce(core, 11, 30)
         await program.run()
         cluster.roll_back()
+        await program.run()
         produce(core, 101, 105)
         await program.run()
     assert program.numbers[-5:] == [*range(101, 106)]
