@@ -22,7 +22,8 @@ _SAVE_INTERVAL_MINUTES: Final = 60
 
 def mark_rolled_back(directory: Path) -> None:
     """Record that the core may already have events of the log's backlog. Raises `OSError`."""
-    replace_file(directory / _ROLLED_BACK_NAME, b"", mode=0o600)
+    if not (directory / _ROLLED_BACK_NAME).exists():  # after a restore, it belongs to root
+        replace_file(directory / _ROLLED_BACK_NAME, b"", mode=0o600)
 
 
 class PossibleDuplicates:
