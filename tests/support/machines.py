@@ -206,7 +206,8 @@ class Machines:
         unit, ready = f"tidegate-{component}", _READY[component]
         before = self.service(machine, unit).output().count(ready) if (machine, unit) in self._services else 0
         is_founder = component == "core" and not any(ready in one.output() for one in self._services.values())
-        result = self._systemctl(machine, "start", unit)
+        is_running = (machine, unit) in self._services and self._services[machine, unit].running()
+        result = self._systemctl(machine, "restart" if is_running else "start", unit)
         if not is_founder:
             wait_until(lambda: self.service(machine, unit).output().count(ready) > before, OUTPUT_TIMEOUT_S, ready)
         return result

@@ -28,7 +28,7 @@ def run(tmp_path_factory, office):
 
     def invoke(line, typed=""):
         line = line if "--core" in line else f"{line} --core 127.0.0.1:9092"
-        words = shlex.split(line.replace(":9092", f":{gateway.ports['core']}").replace(":9094", f":{office}"))
+        words = shlex.split(line.replace(":9092", f":{gateway.ports['core']}").replace(":9097", f":{office}"))
         return CliRunner().invoke(make_app(called=words), words, input=typed, catch_exceptions=False)
 
     with Gateway(tmp_path_factory.mktemp("core"), Wiring(options={"core": options})) as gateway:
@@ -47,7 +47,7 @@ def test_the_page_is_true(run, tmp_path, monkeypatch):
         assert (result.exit_code, result.output) == (0, output)
     assert run("acl add anna --allow read --group dashboards").exit_code == 0
     assert run("acl add anna --allow describe --cluster").exit_code == 0
-    anna = "--core 127.0.0.1:9094 --security-protocol SASL_PLAINTEXT --sasl-username anna"
+    anna = "--core 127.0.0.1:9097 --security-protocol SASL_PLAINTEXT --sasl-username anna"
     listed = run(f"user list {anna} --sasl-password-file anna.password")
     assert listed.output == "name  mechanisms\nanna  SCRAM-SHA-256, SCRAM-SHA-512\n"
     assert run("acl remove anna --allow write --stream 'reports-*'").output == steps[-1][1]
@@ -85,7 +85,7 @@ def test_a_mistake_is_named(run, line, exit_code, words):
 @pytest.mark.slow
 def test_stream_and_group_commands_name_the_right_that_a_user_lacks(run, monkeypatch):
     monkeypatch.setenv("TIDEGATE_SASL_PASSWORD", "the same")
-    dora = "--core 127.0.0.1:9094 --security-protocol SASL_PLAINTEXT --sasl-username dora"
+    dora = "--core 127.0.0.1:9097 --security-protocol SASL_PLAINTEXT --sasl-username dora"
     for line in (
         "user add dora",
         "stream create open",
@@ -121,7 +121,7 @@ def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_p
         assert gateway.start_fleet(devices=2, rate_hz=20, seconds=0.5).wait(60) == 0
         gateway.wait_drained(60)
 
-        ping = f"command send edge-1 - hello --topic ping --core 127.0.0.1:9094 {login} carl"
+        ping = f"command send edge-1 - hello --topic ping --core 127.0.0.1:9097 {login} carl"
         assert run("user add carl", "the same\n").exit_code == 0
         refused = run(ping)
         assert refused.exit_code == 4, refused.output
@@ -129,7 +129,7 @@ def test_a_bridge_waits_for_its_user_and_the_roles_are_enough(run, office, tmp_p
         answered = run(ping)
         assert answered.exit_code == 0, answered.output
         assert run("acl remove carl --all").exit_code == run("user remove carl").exit_code == 0
-    verified = run(f"verify --ledger {tmp_path}/ledger-d.jsonl --stream events --core 127.0.0.1:9094 {login} monitor")
+    verified = run(f"verify --ledger {tmp_path}/ledger-d.jsonl --stream events --core 127.0.0.1:9097 {login} monitor")
     assert verified.exit_code == 0, verified.output
     for name in ("bridge", "monitor"):
         assert run(f"acl remove {name} --role {name}").exit_code == run(f"user remove {name}").exit_code == 0
