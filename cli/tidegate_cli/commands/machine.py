@@ -98,8 +98,8 @@ Examples:
 Write the alert rules and a scrape configuration for Prometheus, and two dashboards for Grafana: tidegate.json shows
 the metrics, and readings.json the values and gaps in the PostgreSQL sink's tables.
 
-An upgrade does not change these copies. It does renew the rules and dashboards in /usr/share/tidegate, or with pip in
-the environment's share/tidegate, so load them from there unless you want to edit them.
+These are copies that you may edit. Prometheus and Grafana can also load the rules and dashboards that each upgrade
+renews: they are in /usr/share/tidegate, or with pip in the environment's share/tidegate.
 """
 
 SYSTEM: Final = Path("/")
