@@ -10,7 +10,9 @@ import pyarrow.parquet
 import pytest
 
 from tests.cli.commands.stream_checks import Operator
+from tests.cli.commands.tidegate import tidegate
 from tests.sinks.rig import create_stream, event, running_core
+from tests.support.commits import V0_3_0, parts_of
 from tests.support.peers import peer_is_missing, require_peer
 from tests.support.processes import wait_until
 from tidegate_core.cluster import backup
@@ -71,3 +73,15 @@ def test_the_parquet_sink_writes_each_event_once(exfat, has_topic_ids):
             files.append([event(offset, device=stream) for offset in range(count)], 0)
     rows = [row for file in exfat.rglob("*.parquet") for row in pyarrow.parquet.read_table(file).to_pylist()]
     assert Counter(row["device"] for row in rows) == EVENTS
+
+
+@pytest.mark.long
+def test_backups_without_such_names_pass_between_this_version_and_the_release(exfat, tmp_path):
+    released = {"PYTHONPATH": V0_3_0.python_path()}
+    with parts_of(released["PYTHONPATH"]), running_core(tmp_path) as core:
+        create_stream(core, "Plant").produce("Plant", 3, partitions=1)
+    for name, writer, reader in (("old", released, {}), ("new", {}, released)):
+        for verb, data, env in (("backup", "data", writer), ("restore", name, reader)):
+            done = tidegate("cluster", verb, str(exfat / name), "--data-dir", str(tmp_path / data), env=env)
+            assert done.returncode == 0, done.stderr
+        assert (tmp_path / name / "Plant-0").is_dir()
