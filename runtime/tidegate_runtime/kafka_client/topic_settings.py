@@ -208,7 +208,7 @@ def safeguards(stream: str, asked: StreamOptions, *, node: Mapping[str, str], no
     if has_event_times(stream) and retention_to_record(asked.settings.get(RETENTION), node) is not None:
         pinned[RETENTION] = str(FOREVER)
     replication = tuple(_replication(asked, node, nodes))
-    settings: list[tuple[StreamOptions, ...]] = [(StreamOptions(settings=dict([one])),) for one in pinned.items()]
+    settings: list[tuple[StreamOptions, ...]] = [optional_setting(*one) for one in pinned.items()]
     return [replication, *settings] if replication else settings
 
 
