@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -85,7 +86,9 @@ class BusySite:
             assert {answer.reason_code for answer in side_by_side(Device.connect, devices)} == {0}
             readings = [("readings", b"%s %d" % (shift, n)) for n in range(3)]
             side_by_side(lambda sensor: self._publish(sensor, readings), sensors)
+            deadline_s = time.monotonic() + PATIENCE_S
             for number in range(polls):
+                assert time.monotonic() < deadline_s, "the poller is throttled"
                 self._publish(poller, [("registers", b"%s %d" % (shift, number))])
             self._publish(camera, [("pictures", os.urandom(self.used["message_bytes_max"])) for _ in range(4)])
             self.retained = [(f"state/{n}", shift) for n in range(self.used["retained_messages_max"])]
@@ -94,7 +97,7 @@ class BusySite:
             self._publish(hub, self.retained, retain=True)
             self._publish(hub, self.queued + self.setpoints)
 
-    def assert_subscribers_get_everything(self, newcomer):
+    def assert_sessions_get_their_queues(self):
         def wake(name, queue):
             with Device(self.port, name) as device:
                 assert device.connect().session_present, name
@@ -102,7 +105,9 @@ class BusySite:
 
         wake("historian", self.queued)
         side_by_side(lambda setpoint: wake(setpoint[0].partition("/")[0], [setpoint]), self.setpoints)
-        with Device(self.port, newcomer) as display:
+
+    def assert_a_newcomer_gets_the_retained(self, name):
+        with Device(self.port, name) as display:
             display.connect()
             subscribe(display, "state/#")
             assert sorted(take(display, len(self.retained))) == sorted(self.retained)
@@ -127,7 +132,7 @@ class BusySite:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(480)
+@pytest.mark.timeout(1200)
 @every_release()
 def test_all_that_the_release_accepted_is_still_accepted_and_delivered_once_and_in_order(tmp_path, release):
     allow_open_files()
@@ -140,12 +145,14 @@ def test_all_that_the_release_accepted_is_still_accepted_and_delivered_once_and_
         gateway.stop("edge")
 
         gateway.start("core", "bridge", "edge")
-        if release is V0_1_0:  # it kept subscriptions and retained messages only in memory
+        if release is V0_1_0:  # it kept sessions only in memory
             site.subscribe_and_leave()
         else:
-            site.assert_subscribers_get_everything("display-1")
-        site.work(b"after", polls=3_000)  # at a throttled six a second, they would outlast the timeout
-        site.assert_subscribers_get_everything("display-2")
+            site.assert_sessions_get_their_queues()
+        site.assert_a_newcomer_gets_the_retained("display-1")
+        site.work(b"after", polls=3_000)  # at a throttled six a second, they would outlast PATIENCE_S
+        site.assert_sessions_get_their_queues()
+        site.assert_a_newcomer_gets_the_retained("display-2")
 
         gateway.wait_drained(PATIENCE_S)
         delivered = defaultdict(list)
