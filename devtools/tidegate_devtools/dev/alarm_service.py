@@ -10,7 +10,7 @@ from tidegate_devtools.dev.placement import Placement
 from tidegate_devtools.local.processes import TIDEGATE, Process
 
 RULES: Final = """\
-# The alarm rules of `tidegate dev`; see docs/data/alarms.md. To apply a change, restart `tidegate dev`.
+# The alarm rules of `tidegate dev`; see `tidegate manual data/alarms`. To apply a change, restart `tidegate dev`.
 
 # An outage such as `tidegate dev cut-uplink 90` becomes an alarm too.
 status_after = "30s"
