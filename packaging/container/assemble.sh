@@ -14,7 +14,10 @@ echo container >"$(echo "$packages"/tidegate-*.dist-info)/INSTALLER"
 rm -f "$packages"/zstandard/_cffi*.so
 strip --preserve-dates "$packages"/zstandard/*.so "$packages"/cryptography/hazmat/bindings/*.so
 # Precompile bytecode: the container can't write it, and starts three times slower without it. pygments is barely used.
-python3 -m compileall -q -j 0 -x /pygments/lexers/ "$packages"
+unused=pygments/lexers
+# An edge's image also saves the bytecode of the other components, and of the libraries that draw in a terminal.
+[ "$1" != edge ] || unused='pygments|rich|markdown_it|tidegate_(alarms|bridge|core|devtools|sinks|tui)'
+python3 -m compileall -q -j 0 -x "/site-packages/($unused)/" "$packages"
 
 mkdir -p /image
 cp -au --parents /opt/tidegate /usr/bin/python3 "/usr/bin/$python" "/usr/lib/$python" /etc/ssl/certs/ca-certificates.crt /image
