@@ -136,7 +136,7 @@ asyncio.run(main())
 @pytest.fixture
 def format_2(tmp_path):
     """A log that was killed with a batch on its way, and that batch."""
-    source = EVENT_LOG_2.python_path()
+    source = f"{EVENT_LOG_2.tree()}{os.pathsep}{EVENT_LOG_2.python_path()}"  # the script uses its test helpers
     subprocess.run(
         [sys.executable, "-c", WRITE_FORMAT_2], cwd=tmp_path, env=os.environ | {"PYTHONPATH": source}, check=True
     )

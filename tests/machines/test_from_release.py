@@ -1,0 +1,50 @@
+"""A gateway that was set up with a release's packages and manual is upgraded by today's three steps."""
+
+import pytest
+
+from tests.machines.gateway import install_sink, secure_gateway, three_machines
+from tests.machines.lab import PATIENCE_S
+from tests.machines.manual import commands_of, follow
+from tests.machines.packages import Packages
+from tests.machines.readings import assert_table_is_complete
+from tests.machines.roots import run
+from tests.support.commits import V0_3_0, every_release
+from tests.support.processes import wait_until
+
+PAGE = "operate/upgrade"
+
+pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
+
+
+@every_release(since=V0_3_0)
+def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
+    run("cp", "-r", release.tree(), tree := tmp_path / "source")  # a build writes into its tree
+    (step,) = commands_of(PAGE, "2. Upgrade the sites")
+    version = step.command.partition("upgrade ")[2].split()[0]
+    with Packages(tmp_path / "dist") as packages:
+        packages.build("edge", "server", version=release.version, tree=tree)
+        with three_machines(tmp_path, packages) as lab:
+            server, plant = lab["server"], lab["plant-1"]
+            for machine, role in ((server, "server"), (plant, "edge")):
+                machine.receive(packages.repository / "tidegate.asc")
+                heading, package = "Install from your apt repository", {"tidegate-edge": f"tidegate-{role}"}
+                follow(lab, "install/software", heading, on=machine.name, tree=tree, replacing=package)
+            with secure_gateway(lab, tree=tree) as pump:
+                install_sink(lab, tree)
+                server.run("sudo tidegate reader add audit --stream '*' --stream tidegate.sites")
+                server.run("sudo tidegate monitoring /etc/prometheus")
+                server.run("sudo tidegate server backup /mnt/backup")
+                assert_table_is_complete(lab, pump)
+                packages.build("edge", "server", version=version)
+
+                printed = follow(lab, PAGE, "1. Upgrade the servers", on="server")
+                assert "alerts.yml now has this version's alert rules" in printed
+                assert "the wildcards of audit now leave out" in printed
+                follow(lab, PAGE, "2. Upgrade the sites", on="server")
+                follow(lab, PAGE, "3. Repair the values in PostgreSQL", on="server")
+
+                assert_table_is_complete(lab, pump)
+                check = f"sudo tidegate version --all | grep 'all run {version}' && sudo tidegate status --check"
+                wait_until(lambda: server.attempt(check).returncode == 0, PATIENCE_S, "nothing needs attention")
+                for machine in (server, plant):
+                    machine.run("sudo tidegate doctor")
