@@ -60,6 +60,7 @@ def with_admin(gateway, identity, job):
     return asyncio.run(run())
 
 
+@pytest.mark.parametrize("gateway", ["own"], indirect=True)  # other tests add declarations
 def test_a_site_that_joins_is_relabelled_and_is_replaced_gets_what_is_declared(gateway, tmp_path):
     edge = joined(gateway, tmp_path / "first", "truck")
     reaches(tmp_path / "first", ON_LTE)

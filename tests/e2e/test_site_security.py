@@ -41,7 +41,7 @@ OPENS = {
 """By certificate, the listeners that serve it. At `core`, ACLs decide what a client may do next."""
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def gateway(tmp_path_factory):
     with ExitStack() as stack:
         yield Gateway(tmp_path_factory.mktemp("sites"), stack, nodes=1)

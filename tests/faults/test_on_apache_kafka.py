@@ -264,6 +264,7 @@ def test_commands_for_the_built_in_core_say_so_and_the_others_are_right(kafka):
     assert (result.exit_code, "for the built-in core only" in result.stderr) == (2, True), result.output
 
 
+@pytest.mark.parametrize("kafka", ["own"], indirect=True)  # it leaves two nodes dead
 def test_health_and_the_monitor_give_the_true_reasons_as_nodes_die(kafka):
     victim, second = set(kafka.node_ids) - {kafka.controller()}
     admin = AdminClient({"bootstrap.servers": kafka.bootstrap})

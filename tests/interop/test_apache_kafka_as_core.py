@@ -93,6 +93,7 @@ def test_an_event_of_a_device_whose_clock_is_ahead_is_taken(gateway: Gateway) ->
     assert [event.event_time_ms for event in gateway.read("events") if event.device == "ahead"] == [tomorrow_ms]
 
 
+@pytest.mark.parametrize("kafka", ["own"], indirect=True)  # other tests leave their edges and bridges
 async def test_the_monitor_shows_it(kafka: ApacheKafka, gateway: Gateway) -> None:
     def is_whole(picture: Snapshot) -> bool:
         streams = {stream.name: stream for stream in picture.streams}
@@ -110,6 +111,7 @@ async def test_the_monitor_shows_it(kafka: ApacheKafka, gateway: Gateway) -> Non
         await see(feed, is_whole)
 
 
+@pytest.mark.parametrize("kafka", ["own"], indirect=True)
 def test_status_shows_it(kafka: ApacheKafka, gateway: Gateway) -> None:
     def online() -> list[str]:
         return [one["name"] for one in Operator(str(kafka.address)).json("status")["sites"] if one["state"] == "online"]

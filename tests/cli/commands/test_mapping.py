@@ -90,6 +90,7 @@ def first_event(**options):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("running", ["own"], indirect=True)  # the page shows the newest event of all streams
 def test_the_page_is_true(office):
     steps = [
         step.partition("\n")[::2]
