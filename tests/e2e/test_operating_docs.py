@@ -173,6 +173,7 @@ def test_commands_that_are_not_run_here_install_what_there_is() -> None:
 
 def test_settings_metrics_and_tables_that_are_named_are_there() -> None:
     known = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
+    known += (ROOT / "docs/prometheus/prometheus.yml").read_text(encoding="utf-8")
     known += "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("*/tidegate*/**/*.py"))
     known += " ".join(path.stem for path in (*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("packaging/*.py")))
     named = {
