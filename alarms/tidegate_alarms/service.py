@@ -19,7 +19,7 @@ import structlog
 
 from tidegate import Consumer, StreamPartition
 from tidegate.alarms import ALARMS_GROUP, ALARMS_STREAM, Alarm
-from tidegate.errors import CommitRefusedError, TidegateError
+from tidegate.errors import CommitRefusedError, TidegateError, UnreachableError
 from tidegate.sink_report import PROBLEM_LENGTH_MAX, SinkNotice, SinkReport
 from tidegate_alarms import metrics
 from tidegate_alarms.cluster import Cluster, wall_ms
@@ -38,6 +38,7 @@ from tidegate_runtime.tls.identity import certificate_expiries
 STOP_S: Final = 5.0
 RETRY_S: Final = 2.0
 REPORT_S: Final = 10.0
+STALLED_S: Final = 30
 _LEASE: Final = StreamPartition(ALARMS_STREAM, 0)
 _GROUP_OPTIONS: Final = {"client.id": ALARMS_GROUP, "session.timeout.ms": 10_000, "heartbeat.interval.ms": 1_000}
 
@@ -72,6 +73,7 @@ class Service:
         self._was_open: dict[str, Alarm] = {}
         self._failure = "it is starting"
         self._failed_ms: int | None = None
+        self._waited_s = 0
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -81,13 +83,14 @@ class Service:
             asyncio.TaskGroup() as tasks,
         ):
             announce = cache(partial(announce_ready, self._settings.ready_file, listen=None, metrics=metrics_at))
+            tasks.create_task(self._watch_for_stalls())
             for notifier in self._notifiers:
                 tasks.create_task(self._report_failures(notifier))
             while True:
                 try:
                     await self._take_part(announce)
                 except* TidegateError as errors:
-                    self._note_failure(errors)
+                    self._note_failure(errors.exceptions[0])
                 self._active = None
                 await asyncio.sleep(RETRY_S)
 
@@ -110,6 +113,7 @@ class Service:
         async with member, asyncio.TaskGroup() as tasks:
             is_active, report_at_s = False, time.monotonic() + REPORT_S
             async for _ in member.batches(wait_s=0.2, yield_empty=True):
+                self._waited_s = 0
                 if not is_active and (is_active := _LEASE in member.next_offsets):
                     tasks.create_task(self._lead(tasks, partial(self._confirm_active, member)))
                 is_due = time.monotonic() > report_at_s
@@ -157,8 +161,15 @@ class Service:
         if self._active:
             raise CommitRefusedError("another instance has taken over, or the core was restored")
 
-    def _note_failure(self, errors: ExceptionGroup[TidegateError]) -> None:
-        error = errors.exceptions[0]
+    async def _watch_for_stalls(self) -> None:
+        """If the core dies during a commit, librdkafka raises no error, and waits until the core is back."""
+        while True:
+            await asyncio.sleep(1)
+            self._waited_s += 1
+            if self._waited_s > STALLED_S and not self._failed_ms:
+                self._note_failure(UnreachableError(f"the core at {self._cluster.core} does not answer"))
+
+    def _note_failure(self, error: Exception) -> None:
         failure = "; ".join(filter(None, [str(error), getattr(error, "hint", "")]))
         if failure != self._failure:
             _log.warning("alarms_interrupted", reason=failure)

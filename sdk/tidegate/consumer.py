@@ -463,6 +463,8 @@ class Consumer:
     async def commit(self, event: Event | None = None) -> None:
         """Commit the group's offsets, and return when the core has stored them.
 
+        If the core goes down after the request was sent, the call waits until the core is back.
+
         Args:
             event: Commit this event's partition up to and including this event. None commits every event that the
                 application has received, in all partitions that this consumer still owns. An offset never moves back.

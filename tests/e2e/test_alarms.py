@@ -1,10 +1,12 @@
 """The alarm service as real processes, with real sites, a webhook and a mail server."""
 
+import asyncio
 import json
 import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter, defaultdict
 from contextlib import ExitStack
@@ -19,7 +21,11 @@ from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.relay import Relay
 from tidegate.alarms import ALARMS_STREAM
+from tidegate.group_offsets import GroupOffsets
 from tidegate_admin.units import utc
+from tidegate_alarms.service import Service
+from tidegate_alarms.settings import AlarmSettings, Notify
+from tidegate_runtime.tasks import first_of
 from tidegate_sim.ledger import read_ledger
 
 WARM = '[[alarm]]\nname = "warm"\ntopic = "#"\nabove = -15\nfor = "3s"\nhysteresis = 2\n'
@@ -218,3 +224,27 @@ def test_a_new_rule_finds_what_is_still_wrong_at_a_metered_site_and_a_dead_core_
     rig.wait_for(id=down["id"], state="cleared")
     rig.wait_for(id=warm["id"], state="cleared", value=-20)
     assert rig.run("test").stdout == "destination 1 (webhook): sent\ndestination 2 (E-Mail): sent\n"
+
+
+@pytest.mark.long
+async def test_a_core_that_dies_during_a_commit_is_reported(rig, monkeypatch):
+    gateway, store = rig.gateway, GroupOffsets._store
+    gateway.start("core")
+    settings = AlarmSettings(core=(gateway.address("core"),), status_after="3s", notify=(Notify(url=rig.hook.url),))
+
+    def store_while_the_core_dies(*arguments):
+        monkeypatch.undo()
+        gateway.part("core").send_signal(signal.SIGSTOP)
+        threading.Timer(1, gateway.kill, ["core"]).start()
+        store(*arguments)
+
+    def story():
+        rig.wait_for(rule="status")  # there is no bridge
+        monkeypatch.setattr(GroupOffsets, "_store", store_while_the_core_dies)
+        try:
+            down = rig.wait_for(field="alarm service fails")
+        finally:
+            gateway.start("core")
+        rig.wait_for(id=down["id"], state="cleared")
+
+    await first_of(Service(settings).run(), asyncio.to_thread(story))
