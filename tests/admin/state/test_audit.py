@@ -199,18 +199,18 @@ async def test_a_core_that_was_put_back_gets_its_events_again_and_none_counts_tw
             gateway.wait_drained(60)
 
         device.connect()
-        publish(60)
+        publish(30)  # all events together are fewer than the audit reads again after a rollback
         gateway.stop("core")
         shutil.copytree(gateway.data_dir("core"), tmp_path / "copy")
         gateway.start("core")
         publish(40)
         async with watching(gateway.address("core")) as feed:
-            await see(feed, lambda seen: _counts(seen) == (100, 100, 100, 0) and _row(seen).health is Health.OK)
+            await see(feed, lambda seen: _counts(seen) == (70, 70, 70, 0) and _row(seen).health is Health.OK)
             gateway.stop("core")
             shutil.rmtree(gateway.data_dir("core"))
             shutil.move(tmp_path / "copy", gateway.data_dir("core"))
             gateway.start("core")
             await see(feed, lambda seen: seen.repair is not None and seen.repair.returned == 40, SETTLED_S)
             await asyncio.to_thread(publish, 1)
-            row = _row(await see(feed, lambda seen: _counts(seen) == (101, 101, 101, 0), SETTLED_S))
+            row = _row(await see(feed, lambda seen: _counts(seen) == (71, 71, 71, 0), SETTLED_S))
             assert (row.gaps + row.lost, row.doubles) == (0, 0)
