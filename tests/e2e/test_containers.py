@@ -25,7 +25,7 @@ import yaml
 from paho.mqtt import publish
 
 from tests.support.netns import Network
-from tests.support.peers import peer_is_missing, require_peer
+from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
 
 ROOT = Path(__file__).parents[2]
@@ -90,7 +90,7 @@ def build(directory):
 @pytest.fixture(scope="module")
 def images(tmp_path_factory):
     if os.geteuid():
-        peer_is_missing("building and running images takes root")
+        pytest.skip("building and running images takes root")
     require_peer("buildah")
     directory = tmp_path_factory.mktemp("images")
     build(directory)

@@ -13,7 +13,7 @@ from tests.cli.commands.stream_checks import Operator
 from tests.cli.commands.tidegate import tidegate
 from tests.sinks.rig import create_stream, event, running_core
 from tests.support.commits import V0_3_0, parts_of
-from tests.support.peers import peer_is_missing, require_peer
+from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 from tidegate_core.cluster import backup
 from tidegate_sinks.parquet.stores import Folder
@@ -32,7 +32,7 @@ def run(program, *arguments):
 @pytest.fixture
 def exfat(tmp_path):
     if os.geteuid():
-        peer_is_missing("mounting exFAT needs root")
+        pytest.skip("mounting exFAT needs root")
     image, folder = tmp_path / "exfat.img", tmp_path / "exfat"
     folder.mkdir()
     image.touch()

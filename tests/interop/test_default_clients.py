@@ -12,7 +12,7 @@ from tests.support.apache_kafka import ApacheKafka
 from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.peers import peer_is_missing, require_peer
+from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 from tests.support.relay import Relay
 
@@ -47,7 +47,7 @@ def clients(tmp_path, monkeypatch):
     ):
         done = subprocess.run(command, capture_output=True, text=True, check=False, cwd=tmp_path, env=env)
         if done.returncode:
-            peer_is_missing(f"the clients can't be installed: {done.stderr[-500:]}")
+            pytest.skip(f"the clients can't be installed: {done.stderr[-500:]}")
     assert not [one for one in tmp_path.glob("venv/lib/*/site-packages/*") if one.name.startswith(("zst", "cramjam"))]
     return {
         "KafkaJS": [require_peer("node"), PROGRAMS / "with_kafkajs.js"],

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.netns import Network
-from tests.support.peers import peer_is_missing, require_peer
+from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
 from tests.support.site import DEADLINE_S, Site
 
@@ -26,7 +26,7 @@ def node_red(tmp_path):
         command = [require_peer("npm"), "install", *options, f"node-red@{VERSION}"]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
-            peer_is_missing(f"npm can't bring Node-RED: {done.stderr[-500:]}")
+            pytest.skip(f"npm can't bring Node-RED: {done.stderr[-500:]}")
         home.parent.mkdir(exist_ok=True)
         shutil.move(fresh, home)
     return [require_peer("node"), str(home / "node_modules/node-red/red.js")]

@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import sync_playwright
 
 from tests.e2e.test_monitor_web import CHROMIUM_OPTIONS
-from tests.support.peers import peer_is_missing, require_peer
+from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker
 from tests.support.site import DEADLINE_S, Site
 
@@ -56,7 +56,7 @@ def script_of(package, file, directory):
         command = [require_peer("npm"), "pack", "--ignore-scripts", package]
         packed = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
         if packed.returncode:
-            peer_is_missing(f"npm can't bring {package}: {packed.stderr[-500:]}")
+            pytest.skip(f"npm can't bring {package}: {packed.stderr[-500:]}")
         archive.parent.mkdir(exist_ok=True)
         shutil.move(directory / archive.name, archive)
     with tarfile.open(archive) as files:

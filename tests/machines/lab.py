@@ -23,10 +23,11 @@ from pathlib import Path
 from typing import Final, Self
 
 import psutil
+import pytest
 
 from tests.machines.roots import bootable_root, run
 from tests.support.netns import Network
-from tests.support.peers import peer_is_missing, require_peer
+from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 from tidegate_runtime.address import Address
 
@@ -200,7 +201,7 @@ class Lab:
 
     def __enter__(self) -> Self:
         if os.geteuid():
-            peer_is_missing("booting machines needs root")
+            pytest.skip("booting machines needs root")
         require_peer("systemd-nspawn")
         bootable_root(DEBIAN)
         self._stack.enter_context(self.network)

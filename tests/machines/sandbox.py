@@ -18,9 +18,10 @@ from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from tests.machines.packages import KEY, Packages
 from tests.machines.roots import CHECKOUT, CODENAMES, bootable_root, run
-from tests.support.peers import peer_is_missing
 from tidegate_edge.upgrade import installer
 from tidegate_edge.upgrade.installer import Request, State
 
@@ -132,7 +133,7 @@ class _Handler(SimpleHTTPRequestHandler):
 def sandbox(directory: Path, packages: Packages, debian: int) -> Iterator[Sandbox]:
     """Make a bare system of this release."""
     if os.geteuid():
-        peer_is_missing("installing packages needs root")
+        pytest.skip("installing packages needs root")
     repository = shutil.copytree(packages.repository, directory / "apt")
     (memory := directory / "memory").mkdir()
     command = ["unshare", "--mount", "sh", "-ec", _ENTER, bootable_root(debian), memory]

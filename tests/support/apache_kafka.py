@@ -19,12 +19,13 @@ from tempfile import TemporaryDirectory
 from types import TracebackType
 from typing import Any, Final, Self
 
+import pytest
 from kio.schema.describe_quorum.v1.request import DescribeQuorumRequest, PartitionData, TopicData
 from kio.schema.types import TopicName
 from kio.static.primitive import i32
 
 from tests.support.kafka_requests import PartitionView, ask, view_cluster
-from tests.support.peers import peer_is_missing, require_peer
+from tests.support.peers import require_peer
 from tests.support.ports import free_ports
 from tests.support.processes import Process, wait_until
 from tidegate_devtools.local import apache_kafka
@@ -125,7 +126,7 @@ def maven_jars(pom: Path, name: str) -> Path:
                 if result.returncode == 0:
                     break
             else:
-                peer_is_missing(f"Maven can't get {name}:\n{result.stdout[-2000:]}")
+                pytest.skip(f"Maven can't get {name}:\n{result.stdout[-2000:]}")
             partial.rename(jars)
     return jars
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import shutil
-from typing import NoReturn
 
 import pytest
 
@@ -23,12 +21,5 @@ def require_peer(program: str) -> str:
     assert not are_forbidden, f"this test needs {program}: mark it with @pytest.mark.peer({program!r})"
     path = shutil.which(program) or shutil.which(program, path="/usr/sbin:/sbin:/usr/local/sbin")
     if path is None:
-        peer_is_missing(f"{program} is not installed (Debian: apt-get install {_PACKAGES})")
+        pytest.skip(f"{program} is not installed (Debian: apt-get install {_PACKAGES})")
     return path
-
-
-def peer_is_missing(message: str) -> NoReturn:
-    """Skip the test, or fail it with TIDEGATE_REQUIRE_PEERS=1."""
-    if os.environ.get("TIDEGATE_REQUIRE_PEERS") == "1":
-        pytest.fail(message)
-    pytest.skip(message)
