@@ -370,10 +370,11 @@ Examples:
   tidegate demo --core 127.0.0.1:9092
 
 Run devices, two edges, a bridge and a three-node core on this machine. Kill a leader and an edge, interrupt the
-uplink, and then verify that every acknowledged event is read exactly once and in order. If not, the exit code is 5.
+uplink, destroy the core and restore an old backup. Then verify that every acknowledged event is read exactly once and
+in order. If not, the exit code is 5.
 
-With --core, --client-properties or --context, the demo runs on that cluster and kills no leader. It creates streams and
-a group named tidegate-demo-*, and deletes them at the end.
+With --core, --client-properties or --context, the demo runs on that cluster and harms none of its nodes. It creates
+streams and a group named tidegate-demo-*, and deletes them at the end.
 """
 
 

@@ -243,7 +243,7 @@ def _show_changes(changes: Sequence[Change], *, as_json: bool) -> None:
     if changed:
         can_name = len(changed) <= _NAMED_FILTERS_MAX and all(change.topic.isprintable() for change in changed)
         only = [word for change in changed for word in ("--topic", change.topic)] if can_name else []
-        say("this applies to new events; to apply it to those in PostgreSQL too, run this with the sink's settings:")
+        say("this applies to new events; to apply it to those in PostgreSQL too, run this with each sink's settings:")
         say(
             f"  sudo tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml {shlex.join(only)}".rstrip()
         )

@@ -52,10 +52,10 @@ class SensorsScreen(TableScreen):
     help_text: ClassVar[str] = (
         "Each row is one field that one device at one site publishes on one topic. Age is the time since the edge "
         "received the value. Trend shows the last values, from the lowest to the highest. The list starts with the "
-        "last 100,000 events of each stream, so a sensor that has been silent for longer is missing. Timestamps, "
-        "sequence numbers and ids are left out. The filter searches site, device, topic and field. The field "
-        "(withheld) stands for numbers that are ambiguous, or don't fit their mapping. On such a row, c copies the "
-        "command that says why."
+        f"last 100,000 events of each of the {STREAMS_MAX} busiest streams, so a sensor that has been silent for "
+        "longer is missing. Timestamps, sequence numbers and ids are left out. The filter searches site, device, topic "
+        "and field. The field (withheld) stands for numbers that are ambiguous, or don't fit their mapping. On such a "
+        "row, c copies the command that says why."
     )
     noun: ClassVar[str] = "sensors"
     columns: ClassVar[tuple[Column, ...]] = _COLUMNS
