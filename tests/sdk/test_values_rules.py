@@ -61,6 +61,10 @@ def test_a_record_has_its_own_name_time_and_unit(payload, expected):
             "m.0.w=1; m.0.timestamp=0; m.1.w=2; m.1.timestamp=0",
         ),
         ({"meters": [{"w": 5, "timestamp": T0}]}, f"meters.0.w=5 @0; meters.0.timestamp={T0} @0"),
+        (
+            {"schedule": [{"time": "06:00", "c": 21}, {"time": "22:00", "c": 17}]},
+            "schedule.0.c=21; schedule.1.c=17",
+        ),
         ({"device_id": "a", "c": 1, "ts": 5}, "c=1; ts=5"),
         ({"pm25": 80, "quality": "bad"}, "pm25=80"),
         ({"time": "2027-01-15T08:50:00", "c": 1}, "c=1"),
@@ -68,6 +72,15 @@ def test_a_record_has_its_own_name_time_and_unit(payload, expected):
 )
 def test_fields_that_were_read_correctly_keep_their_names(payload, expected):
     assert told(payload) == expected
+
+
+@pytest.mark.parametrize(
+    ("behind_s", "age_s"), [(5 * 3600, 0), (12_601, 0), (-3600, 0), (1800, 1800), (3700, 3700), (86_400, 86_400)]
+)
+def test_a_meters_local_time_does_not_move_its_values(behind_s, age_s):
+    payload = {"unixtime": T0, "meters": [{"w": 5, "timestamp": T0 - behind_s}], "log": [{"ts": T0 - 3600, "c": 1}]}
+    ages_s = {one.name: T0 - one.time_ms / 1000 for one in read(payload).values}
+    assert (ages_s["meters.0.w"], ages_s["log.c"]) == (age_s, 3600)
 
 
 def test_a_tags_series_does_not_depend_on_its_position_or_on_the_other_tags():

@@ -42,6 +42,7 @@ _CHANNELS_NAME: Final = re.compile(
     r"(?:meter|channel|phase|relay|input|output|port|cell|string|sensor|probe|light|roller|zone)s$", re.IGNORECASE
 )
 _SAMPLES_NAME: Final = re.compile(r"(?:reading|sample|measurement|record|value|point)s$|history$", re.IGNORECASE)
+_SCHEDULE_NAME: Final = re.compile(r"schedule|timers$", re.IGNORECASE)
 _JSON_STARTS: Final = ('{"', "[{")
 _MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, _JSON_STARTS)]))
 _COUNTER_MIN: Final = 256
@@ -263,7 +264,10 @@ class Reader(Collector):
         for record in records.values():
             groups[record.label.text].append(record)
         if len(groups) == 1 and _are_channels(name, unnamed := groups.get("", ())):
+            uses_own_times = self.uses_own_times
+            self.uses_own_times &= not _is_in_other_zone(unnamed[0].scope.time_ms, scope)
             self._read_positions(name, items, level, _unless_names_differ(name, unnamed, scope))
+            self.uses_own_times = uses_own_times
             return
         if _may_count_rows(records.values()):
             scope = scope.withholding("ambiguous", f"The ids in {quoted(name)} may name sensors or count rows.")
@@ -371,8 +375,11 @@ def _stamp(record: _Record) -> object:
 def _are_channels(name: str, records: Sequence[_Record]) -> bool:
     """Whether unnamed records are the channels of one device, and not the samples of one sensor.
 
-    Channels are alike, and are from the same moment. For a single record, the name of its list decides.
+    Channels are alike, and are from the same moment. For a single record, the name of its list decides. The steps of a
+    schedule count as channels, because their times of day are settings.
     """
+    if records and _SCHEDULE_NAME.search(name) and not any(record.has_time for record in records):
+        return True
     stamps = [_stamp(record) for record in records]
     is_alike = all(record.members.keys() == records[0].members.keys() for record in records)
     if not stamps or not is_alike or stamps.count(stamps[0]) < len(stamps):
@@ -380,6 +387,12 @@ def _are_channels(name: str, records: Sequence[_Record]) -> bool:
     if not stamps[0] or _CHANNELS_NAME.search(name):
         return True
     return not _SAMPLES_NAME.search(name) and any(record.members != records[0].members for record in records)
+
+
+def _is_in_other_zone(time_ms: int, scope: Scope) -> bool:
+    """Whether this is the payload's own time in a zone west of UTC. Shelly's meters write that as a Unix time."""
+    half_hours, rest_ms = divmod(scope.time_ms - time_ms + 2_000, 1_800_000)
+    return scope.is_timed and 2 <= half_hours <= 24 and rest_ms <= 4_000
 
 
 def _may_count_rows(records: Collection[_Record]) -> bool:
