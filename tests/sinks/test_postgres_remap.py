@@ -135,6 +135,7 @@ async def test_a_remap_leaves_what_todays_sink_would_have_written_and_counts_it(
     old, new = set(before[0]), set(after[0])
     changes = len(new - old), len(old - new), len(old & new), len(new_series - old_series), len(old_series - new_series)
     assert counts == foreseen == RemapCounts(len(MISREAD), *changes)
+    assert counts.removed_fields == foreseen.removed_fields != {}
     assert (query(misread, right), len(new_series)) == (ids, row_count(dsn, "readings_series"))
     assert query(misread, "SELECT kind FROM readings_problems WHERE needs_attention") == []
     assert await remap(misread) == RemapCounts(len(MISREAD), values_unchanged=len(new))
@@ -314,4 +315,6 @@ def test_reload_and_remap_print_true_counts_beside_a_running_sink(core, misread,
             "Events read: 1.",
             "Values added: 0. Removed: 1. Unchanged: 1.",
             "Series added: 0. Removed: 1.",
+            "The removed series include these fields:",
+            "  rssi on t",
         ]

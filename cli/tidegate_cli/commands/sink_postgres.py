@@ -12,7 +12,7 @@ from tidegate_admin.components import Component
 from tidegate_cli.commands.components import add_component_command
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
-from tidegate_cli.commands.terminal import progress_shown
+from tidegate_cli.commands.terminal import printable, progress_shown
 from tidegate_wire.errors import ConfigError, RefusedError
 
 if TYPE_CHECKING:
@@ -160,6 +160,9 @@ def _remap(call: ComponentCall, *, topics: list[str] | None, sites: list[str] | 
         f"Values added: {counts.values_added:,}. Removed: {counts.values_removed:,}. Unchanged: {unchanged:,}.",
         f"Series added: {counts.series_added:,}. Removed: {counts.series_removed:,}.",
     ]
+    if counts.removed_fields:
+        lines.append("The removed series include these fields:")
+        lines += [printable(f"  {name} on {topic}") for name, topic in sorted(counts.removed_fields.items())]
     if counts.values_kept or counts.summaries_kept:
         lines.append(
             "Kept as they are, because their raw events no longer exist: "

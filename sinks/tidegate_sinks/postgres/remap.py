@@ -15,7 +15,7 @@ import sqlite3
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from psycopg import errors
@@ -45,6 +45,7 @@ _PAGE_VALUES: Final = 20_000
 """A page ends at this many stored values. Its bytes limit the new ones."""
 _PAGE_HOURS: Final = 200
 _PAGE_SERIES: Final = 1_000
+_NAMED_FIELDS_MAX: Final = 100
 _HOUR_US: Final = 3_600_000_000
 
 _LOCK: Final = f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK}); SELECT pg_advisory_xact_lock({SERIES_LOCK})"
@@ -65,6 +66,7 @@ _FIND_EMPTY: Final = """
     AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
     AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL
 """
+_NAME_SERIES: Final = "SELECT field, topic FROM {series} WHERE id = ANY($1::bigint[]) ORDER BY field, topic"
 _DELETE_SERIES: Final = "DELETE FROM {series} WHERE id = ANY($1::bigint[])"
 _IS_LIMITED: Final = f"""
     SELECT 1 FROM {{findings}} WHERE kind = '{SERIES}' AND noticed_time >= now()
@@ -91,6 +93,8 @@ class RemapCounts:
     """Hourly summaries of which some values and raw events no longer exist."""
     is_limited: bool = False
     """Whether a limit on series has kept values out."""
+    removed_fields: dict[str, str] = field(default_factory=dict, compare=False)
+    """The first fields of the removed series, each with one of its topics."""
 
 
 async def replace_values(
@@ -204,7 +208,7 @@ class _Round:
                 self._show("Counting values without events", done := done + len(entries), None)
             counts.values_kept = index.count_unsettled()
         for ids in chunks(index.emptied_series(), _PAGE_SERIES):
-            counts.series_removed += len(ids) if self._lease is None else await self._delete_series(ids)
+            counts.series_removed += await self._delete_series(ids)
             self._show("Removing empty series", counts.series_removed, None)
         return counts
 
@@ -342,7 +346,11 @@ class _Round:
 
     async def _delete_series(self, ids: list[int]) -> int:
         async with self._turn():
-            empty = [row[0] for row in await fetch(self._connection, self._schema.statement(_FIND_EMPTY), ids)]
-            await summaries.forget(self._connection, self._schema, empty)
-            await self._connection.execute(self._schema.statement(_DELETE_SERIES), [empty])
-        return len(empty)
+            if self._lease is not None:  # in a dry run, they still have their values
+                ids = [row[0] for row in await fetch(self._connection, self._schema.statement(_FIND_EMPTY), ids)]
+            for name, topic in await fetch(self._connection, self._schema.statement(_NAME_SERIES), ids):
+                if len(self._counts.removed_fields) < _NAMED_FIELDS_MAX:
+                    self._counts.removed_fields.setdefault(name, topic)
+            await summaries.forget(self._connection, self._schema, ids)
+            await self._connection.execute(self._schema.statement(_DELETE_SERIES), [ids])
+        return len(ids)
