@@ -1,6 +1,7 @@
 """Tests with real services what a site keeps when it is replaced, added again or renamed."""
 
 import json
+import socket
 import tomllib
 from contextlib import ExitStack
 
@@ -18,6 +19,7 @@ from tidegate_admin.machine.installation import Installation
 from tidegate_edge import last_backlog
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.tls.identity import TlsIdentity
+from tidegate_wire.errors import RefusedError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -83,6 +85,19 @@ def test_each_replacement_gets_the_join_options(server, tmp_path):
     assert (third["default_stream"], third["keepalive_s"], "metered" in third) == ("mill", 77, False)
     fourth, _ = join(tmp_path / "fourth", replace(server, "mill", "--fresh")[0], listen="127.0.0.1:0")
     assert "default_stream" not in fourth
+
+
+def test_a_replacement_needs_the_inherited_ports_and_not_the_default_ones(server, tmp_path, monkeypatch):
+    join(tmp_path / "old", server.token("weir"), listen="127.0.0.2:0", metrics_listen="127.0.0.3:0")
+    token, new = replace(server, "weir")[0], Installation("edge", EdgeSettings, tmp_path / "new")
+    with socket.create_server(("127.0.0.1", 0)) as other_program:
+        taken = f"127.0.0.1:{other_program.getsockname()[1]}"
+        monkeypatch.setattr("tidegate_admin.machine.edge._METRICS_LISTEN", taken)
+        with pytest.raises(RefusedError, match="the token still works"):
+            join_site(new, token, {"listen": taken})
+        join_site(new, token, {})
+    settings = tomllib.loads(new.config.read_text())
+    assert (settings["listen"], settings["metrics_listen"]) == ("127.0.0.2:0", "127.0.0.3:0")
 
 
 def test_a_replacement_opens_no_listener_without_the_old_password_file(server, tmp_path):

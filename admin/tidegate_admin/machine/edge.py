@@ -25,7 +25,7 @@ from tidegate_edge.configuration.accounts import FILE_NAMES as ACCOUNT_FILES
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.devices.central_access import CentralAccess
 from tidegate_runtime.address import Address, MqttUrl
-from tidegate_runtime.enrolment.tokens import SiteToken
+from tidegate_runtime.enrolment.tokens import REPLACES, SiteToken
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import ConfigError
@@ -47,10 +47,10 @@ def join_site(
 ) -> str:
     """Get the site's certificate, write the edge's settings and unit, and return the site's name.
 
-    The settings, the disk, the host names and the ports are checked before the token is used. The service is not
-    started. A machine that is a site already does not use a reusable token, but a copy of its SD card becomes a new
-    site. At boot, a wrong clock is set to the bridge's. With `is_renamed`, the site takes the token's name, and the
-    caller has sent its backlog.
+    The settings, the disk, the host names and the ports are checked before the token is used, and a replacement's
+    ports after it. The service is not started. A machine that is a site already does not use a reusable token, but a
+    copy of its SD card becomes a new site. At boot, a wrong clock is set to the bridge's. With `is_renamed`, the site
+    takes the token's name, and the caller has sent its backlog.
 
     Raises:
         TidegateError, OSError: the site has not joined; this may be repeated with the same token.
@@ -73,7 +73,8 @@ def join_site(
     proxy = proxy_in(settings)
     for address in () if proxy else (Address.parse(own["join"]), MqttUrl.parse(own["uplink"]).address):
         check_resolves(address.host)
-    if not installation.is_image:
+    may_inherit_ports = REPLACES in SiteToken.parse(token).statement.nonce
+    if not installation.is_image and not may_inherit_ports:
         check_ports(installation, text)
     installation.link_state_to_its_disk()
     files = installation.state / NEXT_TLS if before else tls
@@ -83,6 +84,8 @@ def join_site(
     text = with_values(text, {"id": joined.site})
     if site != joined.site:
         text = with_inherited(installation, text, joined.settings, chosen, notify)
+    if not installation.is_image and may_inherit_ports:
+        check_ports(installation, text, outcome="the token still works on this machine")
     if is_at_boot and joined.time_s and installation.root == Path("/"):
         _correct_clock(joined.time_s)
     if before and before["id"] != joined.site:

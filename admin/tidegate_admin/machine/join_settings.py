@@ -65,7 +65,7 @@ def with_inherited(
             text = with_values(settings_text, {name: offered[name]})
             installation.parse(text)
             if not installation.is_image:
-                check_ports(installation, text)
+                check_ports(installation, text, only=name)
         except (TidegateError, ValueError, TypeError) as error:
             reasons[name] = str(error).removesuffix(f"; {UNCHANGED}")
         else:

@@ -121,16 +121,21 @@ def listen_addresses(installation: Installation, settings_text: str) -> Mapping[
     return make_plan(installation.component, installation.parse(settings_text).model_dump(mode="json")).listens
 
 
-def check_ports(installation: Installation, settings_text: str, *, prefix: str = "") -> None:
+def check_ports(
+    installation: Installation, settings_text: str, *, prefix: str = "", only: str = "", outcome: str = UNCHANGED
+) -> None:
     """Check that the component can listen on all its ports. Its own installed service may hold them.
 
-    `prefix` is what the command's --set option expects before a setting's name.
+    `prefix` is what the command's --set option expects before a setting's name. `only` limits the check to one
+    setting, and `outcome` ends an error's text.
 
     Raises:
         RefusedError: a port is in use.
         ConfigError: this machine can't listen on an address.
     """
     for setting, address in listen_addresses(installation, settings_text).items():
+        if only not in ("", setting):
+            continue
         state = measure_port(setting, address)
         option = f"--set {prefix}{setting}={Address(address.host, 0)}".removesuffix("0") + "PORT"
         if setting.startswith("listeners["):
@@ -138,12 +143,12 @@ def check_ports(installation: Installation, settings_text: str, *, prefix: str =
         if state.error == errno.EADDRINUSE and not _is_held_by(installation, state):
             holder = f"process {', '.join(state.holders)}" if state.holders else "another process"
             raise RefusedError(
-                f"the {installation.component} needs port {address.port}, which is in use by {holder}; {UNCHANGED}",
+                f"the {installation.component} needs port {address.port}, which is in use by {holder}; {outcome}",
                 hint=f"stop that process, or choose another port with {option}",
             )
         if state.error not in (0, errno.EADDRINUSE):
             raise ConfigError(
-                f"the {installation.component} can't listen on {address}: {state.reason}; {UNCHANGED}",
+                f"the {installation.component} can't listen on {address}: {state.reason}; {outcome}",
                 hint=f"`ip address` lists this machine's addresses; change {prefix}{setting} with --set",
             )
 

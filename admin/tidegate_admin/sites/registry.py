@@ -29,7 +29,7 @@ from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.enrolment import EST_PATH, LOST_ROTATION, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, read_pem
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
-from tidegate_runtime.enrolment.tokens import GATEWAY_NAME, REQUIRES_LOGIN, REVOKED_TOKEN, revoking_part
+from tidegate_runtime.enrolment.tokens import GATEWAY_NAME, REPLACES, REQUIRES_LOGIN, REVOKED_TOKEN, revoking_part
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_runtime.tls.identity import TlsTrust, read_certificate
@@ -156,8 +156,12 @@ class SiteRegistry:
             note_token(self._folder, name, signed)
         return tokens
 
-    def _join_token(self, name: str, hosts: Sequence[str], hours: float, *, revokes: bool = False) -> str:
+    def _join_token(
+        self, name: str, hosts: Sequence[str], hours: float, *, revokes: bool = False, inherits: bool = False
+    ) -> str:
         starts_s, nonce = starts_now_s(), secrets.token_hex(8)
+        if inherits:
+            nonce += REPLACES
         if revokes:
             nonce += revoking_part(self._signer, name, starts_s)
         token = Statement(
@@ -166,7 +170,7 @@ class SiteRegistry:
             starts_s=starts_s,
             expires_s=int(time.time() + hours * 3_600),
             hosts=[str(host_name(host).value) for host in hosts],
-            nonce=nonce + REQUIRES_LOGIN * self._inventory.requires_login(name),
+            nonce=nonce + REQUIRES_LOGIN if self._inventory.requires_login(name) else nonce,
         )
         if len(signed := self._signer.state(self.addressed(token))) > _TOKEN_CHARS_MAX:
             raise ConfigError(f"{len(hosts)} hosts don't fit in a token", hint="give fewer --host options")
@@ -193,7 +197,7 @@ class SiteRegistry:
             )
         before = listed.joins.get((name, listed.joined.get(name, 0)))
         self.lock_out(name, remove=False)
-        signed = self._join_token(name, hosts or (before.statement.hosts if before else ()), hours)
+        signed = self._join_token(name, hosts or (before.statement.hosts if before else ()), hours, inherits=inherits)
         note_token(self._folder, name, signed)
         if self.site_list.ask("list", "list").get("has_tokens"):
             settings = self._inherited(before) if before and inherits else None

@@ -20,6 +20,8 @@ GATEWAY_NAME: Final = re.compile(r"admin|anonymous|(core|bridge)-[0-9]+", re.IGN
 
 REVOKED_TOKEN: Final = "token:"
 """A reusable token is revoked under this prefix and its id. No certificate has such a name."""
+REPLACES: Final = "-replaces"
+"""In a nonce, it means that the join may bring the old edge's settings."""
 REQUIRES_LOGIN: Final = "-login"
 """Ends the nonce of a token for a site that has device passwords. Earlier versions would reject a new field."""
 _REVOKES: Final = "~"
