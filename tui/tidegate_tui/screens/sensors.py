@@ -146,7 +146,7 @@ class SensorsScreen(TableScreen):
         """Return the number of marked sensors, and whatever is missing from the list."""
         warnings = [safe_text(self._error)] if self._error else []
         if withheld := sum(sensor.key.field == WITHHELD_FIELD for sensor in self._listed.values()):
-            warnings.append(f"numbers withheld on {units.number_of(withheld, 'topics')}: see `tidegate mapping try`")
+            warnings.append(f"numbers withheld on {units.number_of(withheld, 'topics')} (press ?)")
         if self.index.is_incomplete:
             warnings.append("some sensors are left out (too many, or names too long)")
         if self._unread_streams:
