@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
@@ -73,6 +74,16 @@ def pytest_configure(config):
     os.environ.update(private_home(Path(home.name)))
     for name in ("TIDEGATE_CONTEXT", "TIDEGATE_DEV_DATA_DIR"):
         os.environ.pop(name, None)
+
+
+@pytest.fixture(autouse=True)
+def _own_log_settings():
+    """A command that runs inside a test must not leave later tests with loggers that write to its closed output."""
+    configure = structlog.configure
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(structlog, "configure", lambda **given: configure(**given | {"cache_logger_on_first_use": False}))
+        yield
+    structlog.reset_defaults()
 
 
 def pytest_ignore_collect(collection_path, config):
