@@ -63,7 +63,7 @@ test-rest: $(VENV)/installed
 
 # The tests that are too long for every commit. `make test-machines` runs those that boot machines.
 test-long: $(VENV)/installed
-	$(PYTEST) -m long --ignore tests/machines
+	$(PYTEST) --dist worksteal -m long --ignore tests/machines
 
 # The newest Python repeats the tests of the code that depends most on asyncio, ssl and sqlite3. .ci/setup installs both Pythons.
 on_python = PYTHON="$(CURDIR)/build/python-$(1)/bin/python" VENV=build/venv-$(1)
