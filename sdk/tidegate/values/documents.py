@@ -263,7 +263,7 @@ class Reader(Collector):
         groups: dict[str, list[_Record]] = defaultdict(list)
         for record in records.values():
             groups[record.label.text].append(record)
-        if len(groups) == 1 and _are_channels(name, unnamed := groups.get("", ())):
+        if len(groups) == 1 and _are_channels(name, unnamed := groups.get("", [])):
             uses_own_times = self.uses_own_times
             self.uses_own_times &= not _is_in_other_zone(unnamed[0].scope.time_ms, scope)
             self._read_positions(name, items, level, _unless_names_differ(name, unnamed, scope))
