@@ -20,7 +20,7 @@ from tidegate.kafka_admin import KafkaAdmin
 from tidegate.lost_periods import Doubt, LostPeriod
 from tidegate.partition_ends import measure_ends
 from tidegate_admin.state.model import LossView
-from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.database import Connection, can_continue, fetch, transaction
 from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.target import Source
 from tidegate_sinks.values import storable_time_ms
@@ -188,6 +188,8 @@ class CoreLosses:
                     await connection.execute("SELECT set_config('statement_timeout', $1::text, true)", [timeout])
                     await connection.execute(self._statement(search), [ids])
             except errors.QueryCanceled:
+                if not can_continue(connection):
+                    raise
                 if index == 0:
                     reason = f"the search took more than {timeout}, so the gaps may count events that the table has"
                     _log.warning("sink_gaps_not_compared", gaps=len(ids), reason=reason)

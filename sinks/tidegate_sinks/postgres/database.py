@@ -18,6 +18,7 @@ import psycopg
 from psycopg import errors, sql
 from psycopg.adapt import Dumper
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
+from psycopg.pq import TransactionStatus
 
 from tidegate.errors import ConfigError, RefusedError
 from tidegate_sinks.postgres.rows import EncodedArray
@@ -175,6 +176,11 @@ async def transaction(connection: Connection, *, rolls_back: bool = False) -> As
             if loop.time() >= timer.when():
                 raise _BrokenError(f"a transaction took more than {TRANSACTION_TIMEOUT_S:g} s") from error
             raise
+
+
+def can_continue(connection: Connection) -> bool:
+    """Whether a transaction has survived an error inside a savepoint. It has not if SAVEPOINT or RELEASE failed."""
+    return connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.IDLE)
 
 
 def _break(connection: Connection) -> None:

@@ -22,6 +22,7 @@ from tidegate_sinks.postgres.batch_limit import BatchLimit
 from tidegate_sinks.postgres.database import (
     Connection,
     about_a_row,
+    can_continue,
     fetch,
     transaction,
 )
@@ -98,6 +99,8 @@ class EventWriter:
                 for template in (_INSERT_NEW, UPDATE_LAST):
                     await connection.execute(self._schema.statement(template), as_arrays(()))
         except psycopg.Error as error:  # a statement's trigger may refuse all for now
+            if not can_continue(connection):
+                raise
             about_a_row(error)
 
     async def expect_replay(self, connection: Connection) -> None:

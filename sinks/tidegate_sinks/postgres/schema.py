@@ -9,7 +9,7 @@ import psycopg
 from psycopg import errors, sql
 
 from tidegate.errors import ConfigError
-from tidegate_sinks.postgres.database import Connection, fetch, reason_of
+from tidegate_sinks.postgres.database import Connection, can_continue, fetch, reason_of
 from tidegate_sinks.postgres.definitions import (
     ADD_COLUMNS,
     ADD_HAS_GAPS,
@@ -167,7 +167,7 @@ class Schema:
                 await connection.execute(self.keeping_rights(templates))
                 await connection.execute("SELECT set_config('lock_timeout', $1::text, true)", [lock_timeout])
         except psycopg.Error as error:
-            if connection.closed:
+            if not can_continue(connection):
                 raise
             return error
         return None
