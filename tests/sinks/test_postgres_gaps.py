@@ -43,6 +43,7 @@ def edges_producer(core):
     return create_stream(create_stream(core, "tidegate.losses"), "tidegate.edges").producer()
 
 
+@pytest.mark.parametrize("core", ["own"], indirect=True)  # without other tests' reports of plant-7
 def test_expired_and_dropped_events_are_gaps_once_and_an_edge_has_one_complete_time(core, dsn):
     now_ms, stream, other = round(time.time() * 1000), core.new_stream(1), core.new_stream(1)
     core.produce(stream, 10, partitions=1)

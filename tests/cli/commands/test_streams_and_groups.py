@@ -25,6 +25,7 @@ def test_groups_are_described_reset_and_deleted(core):
     check_groups(core.address)
 
 
+@pytest.mark.parametrize("core", ["own"], indirect=True)  # without other tests' sites
 @pytest.mark.parametrize(("answer", "code"), [(b"\n", 2), (b"y\n", 0)])
 def test_a_terminal_is_asked_before_a_stream_is_deleted(core, answer, code):
     stream = core.new_stream()
