@@ -26,7 +26,7 @@ def eventually(machine, *words, printing=""):
         time.sleep(1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.peer("postgres")
 @pytest.mark.timeout(900)
 @every_release(since=V0_3_0)

@@ -19,7 +19,7 @@ from tidegate import Consumer, Gateway, Login
 from tidegate_admin.sites.enrolment import enrol
 from tidegate_runtime.tls.identity import TlsIdentity
 
-pytestmark = [pytest.mark.slow, pytest.mark.peer("java"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.peer("java"), pytest.mark.timeout(600)]
 
 PATIENCE_S = 120
 TO_KAFKA = manual("operate/move", "Move to Apache Kafka")

@@ -4,7 +4,7 @@ import pytest
 
 from tests.machines.sandbox import publish_tiny_packages, sandbox
 
-pytestmark = [pytest.mark.slow, pytest.mark.peer("mmdebstrap"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.peer("mmdebstrap"), pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
