@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from tests.desired.model_edge import BAD_SETTING, Card
-from tests.desired.model_gateway import ModelGateway
+from tests.desired.model_gateway import ModelGateway, will_of
 from tidegate_admin.accounts.changes import Target
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.desired.folder_records import AccountChange
@@ -326,3 +326,21 @@ def test_an_overwrite_in_a_backup_does_not_revive_an_account_that_was_removed_la
     gateway.run(HOUR_MS)
     assert set(gateway.edges["a"].card.accounts) == {"kept"}
     assert gateway.track("a", "accounts").state is State.NEWER
+
+
+def test_a_last_will_does_not_bring_a_removed_site_back(gateway):
+    gateway.apply(EVERY_SITE, [Layer({"number": 1})])
+    reconciler, edge = gateway.reconciler, gateway.edges["a"]
+    for report, is_listed in ((None, False), (will_of(edge), False), (edge.report(), True), (will_of(edge), True)):
+        reconciler.reported("a", report, gateway.now_ms)
+        reconciler.step(gateway.now_ms)
+        assert ("a" in reconciler.progress) == is_listed
+
+
+def test_a_removed_site_leaves_the_scope_of_earlier_declarations(gateway):
+    gateway.apply(Scope(names=frozenset("ab")), [Layer({"number": 1})])
+    gateway.run(HOUR_MS)
+    gateway.inventory().forget("b")
+    gateway.publish()
+    desired = gateway.reconciler.desired
+    assert [desired.scope_of(one).names for one in desired.declarations.values()] == [{"a"}]

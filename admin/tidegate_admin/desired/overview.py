@@ -37,8 +37,9 @@ async def read_overview(admin: KafkaAdmin, sites: Sequence[str]) -> tuple[list[D
     if not await (store := DesiredStore(admin)).load():
         raise RefusedError(NO_STREAMS, hint="upgrade the bridges, or run `tidegate acl add NAME --role fleet`")
     declared = [
-        Declared(time_of(name), one.subject, _what(one), str(one.scope))
+        Declared(time_of(name), one.subject, _what(one), scope)
         for name, one in sorted(store.state.declarations.items())
+        if (scope := str(store.state.scope_of(one)))
     ]
     standings = [
         Standing(

@@ -82,6 +82,7 @@ class Reconciler:
         self.progress: dict[str, SiteProgress] = {}
         self._token_labels = token_labels
         self._heard: dict[str, _Heard] = {}
+        self._removed: dict[str, None] = {}
         self._outcomes: dict[tuple[str, str], list[Outcome]] = {}
         """By site and subject, the outcomes of the latest attempt that has any."""
         self._rollouts: dict[str, Rollout] = {}
@@ -108,8 +109,13 @@ class Reconciler:
         """Take a record of `tidegate.edges`. None means that the site was removed."""
         if report is None:
             self._heard.pop(site, None)
-            self._due[site] = None
+            self._due[site] = self._removed[site] = None
+            if len(self._removed) > SITES_MAX:
+                del self._removed[next(iter(self._removed))]
             return
+        if site in self._removed and not report.online:
+            return  # the removal disconnects the site, so its last will may follow the tombstone
+        self._removed.pop(site, None)
         if site not in self._heard and len(self._heard) >= SITES_MAX:
             return
         before = self._heard.get(site, _Heard(Reported(), 0, 0))

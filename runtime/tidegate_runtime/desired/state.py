@@ -16,7 +16,7 @@ from tidegate_runtime.desired.declarations import (
     time_of,
 )
 from tidegate_runtime.desired.records import PARTS_MAX, Subject, decode
-from tidegate_runtime.desired.scope import Labels, Match
+from tidegate_runtime.desired.scope import Labels, Match, Scope
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 D = TypeVar("D", bound=Declaration)
@@ -105,11 +105,19 @@ class DesiredState:
         """Return the declaration that counts for a site."""
         by_name, by_match = self._indexed(kind)
         named = by_name.get(site)
-        if named and site in self.labels and time_of(named.id) <= self.labels[site].removed_ms:
+        if named and self._was_removed_since(site, named):
             named = None
         matched = next((one for one in by_match if any(m.has(site, labels) for m in one.scope.matches)), None)
         found = max(filter(None, (named, matched)), key=lambda one: one.id, default=None)
         return found if isinstance(found, kind) else None
+
+    def scope_of(self, declaration: Declaration) -> Scope:
+        """Return a declaration's scope without the named sites that were removed since."""
+        names = (site for site in declaration.scope.names if not self._was_removed_since(site, declaration))
+        return Scope(frozenset(names), declaration.scope.matches)
+
+    def _was_removed_since(self, site: str, declaration: Declaration) -> bool:
+        return site in self.labels and time_of(declaration.id) <= self.labels[site].removed_ms
 
     def superseded_keys(self, new: Declaration) -> list[str]:
         """Return the keys of the declarations that can never count again once `new` is stored."""
