@@ -609,6 +609,24 @@ def test_alarms_get_a_producer_id_before_an_inherited_picture_is_sent_and_its_st
     assert [one.producer_id for one in script.rows(1, "alarms")] == [10], "alarms go on meanwhile"
 
 
+def test_a_stream_that_builds_a_batch_of_its_previous_producer_id_is_left_out_of_the_next_request() -> None:
+    event = a_batch(2)
+    policies = {"alarms": StreamPolicy(priority=9)}
+    script = Script(PICTURE, event, streams=("alarms", "pictures", "events"), policies=policies)
+    for name in ("alarms", "events"):
+        script.rows(1, name)
+    script.welcome(script.connect(), producer_id=10, batch_bytes_max=10**6)
+    script.window.producer_taken(script.now_ms)
+    assert [one.producer_id for one in script.wait(1_000) if isinstance(one, BuildBatchSet)] == [10]
+    for producer_id, batch, streams in ((11, event, {"alarms", "events"}), (12, PICTURE, {"events", "pictures"})):
+        script.ack(batch)
+        script.window.settled(script.now_ms, batch.cut)
+        (hello,) = (one for one in script.outputs() if isinstance(one, SendHello))
+        assert hello.for_streams == streams
+        script.welcome(hello, producer_id=producer_id, batch_bytes_max=10**6)
+        script.window.producer_taken(script.now_ms)
+
+
 def test_no_producer_id_of_another_cluster_is_recorded_before_the_old_batches_are_returned() -> None:
     script = Script(PICTURE, streams=("alarms", "pictures"), last_producer_id=ProducerId(9), cluster="old")
     script.rows(1, "alarms")

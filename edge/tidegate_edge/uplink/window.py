@@ -145,6 +145,7 @@ class Window:
         self._turns = deque(self._streams)
         self._linger_ms = linger_ms
         self._cutting: str | None = None
+        self._cutting_for: tuple[ProducerId, ProducerEpoch] | None = None
         self._taking: tuple[ProducerId, ProducerEpoch] | None = None
         self._taking_for: frozenset[str] = frozenset()
         self._cluster = cluster
@@ -430,7 +431,7 @@ class Window:
         """Whether a stream can move to a new producer id: it has no batch of an id that it has already left."""
         if stream.repair or stream.has_earlier_batches:
             return False
-        return stream.producer is not None or stream.name != self._cutting
+        return stream.name != self._cutting or stream.producer == self._cutting_for
 
     def _enter(self, cluster: str) -> None:
         """Handle a change of cluster.
@@ -479,7 +480,7 @@ class Window:
         assert producer is not None
         self._turns.remove(name)
         self._turns.append(name)
-        self._cutting = name
+        self._cutting, self._cutting_for = name, producer
         stream.due_rows = stream.unbatched_rows
         self._outputs.append(
             BuildBatchSet(
