@@ -1,7 +1,7 @@
 """From simulated devices into PostgreSQL, with a kill -9 of every process on the way."""
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from statistics import fmean
@@ -33,10 +33,16 @@ def publish(directory, name, edge, *options, seconds):
     return {(entry.device, entry.sequence) for entry in read_ledger(ledger) if entry.state == "acknowledged"}
 
 
+def assert_same_rows(found, expected):
+    """Show only the difference. pytest takes many minutes to compare two long lists line by line."""
+    surplus, missing = Counter(found) - Counter(expected), Counter(expected) - Counter(found)
+    assert not surplus + missing, f"surplus: {list(surplus)[:20]}, missing: {list(missing)[:20]}"
+
+
 def assert_values_and_summaries_are_those_of(dsn, events):
     """`events` are the pairs of device and sequence that the table must have."""
     values = query(dsn, "SELECT device, value FROM readings_fields WHERE field = 'sequence'")
-    assert sorted(values) == sorted(events)
+    assert_same_rows(values, events)
     by_device = defaultdict(list)
     for device, sequence in events:
         by_device[device].append(sequence)
@@ -55,7 +61,7 @@ def assert_values_and_summaries_are_those_of(dsn, events):
         measured.append((device, time, value := sample["value"]))
         by_hour[device, time.astimezone(UTC).replace(minute=0, second=0, microsecond=0)].append(value)
     stored = query(dsn, "SELECT device, event_time, value FROM readings_fields WHERE field = 'value'")
-    assert sorted(stored) == sorted(measured)
+    assert_same_rows(stored, measured)
     hourly = "SELECT device, hour, count, minimum, maximum, mean FROM readings_hourly WHERE field = 'value'"
     assert {row[:2]: row[2:] for row in query(dsn, hourly)} == {
         key: (len(all_), min(all_), max(all_), pytest.approx(fmean(all_))) for key, all_ in by_hour.items()

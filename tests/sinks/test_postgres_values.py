@@ -196,6 +196,16 @@ async def test_a_reload_fills_any_emptied_table_and_counts_nothing_twice(dsn, em
     assert (row_count(dsn), row_count(dsn, "readings_fields"), query(dsn, HOURLY)) == (3, 3, [(3, 0, 2, 1)])
 
 
+async def test_an_event_keeps_its_values_when_another_site_has_one_with_its_sequence_number_and_receive_time(dsn):
+    first = reading(0, 1, NOW_MS)
+    twin = replace(first, offset=2, headers=[("edge", b"lima"), *first.headers[1:]])
+    for events in ([first], [reading(1, 2, NOW_MS), twin]):  # a sink that starts searches for stored values
+        async with opened(dsn) as target:
+            await target.write(batch_of(events))
+    found = query(dsn, "SELECT edge, value FROM readings_fields ORDER BY 1, 2")
+    assert found == [("lima", 1), ("plant-7", 1), ("plant-7", 2)]
+
+
 async def test_earlier_tables_are_upgraded_beside_two_sinks_and_through_a_crash(postgres, dsn, monkeypatch):
     events = [one for one in hostile_events() if one.payload not in NOT_JSONB]
     events += [data(90, Metric(None, "Int16", -12, 2_000, alias=1))]

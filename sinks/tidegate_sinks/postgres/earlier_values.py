@@ -45,8 +45,11 @@ _FIND: Final = f"""
         ) AS v
         EXCEPT SELECT * FROM unnest($7::bigint[], $8::timestamptz[], $9::bigint[])
     )
-    SELECT DISTINCT key FROM stored JOIN unnest($10::bigint[], $11::bigint[]) AS events (key, block)
+    SELECT DISTINCT number FROM stored
+    JOIN unnest($10::integer[], $11::bigint[], $12::bigint[], $13::text[], $14::text[])
+        AS e (number, key, block, edge, stream)
     ON id / {REPEATS_END} = block AND id - key BETWEEN 0 AND {REPEATS_END - 1}
+    WHERE (SELECT (s.edge, s.stream) = (e.edge, e.stream) FROM {{series}} AS s WHERE s.id = stored.series)
 """
 _READ_MAPPINGS: Final = "SELECT settings FROM {mappings} ORDER BY first_used DESC"
 _STORE_MAPPINGS: Final = """
@@ -68,7 +71,7 @@ async def remember_mappings(connection: Connection, schema: Schema, events: Iter
 async def read_otherwise(
     connection: Connection, schema: Schema, events: Sequence[Event], rows: Sequence[bytes]
 ) -> set[int]:
-    """Return the key of each event that has a stored value which is not among the encoded `rows`."""
+    """Return the index of each event that has a stored value which is not among the encoded `rows`."""
     used = await _used_mappings(connection, schema) if schema.version > 2 else []
     times_ms: defaultdict[Origin, set[int]] = defaultdict(set)
     matching: dict[str, list[TopicMappings]] = {}
@@ -81,7 +84,11 @@ async def read_otherwise(
     names = as_lists(tuple(map(storable_text, origin)) for origin, _ in ranges)
     bounds = as_arrays([b"\0\2" + time_field(first) + time_field(last) for _, (first, last) in ranges], _RANGE_COLUMNS)
     primary_keys = as_arrays(rows, dict(list(VALUE_COLUMNS.items())[:3]))
-    blocks = as_lists((key, key // REPEATS_END + step) for key in map(event_key, events) for step in (0, 1))
+    blocks = as_lists(
+        (index, key, key // REPEATS_END + step, storable_text(event.edge), storable_text(event.stream))
+        for index, (event, key) in enumerate(zip(events, map(event_key, events), strict=True))
+        for step in (0, 1)
+    )
     return {row[0] for row in await fetch(connection, schema.statement(_FIND), *names, *bounds, *primary_keys, *blocks)}
 
 

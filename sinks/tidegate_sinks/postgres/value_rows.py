@@ -175,7 +175,7 @@ def received_ms(event: Event) -> int:
 
 
 def event_key(event: Event) -> int:
-    """The number that stands for an event in the ids of its values."""
+    """The number that stands for an event in the ids of its values. Another edge or stream may have the same one."""
     return _key(event, event.edge, received_ms(event))
 
 

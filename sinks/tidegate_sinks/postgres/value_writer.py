@@ -23,7 +23,7 @@ from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.series import SeriesCatalog
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.summaries import add_points
-from tidegate_sinks.postgres.value_rows import VALUE_COLUMNS, Series, ValueEncoder, event_key
+from tidegate_sinks.postgres.value_rows import VALUE_COLUMNS, Series, ValueEncoder
 
 _CHUNK_VALUES: Final = 1_500
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
@@ -127,8 +127,8 @@ class ValueWriter:
             is_stale = any(one.rows is encoder.ready and ids.get(one.key) != one.id for one in encoder.series)
             return encoder.events if is_stale else None
         rows = [row for one in _admitted(encoder, ids) for row in one.rows]
-        keys = await read_otherwise(connection, self._schema, encoder.events, rows) if encoder.series else None
-        return [event for event in encoder.events if event_key(event) not in keys] if keys else None
+        stored = await read_otherwise(connection, self._schema, encoder.events, rows) if encoder.series else None
+        return [event for index, event in enumerate(encoder.events) if index not in stored] if stored else None
 
     async def _store_rows(self, connection: Connection, series: Sequence[Series], *, expects_duplicates: bool) -> bool:
         rows = [row for one in series for row in one.rows]
