@@ -118,6 +118,7 @@ class ReplicaManager:
         self._hosted: dict[ReplicaKey, HostedReplica] = {}
         self._partitions: dict[tuple[str, int], Partition] = {}
         self._fetchers: dict[NodeId, LeaderFetcher] = {}
+        self._is_closed = False
         self._told_by: set[NodeId] = set()
         """The nodes that have sent their full list of leaderships and have not been considered dead since."""
         self.sessions = FollowerSessions(
@@ -220,6 +221,7 @@ class ReplicaManager:
 
     async def close(self) -> None:
         """Stop at once. For a graceful shutdown, call `leader_balancer.hand_over_all` first."""
+        self._is_closed = True
         self._deadlines.close()
         await self._watch.close()
         await self.announcer.close()
@@ -311,7 +313,7 @@ class ReplicaManager:
         is_leader, epoch, leader = hosted.standing = standing
         hosted.term += 1
         partition, key = hosted.partition, hosted.key
-        if old_leader is not None and old_leader != self.node_id:
+        if old_leader in self._fetchers:
             self._fetchers[old_leader].leave(hosted)
         if was_leader:
             self.sessions.stopped(hosted)
@@ -331,7 +333,7 @@ class ReplicaManager:
         self.leaders.followed(Leadership(key, epoch, leader, partition.voters, (leader,)))
         if hosted.awaits_leader:
             self._loop.call_soon(self._refetch, hosted)
-        elif hosted.replica.role is Role.FOLLOWER:
+        elif hosted.replica.role is Role.FOLLOWER and not self._is_closed:
             self._fetcher(leader).follow(hosted)
 
     def _begin_leading(self, hosted: HostedReplica) -> None:
