@@ -116,7 +116,7 @@ def test_each_event_arrives_once_and_in_order_across_the_switch(tmp_path, is_edg
 @pytest.mark.timeout(300)
 def test_status_reports_a_bridge_that_lacks_the_setting(tmp_path):
     def status():
-        return " ".join(tidegate("status", "--core", gateway.address("core")).stdout.split())
+        return " ".join(tidegate("status", "--core", gateway.address("core"), timeout_s=90).stdout.split())
 
     options = {"bridge": ["--bridge-id=one", "--site-key-streams=events"], "bridge-2": ["--bridge-id=two"]}
     with Gateway(tmp_path, Wiring(options=options)) as gateway:

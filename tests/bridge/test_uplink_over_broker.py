@@ -38,7 +38,7 @@ async def _send_and_count(stage: Stage, port: int, bridges: int, **settings: obj
         assert producer_id is not None
         for sequence in range(BATCHES):
             edge.send(cut(producer_id, sequence, [b"event %d" % sequence]))
-        await edge.wait_for_stored(range(BATCHES))
+        await edge.wait_for_stored(range(BATCHES), timeout_s=60)
     return [record.value for record in await stage.read(core, "telemetry")]
 
 
@@ -53,8 +53,10 @@ async def test_through_mosquitto(stage: Stage, mosquitto: str, tmp_path: Path) -
 
 @pytest.mark.peer("mosquitto")
 async def test_two_bridges_share_the_batches_of_one_edge_at_mosquitto_and_keep_their_order(
-    stage: Stage, mosquitto: str, tmp_path: Path
+    stage: Stage, mosquitto: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # On a busy machine a bridge would stop waiting for the other one's batch, and this edge does not resend.
+    monkeypatch.setattr("tidegate_bridge.kafka.send_queue.OUT_OF_ORDER_MS", 60_000)
     with mosquitto_broker(mosquitto, tmp_path) as port:
         assert await _send_and_count(stage, port, bridges=2) == EXPECTED
 

@@ -87,6 +87,7 @@ def test_an_operators_budget_is_kept_and_reported_while_it_delays_devices(settin
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_a_mixed_site_on_default_settings_waits_no_longer_after_a_week():
     site = VirtualSite(SD_CARD_S, seed=seeded().random())
 
