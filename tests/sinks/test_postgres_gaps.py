@@ -84,6 +84,7 @@ def test_a_loss_in_the_core_is_a_gap_only_as_far_as_the_table_lacks_its_events(c
 
     period = {"cause": "deleted", "from_ms": 1_700_000_001_000, "to_ms": 1_700_000_002_000}
     core.produce(stream, 10, partitions=1)
+    copy_with()
     copy_with((1, 4, period), (8, 20, period | {"kept": 13}))
     columns = "cause, count, extract(epoch FROM from_time), extract(epoch FROM to_time)"
     assert query(dsn, f"SELECT {columns} FROM readings_gaps") == [("lost", 10, 1_700_000_001, 1_700_000_002)]
