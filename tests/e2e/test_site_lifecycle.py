@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 from paho.mqtt import publish
 
-from tests.support.commits import V0_2_0_PREVIEW, every_release
+from tests.support.commits import V0_2_0_PREVIEW, V0_4_0, every_release
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S, Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, heard
@@ -118,7 +118,8 @@ def test_a_released_edge_joins_with_a_second_token(server, tmp_path, release):
     server.token(name)
     site.must(*site.edge_join(server.token(name)))
     assert is_admitted(server, site)
-    assert "no record of the options" in replace(server, name)[1]
+    note = "no record of the options" if release < V0_4_0 else "the new edge gets these settings"
+    assert note in replace(server, name)[1]
 
 
 @pytest.mark.long

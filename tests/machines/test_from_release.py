@@ -8,7 +8,7 @@ from tests.machines.manual import commands_of, follow
 from tests.machines.packages import Packages
 from tests.machines.readings import assert_table_is_complete
 from tests.machines.roots import run
-from tests.support.commits import V0_3_0, every_release
+from tests.support.commits import V0_3_0, V0_4_0, every_release
 from tests.support.processes import wait_until
 
 PAGE = "operate/upgrade"
@@ -16,7 +16,7 @@ PAGE = "operate/upgrade"
 pytestmark = [pytest.mark.long, pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 
 
-@every_release(since=V0_3_0)
+@every_release(since=V0_3_0, before=V0_4_0)  # the manual describes the upgrade to 0.4.0
 def test_no_reading_is_lost_and_nothing_needs_attention(tmp_path, release):
     run("cp", "-r", release.tree(), tree := tmp_path / "source")  # a build writes into its tree
     (step,) = commands_of(PAGE, "2. Upgrade the sites")

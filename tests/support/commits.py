@@ -63,9 +63,9 @@ RELEASES = (
     V0_2_0_PREVIEW := Release("2026-12-25", "0.2.0-preview", "75df0a4", "0.2.0.dev0"),
     V0_2_0 := Release("2026-12-26", "0.2.0", "8fcca39", "0.2.0.dev0"),
     V0_3_0 := Release("2026-12-27", "0.3.0", "518f5a8", "0.3.0"),
+    V0_4_0 := Release("2026-12-30", "0.4.0", "b1dce1e", "0.4.0"),
 )
 """Oldest first. After a release, add it here, and the upgrade tests start from it too."""
-NEWEST = RELEASES[-1]
 
 EVENT_LOG_2 = Release("2026-12-25", "event-log-2", "5aef311", "0.2.0.dev0")
 """No release writes this format, but the edge still migrates it."""
