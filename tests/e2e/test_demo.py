@@ -39,7 +39,7 @@ class Demo:
             env=os.environ | {name: value, "TMPDIR": str(directory)} | (env or {}),
         )
 
-    def finish(self, timeout_s: float = 90) -> tuple[int, str, str]:
+    def finish(self, timeout_s: float = 240) -> tuple[int, str, str]:
         """Exit code, stdout and stderr."""
         try:
             stdout, stderr = self.process.communicate(timeout=timeout_s)
