@@ -377,7 +377,7 @@ class Site:
 
     async def _listen(self, make, _address, **_):
         self._make_protocol = make
-        socket = SimpleNamespace(getsockname=lambda: ("10.0.0.1", 1883))
+        socket = SimpleNamespace(getsockname=lambda: ("10.0.0.1", 1883), fileno=lambda: -1)
         return SimpleNamespace(sockets=[socket], close=lambda: None, wait_closed=partial(asyncio.sleep, 0))
 
     async def _open_database(self, path, options):

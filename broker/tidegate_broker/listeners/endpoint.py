@@ -32,6 +32,7 @@ from tidegate_broker.storage.host import Append, Host, MemoryHost
 from tidegate_broker.storage.journal import Kept
 from tidegate_runtime.address import Address
 from tidegate_runtime.boot_clock import BootClock
+from tidegate_runtime.listeners import stop_listening
 from tidegate_runtime.tasks import closing_timeout, spawn_for_client
 from tidegate_runtime.tls.acceptor import Guest, TlsAcceptor
 from tidegate_runtime.tls.certificates import Certificate
@@ -245,9 +246,8 @@ class MqttEndpoint:
         MQTT 5 clients get "server shutting down". An `append` that does not finish in time is cancelled.
         """
         loop = self._loop
+        await stop_listening(self._listeners)
         self._closing = True
-        for listener in self._listeners:
-            listener.close()
         for acceptor in self._acceptors:
             acceptor.close()
         for protocol in self._protocols:

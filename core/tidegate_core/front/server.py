@@ -16,6 +16,7 @@ from tidegate_core.front.handlers.peer import PeerServer
 from tidegate_core.front.node import Node
 from tidegate_core.settings import CoreSettings, Listener
 from tidegate_runtime.address import Address
+from tidegate_runtime.listeners import stop_listening
 from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.acceptor import TlsAcceptor
 from tidegate_runtime.tls.identity import TlsCertificate, read_certificate
@@ -127,8 +128,7 @@ class KafkaServer:
         if self._sweeper is not None:
             self._sweeper.cancel()
             await asyncio.gather(self._sweeper, return_exceptions=True)
-        for server in self._servers:
-            server.close()
+        await stop_listening(self._servers)
         for acceptor in self._acceptors:
             acceptor.close()
         connections = self.context.connections()

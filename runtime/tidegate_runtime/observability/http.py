@@ -18,6 +18,7 @@ import h11
 import structlog
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.listeners import stop_listening
 from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 
 READ_BYTES: Final = 4_096
@@ -104,7 +105,7 @@ class HttpServer:
     async def close(self) -> None:
         """Stop listening, and end every connection."""
         if self._server is not None:
-            self._server.close()
+            await stop_listening([self._server])
         await cancel_and_wait(self._tasks)
         if self._server is not None:
             await self._server.wait_closed()
@@ -121,6 +122,7 @@ class HttpServer:
         task = spawn_for_client(self._serve(reader, writer), name="observability http")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(lambda _: writer.transport.abort())  # it may be cancelled before its first step
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
