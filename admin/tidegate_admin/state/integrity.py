@@ -17,6 +17,8 @@ time than all before it. The check of that edge then starts again.
 
 After a loss in the core, an edge resends events that the audit may have read before, or has passed over. As many
 duplicates and late events as the edge reports to resend are not counted, nor as many gaps as it has still to fill.
+The report can arrive after the events, so duplicates and late events count only after `REPEAT_SETTLES_S`. Until then,
+the finding is not `compared`.
 """
 
 from __future__ import annotations
@@ -33,6 +35,9 @@ GAP_SETTLES_S: Final = 15.0
 
 A loss record goes with the edge's next batch and arrives within seconds, as do the other partitions.
 """
+
+REPEAT_SETTLES_S: Final = 15.0
+"""How long a duplicate or a late event waits for the report of a resend, which the edge sends when it begins one."""
 
 READ_BACK_S: Final = 3.0
 """How long it may take to read back the events that an edge reports as committed."""
@@ -108,6 +113,11 @@ class _Pair:
     read: int = 0
     doubles: int = 0
     out_of_order: int = 0
+    waiting_repeats: tuple[int, int] = (0, 0)
+    """What `doubles` and `out_of_order` were at `waiting_since_s`."""
+    waiting_since_s: float = 0.0
+    settled_repeats: tuple[int, int] = (0, 0)
+    """`waiting_repeats`, once they have waited for long enough."""
     judged_to: int = 0
     """Gaps up to this number were judged permanently, and their ranges were dropped."""
     judged_gaps: int = 0
@@ -219,6 +229,8 @@ class Integrity:
             read=old.read,
             doubles=doubles,
             out_of_order=out_of_order,
+            waiting_repeats=(doubles, out_of_order),
+            settled_repeats=(doubles, out_of_order),
             judged_gaps=found.gaps,
             judged_lost=found.lost,
             restored_at_ms=old.received_ms,
@@ -319,6 +331,7 @@ class Integrity:
         """Advance the time. Call this at least every few seconds."""
         for pair in self._pairs.values():
             _follow_reports(pair, now_s)
+            _settle_repeats(pair, now_s)
             if not pair.seen.lasts or now_s - pair.mark_s < GAP_SETTLES_S:
                 continue
             pair.settled_to, pair.mark_to, pair.mark_s = pair.mark_to, pair.seen.lasts[-1], now_s
@@ -360,6 +373,13 @@ def _follow_reports(pair: _Pair, now_s: float) -> None:
     pair.is_read_back = now_s - pair.owed_s < READ_BACK_S
 
 
+def _settle_repeats(pair: _Pair, now_s: float) -> None:
+    if pair.waiting_repeats == pair.settled_repeats:
+        pair.waiting_repeats, pair.waiting_since_s = (pair.doubles, pair.out_of_order), now_s
+    if now_s - pair.waiting_since_s >= REPEAT_SETTLES_S:
+        pair.settled_repeats = pair.waiting_repeats
+
+
 def _has_open_gap(pair: _Pair, judged_to: int) -> bool:
     """Whether some numbers are missing and not judged yet. That is always so in a stream with several partitions."""
     if len(pair.highest) > 1 and judged_to:
@@ -385,6 +405,8 @@ def _finding(edge: str, stream: str, pair: _Pair, *, live: bool) -> AuditResult:
     if spread:
         gaps = max(0, gaps - pair.proven[1])
     gaps, lost = gaps + pair.judged_gaps, lost + pair.judged_lost
+    doubles, out_of_order = pair.settled_repeats
+    has_new_repeats = pair.settled_repeats != (pair.doubles, pair.out_of_order)
     return AuditResult(
         edge=edge,
         stream=stream,
@@ -392,10 +414,10 @@ def _finding(edge: str, stream: str, pair: _Pair, *, live: bool) -> AuditResult:
         read_from=pair.seen.firsts[0],
         read_to=pair.seen.lasts[-1],
         gaps=gaps,
-        doubles=pair.doubles,
-        out_of_order=pair.out_of_order,
+        doubles=doubles,
+        out_of_order=out_of_order,
         lost=lost,
-        compared=live and pair.is_read_back and not _has_open_gap(pair, limit),
+        compared=live and pair.is_read_back and not has_new_repeats and not _has_open_gap(pair, limit),
         restored=bool(pair.restored_at_ms),
         resent=pair.resent,
     )

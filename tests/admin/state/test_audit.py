@@ -22,6 +22,7 @@ from tidegate.event import StreamPartition
 from tidegate_admin.state.auditor import Auditor
 from tidegate_admin.state.feed import TailFrom
 from tidegate_admin.state.integrity import AuditResult
+from tidegate_admin.state.kafka_feed import KafkaFeed
 from tidegate_admin.state.model import Health, IntegrityRow, Snapshot
 
 SETTLED_S = 60.0
@@ -31,7 +32,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def impatient(monkeypatch: pytest.MonkeyPatch, repeats_count_at_once: None) -> None:
     """Gaps are judged soon: for tests that look only at what is found in the end."""
     monkeypatch.setattr("tidegate_admin.state.integrity.GAP_SETTLES_S", 1.0)
 
@@ -56,22 +57,27 @@ def _counts(picture: Snapshot) -> tuple[int, int, int, int] | None:
     return None if row is None else (row.read, row.acknowledged, row.committed, row.buffered)
 
 
+def _collect_wrong_rows(feed: KafkaFeed) -> list[IntegrityRow]:
+    """Return a list that gets every row with a fault, even if the row is shown only for a moment."""
+    wrong: list[IntegrityRow] = []
+    feed.subscribe(
+        lambda picture: wrong.extend(row for row in picture.integrity if row.gaps or row.doubles or row.out_of_order)
+    )
+    return wrong
+
+
 def _has_read(picture: Snapshot, number: int) -> bool:
     row = _row(picture)
     return row is not None and row.read >= number
 
 
+@pytest.mark.usefixtures("repeats_count_at_once")
 async def test_an_outage_of_a_stream_spread_by_device_leaves_nothing_missing_double_or_out_of_order(
     tmp_path: Path,
 ) -> None:
     with _gateway(tmp_path, "--default-partition-by", "device") as (gateway, relay):
         async with watching(gateway.address("core"), audit_from=TailFrom.EARLIEST) as feed:
-            wrong: list[IntegrityRow] = []
-            feed.subscribe(
-                lambda picture: wrong.extend(
-                    row for row in picture.integrity if row.gaps or row.doubles or row.out_of_order
-                )
-            )
+            wrong = _collect_wrong_rows(feed)
             fleet = gateway.start_fleet(devices=20, rate_hz=20, seconds=8)
             await see(feed, lambda seen: _has_read(seen, 500))
             relay.cut()
@@ -146,6 +152,7 @@ async def test_events_that_are_missing_double_or_out_of_order_are_found_and_told
             ]
 
 
+@pytest.mark.usefixtures("repeats_count_at_once")
 async def test_an_audit_that_retention_overtook_goes_on_where_the_log_begins(tmp_path: Path) -> None:
     with Gateway(tmp_path) as gateway:
         gateway.start("core")
@@ -190,7 +197,6 @@ async def test_a_quiet_edge_reports_while_it_is_watched_and_is_missed_when_its_l
             await see(feed, lambda seen: any(alert.kind in ("silent", "offline") for alert in seen.alerts))
 
 
-@pytest.mark.usefixtures("impatient")
 async def test_a_core_that_was_put_back_gets_its_events_again_and_none_counts_twice(tmp_path: Path) -> None:
     with _gateway(tmp_path) as (gateway, _), Device(gateway.ports["edge"], "pump-7") as device:
 
@@ -206,11 +212,15 @@ async def test_a_core_that_was_put_back_gets_its_events_again_and_none_counts_tw
         publish(40)
         async with watching(gateway.address("core")) as feed:
             await see(feed, lambda seen: _counts(seen) == (70, 70, 70, 0) and _row(seen).health is Health.OK)
+            wrong = _collect_wrong_rows(feed)
             gateway.stop("core")
             shutil.rmtree(gateway.data_dir("core"))
             shutil.move(tmp_path / "copy", gateway.data_dir("core"))
             gateway.start("core")
             await see(feed, lambda seen: seen.repair is not None and seen.repair.returned == 40, SETTLED_S)
             await asyncio.to_thread(publish, 1)
-            row = _row(await see(feed, lambda seen: _counts(seen) == (71, 71, 71, 0), SETTLED_S))
-            assert (row.gaps + row.lost, row.doubles) == (0, 0)
+            picture = await see(feed, lambda seen: _row(seen).read_to == 71 and _row(seen).compared, SETTLED_S)
+            row = _row(picture)
+            # If the offsets have jumped by the time that the audit starts again, it begins with the resent events.
+            assert (row.read_from, row.read) in ((1, 71), (31, 41))
+            assert (row.committed, row.health, wrong) == (71, Health.OK, [])

@@ -17,7 +17,7 @@ from tidegate_admin.state.model import Health, LinkState, PartitionView, Snapsho
 STREAM = "telemetry"
 PARTITIONS = 6
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("repeats_count_at_once")]
 
 
 @pytest.fixture(scope="module")

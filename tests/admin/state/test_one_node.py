@@ -46,6 +46,7 @@ def test_a_core_that_is_no_address_is_refused_at_once() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("repeats_count_at_once")
 async def test_the_numbers_of_a_picture_are_those_of_the_gateway(gateway: Gateway) -> None:
     async with watching(gateway.address("core"), audit_from=TailFrom.EARLIEST) as feed:
         assert feed.snapshot.link.state is LinkState.CONNECTING
@@ -108,6 +109,7 @@ async def test_an_edge_that_dies_is_an_alert_and_its_way_back_ends_it(gateway: G
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("repeats_count_at_once")
 async def test_a_core_that_is_gone_leaves_the_last_values_and_is_found_again(gateway: Gateway) -> None:
     async with watching(gateway.address("core")) as feed:
         fleet = gateway.start_fleet(devices=DEVICES, rate_hz=RATE_HZ, seconds=1)

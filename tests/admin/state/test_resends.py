@@ -12,7 +12,7 @@ from tidegate_admin.ca.authority import CLOCK_SLACK, make_authority, read_author
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.revocations import Membership
 from tidegate_admin.state.ca_folder import CaFolderReader
-from tidegate_admin.state.integrity import GAP_SETTLES_S, Integrity
+from tidegate_admin.state.integrity import GAP_SETTLES_S, REPEAT_SETTLES_S, Integrity
 from tidegate_admin.state.model import CaFolderView
 from tidegate_admin.state.resend_wait import has_ended
 from tidegate_admin.state.tracker import FeedState
@@ -246,3 +246,32 @@ def test_the_audit_excuses_only_what_a_resend_explains(sequences, counts, wrong)
     for step in range(1, 5):
         integrity.settle(step * 2 * GAP_SETTLES_S)
     assert [(one.gaps, one.doubles, one.out_of_order) for one in integrity.findings()] == [wrong]
+
+
+@pytest.mark.parametrize(("sequences", "repeats"), [([1, 2, 3, 4, 3, 4, 5], (2, 0)), ([1, 2, 5, 3, 4], (0, 2))])
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_the_audit_waits_for_a_report_that_arrives_after_the_resent_events(sequences, repeats, is_reported) -> None:
+    integrity = Integrity()
+    integrity.live(STREAM)
+    integrity.reported("mill", STREAM, 5, 0)
+    for sequence in sequences:
+        integrity.read(STREAM, 0, "mill", sequence)
+
+    def found_after(seconds):
+        integrity.settle(1_000 + seconds)
+        (one,) = integrity.findings()
+        return (one.doubles, one.out_of_order), one.compared
+
+    assert found_after(0) == found_after(REPEAT_SETTLES_S - 1) == ((0, 0), False)
+    if is_reported:
+        integrity.resends("mill", STREAM, Resend(stream=STREAM, cause="rolled_back", noticed_ms=1, returned=2))
+    assert found_after(REPEAT_SETTLES_S) == ((0, 0) if is_reported else repeats, True)
+
+
+def test_duplicates_that_keep_arriving_do_not_delay_the_alert() -> None:
+    integrity = Integrity()
+    integrity.read(STREAM, 0, "mill", 1)
+    for second in range(int(REPEAT_SETTLES_S) + 1):
+        integrity.read(STREAM, 0, "mill", 1)
+        integrity.settle(1_000 + second)
+    assert integrity.findings()[0].doubles == 1
