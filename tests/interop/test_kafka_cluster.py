@@ -21,6 +21,7 @@ from aiokafka.admin import AIOKafkaAdminClient
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from kafka import KafkaConsumer, KafkaProducer
+from kafka.errors import KafkaConnectionError
 
 from tests.support.cluster import Cluster
 from tests.support.peers import require_peer
@@ -66,6 +67,13 @@ def what_clients_left_open() -> Iterator[None]:
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
         gc.collect()
+
+
+@pytest.fixture(autouse=True)
+def release_log_records(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    """The errors that clients log refer to those sockets, and would keep the last test's from being collected."""
+    yield
+    caplog.get_records("call").clear()
 
 
 @pytest.fixture
@@ -190,10 +198,16 @@ def _produce_all(cluster: Cluster, topic: str, values: list[bytes] = VALUES) -> 
 
 
 def _kill_coordinator(cluster: Cluster, group: str) -> int:
-    """A node that an earlier test has killed may be taking its groups back, and librdkafka asks only once."""
-    admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
+    """A node that an earlier test has killed may be taking its groups back.
+
+    Each attempt uses a new client, because librdkafka's admin client keeps asking the coordinator that it found first.
+    """
     deadline = time.monotonic() + TIMEOUT_S
-    while error := (answer := admin.describe_consumer_groups([group])[group]).exception(15):
+    while True:
+        admin = AdminClient({"bootstrap.servers": cluster.bootstrap})
+        answer = admin.describe_consumer_groups([group])[group]
+        if (error := answer.exception(15)) is None:
+            break
         assert error.args[0].code() in COORDINATOR_MOVES, error
         assert time.monotonic() < deadline, error
         time.sleep(0.2)
@@ -209,9 +223,11 @@ def _group_reads_over_death(
     values = read(COUNT // 2)
     commit()
     dead = _kill_coordinator(cluster, group)
-    values += read(COUNT - len(values))
-    commit()
-    cluster.start(dead)
+    try:
+        values += read(COUNT - len(values))
+        commit()
+    finally:
+        cluster.start(dead)
     cluster.wait_in_sync(topic, 2)
     assert set(values) == set(VALUES)
 
@@ -272,8 +288,15 @@ def test_a_group_of_kafka_python_goes_on_when_its_coordinator_dies(cluster: Clus
                 values += [record.value for record in records]
         return values
 
+    def commits() -> bool:
+        try:
+            consumer.commit()
+        except KafkaConnectionError:  # kafka-python gives up if it picks the dead node twice in a row
+            return False
+        return True
+
     with closing(consumer):
-        _group_reads_over_death(cluster, topic, group, read, consumer.commit)
+        _group_reads_over_death(cluster, topic, group, read, lambda: wait_until(commits, TIMEOUT_S, "the commit"))
 
 
 async def test_a_group_of_aiokafka_goes_on_when_its_coordinator_dies(cluster: Cluster, topic: str) -> None:
