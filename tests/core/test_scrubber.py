@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import mmap
 import os
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -216,7 +218,9 @@ def test_what_was_not_cached_is_not_cached_after_it_was_read(tmp_path: Path) -> 
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.fsync(descriptor)
-        if not is_cached(descriptor):
+        try:
+            os.preadv(descriptor, [bytearray(1)], 0, os.RWF_NOWAIT)
+        except OSError:
             pytest.skip("this file system does not say what it caches")
         assert read_uncached(descriptor, PIECE_BYTES, 0) == path.read_bytes()
         assert is_cached(descriptor), "what was cached stays"
@@ -224,7 +228,7 @@ def test_what_was_not_cached_is_not_cached_after_it_was_read(tmp_path: Path) -> 
         if is_cached(descriptor):
             pytest.skip("this file system keeps what it is told to let go")
         stays_cached = []
-        for _ in range(5):  # a probe starts a read, which can finish before the probe returns
+        for _ in range(5):  # the scrubber's probe starts a read, which can finish before the probe returns
             os.pread(descriptor, PIECE_BYTES, 0)
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             assert len(read_uncached(descriptor, PIECE_BYTES, 0)) == PIECE_BYTES
@@ -235,7 +239,9 @@ def test_what_was_not_cached_is_not_cached_after_it_was_read(tmp_path: Path) -> 
 
 
 def is_cached(descriptor: int) -> bool:
-    try:
-        return os.preadv(descriptor, [bytearray(PIECE_BYTES)], 0, os.RWF_NOWAIT) == PIECE_BYTES
-    except OSError:
-        return False
+    """Ask with mincore, because even a read with RWF_NOWAIT fills the page cache."""
+    pages = (ctypes.c_ubyte * (PIECE_BYTES // mmap.PAGESIZE))()
+    with mmap.mmap(descriptor, PIECE_BYTES, access=mmap.ACCESS_COPY) as mapped:
+        address = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapped)))
+        assert ctypes.CDLL(None).mincore(address, ctypes.c_size_t(PIECE_BYTES), pages) == 0
+    return all(page & 1 for page in pages)
