@@ -223,4 +223,5 @@ async def test_a_core_that_was_put_back_gets_its_events_again_and_none_counts_tw
             row = _row(picture)
             # If the offsets have jumped by the time that the audit starts again, it begins with the resent events.
             assert (row.read_from, row.read) in ((1, 71), (31, 41))
-            assert (row.committed, row.health, wrong) == (71, Health.OK, [])
+            assert (row.acknowledged, row.committed, row.buffered, row.lost) == (71, 71, 0, 0)
+            assert (row.health, wrong) == (Health.OK, [])
