@@ -24,7 +24,7 @@ from bench.generator import Load, generate
 from bench.report import Measurement, ratio
 from bench.site_load import SiteLoad, pubacks_per_second
 from tidegate_edge.event_log.committer import CHECKPOINT_BYTES
-from tidegate_edge.event_log.schema import PAGE_BYTES, configure
+from tidegate_edge.event_log.storage.schema import PAGE_BYTES, configure
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Subscribe, Subscription

@@ -25,10 +25,10 @@ from tidegate_edge.devices.uplink_topics import publish_uplink_topics
 from tidegate_edge.disk_recovery import DiskRecovery
 from tidegate_edge.errors import EventLogFailed, WriterCrashed
 from tidegate_edge.event_log import EventLog
-from tidegate_edge.event_log.card import is_disk_fault
 from tidegate_edge.event_log.committer import failure
 from tidegate_edge.event_log.opening import may_exist
-from tidegate_edge.event_log.read_only import ReadOnlyLog
+from tidegate_edge.event_log.recovery.read_only import ReadOnlyLog
+from tidegate_edge.event_log.storage.card import is_disk_fault
 from tidegate_edge.former_defaults import kept_defaults
 from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.settings import EdgeSettings

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_broker.storage.journal import Page
-from tidegate_edge.event_log.card import takes_writes
-from tidegate_edge.event_log.duplicates import PossibleDuplicates
+from tidegate_edge.event_log.recovery.duplicates import PossibleDuplicates
+from tidegate_edge.event_log.storage.card import takes_writes
 
 PROBE_INTERVAL_S: Final = 2.0
 PAUSE_S_MAX: Final = 3_600.0

@@ -10,10 +10,10 @@ import sqlite3
 from contextlib import closing, suppress
 from typing import Final
 
-from tidegate_edge.event_log.database import read_only
 from tidegate_edge.event_log.opening import FILE_NAME
-from tidegate_edge.event_log.schema import has_small_defaults
-from tidegate_edge.event_log.wal import wal_of
+from tidegate_edge.event_log.storage.database import read_only
+from tidegate_edge.event_log.storage.schema import has_small_defaults
+from tidegate_edge.event_log.storage.wal import wal_of
 from tidegate_edge.settings import EdgeSettings
 
 FORMER_DEFAULTS: Final = {

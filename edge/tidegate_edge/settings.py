@@ -10,8 +10,8 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, field_validator
 
 from tidegate_broker.limits import EndpointLimits
 from tidegate_edge.devices.acl_file import Dialect
-from tidegate_edge.event_log.schema import STREAMS_MAX
 from tidegate_edge.event_log.settings import LogSettings
+from tidegate_edge.event_log.storage.schema import STREAMS_MAX
 from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.stream_settings import PartitionBy, StreamSettings, check_stream_name, check_topic_filters

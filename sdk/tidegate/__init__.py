@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from tidegate_runtime.moved_modules import keep_flat_paths as _keep_flat_paths
+
 if TYPE_CHECKING:
     from tidegate.blocking import BlockingConsumer
     from tidegate.checkpoint import Rewind
@@ -75,3 +77,5 @@ def _load(name: str) -> Any:
 
 if not TYPE_CHECKING:  # a type checker that sees `__getattr__` accepts every misspelt name
     __getattr__ = _load
+
+_keep_flat_paths(__name__, ("reading", "rollback", "watermarks"))

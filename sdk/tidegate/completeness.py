@@ -10,13 +10,13 @@ from datetime import datetime
 from functools import partial
 from typing import Self
 
-from tidegate.complete_times import CompleteTimes
 from tidegate.errors import ConfigError
 from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ConsumerLimits, ReaderOptions
-from tidegate.lost_periods import LostPeriod, UnknownPeriod
-from tidegate.report_follower import ReportFollower, as_datetimes
-from tidegate.report_requests import PeriodRequests
+from tidegate.watermarks.complete_times import CompleteTimes
+from tidegate.watermarks.lost_periods import LostPeriod, UnknownPeriod
+from tidegate.watermarks.report_follower import ReportFollower, as_datetimes
+from tidegate.watermarks.report_requests import PeriodRequests
 from tidegate_runtime.kafka_client.login import Login
 
 _log = logging.getLogger("tidegate.completeness")

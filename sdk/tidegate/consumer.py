@@ -17,27 +17,28 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self, TypeVar, get_args
 
-from tidegate import kafka_settings, sigterm
-from tidegate.batching import BatchIterator, BatchLimits, BatchMeter
-from tidegate.cluster_identity import ClusterIdentity
+from tidegate import kafka_settings
 from tidegate.errors import CommitRefusedError, ConfigError, TidegateError, UnreachableError
 from tidegate.event import Event, StreamPartition, metadata_bytes, require_protobuf
-from tidegate.event_buffer import EventBuffer
 from tidegate.gap import Gap
-from tidegate.handler_watch import Activity, watch_handler
 from tidegate.hooks import AssignHook, Hooks, RevokeHook, RewindHook
-from tidegate.kafka_reader import KafkaReader, Reading
 from tidegate.kafka_settings import ConsumerLimits, Position, ReaderOptions, Start
-from tidegate.mapping_follower import MappingUse
-from tidegate.progress import lost_partition
-from tidegate.reader_thread import NOT_OPEN, ReaderThread
+from tidegate.reading import sigterm
+from tidegate.reading.batching import BatchIterator, BatchLimits, BatchMeter
+from tidegate.reading.event_buffer import EventBuffer
+from tidegate.reading.handler_watch import Activity, watch_handler
+from tidegate.reading.kafka_reader import KafkaReader, Reading
+from tidegate.reading.mapping_follower import MappingUse
+from tidegate.reading.progress import lost_partition
+from tidegate.reading.reader_thread import NOT_OPEN, ReaderThread
+from tidegate.rollback.cluster_identity import ClusterIdentity
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
 
 if TYPE_CHECKING:
-    from tidegate.completeness_thread import CompletenessThread
     from tidegate.mappings import TopicMappings
+    from tidegate.watermarks.completeness_thread import CompletenessThread
 
 T = TypeVar("T")
 
@@ -188,7 +189,7 @@ class Consumer:
         try:
             await thread.open()
             if self._wants_completeness:
-                from tidegate.completeness_thread import CompletenessThread  # noqa: PLC0415 # slow to load
+                from tidegate.watermarks.completeness_thread import CompletenessThread  # noqa: PLC0415 # slow to load
 
                 self._completeness = CompletenessThread(self._options)
                 thread.suspicions = self._completeness.suspicions

@@ -5,7 +5,7 @@ from typing import TypedDict
 
 from tidegate.hooks import AssignHook, RevokeHook, RewindHook
 from tidegate.kafka_settings import ConsumerLimits, Start
-from tidegate.mapping_follower import MappingUse
+from tidegate.reading.mapping_follower import MappingUse
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
 

@@ -24,7 +24,7 @@ from tidegate.errors import (
     UnreachableError,
 )
 from tidegate.gap import Gap
-from tidegate.mapping_follower import MappingUse
+from tidegate.reading.mapping_follower import MappingUse
 from tidegate.sink_report import CLIENT_ID, MAPPINGS_UNREAD, SinkNotice, SinkReport
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_runtime.observability.metric import Histogram, Readiness, Reading

@@ -18,7 +18,7 @@ from tidegate import Gateway
 from tidegate.errors import ConfigError
 from tidegate_bridge.commands import downlink, ledger
 from tidegate_core.cluster import backup
-from tidegate_edge.event_log.space import Reserve
+from tidegate_edge.event_log.storage.space import Reserve
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Outcome
 
 

@@ -21,7 +21,7 @@ from tidegate_bridge.errors import refused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.uplink.batch_checks import StreamPolicy
-from tidegate_edge.event_log.backup import back_up, restore
+from tidegate_edge.event_log.recovery.backup import back_up, restore
 from tidegate_edge.uplink import health
 from tidegate_wire.kafka.messages import ErrorCode
 

@@ -12,7 +12,7 @@ from itertools import count
 
 from tidegate_broker.connections.commit_rule import CommitRule, CommitTiming, Pending
 from tidegate_edge.event_log.settings import LogSettings
-from tidegate_edge.event_log.wear import WearBudget
+from tidegate_edge.event_log.storage.wear import WearBudget
 
 COMMIT_BYTES = 7_000
 MESSAGES = Pending(has_messages=True)

@@ -21,7 +21,7 @@ from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.relay import Relay
 from tidegate.alarms import ALARMS_STREAM
-from tidegate.group_offsets import GroupOffsets
+from tidegate.reading.group_offsets import GroupOffsets
 from tidegate_admin.units import utc
 from tidegate_alarms.service import Service
 from tidegate_alarms.settings import AlarmSettings, Notify

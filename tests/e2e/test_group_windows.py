@@ -12,7 +12,8 @@ from tests.support.device import Device
 from tests.support.ports import free_ports
 from tests.support.processes import TidegatePart
 from tests.support.relay import Relay
-from tidegate import Consumer, report_requests
+from tidegate import Consumer
+from tidegate.watermarks import report_requests
 from tidegate_devtools.local import topology
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]

@@ -27,7 +27,7 @@ from tidegate_admin.machine.installation import Installation
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.configuration.desired import Stored
-from tidegate_edge.event_log.backup import back_up
+from tidegate_edge.event_log.recovery.backup import back_up
 from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import new_key, pem

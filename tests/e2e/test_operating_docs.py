@@ -17,7 +17,7 @@ import pytest
 from tests.support.machines import INSTALLED, Machines, Step
 from tests.support.markdown import manual, programs_of, prose_of, section_of
 from tests.support.peers import require_peer
-from tidegate_edge.event_log.schema import PAGE_BYTES
+from tidegate_edge.event_log.storage.schema import PAGE_BYTES
 
 ROOT = Path(__file__).parents[2]
 PAGES = (

@@ -8,9 +8,9 @@ import pytest
 from tests.e2e.server_with_sites import Server, eventually
 from tests.support.gateway import Gateway
 from tests.support.waiting import until
-from tidegate_edge.event_log.backup import back_up, restore
-from tidegate_edge.event_log.duplicates import REPORTED_MINUTES, PossibleDuplicates
-from tidegate_edge.event_log.salvage import salvage
+from tidegate_edge.event_log.recovery.backup import back_up, restore
+from tidegate_edge.event_log.recovery.duplicates import REPORTED_MINUTES, PossibleDuplicates
+from tidegate_edge.event_log.recovery.salvage import salvage
 
 pytestmark = pytest.mark.timeout(600)
 

@@ -10,7 +10,8 @@ import pytest
 
 from tests.edge.support import event, open_log
 from tests.support.seeds import seeded
-from tidegate_edge.event_log import backlog_clock, writer
+from tidegate_edge.event_log import writer
+from tidegate_edge.event_log.clock import backlog_clock
 
 DAY_MS = 86_400_000
 HOUR_MS = 3_600_000

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from tidegate_edge.devices.router import Route, Router
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log.event import EventEncoder, count_events
-from tidegate_edge.event_log.packing import pack_run, unpack_runs
+from tidegate_edge.event_log.storage.packing import pack_run, unpack_runs
 from tidegate_wire.mqtt.messages import Burst, find_bursts
 
 NOW_MS = 1_800_000_000_000

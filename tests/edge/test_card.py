@@ -5,7 +5,7 @@ import os
 import pytest
 
 from tidegate_edge.disk_recovery import DiskRecovery
-from tidegate_edge.event_log.card import detect_card_bytes
+from tidegate_edge.event_log.storage.card import detect_card_bytes
 
 
 @pytest.mark.parametrize(("disk", "expected"), [("mmcblk0", 512_000), ("nvme0n1", 0)])

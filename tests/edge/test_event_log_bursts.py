@@ -11,10 +11,10 @@ from tests.edge.support import EDGE, burst, event, open_log, query, small_disk
 from tests.edge.test_event_log_damage import flip
 from tests.support.commits import EVENT_LOG_2
 from tests.support.seeds import seeded
-from tidegate_edge.event_log.epochs import Renumber
 from tidegate_edge.event_log.event import RUN_BYTES, EventBurst, EventEncoder, count_events
 from tidegate_edge.event_log.opening import FILE_NAME
-from tidegate_edge.event_log.packing import pack_again, pack_burst, unpack_runs
+from tidegate_edge.event_log.recovery.epochs import Renumber
+from tidegate_edge.event_log.storage.packing import pack_again, pack_burst, unpack_runs
 from tidegate_wire.uplink.resumption import Behind
 
 STORED_BYTES = "SELECT sum(length(run)) FROM runs_1"

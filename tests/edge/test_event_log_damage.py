@@ -14,8 +14,8 @@ from tests.edge.support import EDGE, burst, event, open_log, stored
 from tests.edge.test_event_log_format import TakeNotes
 from tests.support.seeds import seeded
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed, EventLogInUse
-from tidegate_edge.event_log.backup import back_up, restore
 from tidegate_edge.event_log.opening import FILE_NAME
+from tidegate_edge.event_log.recovery.backup import back_up, restore
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.event import LOSS_STREAM
 

@@ -8,9 +8,9 @@ from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.support import event, open_log, query, small_disk
 from tidegate_edge.event_log.changes import Flush
 from tidegate_edge.event_log.opening import FILE_NAME
-from tidegate_edge.event_log.schema import PAGE_BYTES
-from tidegate_edge.event_log.wal import frames, wal_of
-from tidegate_edge.event_log.wear import DAY_S, WearBudget
+from tidegate_edge.event_log.storage.schema import PAGE_BYTES
+from tidegate_edge.event_log.storage.wal import frames, wal_of
+from tidegate_edge.event_log.storage.wear import DAY_S, WearBudget
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_wire.uplink.card_life import card_life_years
 

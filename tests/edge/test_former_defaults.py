@@ -13,8 +13,8 @@ from tests.edge.test_memory import TIDEGATE, connect, publish, running
 from tests.support.commits import RELEASES, V0_2_0, V0_3_0
 from tests.support.markdown import manual
 from tests.support.ports import free_port
-from tidegate_edge.event_log.backup import back_up, restore
 from tidegate_edge.event_log.opening import FILE_NAME
+from tidegate_edge.event_log.recovery.backup import back_up, restore
 from tidegate_edge.former_defaults import FORMER_DEFAULTS, read_kept_defaults
 from tidegate_edge.memory import peak_bytes
 from tidegate_edge.settings import EdgeSettings

@@ -15,11 +15,12 @@ from tests.edge.support import burst, event, open_log, query, small_disk
 from tests.edge.test_event_log import cut
 from tests.edge.test_retention import MIB, clock  # noqa: F401 - a fixture
 from tests.support.waiting import until
-from tidegate_edge.event_log import Change, Refusal, SettleBatchSet, runs
+from tidegate_edge.event_log import Change, Refusal, SettleBatchSet
 from tidegate_edge.event_log.changes import Flush
-from tidegate_edge.event_log.epochs import DropDelivered
 from tidegate_edge.event_log.event import NO_ROWS
 from tidegate_edge.event_log.opening import FILE_NAME, verify
+from tidegate_edge.event_log.recovery.epochs import DropDelivered
+from tidegate_edge.event_log.storage import runs
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_wire.uplink.resumption import Delivered
 
@@ -119,7 +120,7 @@ async def test_rewound_events_are_sent_again_unchanged(tmp_path):
 @pytest.fixture
 def quick_checks(monkeypatch):
     monkeypatch.setattr("tidegate_edge.event_log.writer.KEPT_CHECK_S_MIN", 0.01)
-    monkeypatch.setattr("tidegate_edge.event_log.kept_limits.KEPT_CHECK_S_MAX", 0.01)
+    monkeypatch.setattr("tidegate_edge.event_log.resend.kept_limits.KEPT_CHECK_S_MAX", 0.01)
     monkeypatch.setattr("tidegate_edge.event_log.writer.MAINTENANCE_PAUSE_S", 0.001)
 
 

@@ -6,8 +6,8 @@ import pytest
 
 from tests.edge.support import event, open_log
 from tidegate_core.partition.data_dir import DataDir
-from tidegate_edge.event_log.backup import back_up, restore
-from tidegate_edge.event_log.salvage import salvage
+from tidegate_edge.event_log.recovery.backup import back_up, restore
+from tidegate_edge.event_log.recovery.salvage import salvage
 
 
 @pytest.fixture(autouse=True)

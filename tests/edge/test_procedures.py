@@ -7,7 +7,7 @@ import pytest
 
 from tests.edge.support import query
 from tidegate_edge.event_log.opening import FILE_NAME
-from tidegate_edge.event_log.procedures import PROCEDURES_MAX, VALUES_MAX, Procedures
+from tidegate_edge.event_log.storage.procedures import PROCEDURES_MAX, VALUES_MAX, Procedures
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from tidegate_edge.event_log import RecordedBatch
-from tidegate_edge.event_log.receipts import (
+from tidegate_edge.event_log.resend.receipts import (
     EXTRA_PER_PARTITION,
     MARKS_MAX,
     NO_OFFSET,

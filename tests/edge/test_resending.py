@@ -17,7 +17,7 @@ from tests.edge.support import event, open_log
 from tests.edge.test_uplink import drained, options, running, sequences
 from tests.support.waiting import until
 from tidegate_edge.event_log import LogLimits
-from tidegate_edge.event_log.repair import SkipHeld
+from tidegate_edge.event_log.resend.repair import SkipHeld
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.checks import Checks
 from tidegate_edge.uplink.repairs import Repairs, release_resends

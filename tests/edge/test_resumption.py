@@ -12,8 +12,9 @@ from tests.edge.format1 import write_format1
 from tests.edge.support import event, open_log
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.producer_progress import ProducerRecord, ProgressTracker
-from tidegate_edge.event_log import AddBatchSet, Event, EventLog, LogLimits, SettleBatchSet, epochs
+from tidegate_edge.event_log import AddBatchSet, Event, EventLog, LogLimits, SettleBatchSet
 from tidegate_edge.event_log.batches import BatchSetPlan
+from tidegate_edge.event_log.recovery import epochs
 from tidegate_edge.uplink.backlog import Resumption
 from tidegate_wire.records import BatchHeader, read_records
 from tidegate_wire.uplink.messages import Hello, UplinkMessageError, Welcome

@@ -12,9 +12,10 @@ import pytest
 from tests.edge.support import burst, event, open_log, small_disk, stored
 from tests.edge.test_event_log import cut
 from tests.support.waiting import until
-from tidegate_edge.event_log import SettleBatchSet, runs
+from tidegate_edge.event_log import SettleBatchSet
 from tidegate_edge.event_log.event import decode_body
 from tidegate_edge.event_log.opening import FILE_NAME, verify
+from tidegate_edge.event_log.storage import runs
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_runtime import boot_clock
 from tidegate_wire.uplink.event import LOSS_STREAM

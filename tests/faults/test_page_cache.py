@@ -8,7 +8,7 @@ import pytest
 from tests.edge.support import EDGE, event, open_log, stored
 from tests.support.power_cut import PowerCutDisks
 from tidegate_edge.errors import EventLogFailed
-from tidegate_edge.event_log.read_only import ReadOnlyLog
+from tidegate_edge.event_log.recovery.read_only import ReadOnlyLog
 from tidegate_runtime.files import replace_file
 from tidegate_sinks.parquet.stores import Folder
 

@@ -10,8 +10,8 @@ import pytest
 
 from tests.sdk.streams import Core
 from tidegate import CompletenessTracker, Consumer, StreamPartition
-from tidegate.complete_times import COMMIT_MARGIN_MS, CompleteTimes
-from tidegate.lost_periods import Doubt, LostPeriod, UnknownPeriod
+from tidegate.watermarks.complete_times import COMMIT_MARGIN_MS, CompleteTimes
+from tidegate.watermarks.lost_periods import Doubt, LostPeriod, UnknownPeriod
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.status_report import StatusReport, StreamStatus, Watch
 

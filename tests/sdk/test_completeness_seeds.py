@@ -9,10 +9,10 @@ from dataclasses import dataclass, field, replace
 import pytest
 
 from tidegate import StreamPartition
-from tidegate.complete_times import CompleteTimes
-from tidegate.next_offsets import NextOffsets
-from tidegate.report_requests import FreshRequests, PeriodRequests
-from tidegate.unread_times import UnreadTimes
+from tidegate.reading.next_offsets import NextOffsets
+from tidegate.watermarks.complete_times import CompleteTimes
+from tidegate.watermarks.report_requests import FreshRequests, PeriodRequests
+from tidegate.watermarks.unread_times import UnreadTimes
 from tidegate_bridge.status.brief_requests import BriefRequests
 from tidegate_bridge.status.report_pacing import Report, ReportPacing
 from tidegate_wire.records import RecordBatchBuilder, stamp

@@ -295,7 +295,7 @@ async def test_a_stream_that_ends_before_the_position_is_damaged_and_not_begun_a
 async def test_a_stream_that_is_deleted_is_unknown_from_then_on(
     core: Core, monkeypatch: pytest.MonkeyPatch, grouped: bool
 ) -> None:
-    monkeypatch.setattr("tidegate.stream_discovery._PARTITIONS_CHECK_INTERVAL_S", 0.1)
+    monkeypatch.setattr("tidegate.reading.stream_discovery._PARTITIONS_CHECK_INTERVAL_S", 0.1)
     stream = core.new_stream(partitions=1)
     core.produce(stream, 1, partitions=1)
     options = {"topic.metadata.propagation.max.ms": 100}
@@ -345,7 +345,7 @@ async def test_a_bit_that_flips_behind_the_cores_check_is_found(
 async def test_partitions_that_are_added_are_read_from_their_first_event(
     core: Core, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tidegate.stream_discovery._PARTITIONS_CHECK_INTERVAL_S", 0.1)
+    monkeypatch.setattr("tidegate.reading.stream_discovery._PARTITIONS_CHECK_INTERVAL_S", 0.1)
     stream = core.new_stream(partitions=1)
     async with Consumer(stream, core=core.address, start="latest") as consumer:
         await asyncio.to_thread(core.add_partitions, stream, 3)

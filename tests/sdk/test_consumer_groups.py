@@ -20,7 +20,7 @@ from tests.support.processes import TidegatePart, wait_until
 from tests.support.waiting import until
 from tidegate import Consumer, ConsumerLimits, Event, kafka_errors
 from tidegate.errors import CommitRefusedError
-from tidegate.group_offsets import GroupOffsets
+from tidegate.reading.group_offsets import GroupOffsets
 from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -467,7 +467,7 @@ async def test_a_commit_that_crosses_a_new_member_epoch_is_repeated(core: Core, 
 async def test_members_of_the_new_protocol_read_until_the_end_even_if_one_gets_no_partition(
     core: Core, stream: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tidegate.assignment._CONSUMER_GROUP_SETTLES_S", 1.0)
+    monkeypatch.setattr("tidegate.reading.assignment._CONSUMER_GROUP_SETTLES_S", 1.0)
     async with asyncio.timeout(TIMEOUT_S), member(core, stream, client_options=NEW_PROTOCOL, until_end=True) as first:
         events = await take(first, 1)
         async with member(core, stream, client_options=NEW_PROTOCOL, until_end=True) as second:

@@ -10,7 +10,7 @@ from confluent_kafka import Producer
 
 from tests.sdk.streams import Core
 from tidegate import Consumer, ConsumerLimits, Event
-from tidegate.batching import BatchLimits, BatchMeter
+from tidegate.reading.batching import BatchLimits, BatchMeter
 
 EVENTS = 600
 PADDING = bytes(900_000)

@@ -6,7 +6,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from tidegate.errors import CommitRefusedError
 from tidegate.event import Event, StreamPartition
-from tidegate.progress import ConsumerPositions
+from tidegate.reading.progress import ConsumerPositions
 
 P0, P1 = StreamPartition("telemetry", 0), StreamPartition("telemetry", 1)
 

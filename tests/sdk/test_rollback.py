@@ -13,9 +13,10 @@ from tests.sdk.snapshots import BuiltInSnapshots, KafkaSnapshots
 from tests.sdk.streams import numbers
 from tests.sinks.rig import DEADLINE_S, create_stream
 from tests.support.apache_kafka import ApacheKafka
-from tidegate import Consumer, Table, recovery
+from tidegate import Consumer, Table
 from tidegate.errors import CommitRefusedError
-from tidegate.reader_connection import ReaderConnection
+from tidegate.reading import recovery
+from tidegate.reading.reader_connection import ReaderConnection
 from tidegate_admin.cluster.backup import Backup, back_up_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -7,12 +7,12 @@ import pytest
 from tests.sinks.rig import PARTITION
 from tidegate import Rewind
 from tidegate.checkpoint import FINGERPRINTS_MAX, Checkpoint, Fingerprint
-from tidegate.commit_record import CommitRecord
-from tidegate.delivery_notes import DeliveryNotes
 from tidegate.errors import ConfigError
-from tidegate.jump_lookup import used_ranges
 from tidegate.latest import Arrival
-from tidegate.rollback_rule import Claim, find_divergence
+from tidegate.rollback.commit_record import CommitRecord
+from tidegate.rollback.delivery_notes import DeliveryNotes
+from tidegate.rollback.jump_lookup import used_ranges
+from tidegate.rollback.rollback_rule import Claim, find_divergence
 from tidegate.sink_report import METADATA_LENGTH_MAX, SinkReport
 from tidegate_wire.kafka.offset_jumps import OffsetJump
 

@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 from tests.simulator.virtual_loop import Life, VirtualExecutor, living
 from tidegate_edge.agent import Agent
-from tidegate_edge.event_log.database import Database
+from tidegate_edge.event_log.storage.database import Database
 from tidegate_edge.uplink.broker_client import _TCP_INFO
 from tidegate_wire.mqtt.decode import Decoder
 from tidegate_wire.mqtt.encode import encode
@@ -307,10 +307,10 @@ class Site:
                 read_text=lambda **_: str(self.loop.time() - self._booted_s)
             ),
             "tidegate_broker.listeners.endpoint.listen": self._listen,
-            "tidegate_edge.event_log.database.Database.open": self._open_database,
+            "tidegate_edge.event_log.storage.database.Database.open": self._open_database,
             "tidegate_edge.event_log.committer.free_bytes": lambda _: self.free_bytes,
             "tidegate_edge.event_log.committer.preallocate": lambda *_: None,
-            "tidegate_edge.event_log.space.Reserve.hold": lambda _: True,
+            "tidegate_edge.event_log.storage.space.Reserve.hold": lambda _: True,
             "tidegate_edge.uplink.broker_client.dial": self._dial,
             "tidegate_edge.uplink.broker_client._source_address": lambda _: "10.0.0.1",
             "tidegate_edge.uplink.connector.speaks_tls": lambda *_: asyncio.sleep(0, False),

@@ -19,9 +19,10 @@ from tests.simulator.invariants import CONVERGES, NO_EXCEPTIONS, Violation
 from tests.simulator.server import Server
 from tests.simulator.trace import Trace
 from tests.simulator.virtual_loop import current_life, virtual_time
-from tidegate.complete_times import CompleteTimes
-from tidegate_edge.event_log import backup, runs
+from tidegate.watermarks.complete_times import CompleteTimes
 from tidegate_edge.event_log.event import Event
+from tidegate_edge.event_log.recovery import backup
+from tidegate_edge.event_log.storage import runs
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.records import read_records

@@ -9,7 +9,8 @@ import pytest
 from tests.simulator.campaign import replay_command
 from tests.simulator.invariants import Violation
 from tests.simulator.resend_seeds import ACCOUNTED, COMPLETE, ONCE, TRUE_LOSS, run_resend_seed
-from tidegate_edge.event_log import epochs, repair
+from tidegate_edge.event_log.recovery import epochs
+from tidegate_edge.event_log.resend import repair
 from tidegate_edge.uplink.checks import Checks
 from tidegate_edge.uplink.repairs import Repairs
 

@@ -25,7 +25,7 @@ from tidegate_sinks.mqtt.target import MqttTarget
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.target import ParquetTarget
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.target import PostgresTarget
+from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.target import TargetUnavailableError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -33,7 +33,7 @@ from tests.support.ports import free_port
 from tests.support.postgres import PASSWORD, Postgres, query, row_count
 from tests.support.processes import wait_until
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.target import PostgresTarget
+from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.runner import Runner
 from tidegate_sinks.target import NothingAcceptedError, OffsetsRewoundError, Source
 
@@ -238,8 +238,8 @@ async def test_the_sink_leaves_nothing_in_its_session_and_lets_the_database_free
 
 
 async def test_a_batch_may_take_several_statements(dsn, monkeypatch):
-    monkeypatch.setattr("tidegate_sinks.postgres.event_writer._STATEMENT_BYTES", 500)
-    monkeypatch.setattr("tidegate_sinks.postgres.event_writer._CHUNK_BYTES", 200)
+    monkeypatch.setattr("tidegate_sinks.postgres.writing.event_writer._STATEMENT_BYTES", 500)
+    monkeypatch.setattr("tidegate_sinks.postgres.writing.event_writer._CHUNK_BYTES", 200)
     events, moved = [event(offset) for offset in range(50)], {"events": Source("events", "another cluster", "")}
     async with opened(dsn) as target:
         await target.write(batch_of(events[:25]))

@@ -18,13 +18,13 @@ from tests.sinks.test_postgres_values import reading
 from tests.support.postgres import query, row_count
 from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Fingerprint
-from tidegate.complete_times import CompleteTimes
 from tidegate.gap import Gap
-from tidegate.lost_periods import LostPeriod
-from tidegate_sinks.postgres.core_losses import store_unknown_periods
-from tidegate_sinks.postgres.marker import TableLostError
+from tidegate.watermarks.complete_times import CompleteTimes
+from tidegate.watermarks.lost_periods import LostPeriod
+from tidegate_sinks.postgres.losses.core_losses import store_unknown_periods
 from tidegate_sinks.postgres.repair import accept_loss
-from tidegate_sinks.postgres.schema import Schema
+from tidegate_sinks.postgres.tables.marker import TableLostError
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Batch, NothingAcceptedError, OffsetsRewoundError
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -224,7 +224,7 @@ async def test_maintenance_that_keeps_the_rows_is_no_lost_table(dsn):
 
 
 async def test_an_idle_sink_notices_that_the_database_lost_its_last_commits(dsn, monkeypatch):
-    monkeypatch.setattr("tidegate_sinks.postgres.target.IDLE_CHECK_INTERVAL_S", -1)
+    monkeypatch.setattr("tidegate_sinks.postgres.writing.target.IDLE_CHECK_INTERVAL_S", -1)
     async with opened(dsn) as target:
         await target.write(batch := batch_of([event(0), event(1)]))
         query(dsn, "UPDATE readings_offsets SET next_offset = 1")

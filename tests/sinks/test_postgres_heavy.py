@@ -9,8 +9,8 @@ import pytest
 from tests.sinks.rig import batch_of, copy_to_end, create_stream, event, tidegate
 from tests.sinks.test_postgres import add_trigger, opened
 from tests.support.postgres import query, row_count
-from tidegate_sinks.postgres.batch_limit import REST_S, BatchLimit
 from tidegate_sinks.postgres.database import TimedOutError
+from tidegate_sinks.postgres.writing.batch_limit import REST_S, BatchLimit
 from tidegate_sinks.target import NothingAcceptedError
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]

@@ -15,8 +15,8 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.postgres import PASSWORD, Postgres, query, row_count
 from tests.support.processes import Process, wait_until
-from tidegate_sinks.postgres.definitions import PRIVILEGES
-from tidegate_sinks.postgres.schema import Schema
+from tidegate_sinks.postgres.tables.definitions import PRIVILEGES
+from tidegate_sinks.postgres.tables.schema import Schema
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 

@@ -19,9 +19,9 @@ from tests.support.commits import V0_3_0
 from tests.support.postgres import PASSWORD, query, row_count
 from tidegate.gap import Gap
 from tidegate_sinks.postgres.database import transaction
-from tidegate_sinks.postgres.definitions import VIEWS
-from tidegate_sinks.postgres.problems import clear_problems
-from tidegate_sinks.postgres.schema import Schema
+from tidegate_sinks.postgres.tables.definitions import VIEWS
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.values.problems import clear_problems
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
@@ -42,7 +42,7 @@ WRITE_AS_RELEASED = """
 import asyncio, pickle, sys
 from tidegate import Event, StreamPartition
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.target import PostgresTarget
+from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.target import Batch, Source
 
 async def main():

@@ -20,10 +20,10 @@ from tests.support.postgres import query, row_count
 from tidegate.errors import RefusedError
 from tidegate.mapping_records import encode_mapping
 from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate_sinks.postgres import remap as remapping
 from tidegate_sinks.postgres.lease import Lease
-from tidegate_sinks.postgres.remap import RemapCounts, replace_values
-from tidegate_sinks.postgres.remap_scans import Selection
+from tidegate_sinks.postgres.remapping import remap as remapping
+from tidegate_sinks.postgres.remapping.remap import RemapCounts, replace_values
+from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.target import Source
 from tidegate_wire.mappings import MAPPINGS_STREAM
@@ -119,7 +119,7 @@ async def misread(postgres, released_tables):
 
 async def test_a_remap_leaves_what_todays_sink_would_have_written_and_counts_it(misread, dsn, monkeypatch):
     monkeypatch.setattr(remapping, "PAGE_EVENTS", 1)
-    monkeypatch.setattr("tidegate_sinks.postgres.remap_scans.SCAN_ROWS", 5)
+    monkeypatch.setattr("tidegate_sinks.postgres.remapping.remap_scans.SCAN_ROWS", 5)
     await write(dsn, events_of(MISREAD))
     right = "SELECT id FROM readings_series WHERE field IN ('celsius', 'rms', 'level') ORDER BY 1"
     ids, before, series_ids = query(misread, right), contents(misread), "SELECT id FROM readings_series"

@@ -14,12 +14,12 @@ from tests.sinks.test_sparkplug import data
 from tests.support.postgres import query, row_count
 from tidegate import StreamPartition
 from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate_sinks.postgres import problems
 from tidegate_sinks.postgres.database import Database, transaction
-from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest
-from tidegate_sinks.postgres.value_writer import ValueWriter
+from tidegate_sinks.postgres.values import problems
+from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.target import Batch
 from tidegate_wire.sparkplug.message import Context, Metric
 

@@ -19,8 +19,9 @@ from tests.sinks.test_postgres_values import keep_up, replay
 from tests.support.postgres import query, row_count
 from tests.support.processes import wait_until
 from tidegate import StreamPartition
-from tidegate_sinks.postgres import spans, upkeep
+from tidegate_sinks.postgres import upkeep
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.values import spans
 from tidegate_sinks.target import Batch
 from tidegate_wire.sparkplug.codec import encode, read_definitions
 from tidegate_wire.sparkplug.message import Context, Metric

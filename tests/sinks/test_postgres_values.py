@@ -19,9 +19,9 @@ from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres import upkeep
 from tidegate_sinks.postgres.repair import rewind
 from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, RowEncoder
-from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.value_writer import ValueWriter
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.target import Batch
 from tidegate_wire.sparkplug.codec import encode
 from tidegate_wire.sparkplug.message import Metric

@@ -16,7 +16,7 @@ from tests.support.processes import wait_until
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.target import ParquetTarget
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.target import PostgresTarget
+from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.runner import Runner
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres"), pytest.mark.timeout(400)]

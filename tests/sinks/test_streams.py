@@ -38,7 +38,7 @@ def core(tmp_path, monkeypatch):
     monkeypatch.setattr("tidegate_runtime.tls.identity._files_in_use", {})  # those of this process's earlier tests
     monkeypatch.setattr("gc.set_threshold", lambda _: None)
     monkeypatch.setattr("tidegate_sinks.runner.STREAMS_CHECK_INTERVAL_S", 0.1)
-    monkeypatch.setattr("tidegate_sinks.postgres.completeness.INTERVAL_S", 0.1)
+    monkeypatch.setattr("tidegate_sinks.postgres.losses.completeness.INTERVAL_S", 0.1)
     with running_core(tmp_path) as core:
         create_stream(create_stream(core, "tidegate.edges"), "tidegate.losses")
         add_stream(core, "events", 2)

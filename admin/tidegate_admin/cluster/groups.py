@@ -169,7 +169,7 @@ async def _offsets_since(
     partitions: Sequence[StreamPartition], time: datetime, core: str, login: Login
 ) -> dict[StreamPartition, int]:
     """Search as the SDK does for a consumer's `start`, which a device with a wrong clock does not mislead."""
-    from tidegate.offset_lookup import offsets_at_time  # noqa: PLC0415 # only a time needs the extra `sdk`
+    from tidegate.reading.offset_lookup import offsets_at_time  # noqa: PLC0415 # only a time needs the extra `sdk`
 
     stop = threading.Event()
     try:

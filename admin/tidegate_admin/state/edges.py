@@ -15,9 +15,9 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from tidegate.complete_times import CompleteTimes
-from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.site_state import BridgeRecord, SiteLiveness, SiteRecord, SiteRule, SiteState
+from tidegate.watermarks.complete_times import CompleteTimes
+from tidegate.watermarks.lost_periods import LostPeriod, UnknownPeriod
 from tidegate_admin.state.devices import ReportedDevices
 from tidegate_admin.state.edge_problems import edge_problems
 from tidegate_admin.state.model import EdgeStreamView, EdgeView, Health

@@ -14,9 +14,9 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from tidegate.damage import Damage
-from tidegate.lost_periods import LostPeriod, UnknownPeriod
 from tidegate.sink_report import SinkReport
 from tidegate.site_state import SiteState
+from tidegate.watermarks.lost_periods import LostPeriod, UnknownPeriod
 from tidegate_admin.ca.revocations import Membership
 from tidegate_admin.state.open_alarms import AlarmsView
 from tidegate_runtime.causes import BACKLOG_EVENTS_MIN, Cause, Severity

@@ -16,8 +16,8 @@ from tidegate.kafka_admin import EARLIEST, LATEST, ApiMissing, ClusterInfo, Disk
 from tidegate.kafka_admin.jumps import read_jumps, read_jumps_below
 from tidegate.kafka_admin.requests import METADATA_TOPIC, committed_request, read_committed
 from tidegate.kafka_admin.user_streams import UserStreams
-from tidegate.partition_ends import RESTORES_PARTITION, restores_in
 from tidegate.watches import write_watch
+from tidegate.watermarks.partition_ends import RESTORES_PARTITION, restores_in
 from tidegate_admin.desired.store import ProgressReader
 from tidegate_admin.state.model import Difference, LinkState, Source
 from tidegate_admin.state.retention import expiring_offsets

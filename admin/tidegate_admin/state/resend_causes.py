@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from tidegate.lost_periods import UnknownPeriod
+from tidegate.watermarks.lost_periods import UnknownPeriod
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import RepairView, Snapshot
 from tidegate_admin.state.resends import missing_text, period_text

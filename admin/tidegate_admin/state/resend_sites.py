@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from tidegate.lost_periods import Doubt, UnknownPeriod
+from tidegate.watermarks.lost_periods import Doubt, UnknownPeriod
 from tidegate_admin.ca.revocations import REVOCATION_MS
 from tidegate_admin.state.edges import EdgeTracker, NoticedLoss
 from tidegate_admin.state.model import CaFolderView, EdgeView

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from tidegate.lost_periods import Doubt, LostPeriod, UnknownPeriod
+from tidegate.watermarks.lost_periods import Doubt, LostPeriod, UnknownPeriod
 from tidegate_admin.state.edges import NoticedLoss
 from tidegate_admin.state.finding import some
 from tidegate_admin.state.model import EdgeView, LossView, RepairView

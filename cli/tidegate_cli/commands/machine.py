@@ -270,7 +270,7 @@ def backup(file: File, *, data_dir: DataDir = None, config: Config = _CONFIG) ->
     """Back up the event log."""
     from tidegate_admin.machine.edge import data_dir_of
     from tidegate_edge.devices.broker_tables import held_events_in
-    from tidegate_edge.event_log.backup import back_up
+    from tidegate_edge.event_log.recovery.backup import back_up
 
     made = back_up(data_dir or data_dir_of(config), file)
     say(f"{file}: {made.events + held_events_in(file):,} events of {made.edge}, {made.size_bytes:,} bytes")
@@ -289,7 +289,7 @@ def restore(
     """Restore the event log from a backup."""
     from tidegate_admin.machine.edge import data_dir_of
     from tidegate_edge.devices.broker_tables import held_events_in
-    from tidegate_edge.event_log.backup import restore
+    from tidegate_edge.event_log.recovery.backup import restore
 
     directory = data_dir or data_dir_of(config)
     made = restore(file, directory, replace=replace, resend=resend)

@@ -81,8 +81,8 @@ def schema(
     ] = False,
 ) -> None:
     """Print the SQL."""
-    from tidegate_sinks.postgres.schema import Schema  # noqa: PLC0415 # psycopg is optional
     from tidegate_sinks.postgres.settings import checked_table  # noqa: PLC0415
+    from tidegate_sinks.postgres.tables.schema import Schema  # noqa: PLC0415 # psycopg is optional
 
     try:
         named = Schema(checked_table(table))
@@ -149,7 +149,7 @@ def _reload(call: ComponentCall, *, accepts_loss: bool) -> None:
 
 def _remap(call: ComponentCall, *, topics: list[str] | None, sites: list[str] | None, is_dry_run: bool) -> None:
     from tidegate_sinks.postgres import service  # noqa: PLC0415 # as above
-    from tidegate_sinks.postgres.remap_scans import Selection  # noqa: PLC0415
+    from tidegate_sinks.postgres.remapping.remap_scans import Selection  # noqa: PLC0415
 
     selection, settings = Selection(topics or (), sites or ()), _settings(call)
     with progress_shown("rows") as show:

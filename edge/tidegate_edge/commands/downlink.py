@@ -23,8 +23,8 @@ from tidegate_broker.sessions.subscriptions import Grant
 from tidegate_edge.commands.bridge_clock import BridgeClock
 from tidegate_edge.commands.mailbox import Mailbox
 from tidegate_edge.event_log import Change, EventLog
-from tidegate_edge.event_log.schema import has_table
 from tidegate_edge.event_log.state import meta_text, stored_meta
+from tidegate_edge.event_log.storage.schema import has_table
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.settings import CommandRule, EdgeSettings
 from tidegate_runtime.boot_clock import BootClock

@@ -24,8 +24,8 @@ from tidegate_broker.connections.retransmissions import merge_rows
 from tidegate_broker.storage import journal
 from tidegate_broker.storage.journal import Changes, Row
 from tidegate_edge.devices import withheld
-from tidegate_edge.event_log.database import read_only
-from tidegate_edge.event_log.schema import has_table
+from tidegate_edge.event_log.storage.database import read_only
+from tidegate_edge.event_log.storage.schema import has_table
 from tidegate_edge.event_log.transaction import committed_notes
 
 TABLES: Final = {

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
 from tidegate_edge.errors import BatchSetConflict
-from tidegate_edge.event_log.acknowledged import Stored, note_stored
 from tidegate_edge.event_log.batches import (
     BATCH_SETS_RECOGNISED,
     IMPLIED_APPENDS_MAX,
@@ -19,7 +18,8 @@ from tidegate_edge.event_log.batches import (
     Refusal,
 )
 from tidegate_edge.event_log.event import NO_ROWS
-from tidegate_edge.event_log.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place
+from tidegate_edge.event_log.resend.acknowledged import Stored, note_stored
+from tidegate_edge.event_log.resend.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place
 from tidegate_edge.event_log.state import HeldProducer, LogState, LossReason, StreamState
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId

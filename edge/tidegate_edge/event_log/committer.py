@@ -15,18 +15,18 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from tidegate_edge.errors import BatchSetConflict, EventLogFailed
-from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change, Flush
+from tidegate_edge.event_log.clock.backlog_clock import BacklogClock
 from tidegate_edge.event_log.event import EventEncoder, Incoming
-from tidegate_edge.event_log.kept_limits import KeptLimits
-from tidegate_edge.event_log.procedures import Procedures
+from tidegate_edge.event_log.resend.kept_limits import KeptLimits
 from tidegate_edge.event_log.retention import Retention
 from tidegate_edge.event_log.room import Blocked, Room
-from tidegate_edge.event_log.schema import used_bytes
-from tidegate_edge.event_log.space import Reserve, disk_bytes, free_bytes, is_out_of_space
 from tidegate_edge.event_log.state import LogLimits, LogState
+from tidegate_edge.event_log.storage.procedures import Procedures
+from tidegate_edge.event_log.storage.schema import used_bytes
+from tidegate_edge.event_log.storage.space import Reserve, disk_bytes, free_bytes, is_out_of_space
+from tidegate_edge.event_log.storage.wal import preallocate, reaches
 from tidegate_edge.event_log.transaction import NeedsDatabase, Transaction
-from tidegate_edge.event_log.wal import preallocate, reaches
 
 CHECKPOINT_BYTES: Final = 4 * 1024 * 1024
 """The size at which the write-ahead log is checkpointed and restarted.

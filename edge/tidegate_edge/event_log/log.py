@@ -14,20 +14,21 @@ from typing import Final, TypeVar
 import structlog
 
 from tidegate_edge.errors import EventLogFailed
-from tidegate_edge.event_log import kept, runs
-from tidegate_edge.event_log.backlog_clock import JUMP_MS_MIN, EndSpan
 from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.event_log.changes import Change
-from tidegate_edge.event_log.clock_repair import CorrectTimes, Doubt, NoteTrueTime, TrueTime, span_of
+from tidegate_edge.event_log.clock.backlog_clock import JUMP_MS_MIN, EndSpan
+from tidegate_edge.event_log.clock.clock_repair import CorrectTimes, Doubt, NoteTrueTime, TrueTime, span_of
+from tidegate_edge.event_log.clock.corrected_times import Times
 from tidegate_edge.event_log.committer import Committer, Group, failure
-from tidegate_edge.event_log.corrected_times import Times
-from tidegate_edge.event_log.database import Database
 from tidegate_edge.event_log.event import Event, EventBurst, Incoming, Rows, count_events
 from tidegate_edge.event_log.opening import FILE_NAME, DirectoryLock, check_log, open_log, prepare_directory, suspect
+from tidegate_edge.event_log.resend import kept
 from tidegate_edge.event_log.retention import DropExpired
 from tidegate_edge.event_log.room import HINTS, Blocked
 from tidegate_edge.event_log.state import CommitStats, LogLimits, LogStats
-from tidegate_edge.event_log.wear import Wear
+from tidegate_edge.event_log.storage import runs
+from tidegate_edge.event_log.storage.database import Database
+from tidegate_edge.event_log.storage.wear import Wear
 from tidegate_edge.event_log.writer import HUNG_S, Writer
 from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.uplink.event import CLOCK_UNSET, LOSS_STREAM

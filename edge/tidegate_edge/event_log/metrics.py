@@ -10,9 +10,9 @@ from typing import Final
 
 from tidegate_edge.errors import EventLogClosed, EventLogFailed
 from tidegate_edge.event_log import EventLog, Rows
-from tidegate_edge.event_log.corrected_times import Times
-from tidegate_edge.event_log.runs import UNLIMITED
+from tidegate_edge.event_log.clock.corrected_times import Times
 from tidegate_edge.event_log.settings import LogSettings
+from tidegate_edge.event_log.storage.runs import UNLIMITED
 from tidegate_runtime.observability.metric import Reading, counter, gauge, histogram
 
 OLDEST_TIMEOUT_S: Final = 2.0

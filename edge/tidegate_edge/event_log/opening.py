@@ -19,19 +19,20 @@ import structlog
 from crc32c import crc32c
 
 from tidegate_edge.errors import EventLogDamaged, EventLogInUse, EventLogTooNew, WrongEdge
-from tidegate_edge.event_log import acknowledged, format1, kept, runs, schema
 from tidegate_edge.event_log.changes import AddBatchSet
 from tidegate_edge.event_log.committer import Committer, is_locked
-from tidegate_edge.event_log.database import read_only
-from tidegate_edge.event_log.epochs import begin_epochs
 from tidegate_edge.event_log.event import Damage
-from tidegate_edge.event_log.packing import unpack_runs
-from tidegate_edge.event_log.salvage import salvage
-from tidegate_edge.event_log.schema import APPLICATION_ID, SCHEMA_VERSION
-from tidegate_edge.event_log.space import Reserve, drop_cached, finish_replacing, is_out_of_space
+from tidegate_edge.event_log.recovery.epochs import begin_epochs
+from tidegate_edge.event_log.recovery.salvage import salvage
+from tidegate_edge.event_log.resend import acknowledged, kept
 from tidegate_edge.event_log.state import LogLimits, LogState, StreamState
+from tidegate_edge.event_log.storage import format1, runs, schema
+from tidegate_edge.event_log.storage.database import read_only
+from tidegate_edge.event_log.storage.packing import unpack_runs
+from tidegate_edge.event_log.storage.schema import APPLICATION_ID, SCHEMA_VERSION
+from tidegate_edge.event_log.storage.space import Reserve, drop_cached, finish_replacing, is_out_of_space
+from tidegate_edge.event_log.storage.wal import hides_commits, wal_of
 from tidegate_edge.event_log.transaction import read_notes
-from tidegate_edge.event_log.wal import hides_commits, wal_of
 from tidegate_runtime.private_files import make_private_directory
 from tidegate_wire.identifiers import EventSequence
 

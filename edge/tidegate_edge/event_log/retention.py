@@ -14,15 +14,15 @@ from functools import partial
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from tidegate_edge.event_log import runs
-from tidegate_edge.event_log.backlog_clock import BacklogClock
 from tidegate_edge.event_log.changes import Change
-from tidegate_edge.event_log.corrected_times import Times
+from tidegate_edge.event_log.clock.backlog_clock import BacklogClock
+from tidegate_edge.event_log.clock.corrected_times import Times
 from tidegate_edge.event_log.event import INDEX_BYTES, NO_ROWS, RUN_BYTES, Damage, Incoming, Rows
-from tidegate_edge.event_log.kept_limits import give_way
+from tidegate_edge.event_log.resend.kept_limits import give_way
 from tidegate_edge.event_log.room import Room
 from tidegate_edge.event_log.sparkplug import Births, birth_topic
 from tidegate_edge.event_log.state import LossReason, StreamState
+from tidegate_edge.event_log.storage import runs
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.stream_policy import PRIORITY_MAX
 from tidegate_wire.identifiers import EventSequence

@@ -8,7 +8,7 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict, Field
 
 from tidegate_edge.event_log import LogLimits
-from tidegate_edge.event_log.card import detect_card_bytes
+from tidegate_edge.event_log.storage.card import detect_card_bytes
 from tidegate_edge.stream_policy import StreamPolicy, WhenFull
 
 COMMIT_PAUSE_MS: Final = LogLimits().commit_interval_ms_max

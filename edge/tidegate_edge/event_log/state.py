@@ -13,8 +13,8 @@ from crc32c import crc32c
 
 from tidegate_edge.event_log.batches import BATCH_FIELDS, BatchSetPlan, RecordedBatch
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Rows
-from tidegate_edge.event_log.receipts import NO_RECEIPTS, Receipts
-from tidegate_edge.event_log.repair_state import NO_REPAIR, Repair
+from tidegate_edge.event_log.resend.receipts import NO_RECEIPTS, Receipts
+from tidegate_edge.event_log.resend.repair_state import NO_REPAIR, Repair
 from tidegate_edge.stream_policy import DEFAULT_POLICY, StreamPolicy, WhenFull
 from tidegate_runtime.observability.metric import COUNT_BOUNDS, Histogram
 from tidegate_wire.identifiers import EventSequence, ProducerEpoch, ProducerId

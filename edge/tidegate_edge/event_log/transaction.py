@@ -9,12 +9,13 @@ from typing import Final
 
 from crc32c import crc32c
 
-from tidegate_edge.event_log import kept, runs
-from tidegate_edge.event_log.database import Statement
 from tidegate_edge.event_log.event import NO_ROWS, Damage, Event, EventBurst, EventEncoder, Incoming, Rows, count_events
-from tidegate_edge.event_log.packing import BURST_EVENTS_MIN, Run, pack_burst, pack_records
-from tidegate_edge.event_log.schema import used_bytes
+from tidegate_edge.event_log.resend import kept
 from tidegate_edge.event_log.state import LogLimits, LogState, LossReason, StreamState
+from tidegate_edge.event_log.storage import runs
+from tidegate_edge.event_log.storage.database import Statement
+from tidegate_edge.event_log.storage.packing import BURST_EVENTS_MIN, Run, pack_burst, pack_records
+from tidegate_edge.event_log.storage.schema import used_bytes
 from tidegate_wire.identifiers import EventSequence
 from tidegate_wire.records.varint import decode_varint, encode_varint
 from tidegate_wire.uplink.event import LOSS_STREAM

@@ -17,15 +17,15 @@ from typing import Any, Final, TypeVar
 import structlog
 
 from tidegate_edge.errors import EventLogClosed, EventLogFailed, WriterCrashed
-from tidegate_edge.event_log.backlog_clock import SAVE_INTERVAL_MS
 from tidegate_edge.event_log.changes import Change, Flush
+from tidegate_edge.event_log.clock.backlog_clock import SAVE_INTERVAL_MS
 from tidegate_edge.event_log.committer import Committed, Committer, DiskFull, Group, Locked
-from tidegate_edge.event_log.database import Database, resolve
-from tidegate_edge.event_log.kept_limits import KEPT_CHECK_S_MIN
+from tidegate_edge.event_log.resend.kept_limits import KEPT_CHECK_S_MIN
 from tidegate_edge.event_log.room import HINTS, Blocked
-from tidegate_edge.event_log.space import written_bytes
 from tidegate_edge.event_log.state import CommitStats, LogStats
-from tidegate_edge.event_log.wear import WearBudget
+from tidegate_edge.event_log.storage.database import Database, resolve
+from tidegate_edge.event_log.storage.space import written_bytes
+from tidegate_edge.event_log.storage.wear import WearBudget
 
 EVENTS_PER_COMMIT_MAX: Final = 20_000
 """The most events in one transaction, not counting its last group.

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from tidegate_edge.configuration import accounts, desired
-from tidegate_edge.event_log.schema import SCHEMA_VERSION
+from tidegate_edge.event_log.storage.schema import SCHEMA_VERSION
 from tidegate_wire.errors import RefusedError
 
 READS: Final = {

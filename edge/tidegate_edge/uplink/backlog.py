@@ -21,10 +21,10 @@ from tidegate_edge.event_log import (
     StreamState,
 )
 from tidegate_edge.event_log import TakeProducer as RememberProducer
-from tidegate_edge.event_log.duplicates import PossibleDuplicates
-from tidegate_edge.event_log.epochs import DropDelivered, Renumber
-from tidegate_edge.event_log.receipts import NOWHERE, Place
-from tidegate_edge.event_log.repair import Inherit
+from tidegate_edge.event_log.recovery.duplicates import PossibleDuplicates
+from tidegate_edge.event_log.recovery.epochs import DropDelivered, Renumber
+from tidegate_edge.event_log.resend.receipts import NOWHERE, Place
+from tidegate_edge.event_log.resend.repair import Inherit
 from tidegate_edge.uplink.encoder import BatchEncoder, EncodedBatchSet, TooLarge
 from tidegate_edge.uplink.outputs import (
     BuildBatchSet,

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, Literal
 
-from tidegate_edge.event_log.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place, Receipts
+from tidegate_edge.event_log.resend.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place, Receipts
 from tidegate_edge.uplink.window import Window
 from tidegate_wire.uplink.messages import Feature, Welcome
 from tidegate_wire.uplink.receipts import (

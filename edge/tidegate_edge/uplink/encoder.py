@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate_edge.event_log.batches import BatchSetPlan, EncodedBatch, RecordedBatch
-from tidegate_edge.event_log.corrected_times import received_ms
+from tidegate_edge.event_log.clock.corrected_times import received_ms
 from tidegate_edge.event_log.event import Damage, Rows
 from tidegate_edge.uplink.outputs import BuildBatchSet
 from tidegate_wire.identifiers import EventSequence

@@ -14,8 +14,8 @@ from typing import Final, Protocol
 import structlog
 
 from tidegate_edge.event_log.batches import RecordedBatch
-from tidegate_edge.event_log.clock_repair import TrueTime
-from tidegate_edge.event_log.duplicates import PossibleDuplicates
+from tidegate_edge.event_log.clock.clock_repair import TrueTime
+from tidegate_edge.event_log.recovery.duplicates import PossibleDuplicates
 from tidegate_edge.stream_policy import DEFAULT_POLICY
 from tidegate_edge.uplink.broker_client import BrokerClient, in_words
 from tidegate_edge.uplink.checks import Checks

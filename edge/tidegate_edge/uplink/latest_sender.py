@@ -18,7 +18,7 @@ import structlog
 
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.event_log.batches import BatchSetPlan
-from tidegate_edge.event_log.clock_repair import corrected
+from tidegate_edge.event_log.clock.clock_repair import corrected
 from tidegate_edge.uplink.in_flight import COMPRESSION_MAX
 from tidegate_edge.uplink.latest_values import CHUNK_EVENTS, Copy, LatestValues, newest_in, rows_of
 from tidegate_edge.uplink.window import Window

@@ -12,9 +12,9 @@ from typing import Final
 import structlog
 
 from tidegate_edge.event_log import EventLog, Rows
-from tidegate_edge.event_log.epochs import STEP_EVENTS_MAX, covered
-from tidegate_edge.event_log.receipts import INHERITED, NO_RECEIPTS, Former, Mark, Receipts, Trail
-from tidegate_edge.event_log.repair import (
+from tidegate_edge.event_log.recovery.epochs import STEP_EVENTS_MAX, covered
+from tidegate_edge.event_log.resend.receipts import INHERITED, NO_RECEIPTS, Former, Mark, Receipts, Trail
+from tidegate_edge.event_log.resend.repair import (
     ForgetReceipts,
     Loss,
     Release,
@@ -24,7 +24,7 @@ from tidegate_edge.event_log.repair import (
     SkipRegained,
     Withhold,
 )
-from tidegate_edge.event_log.repair_state import Missing
+from tidegate_edge.event_log.resend.repair_state import Missing
 from tidegate_edge.uplink.checks import Finding
 from tidegate_wire.errors import RefusedError
 from tidegate_wire.uplink.commands import Command

@@ -20,7 +20,7 @@ from tidegate_edge.event_log import (
     LogStats,
     Refusal,
 )
-from tidegate_edge.event_log.duplicates import PossibleDuplicates
+from tidegate_edge.event_log.recovery.duplicates import PossibleDuplicates
 from tidegate_edge.uplink.backlog import Backlog, Resumption
 from tidegate_edge.uplink.broker_client import (
     BrokerClient,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from tidegate_sinks.postgres.database import Database, fetch, transaction
-from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
 
 # The column is missing from the tables of an earlier version.
 _READ: Final = "SELECT (to_jsonb(s) ->> 'copies_all_streams')::boolean FROM {state} AS s"

@@ -14,8 +14,8 @@ from typing import Final
 from tidegate.errors import RefusedError, TidegateError
 from tidegate_runtime.tasks import spawn
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
-from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Counts
 
 _RENEW_INTERVAL_S: Final = 30.0

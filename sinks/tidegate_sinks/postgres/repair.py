@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from tidegate_sinks.postgres.completeness import withdraw_times
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
-from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
-from tidegate_sinks.postgres.schema import Schema
+from tidegate_sinks.postgres.losses.completeness import withdraw_times
+from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN, UPKEEP_LOCK, series_pages
 from tidegate_sinks.target import Source
 

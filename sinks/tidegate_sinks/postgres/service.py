@@ -12,17 +12,17 @@ from typing import Final
 from tidegate.errors import RefusedError
 from tidegate.mapping_store import read_mapping_records, read_mappings
 from tidegate_runtime.tasks import first_of
-from tidegate_sinks.postgres.completeness import CompleteTable
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.default_streams import copies_all_streams
 from tidegate_sinks.postgres.lease import Lease
-from tidegate_sinks.postgres.remap import Progress, RemapCounts, replace_values
-from tidegate_sinks.postgres.remap_scans import Selection
+from tidegate_sinks.postgres.losses.completeness import CompleteTable
+from tidegate_sinks.postgres.remapping.remap import Progress, RemapCounts, replace_values
+from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.repair import Offsets, accept_loss, read_offsets, rewind
-from tidegate_sinks.postgres.schema import Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.target import PostgresTarget
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import Upkeep
+from tidegate_sinks.postgres.writing.target import PostgresTarget
 from tidegate_sinks.runner import Runner
 from tidegate_sinks.target import Counts, Source, Target
 

@@ -19,19 +19,19 @@ from psycopg import errors
 from tidegate.errors import TidegateError
 from tidegate.mapping_store import read_mappings
 from tidegate.mappings import TopicMappings
-from tidegate_sinks.postgres.client_ids import find_churn, report_churn
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
-from tidegate_sinks.postgres.definitions import TRIGGER, TRIGGER_NAME, VIEWS
-from tidegate_sinks.postgres.doubts import DELETE_OLD_DOUBTS
-from tidegate_sinks.postgres.earlier_values import DELETE_OLD_MAPPINGS
-from tidegate_sinks.postgres.marker import CHOOSE_ANOTHER, Marker
-from tidegate_sinks.postgres.problems import expire_problems
-from tidegate_sinks.postgres.schema import SET_REPLICA_IDENTITIES, Schema
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.spans import IS_SUMMARIZED, READ_ACTIVITY, catch_up, copy_gaps
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
-from tidegate_sinks.postgres.summaries import forget
-from tidegate_sinks.postgres.value_writer import ValueWriter
+from tidegate_sinks.postgres.tables.definitions import TRIGGER, TRIGGER_NAME, VIEWS
+from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, Schema
+from tidegate_sinks.postgres.values.client_ids import find_churn, report_churn
+from tidegate_sinks.postgres.values.doubts import DELETE_OLD_DOUBTS
+from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
+from tidegate_sinks.postgres.values.problems import expire_problems
+from tidegate_sinks.postgres.values.spans import IS_SUMMARIZED, READ_ACTIVITY, catch_up, copy_gaps
+from tidegate_sinks.postgres.values.summaries import forget
+from tidegate_sinks.postgres.values.value_writer import ValueWriter
 
 INTERVAL_S: Final = 2.0
 SLOW_INTERVAL_S: Final = 60.0

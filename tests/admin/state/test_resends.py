@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.admin.state.states import NOW_MS, NOW_S, STREAM, last_will, report, status_report
-from tidegate.lost_periods import LostPeriod
+from tidegate.watermarks.lost_periods import LostPeriod
 from tidegate_admin.ca.authority import CLOCK_SLACK, make_authority, read_authority
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.revocations import Membership

@@ -17,10 +17,11 @@ from tests.support.gateway import Gateway, Wiring
 from tests.support.markdown import manual, programs_of
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
-from tidegate import BlockingConsumer, Login, Table, mapping_follower
+from tidegate import BlockingConsumer, Login, Table
 from tidegate.errors import RefusedError
 from tidegate.mapping_store import read_mappings
 from tidegate.mappings import TopicMapping
+from tidegate.reading import mapping_follower
 from tidegate.values import values_of
 from tidegate_wire.mappings import MAPPINGS_STREAM
 
@@ -121,7 +122,7 @@ def test_a_running_consumer_follows_each_change_and_costs_nothing_before_the_fir
         wait_until(lambda: fields(read_now()) == {"fan": 1462}, 20, "the change applies")
         assert fields(pickle.loads(pickle.dumps(read_now()))) == {"fan": 1462}
         assert not [record for record in caplog.records if record.levelname == "WARNING"]
-        monkeypatch.setattr("tidegate.stream_discovery._PARTITIONS_CHECK_INTERVAL_S", 0.5)
+        monkeypatch.setattr("tidegate.reading.stream_discovery._PARTITIONS_CHECK_INTERVAL_S", 0.5)
         office.core.delete(MAPPINGS_STREAM)
         wait_until(lambda: read_now().mappings is None, 60, "the deleted stream's mappings are gone")
         office.run(f"mapping set 'plant/#' {SETTINGS} --ignore fan")

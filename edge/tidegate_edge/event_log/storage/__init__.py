@@ -1,0 +1,1 @@
+"""How the event log is stored: its SQLite tables, the rows of events, and the disk under them."""

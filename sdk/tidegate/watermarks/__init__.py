@@ -1,0 +1,1 @@
+"""Computes up to which time each edge's events are complete, for `CompletenessTracker` and `Consumer`."""

@@ -1,0 +1,1 @@
+"""Records which events are missing from the tables, and up to which time none is."""

@@ -1,0 +1,199 @@
+"""Maintains the table that says, for each edge, up to which receive time its events are all in the database.
+
+An event that is missing counts if the table of gaps has it. So the loss records are copied before a time is stored.
+
+The times are computed from the committed offsets, and stored only if the offsets still stand. So the table is never
+ahead of the rows, also when several sinks share the partitions, and after a crash or failover of the database.
+
+A sink of all streams must also account for the streams that it does not read yet. It stores a time only if the edge's
+events of all streams are in the core up to that time, and if the core has no unread stream after that is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from contextlib import AsyncExitStack
+from time import time_ns
+from typing import Final
+
+import structlog
+
+from tidegate import CompletenessTracker, StreamPartition
+from tidegate.errors import RefusedError, TidegateError
+from tidegate.kafka_admin import KafkaAdmin
+from tidegate_admin.cluster.stream_selection import StreamSelection
+from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.losses.core_losses import recreated_streams, store_unknown_periods
+from tidegate_sinks.postgres.losses.gaps import LossCopier
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.marker import Marker
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.target import Source, TargetUnavailableError
+
+INTERVAL_S: Final = 2.0
+REFUSED_INTERVAL_S: Final = 60.0
+_RUNNER_NOTICES_MS: Final = 60_000
+"""The runner notices a recreated stream well within this time, and then the tracker is replaced."""
+
+_READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
+_STORE_TIMES: Final = """
+    INSERT INTO {complete} AS old (edge, complete_up_to, streams)
+    SELECT *, $3::text[] FROM unnest($1::text[], $2::timestamptz[]) ORDER BY 1
+    ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to
+    WHERE excluded.complete_up_to > old.complete_up_to
+"""
+_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext('tidegate sink: complete'), hashtext({events_name}))"
+# A sink of an earlier version writes only the table `complete`, with one row for each set of streams.
+_STORE_PROGRESS: Final = """
+    INSERT INTO {progress} AS old (edge, stream, complete_up_to)
+    SELECT edge, stream, max(time) FROM (
+        SELECT * FROM unnest($1::text[], $2::timestamptz[]) AS given (edge, time), unnest($3::text[]) AS stream
+        UNION ALL SELECT edge, complete_up_to, unnest(streams) FROM {complete}
+    ) AS claims GROUP BY 1, 2
+    ON CONFLICT (edge, stream) DO UPDATE SET complete_up_to = excluded.complete_up_to
+    WHERE excluded.complete_up_to > old.complete_up_to
+"""
+# A deleted stream holds up nothing, but it may have had events after its last complete time.
+_STORE_DELETED: Final = """
+    INSERT INTO {losses} (id, stream, from_time, to_time, cause, reason)
+    SELECT DISTINCT concat_ws('/', 'gone', stream, cluster_id, stream_id), stream,
+        (SELECT min(complete_up_to) FROM {progress} WHERE stream = o.stream), now(), 'unknown',
+        'unknown: the stream was deleted, and the sink may not have read its last events'
+    FROM {offsets} AS o WHERE stream = ANY($1::text[]) ON CONFLICT DO NOTHING
+"""
+# An edge has one row, which holds for all streams that any sink writes to the table.
+_COMBINE: Final = """
+    WITH copied AS (SELECT array_agg(DISTINCT stream ORDER BY stream) AS streams FROM {offsets}),
+    superseded AS (DELETE FROM {complete} WHERE streams <> (SELECT streams FROM copied))
+    INSERT INTO {complete} AS old (edge, streams, complete_up_to, has_gaps)
+    SELECT edge, streams, min(complete_up_to),
+        (SELECT true FROM {losses} WHERE edge = p.edge AND source IS DISTINCT FROM 'settled' LIMIT 1) IS NOT NULL
+        OR EXISTS (SELECT FROM {losses} WHERE edge IS NULL) OR edge IN (SELECT DISTINCT edge FROM {rejected})
+    FROM {progress} AS p JOIN copied ON stream = ANY(streams) GROUP BY 1, 2 HAVING count(*) = cardinality(streams)
+    ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to, has_gaps = excluded.has_gaps
+    WHERE (excluded.complete_up_to, excluded.has_gaps) IS DISTINCT FROM (old.complete_up_to, old.has_gaps)
+"""
+
+_log = structlog.get_logger()
+
+
+async def withdraw_times(connection: Connection, schema: Schema) -> None:
+    """Call nothing complete any more. The caller opens a transaction."""
+    await connection.execute(schema.statement(f"{_LOCK}; DELETE FROM {{complete}}; DELETE FROM {{progress}}"))
+
+
+class CompleteTable:
+    """Updates the table beside the runner. A failure here is logged, and never holds up the rows."""
+
+    def __init__(
+        self, settings: PostgresSettings, selection: StreamSelection, sources: Callable[[], Mapping[str, Source]]
+    ) -> None:
+        self._selection = selection
+        self._streams: tuple[str, ...] = ()
+        self._settings = settings
+        self._sources = sources
+        self._database = Database(settings)
+        self._schema = Schema(settings.table)
+        self._tracker: CompletenessTracker | None = None
+        self._losses: LossCopier
+        self._restarts = 0
+        self._tracked: dict[str, Source] = {}
+        self._stack = AsyncExitStack()
+        self._logged_reason = ""
+        self._lock = asyncio.Lock()
+
+    async def keep_updated(self) -> None:
+        """Update the table every few seconds until cancelled."""
+        while True:
+            await asyncio.sleep(INTERVAL_S)
+            if self._sources() and isinstance(await self.update(), RefusedError):
+                await asyncio.sleep(REFUSED_INTERVAL_S)
+
+    async def update(self) -> TidegateError | None:
+        """Update the table once, and return the error that prevented it. Without sources, only start tracking."""
+        async with self._lock:
+            return await self._update_or_log() if self._selection.names else None
+
+    async def _update_or_log(self) -> TidegateError | None:
+        settings, streams, sources = self._settings, self._selection.names, dict(self._sources())
+        if streams != self._streams or any(self._tracked.get(name, one) != one for name, one in sources.items()):
+            await self.aclose()
+        self._streams, self._tracked = streams, self._tracked | sources
+        try:
+            if self._tracker is None:
+                core, login = ",".join(settings.core), settings.login()
+                tracker = CompletenessTracker(*streams, core=core, login=login, passes_unknown=True)
+                admin = KafkaAdmin(core, login=login)
+                self._losses = LossCopier(settings, self._schema, admin, self._selection)
+                await self._stack.enter_async_context(admin)
+                self._tracker = await self._stack.enter_async_context(tracker)
+            if sources:
+                await self._update(self._tracker, sources)
+        except TidegateError as error:
+            if not isinstance(error, TargetUnavailableError):  # the runner logs an outage of the database
+                await self.aclose()
+                if self._logged_reason != str(error):
+                    self._logged_reason = str(error)
+                    _log.warning("sink_completeness_not_updated", reason=str(error), hint=error.hint)
+            return error
+        return None
+
+    async def aclose(self) -> None:
+        """Release the connections. A later update opens new ones."""
+        self._tracker = None
+        await self._stack.aclose()
+        await self._database.close()
+
+    async def _update(self, tracker: CompletenessTracker, sources: Mapping[str, Source]) -> None:
+        statement = self._schema.statement
+        async with self._database.connection() as connection:
+            async with transaction(connection):
+                offsets = await self._read_offsets(connection, sources)
+                is_current = await self._schema.is_current(connection)
+                copied = {row[0] for row in await fetch(connection, statement(_READ_OFFSETS))}
+                recreated = await recreated_streams(connection, self._schema, sources) if is_current else []
+            for lost in recreated:
+                tracker.note_loss(lost)
+            times, deleted = await tracker.complete_up_to(offsets), set[str]()
+            if noticed := [lost.to_ms for lost in tracker.lost_periods() if lost.stream and lost not in recreated]:
+                if time_ns() // 1_000_000 - max(noticed) > _RUNNER_NOTICES_MS:
+                    await self.aclose()
+                return  # the offsets belong to a deleted stream
+            if self._restarts != tracker.restarts:
+                self._restarts = tracker.restarts
+                self._losses.rewind()
+            if self._selection.is_all:
+                in_core = tracker.all_streams_in_core()
+                times = {edge: time and (limit := in_core[edge]) and min(time, limit) for edge, time in times.items()}
+                deleted = await self._selection.deleted(copied.difference(sources))
+                if await self._selection.find() != self._streams:
+                    return
+            # Tables without gaps can't record an unknown period.
+            held = set() if is_current else {one.edge for one in tracker.unknown_periods()}
+            known = {edge: time for edge, time in times.items() if time and "\0" not in edge and edge not in held}
+            parameters = [list(known), list(known.values()), sorted({*self._streams, *deleted})]
+            if is_current:
+                await self._losses.copy(connection, offsets)
+            async with transaction(connection):  # through a pooler, this may be another server since a failover
+                await connection.execute(statement(_LOCK))
+                current = await self._read_offsets(connection, sources)
+                if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
+                    return
+                if not is_current:
+                    await connection.execute(statement(_STORE_TIMES), parameters)
+                elif not await Marker(self._schema).is_lost(connection):
+                    if deleted:
+                        await connection.execute(statement(_STORE_DELETED), [sorted(deleted)])
+                    await store_unknown_periods(connection, self._schema, tracker, times.keys(), self._streams)
+                    await connection.execute(statement(_STORE_PROGRESS), parameters)
+                    await connection.execute(statement(_COMBINE))
+        self._logged_reason = ""
+
+    async def _read_offsets(self, connection: Connection, sources: Mapping[str, Source]) -> dict[StreamPartition, int]:
+        cursor = await connection.execute(self._schema.statement(_READ_OFFSETS))
+        return {
+            StreamPartition(stream, partition): offset
+            for stream, cluster_id, stream_id, partition, offset in await cursor.fetchall()
+            if sources.get(stream) == Source(stream, cluster_id, stream_id)
+        }

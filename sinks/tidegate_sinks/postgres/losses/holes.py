@@ -1,0 +1,100 @@
+"""Finds out whose events were at the offsets that the core could not deliver.
+
+An edge numbers the events of each stream. The table `seen` has the last event that the sink read of each edge in each
+partition. If the edge's next event comes after missing offsets and skips numbers, those numbers are a hole. A hole is
+only evidence: the view of gaps decides how many of the missing events it explains, because loss records may come later.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from operator import attrgetter
+from typing import Final
+
+from tidegate import Event, StreamPartition
+from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.target import Batch, Source
+from tidegate_sinks.values import SEQUENCE_MAX, storable_time_ms
+
+_EDGE_CHARS_MAX: Final = 500
+"""A longer name might not fit into an index entry."""
+
+# An edge that was never seen starts at 1, unless a sink of an earlier version may have stored its first events.
+_NOTE: Final = """
+    WITH given AS (
+        SELECT * FROM unnest(
+            $1::text[], $2::text[], $3::text[],
+            $4::bigint[], $5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[], $9::bigint[]
+        ) AS given (source, stream, edge, first_offset, first_sequence, first_ms, last_offset, last_sequence, last_ms)
+    ), holes AS (
+        INSERT INTO {losses} (
+            id, edge, stream, from_time, to_time, cause, reason, first_sequence, last_sequence,
+            source, first_offset, last_offset
+        )
+        SELECT concat_ws('/', 'before', source, given.first_offset), edge, given.stream, seen.receive_time,
+            to_timestamp(first_ms / 1000.0), gaps.cause, gaps.reason, coalesce(seen.sequence, 0) + 1,
+            given.first_sequence - 1, source, gaps.first_offset, gaps.last_offset
+        FROM given LEFT JOIN {seen} AS seen USING (edge, source), LATERAL (
+            SELECT min(cause) AS cause, min(reason) AS reason,
+                min(l.first_offset) AS first_offset, max(l.last_offset) AS last_offset
+            FROM {losses} AS l
+            WHERE given.first_sequence - 1 > coalesce(seen.sequence, 0) AND l.edge IS NULL AND l.source = given.source
+            AND l.first_offset > coalesce(seen.last_offset, -1) AND l.last_offset < given.first_offset
+            HAVING count(DISTINCT cause) = 1
+        ) AS gaps
+        WHERE seen.sequence IS NOT NULL OR gaps.first_offset = 0
+            OR NOT EXISTS (SELECT FROM {last} AS e WHERE e.edge = given.edge AND e.stream = given.stream)
+        ON CONFLICT DO NOTHING
+    )
+    INSERT INTO {seen} AS old (edge, source, stream, last_offset, sequence, receive_time)
+    SELECT edge, source, stream, last_offset, last_sequence, to_timestamp(last_ms / 1000.0) FROM given
+    ON CONFLICT (edge, source) DO UPDATE SET (last_offset, sequence, receive_time) = (
+        excluded.last_offset, excluded.sequence, excluded.receive_time
+    ) WHERE excluded.last_offset > old.last_offset
+"""
+FORGET_SEEN: Final = "DELETE FROM {seen} WHERE source = $1::text AND last_offset >= $2::bigint"
+
+
+def source_key(source: Source, partition: int) -> str:
+    """Identifies a partition among those of all clusters."""
+    return "/".join((*source, str(partition)))
+
+
+async def note_sequences(
+    connection: Connection, schema: Schema, batch: Batch, stored: Mapping[StreamPartition, int]
+) -> None:
+    """Store the holes before the events that this transaction passes. Call it after storing gaps, before the events."""
+    for events in _runs(batch, stored):
+        lasts = {(event.stream, event.partition, event.edge): event for event in events}
+        firsts = {(event.stream, event.partition, event.edge): event for event in reversed(events)}
+        rows = [
+            (source_key(batch.sources[stream], partition), stream, edge, *first, *last)
+            for (stream, partition, edge), event in lasts.items()
+            if (first := _position(firsts[stream, partition, edge])) and (last := _position(event))
+        ]
+        if rows:
+            await connection.execute(schema.statement(_NOTE), [*map(list, zip(*rows, strict=True))])
+
+
+def _runs(batch: Batch, stored: Mapping[StreamPartition, int]) -> Iterator[Sequence[Event]]:
+    """Yield the events that the transaction passes, in order, in runs that no gap interrupts."""
+    passed: dict[tuple[str, int], range] = {key: range(stored[key], end) for key, end in batch.next_offsets.items()}
+    events = sorted((*batch.events, *batch.filtered), key=attrgetter("offset")) if batch.filtered else batch.events
+    gap_ends = sorted(gap.last_offset for gap in batch.gaps)
+    runs: defaultdict[int, list[Event]] = defaultdict(list)
+    for event in events:
+        if event.offset in passed.get((event.stream, event.partition), ()):
+            runs[bisect_left(gap_ends, event.offset)].append(event)
+    return (runs[index] for index in sorted(runs))
+
+
+def _position(event: Event) -> tuple[int, int, int] | None:
+    if not 0 < len(event.edge) <= _EDGE_CHARS_MAX or "\0" in event.edge:
+        return None
+    sequence, receive_ms = event.sequence, storable_time_ms(event.receive_time_ms)
+    if sequence is None or receive_ms is None or not 0 < sequence < SEQUENCE_MAX:
+        return None
+    return event.offset, sequence, receive_ms

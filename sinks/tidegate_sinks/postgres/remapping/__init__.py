@@ -1,0 +1,1 @@
+"""Derives the values of stored events again, for `tidegate sink postgres remap`."""

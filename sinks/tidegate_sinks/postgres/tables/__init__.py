@@ -1,0 +1,1 @@
+"""Defines, creates and checks the sink's tables and views."""

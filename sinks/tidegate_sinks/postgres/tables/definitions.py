@@ -1,0 +1,281 @@
+"""The SQL that defines the sink's tables and views. `Schema.statement` fills in the names."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_LITERALS, SUMMARY_TABLES, SUMMARY_VIEWS
+
+EVENT_COLUMNS: Final = """
+    edge text NOT NULL,
+    stream text NOT NULL,
+    sequence bigint,
+    device text NOT NULL,
+    topic text NOT NULL,
+    event_time timestamptz NOT NULL,
+    receive_time timestamptz,
+    payload bytea NOT NULL,
+    json jsonb,
+    id text COLLATE "C" NOT NULL"""
+
+EVENT_TABLES: Final = {
+    # A unique index of a hypertable has to contain the time. With the time first, it also serves time ranges.
+    "events": """
+CREATE TABLE IF NOT EXISTS {events} ({event_columns},
+    PRIMARY KEY (event_time, id)
+)""",
+    # The key is a hash of edge, device and topic, because a topic can be longer than an index entry.
+    "last": """
+CREATE TABLE IF NOT EXISTS {last} ({event_columns},
+    key bytea PRIMARY KEY
+) WITH (fillfactor = 50)""",
+    # A hash index takes ids of any length.
+    "rejected": """
+CREATE TABLE IF NOT EXISTS {rejected} ({event_columns},
+    reason text NOT NULL,
+    EXCLUDE USING hash (id WITH =)
+)""",
+    "offsets": """
+CREATE TABLE IF NOT EXISTS {offsets} (
+    stream text, cluster_id text, stream_id text, partition integer, next_offset bigint NOT NULL,
+    PRIMARY KEY (stream, cluster_id, stream_id, partition)
+)""",
+    "complete": """
+CREATE TABLE IF NOT EXISTS {complete} (
+    edge text, streams text[], complete_up_to timestamptz NOT NULL, has_gaps boolean, PRIMARY KEY (edge, streams)
+)""",
+}
+"""The tables that every version has. They are enough to store events."""
+
+ADDED_TABLES: Final = {
+    # The id is a hash of the names, so it is the same after a restore, and on a logical replica. See `series.py`.
+    "series": """
+CREATE TABLE IF NOT EXISTS {series} (
+    id bigint PRIMARY KEY,
+    edge text NOT NULL, stream text NOT NULL, device text NOT NULL, topic text NOT NULL, field text NOT NULL, unit text,
+    UNIQUE (edge, device, field, id)
+)""",
+    # The id stands for the event, so that a value is stored once, whatever has become of the event's row.
+    "values": """
+CREATE TABLE IF NOT EXISTS {values} (
+    series bigint, event_time timestamptz, id bigint, receive_time timestamptz,
+    value double precision, bad_quality text, text text,
+    PRIMARY KEY (series, event_time, id)
+)""",
+    **SUMMARY_TABLES,
+    # It finds Sparkplug metrics by their own time. `metrics` is null if all metrics of the event have that time.
+    "times": """
+CREATE TABLE IF NOT EXISTS {times} (
+    event_time timestamptz, time timestamptz, receive_time timestamptz, id text COLLATE "C", metrics jsonb,
+    PRIMARY KEY (event_time, id, time), UNIQUE (time, event_time, id)
+)""",
+    # A row with a source, which is a partition, has offsets that the core could not deliver. With an edge it is a hole.
+    "losses": """
+CREATE TABLE IF NOT EXISTS {losses} (
+    id text PRIMARY KEY, edge text, stream text NOT NULL, from_time timestamptz, to_time timestamptz, count bigint,
+    cause text NOT NULL, reason text NOT NULL, first_sequence bigint, last_sequence bigint,
+    source text, first_offset bigint, last_offset bigint,
+    UNIQUE (edge, to_time, id), UNIQUE (edge, stream, cause, first_sequence, id)
+)""",
+    "seen": """
+CREATE TABLE IF NOT EXISTS {seen} (
+    edge text, source text, stream text NOT NULL,
+    last_offset bigint NOT NULL, sequence bigint NOT NULL, receive_time timestamptz NOT NULL,
+    PRIMARY KEY (edge, source)
+) WITH (fillfactor = 50)""",
+    "progress": """
+CREATE TABLE IF NOT EXISTS {progress} (
+    edge text, stream text, complete_up_to timestamptz NOT NULL, PRIMARY KEY (edge, stream)
+)""",
+    "pending": """
+CREATE TABLE IF NOT EXISTS {pending} (event_time timestamptz, id text COLLATE "C", PRIMARY KEY (event_time, id))""",
+    "state": """
+CREATE TABLE IF NOT EXISTS {state} (
+    is_only_row boolean PRIMARY KEY DEFAULT true CHECK (is_only_row),
+    storage text, marker_time timestamptz, marker_id text,
+    scan_time timestamptz, scan_id text NOT NULL DEFAULT '',
+    offsets_before_reload jsonb NOT NULL DEFAULT '{{}}'
+)""",
+    # A row for a `reload` or `remap` that is running. It holds retention back, and all sinks count a reload's events.
+    "repairs": """
+CREATE TABLE IF NOT EXISTS {repairs} (
+    command text PRIMARY KEY, alive_until timestamptz NOT NULL,
+    written bigint NOT NULL DEFAULT 0, duplicates bigint NOT NULL DEFAULT 0, rejected bigint NOT NULL DEFAULT 0
+)""",
+    # The key stands for the topic and the kind. `mapping` and `limits` stand for the settings that were in force.
+    "findings": """
+CREATE TABLE IF NOT EXISTS {findings} (
+    edge text, key bigint, device text NOT NULL, topic text NOT NULL, kind text NOT NULL, detail text NOT NULL,
+    count bigint NOT NULL, first_time timestamptz NOT NULL, last_time timestamptz NOT NULL,
+    is_open boolean NOT NULL, mapping bigint NOT NULL, limits text NOT NULL, noticed_time timestamptz NOT NULL,
+    PRIMARY KEY (edge, key)
+) WITH (fillfactor = 50)""",
+    # The checksums of the recent values of a field that may name sensors, and the position of the last event.
+    "doubts": """
+CREATE TABLE IF NOT EXISTS {doubts} (
+    key bigint PRIMARY KEY, recent bytea NOT NULL, receive_ms bigint NOT NULL, sequence bigint NOT NULL,
+    noticed_time timestamptz NOT NULL
+) WITH (fillfactor = 50)""",
+    # The mappings under which values were written, so that those values are found after a mapping has changed.
+    "mappings": """
+CREATE TABLE IF NOT EXISTS {mappings} (
+    key bigint PRIMARY KEY, settings text NOT NULL, first_used timestamptz NOT NULL
+)""",
+}
+"""The tables for values, gaps and problems, which tables 1 (commit 8fcca39) lack."""
+
+TABLES_2: Final = ("series", "values", "hours", "times", "losses", "seen", "progress", "pending", "state")
+"""Those that tables 2 (commit 518f5a8) have. They are enough to store values and gaps."""
+
+# The defaults describe a series that a sink of tables 2 has added, or adds later.
+ADD_COLUMNS: Final = """
+ALTER TABLE {series} ADD COLUMN IF NOT EXISTS source text NOT NULL DEFAULT '',
+    ADD COLUMN IF NOT EXISTS is_shared boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS is_unit_open boolean NOT NULL DEFAULT true,
+    ADD COLUMN IF NOT EXISTS may_be_mixed boolean NOT NULL DEFAULT true;
+ALTER TABLE {state} ADD COLUMN IF NOT EXISTS copies_all_streams boolean NOT NULL DEFAULT false"""
+ADD_HAS_GAPS: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
+
+NEEDS_ATTENTION: Final = "(is_open AND (kind = 'mixed' OR noticed_time > now() - interval '1 day'))"
+
+PRIVILEGES: Final = {
+    "events": "SELECT, INSERT",
+    "last": "SELECT, INSERT, UPDATE",
+    "rejected": "SELECT, INSERT, UPDATE, DELETE",
+    "offsets": "SELECT, INSERT, UPDATE",
+    "complete": "SELECT, INSERT, UPDATE, DELETE",
+    **dict.fromkeys(ADDED_TABLES, "SELECT, INSERT, UPDATE, DELETE"),
+}
+"""What the sink's role needs. A retention of events also needs DELETE on them."""
+
+VIEWS: Final = {
+    "metrics": """
+CREATE OR REPLACE VIEW {metrics} AS
+SELECT time, edge,
+    split_part(topic, '/', 2) AS group_id, split_part(topic, '/', 4) AS node_id, split_part(topic, '/', 5) AS device_id,
+    coalesce(metric->>'name', 'alias ' || (metric->>'alias')) AS name, metric->>'type' AS type,
+    metric->'value' AS value, metric->>'unit' AS unit, metric ? 'historical' AS historical,
+    device, topic, stream, event_time, e.receive_time, id,
+    coalesce(
+        metric->>'quality',
+        CASE metric->'properties'->>'Quality' WHEN '0' THEN 'bad' WHEN '500' THEN 'stale' ELSE 'good' END
+    ) AS quality
+FROM {times} JOIN {events} AS e USING (event_time, id),
+    jsonb_array_elements(coalesce(metrics, json->'metrics')) AS metric""",
+    # Tables 2 may hold numbers that overflow `avg`, and times that clients can't represent.
+    "fields": """
+CREATE OR REPLACE VIEW {fields} AS
+SELECT event_time, edge, device, topic, field, CASE WHEN abs(value) < 1e38 THEN value END AS value, stream,
+    CASE WHEN receive_time >= 'epoch' AND receive_time < '2100-01-01 00:00+00' THEN receive_time END AS receive_time,
+    coalesce(bad_quality, CASE WHEN abs(value) >= 1e38 THEN 'bad' ELSE 'good' END) AS quality, unit
+FROM {series} AS s JOIN {values} AS v ON v.series = s.id
+WHERE text IS NULL AND event_time >= 'epoch' AND event_time < '2100-01-01 00:00+00'""",
+    "problems": f"""
+CREATE OR REPLACE VIEW {{problems}} AS
+SELECT edge, device, topic, kind, detail, count, first_time, last_time,
+    {NEEDS_ATTENTION} AS needs_attention
+FROM {{findings}}""",
+    **SUMMARY_VIEWS,
+    # The core lost the events of a hole that the edge did not drop, unless they may be in another partition. Gaps that
+    # one hole spans form a group. Its holes count only if they fit into it, and what they leave over has no edge.
+    "gaps": """
+CREATE OR REPLACE VIEW {gaps} AS
+WITH counted AS (
+    SELECT *, CASE
+        WHEN edge IS NULL THEN count
+        WHEN EXISTS (
+            SELECT FROM {seen} AS s
+            WHERE s.edge = l.edge AND s.stream = l.stream AND s.source <> l.source AND s.sequence >= l.first_sequence
+        ) OR EXISTS (SELECT FROM {losses} WHERE id = 'unknown/' || l.stream) THEN 0
+        ELSE greatest(0, last_sequence - first_sequence + 1 - (
+            SELECT coalesce(sum(least(
+                d.count, least(d.last_sequence, l.last_sequence) - greatest(d.first_sequence, l.first_sequence) + 1
+            )), 0)
+            FROM {losses} AS d
+            WHERE (d.edge, d.stream, d.cause) = (l.edge, l.stream, 'dropped') AND d.first_sequence BETWEEN (
+                SELECT coalesce(max(first_sequence), 1) FROM {losses}
+                WHERE (edge, stream, cause) = (l.edge, l.stream, 'dropped') AND first_sequence <= l.first_sequence
+            ) AND l.last_sequence
+            AND d.last_sequence >= l.first_sequence AND (d.to_time < l.from_time) IS NOT TRUE
+        ))
+    END AS events,
+    first_offset > max(last_offset) OVER (
+        PARTITION BY source ORDER BY first_offset, id ROWS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING
+    ) AS starts_group
+    FROM {losses} AS l WHERE source IS NOT NULL
+), grouped AS (
+    SELECT *, count(*) FILTER (WHERE starts_group) OVER (PARTITION BY source ORDER BY first_offset) AS number
+    FROM counted
+), balanced AS (
+    SELECT *, sum(CASE WHEN edge IS NULL THEN events ELSE -events END) OVER (PARTITION BY source, number) AS left_over
+    FROM grouped
+)
+SELECT edge, stream, from_time, to_time, count, cause, reason, first_sequence, last_sequence FROM {losses}
+WHERE source IS NULL
+UNION ALL
+SELECT edge, stream, from_time, to_time, events::bigint, cause, reason, first_sequence, last_sequence FROM balanced
+WHERE edge IS NOT NULL AND events > 0 AND left_over >= 0
+UNION ALL
+SELECT NULL, stream, CASE WHEN count(from_time) = count(*) THEN min(from_time) END, max(to_time),
+    (CASE WHEN left_over > 0 THEN left_over ELSE sum(events) END)::bigint, cause, min(reason), NULL, NULL
+FROM balanced WHERE edge IS NULL AND left_over <> 0 GROUP BY source, number, left_over, stream, cause
+UNION ALL
+SELECT edge, stream, coalesce(receive_time, event_time), coalesce(receive_time, event_time), 1, 'rejected', reason,
+    sequence, sequence
+FROM {rejected} AS r WHERE NOT EXISTS (SELECT FROM {events} AS e WHERE e.event_time = r.event_time AND e.id = r.id)""",
+}
+
+TRIGGER_NAME: Final = "tidegate_queue_values"
+# The function runs with its owner's rights, so the search path is fixed, with temporary tables last.
+TRIGGER: Final = """
+SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);
+CREATE OR REPLACE FUNCTION {queue}() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS {queue_body};
+DROP TRIGGER IF EXISTS tidegate_queue_values ON {events};
+CREATE TRIGGER tidegate_queue_values AFTER INSERT ON {events} FOR EACH ROW
+WHEN (current_setting('tidegate.writes_values', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION {queue}()"""
+"""Queues the events that a sink of an earlier version or a user inserts, so that the sink adds their values."""
+
+LITERALS: Final = {
+    **SUMMARY_LITERALS,
+    "queue_body": """
+BEGIN
+    INSERT INTO {pending} VALUES (new.event_time, new.id) ON CONFLICT DO NOTHING;
+    RETURN NULL;
+END""",
+    "make_hypertable": """
+DECLARE
+    home regnamespace := (SELECT extnamespace FROM pg_extension WHERE extname = 'timescaledb');
+BEGIN
+    IF home IS NOT NULL AND NOT EXISTS (SELECT FROM {events})
+        AND (SELECT relkind FROM pg_class WHERE oid = {events_name}::regclass) = 'r' THEN
+        EXECUTE format(
+            'SELECT %s.create_hypertable($1, $2, create_default_indexes => false, if_not_exists => true)', home
+        ) USING {events_name}::regclass, 'event_time'::name;
+    END IF;
+END""",
+    "set_replica_identities": """
+DECLARE
+    key name := (
+        SELECT relname FROM pg_index JOIN pg_class ON oid = indexrelid WHERE {is_key_of_events} LIMIT 1
+    );
+BEGIN
+    IF {events_name}::regclass IN ({lacking_identity}) THEN
+        EXECUTE format('ALTER TABLE %s REPLICA IDENTITY USING INDEX %I', {events_name}, key);
+    END IF;
+    IF {rejected_name}::regclass IN ({lacking_identity}) THEN
+        ALTER TABLE {rejected} REPLICA IDENTITY FULL;
+    END IF;
+END""",
+}
+"""Bodies in PL/pgSQL, which become string literals. Logical replication needs a replica identity for DELETE."""
+
+CONDITIONS: Final = {
+    "is_key_of_events": """indrelid = {events_name}::regclass
+        AND indisunique AND indisvalid AND indpred IS NULL AND indnatts = 2 AND ARRAY['event_time', 'id']::name[]
+        = ARRAY(SELECT attname FROM pg_attribute WHERE attrelid = indrelid AND attnum = ANY(indkey) ORDER BY 1)""",
+    "lacking_identity": """
+        SELECT oid FROM pg_class
+        WHERE relreplident = 'd' AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = oid AND indisprimary)
+    """,
+}

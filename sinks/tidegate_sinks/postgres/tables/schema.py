@@ -1,0 +1,230 @@
+"""Names, creates and checks the sink's tables and views."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import psycopg
+from psycopg import errors, sql
+
+from tidegate.errors import ConfigError
+from tidegate_sinks.postgres.database import Connection, can_continue, fetch, reason_of
+from tidegate_sinks.postgres.rows import COLUMNS, unnest_of
+from tidegate_sinks.postgres.tables.definitions import (
+    ADD_COLUMNS,
+    ADD_HAS_GAPS,
+    ADDED_TABLES,
+    CONDITIONS,
+    EVENT_COLUMNS,
+    EVENT_TABLES,
+    LITERALS,
+    PRIVILEGES,
+    TABLES_2,
+    TRIGGER,
+    VIEWS,
+)
+from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
+from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
+
+SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
+_MAKE_HYPERTABLE: Final = "\nDO {make_hypertable}"
+_RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
+_READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "values", *VIEWS)
+
+_HAS_COLUMNS: Final = """
+    SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({complete_name}) AND attname = 'has_gaps'),
+        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed')
+"""
+_UNUSABLE: Final = """
+    ARRAY(
+        SELECT name FROM unnest($1::text[], $2::text[]) AS needed (name, privileges),
+            unnest(string_to_array(privileges, ', ')) privilege
+        WHERE has_table_privilege(to_regclass(name), privilege) IS NOT TRUE
+    )
+"""
+_READS_TABLE: Final = """
+    SELECT 1 FROM pg_rewrite AS r JOIN pg_depend AS d ON d.objid = r.oid AND d.classid = 'pg_rewrite'::regclass
+    WHERE r.ev_class = to_regclass($1::text) AND d.refobjid = to_regclass($2::text) LIMIT 1
+"""
+# Queries queue behind a waiting ALTER. Giving up within `deadlock_timeout` also keeps them from being cancelled.
+_WAIT_BRIEFLY: Final = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', '500ms', true)"
+_RUN_THE_SCRIPT: Final = "Have their owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints."
+
+
+class Schema:
+    """The relations that belong to one `table` setting."""
+
+    def __init__(self, table: str) -> None:
+        self.table = table
+        self.version = 3
+        """The version of the tables that the role could write to, when `is_current` last checked."""
+        self.upgrade_error: psycopg.Error | None = None
+        """Why `create` last left earlier tables as they were."""
+        *schema, name = table.split(".")
+        self._schema = schema
+        self._statements: dict[str, sql.Composed] = {}
+        self._names: dict[str, sql.Composable] = {
+            "event_columns": sql.SQL(EVENT_COLUMNS),
+            "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
+            "given_rows": sql.SQL(unnest_of(COLUMNS)),
+        }
+        for relation in (*_RELATIONS, "queue"):
+            self._names[relation] = sql.Identifier(*schema, name if relation == "events" else f"{name}_{relation}")
+            self._names[f"{relation}_name"] = sql.Literal(self.quoted(relation))
+        self._names["relation_names"] = sql.SQL("ARRAY[{}]").format(_listed(map(self.quoted, _RELATIONS)))
+        self._names["inheritances"] = sql.SQL(",").join(
+            sql.SQL("\n            ({})").format(
+                _listed([self.quoted(new), privileges, self.quoted(earlier), held, self.quoted(also_new or new)])
+            )
+            for new, privileges, earlier, held, also_new in INHERITANCES
+        )
+        self._names |= {key: self.statement(text) for key, text in CONDITIONS.items()}
+        bodies = LITERALS | {"keep_rights": KEEP_RIGHTS_BODY}
+        self._names |= {key: _dollar_quoted(self.statement(text).as_string()) for key, text in bodies.items()}
+
+    def statement(self, template: str) -> sql.Composed:
+        """Fill in the quoted names of relations, such as `{events}` or `{last}`, and the lists of columns."""
+        if template not in self._statements:
+            self._statements[template] = sql.SQL(template).format(**self._names)
+        return self._statements[template]
+
+    def quoted(self, relation: str) -> str:
+        """The name of a relation as it is written in SQL."""
+        return self._names[relation].as_string()
+
+    def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
+        """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
+        templates = [*EVENT_TABLES.values(), _MAKE_HYPERTABLE, *ADDED_TABLES.values(), ADD_HAS_GAPS, ADD_COLUMNS]
+        templates += [*SUMMARY_UPGRADE, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
+        lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
+        grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
+        if writer is not None:
+            deleting = {"events": f"{PRIVILEGES['events']}, DELETE"} if deletes_events else {}
+            grants[writer] = grants.get(writer, {}) | PRIVILEGES | deleting
+        for role, privileges in grants.items():
+            to = f"TO {sql.Identifier(role).as_string()};"
+            lines += [f"GRANT USAGE ON SCHEMA {sql.Identifier(name).as_string()} {to}" for name in self._schema]
+            lines += [f"GRANT {words} ON {self.quoted(relation)} {to}" for relation, words in privileges.items()]
+        return "\n".join([*lines, "COMMIT;"])
+
+    async def create(self, connection: Connection) -> list[str]:
+        """Create the relations that are missing, and return their keys. The caller opens a transaction.
+
+        Earlier tables are upgraded, without a long wait for their users. They stay as they are if the role may not
+        change them. Tables 2 also stay if the upgrade fails in another way, because they can take values and gaps.
+
+        Raises:
+            ConfigError: the database or an existing table does not fit the sink.
+        """
+        if (encoding := connection.info.parameter_status("server_encoding")) != "UTF8":
+            raise ConfigError(
+                f"the database has the encoding {encoding}, which can't hold every device name and payload",
+                hint="create one with: createdb --encoding UTF8 --template template0 NAME",
+            )
+        await connection.execute("SELECT pg_advisory_xact_lock(hashtext('tidegate sink: create tables'))")
+        statement = self.statement("SELECT name FROM unnest($1::text[]) AS name WHERE to_regclass(name) IS NULL")
+        absent = await fetch(connection, statement, list(map(self.quoted, _RELATIONS)))
+        missing = [relation for relation in _RELATIONS if (self.quoted(relation),) in absent]
+        if "events" not in missing:
+            await self._check_events_table(connection)
+        created = [relation for relation in missing if relation in EVENT_TABLES]
+        if created:
+            hypertable = [_MAKE_HYPERTABLE] if "events" in created else []
+            await connection.execute(self._joined([*map(EVENT_TABLES.__getitem__, created), *hypertable]))
+        additions = await self._additions(connection, missing)
+        additions += [TRIGGER, SET_REPLICA_IDENTITIES] if "events" in created else []
+        self.upgrade_error = await self._add(connection, additions) if additions else None
+        if (error := self.upgrade_error) is None:
+            return missing
+        if isinstance(error, errors.InsufficientPrivilege) or not {"events", *TABLES_2} & set(missing):
+            return created
+        if isinstance(error, errors.UndefinedColumn | errors.UndefinedFunction | errors.WrongObjectType):
+            names = ", ".join(self.quoted(name) for name in ADDED_TABLES if name not in missing)
+            raise ConfigError(
+                f"one of {names} exists, and is not the sink's table: {error.diag.message_primary}",
+                hint="rename your table or view, and the sink creates its own",
+            ) from error
+        raise error
+
+    async def _additions(self, connection: Connection, missing: list[str]) -> list[str]:
+        ((has_gaps, has_sources),) = await fetch(connection, self.statement(_HAS_COLUMNS))
+        tables = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
+        views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
+        if tables or not has_sources:
+            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE]
+            views |= {*SUMMARY_VIEWS, "problems"}
+            # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
+            if await fetch(connection, self.statement(_READS_TABLE), self.quoted("fields"), self.quoted("values")):
+                views.add("fields")
+        return [*tables, *columns, *(text for view, text in VIEWS.items() if view in views)]
+
+    async def _add(self, connection: Connection, templates: Iterable[str]) -> psycopg.Error | None:
+        """Run all statements or none, and return the error that prevented them."""
+        try:
+            async with connection.transaction():
+                ((lock_timeout, _),) = await fetch(connection, self.statement(_WAIT_BRIEFLY))
+                await connection.execute(self.keeping_rights(templates))
+                await connection.execute("SELECT set_config('lock_timeout', $1::text, true)", [lock_timeout])
+        except psycopg.Error as error:
+            if not can_continue(connection):
+                raise
+            return error
+        return None
+
+    async def is_current(self, connection: Connection) -> bool:
+        """Whether the tables for values and gaps exist, and the role may write to them. It also updates `version`."""
+        needed = ("complete", *ADDED_TABLES)
+        statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
+        names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
+        ((has_gaps, has_sources, unusable),) = await fetch(connection, statement, names, privileges)
+        if not has_gaps or any(self.quoted(relation) in unusable for relation in ("complete", *TABLES_2)):
+            self.version = 1
+        else:
+            self.version = 3 if has_sources and not unusable else 2
+        return self.version > 1
+
+    @property
+    def upgrade_advice(self) -> str:
+        """What earlier tables lack, and what to do about it, in whole sentences."""
+        lack = "they get no values or gaps" if self.version < 2 else "problems and sources are not recorded"
+        start, error = f"The sink's tables are not upgraded, so {lack}.", self.upgrade_error
+        if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
+            return f"{start} A long query or transaction is using them. The sink tries again every minute."
+        if error is None or isinstance(error, errors.InsufficientPrivilege):
+            return f"{start} {_RUN_THE_SCRIPT}"
+        return f"{start} A table or view of yours may have one of their names: {reason_of(error)}."
+
+    def keeping_rights(self, templates: Iterable[str]) -> sql.Composed:
+        """Statements that create or replace relations, with those that let the roles keep what they could do."""
+        return self._joined([REMEMBER_RELATIONS, *templates, KEEP_RIGHTS])
+
+    def _joined(self, templates: Iterable[str]) -> sql.Composed:
+        return sql.SQL(";\n").join(map(self.statement, templates))
+
+    async def _check_events_table(self, connection: Connection) -> None:
+        hint = "give --table a name that is not in use, and the sink creates the table"
+        cursor = await connection.execute(
+            "SELECT attname, format_type(atttypid, NULL) FROM pg_attribute WHERE attrelid = $1::regclass",
+            [self.quoted("events")],
+        )
+        types = {row[0]: row[1] for row in await cursor.fetchall()}
+        if missing := [f"{name} ({kind})" for name, kind in COLUMNS.items() if types.get(name) != kind]:
+            raise ConfigError(f"the table {self.table} exists, but lacks the columns {', '.join(missing)}", hint=hint)
+        if not await fetch(connection, self.statement("SELECT 1 FROM pg_index WHERE {is_key_of_events}")):
+            raise ConfigError(
+                f"the table {self.table} has no unique index on (event_time, id), which keeps duplicates out",
+                hint=f"run: CREATE UNIQUE INDEX ON {self.quoted('events')} (event_time, id)",
+            )
+
+
+def _listed(texts: Iterable[str]) -> sql.Composed:
+    return sql.SQL(", ").join(map(sql.Literal, texts))
+
+
+def _dollar_quoted(body: str) -> sql.SQL:
+    """The body as a string literal that stays readable. A table's name may contain any tag."""
+    tag = "$body$"
+    while tag in body:
+        tag = f"$_{tag[1:]}"
+    return sql.SQL(f"{tag}{body}\n{tag}")

@@ -1,0 +1,269 @@
+"""The SQL that defines the tables and views of the summaries. `Schema.statement` fills in the names.
+
+The module `holding` explains sensors, points and spans. Writers store no span. Triggers list the hours that a writer of
+any version changes, and the view computes the spans of those hours from their values, until `spans` stores them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from tidegate_sinks.postgres.tables.holding import (
+    HOUR_MS,
+    SPAN_COLUMNS,
+    data_topic,
+    held_until,
+    is_plausible,
+    is_plausible_time,
+    is_sparkplug,
+    ms,
+    point_of,
+    rank_of,
+    sensor_of,
+    sibling_ids,
+    spans_of,
+    without_jit,
+)
+
+SUMMARY_TABLES: Final = {
+    # A sum of floats could overflow, which is an error in PostgreSQL.
+    "hours": """
+CREATE TABLE IF NOT EXISTS {hours} (
+    series bigint, hour timestamptz, count bigint NOT NULL,
+    minimum double precision NOT NULL, maximum double precision NOT NULL,
+    first_received timestamptz NOT NULL, last_received timestamptz NOT NULL, sum numeric NOT NULL,
+    PRIMARY KEY (series, hour)
+) WITH (fillfactor = 85)""",
+    "spans": """
+CREATE TABLE IF NOT EXISTS {spans} (
+    series bigint, hour timestamptz, count bigint NOT NULL, others bigint NOT NULL, start_ms double precision,
+    first_good double precision[], last_good double precision[], last_point double precision[],
+    area double precision, covered_ms double precision,
+    PRIMARY KEY (series, hour)
+)""",
+    # The hours whose spans are missing or out of date. `due` is the hour, or -infinity for a range of hours.
+    # Each transaction adds rows of its own, so no writer waits, and no change is lost while a span is being stored.
+    "changes": """
+CREATE TABLE IF NOT EXISTS {changes} (
+    due timestamptz, series bigint, first_hour timestamptz, last_hour timestamptz NOT NULL,
+    writer bigint DEFAULT txid_current(),
+    PRIMARY KEY (due, series, first_hour, writer)
+)""",
+    # The periods of the view of gaps, merged so that they don't overlap, and one lookup finds the next one.
+    "breaks": """
+CREATE TABLE IF NOT EXISTS {breaks} (
+    stream text, edge text, from_ms double precision NOT NULL, to_ms double precision, PRIMARY KEY (stream, edge, to_ms)
+)""",
+}
+
+_CLOCK_AHEAD_MAX: Final = "interval '5 minutes'"
+"""A value that is further in the future is the current one only if its series has no other."""
+
+_IS_PLAUSIBLE: Final = is_plausible("greatest(-minimum, maximum)")
+_IS_STORED: Final = """(
+        EXISTS (SELECT FROM unnest(sensor.ids) AS id
+            WHERE (SELECT true FROM {spans} WHERE (series, hour) = (id, n.hour)))
+        AND NOT EXISTS (
+            SELECT FROM {changes} WHERE due IN (n.hour, '-infinity') AND series = ANY(sensor.ids)
+            AND n.hour BETWEEN first_hour AND last_hour
+        )
+    )"""
+# Values can be deleted before their spans, or never get one. An hour that has neither still ends the value before it.
+_POINT_BEFORE: Final = f"""
+        SELECT max(CASE WHEN id = ANY(sensor.own_ids) THEN point ELSE point[1:3] END)
+        FROM unnest(sensor.ids) AS id, LATERAL (SELECT greatest(
+            (
+                SELECT max({point_of("v")}) FROM {{values}} AS v WHERE series = id.id
+                AND event_time = (SELECT max(event_time) FROM {{values}} WHERE series = id.id AND event_time < n.hour)
+            ),
+            (SELECT last_point FROM {{spans}} WHERE series = id AND hour < n.hour ORDER BY hour DESC LIMIT 1),
+            (SELECT ARRAY[{ms("hour")}] FROM {{hours}} WHERE series = id AND hour < n.hour ORDER BY hour DESC LIMIT 1)
+        ) AS point OFFSET 0) AS latest"""
+_NEXT_MS: Final = f"""
+        SELECT min(least(
+            (SELECT {ms("min(event_time)")} FROM {{values}} WHERE series = id.id
+                AND event_time >= n.hour + interval '1 hour'),
+            (SELECT start_ms FROM {{spans}} WHERE series = id AND hour > n.hour ORDER BY hour LIMIT 1)
+        )) FROM unnest(sensor.ids) AS id"""
+_INSIDE: Final = f"""
+        SELECT min(start_ms) AS start_ms, min(first_good) FILTER (WHERE is_own) AS first_good,
+            max(last_good) FILTER (WHERE is_own) AS last_good,
+            max(CASE WHEN is_own THEN last_point ELSE last_point[1:3] END) AS last_point,
+            CASE WHEN count(area) = count(*) THEN sum(area) FILTER (WHERE is_own) END AS area,
+            CASE WHEN count(area) = count(*) THEN sum(covered_ms) FILTER (WHERE is_own) END AS covered_ms
+        FROM (
+            SELECT stored.* FROM unnest(sensor.ids) AS id,
+                LATERAL (SELECT series, {SPAN_COLUMNS} FROM {{spans}} WHERE (series, hour) = (id, n.hour) LIMIT 1)
+            AS stored WHERE is_stored
+            UNION ALL SELECT * FROM ({spans_of("sensor", "n.hour")} OFFSET 0) AS computed WHERE NOT is_stored
+        ) AS spans, LATERAL (SELECT series = ANY(sensor.own_ids) AS is_own) AS unit"""
+# OFFSET 0 keeps the planner from repeating a lookup.
+_TOTALS: Final = f"""
+    SELECT first_good[4], last_good[4], total, total_ms, until_ms
+    FROM (
+        SELECT n.edge, n.stream, {sibling_ids("n")} AS ids,
+            {sibling_ids("n", "sibling.unit IS NOT DISTINCT FROM n.unit")} AS own_ids
+        OFFSET 0
+    ) AS sensor,
+    LATERAL (SELECT {_IS_STORED} AS is_stored OFFSET 0) AS state,
+    LATERAL ({_INSIDE}
+    ) AS inside,
+    LATERAL (SELECT ({_POINT_BEFORE}
+    ) AS before, ({_NEXT_MS}
+    ) AS next_ms, {ms("n.hour")} AS hour_ms OFFSET 0) AS neighbours,
+    LATERAL (
+        SELECT CASE WHEN {is_plausible("before[4]")} THEN {held_until("sensor", "before[1]", "start_ms")} END
+                AS carried_ms,
+            CASE WHEN {is_plausible("last_point[4]")} THEN {held_until("sensor", "last_point[1]", "next_ms")} END
+                AS until_ms
+        OFFSET 0
+    ) AS ends,
+    LATERAL (
+        SELECT greatest(0, carried_ms - hour_ms) AS head_ms,
+            CASE WHEN until_ms IS NULL THEN 0 ELSE least(until_ms, hour_ms + {HOUR_MS}) - last_point[1] END AS tail_ms
+    ) AS lengths,
+    LATERAL (
+        SELECT area + coalesce(before[4] * head_ms, 0) + coalesce(last_point[4] * tail_ms, 0) AS total,
+            covered_ms + head_ms + tail_ms AS total_ms
+    ) AS totals"""
+# It is an aggregate, so the planner leaves it out of a query that needs none of its columns.
+# The cast to numeric rounds to 15 digits, so that a constant is its own mean.
+_WEIGHTED: Final = f"""
+    SELECT min(first) FILTER (WHERE {is_plausible("first")}) AS first_value,
+        min(last) FILTER (WHERE {is_plausible("last")}) AS last_value,
+        min(CASE WHEN total_ms > 0 THEN
+            CASE WHEN abs(total) < 1e-290 THEN 0 ELSE (total / total_ms)::numeric::double precision END
+        END) AS time_weighted_mean,
+        min(total_ms / 1000) AS covered_s, min(to_timestamp(until_ms / 1000)) AS held_until
+    FROM ({without_jit(_TOTALS, ", ".join(["NULL::float8"] * 5), "n.hour")}
+    ) AS one (first, last, total, total_ms, until_ms)"""
+_NEWEST: Final = f"""
+        SELECT * FROM {{values}} AS v WHERE series = sibling.id AND event_time = coalesce(
+            (SELECT max(event_time) FROM {{values}} WHERE series = sibling.id
+                AND event_time BETWEEN 'epoch' AND now() + {_CLOCK_AHEAD_MAX}),
+            (SELECT max(event_time) FROM {{values}} WHERE series = sibling.id AND {is_plausible_time("event_time")})
+        ) ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC LIMIT 1"""
+_HELD_UNTIL: Final = f"""
+    SELECT to_timestamp({held_until("s", ms("v.event_time"), "next_ms")} / 1000) FROM (
+        SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(sensor.ids) AS wanted, LATERAL (
+            SELECT event_time FROM {{values}} AS w WHERE series = wanted AND event_time >= v.event_time
+            AND (event_time > v.event_time OR ({point_of("w")}, w.id) > ({point_of("v")}, v.id)) ORDER BY 1 LIMIT 1
+        ) AS later
+    ) AS next"""
+
+SUMMARY_VIEWS: Final = {
+    # A Sparkplug metric has one series for births and one for data, which the second SELECT adds up.
+    # The CASE keeps a mean that is too small for a float from failing the whole query.
+    "hourly": f"""
+CREATE OR REPLACE VIEW {{hourly}} AS
+SELECT hour, edge, device, topic, field, count,
+    CASE WHEN {is_plausible("minimum")} THEN minimum END AS minimum,
+    CASE WHEN {is_plausible("maximum")} THEN maximum END AS maximum,
+    CASE WHEN abs(sum) < 1e-290 THEN 0 WHEN {_IS_PLAUSIBLE} THEN (sum / count)::double precision END AS mean,
+    CASE WHEN {_IS_PLAUSIBLE} THEN sum END AS sum,
+    coalesce(hour <= complete_up_to - interval '1 hour', false)
+        AND NOT EXISTS (SELECT FROM {{state}} WHERE scan_time IS NOT NULL) AND NOT EXISTS (SELECT FROM {{pending}})
+        AND set_aside.edge IS NULL AS final,
+    stream, unit, first_value, last_value, time_weighted_mean, covered_s, held_until
+FROM (
+    SELECT hour, edge, device, topic, field, stream, unit, is_parallel, count, minimum, maximum, sum
+    FROM {{series}} AS s JOIN {{hours}} AS h ON h.series = s.id WHERE topic NOT LIKE 'spBv1.0/%'
+    UNION ALL
+    SELECT hour, edge, device, {data_topic("s")}, field, stream,
+        unit, bool_or(is_parallel), sum(count)::bigint, min(minimum), max(maximum), sum(sum)
+    FROM {{series}} AS s JOIN {{hours}} AS h ON h.series = s.id WHERE topic LIKE 'spBv1.0/%'
+    GROUP BY 1, 2, 3, 4, 5, 6, 7
+) AS n
+LEFT JOIN LATERAL ({_WEIGHTED}
+) AS weighted ON true
+LEFT JOIN (SELECT DISTINCT edge, date_trunc('hour', event_time, 'UTC') AS hour FROM {{rejected}}) AS set_aside
+    USING (edge, hour)
+LEFT JOIN (SELECT edge, min(complete_up_to) AS complete_up_to FROM {{complete}} GROUP BY 1) AS complete USING (edge)
+WHERE {is_plausible_time("hour")}""",
+    # The series with the sensor's newest value gives the row its topic and unit. A Sparkplug death has a time from
+    # another clock, so it counts if it was received last.
+    "current": f"""
+CREATE OR REPLACE VIEW {{current}} AS
+SELECT edge, device, {data_topic("s")} AS topic, field,
+    CASE WHEN NOT is_dead AND {is_plausible("value")} THEN value END AS value, unit,
+    CASE WHEN is_dead THEN 'stale' WHEN NOT {is_plausible("value")} THEN 'bad' ELSE coalesce(bad_quality, 'good') END
+        AS quality,
+    CASE WHEN is_dead THEN death_time ELSE event_time END AS event_time,
+    CASE WHEN is_dead THEN death_received ELSE receive_time END AS receive_time,
+    stream
+FROM {{series}} AS s, LATERAL (
+    SELECT series, event_time, receive_time, value, bad_quality, text,
+        bool_or(is_death AND is_last_received) OVER () AS is_dead,
+        max(event_time) FILTER (WHERE is_death) OVER () AS death_time,
+        max(receive_time) FILTER (WHERE is_death) OVER () AS death_received
+    FROM (
+        SELECT v.*, {is_sparkplug("sibling", "DEATH")} AS is_death,
+            row_number() OVER (ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC) = 1 AS is_last_received
+        FROM {{series}} AS sibling, LATERAL ({_NEWEST}
+        ) AS v WHERE {sensor_of("sibling")} = {sensor_of("s")}
+    ) AS v
+    ORDER BY is_death, event_time > now() + {_CLOCK_AHEAD_MAX}, event_time DESC, receive_time DESC, {rank_of("v")} DESC
+    LIMIT 1
+) AS newest WHERE newest.series = s.id AND text IS NULL""",
+    "periods": f"""
+CREATE OR REPLACE VIEW {{periods}} AS
+SELECT event_time, (
+    {without_jit(_HELD_UNTIL, "NULL::timestamptz AS held_until", "v.event_time")}
+) AS held_until, edge, device, sensor.topic, field, value, unit, stream, receive_time
+FROM {{series}} AS s, LATERAL (SELECT {sibling_ids("s")} AS ids, {data_topic("s")} AS topic OFFSET 0) AS sensor,
+    {{values}} AS v
+WHERE v.series = s.id AND {is_plausible("value")} AND {is_plausible_time("event_time")}""",
+}
+
+# An hour that has not ended is listed by its first value, and stays listed for longer than a transaction can last.
+SUMMARY_LITERALS: Final = {
+    "note_changes": """
+BEGIN
+    IF TG_LEVEL = 'STATEMENT' THEN
+        INSERT INTO {changes} SELECT hour, series, hour, hour FROM changed
+        WHERE TG_OP = 'INSERT' OR hour <= clock_timestamp() - interval '1 hour' ON CONFLICT DO NOTHING;
+    ELSE
+        INSERT INTO {changes} SELECT hour, new.series, hour, hour FROM date_trunc('hour', new.event_time, 'UTC') AS hour
+        WHERE hour <= clock_timestamp() - interval '1 hour'
+            OR NOT EXISTS (SELECT FROM {changes} WHERE due = hour AND series = new.series)
+        ON CONFLICT DO NOTHING;
+    END IF;
+    RETURN NULL;
+END""",
+    # The index has no name, because PostgreSQL then finds one that is free and short enough.
+    "index_sensors": f"""
+BEGIN
+    IF NOT EXISTS (
+        SELECT FROM pg_index WHERE indrelid = {{series_name}}::regclass
+        AND pg_get_indexdef(indexrelid) LIKE '%spBv1.0/%'
+    ) THEN
+        CREATE INDEX ON {{series}} USING hash (({sensor_of("series").replace("series.", "")}));
+    END IF;
+END""",
+}
+"""Bodies in PL/pgSQL, which become string literals."""
+
+SUMMARY_UPGRADE: Final = [
+    # Writers share this lock, so none of them holds one of the tables while it waits for another.
+    "\nSELECT pg_advisory_xact_lock(hashtext('tidegate sink: series'), hashtext({events_name}))",
+    "\nALTER TABLE {series} ADD COLUMN IF NOT EXISTS is_parallel boolean NOT NULL DEFAULT false",
+    "\nDO {index_sensors}",
+    # The function runs with its owner's rights, so the role of an earlier sink needs none on the new table.
+    """
+SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);
+CREATE OR REPLACE FUNCTION {changes}() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path FROM CURRENT AS {note_changes};
+DROP TRIGGER IF EXISTS tidegate_note_change ON {values};
+CREATE TRIGGER tidegate_note_change AFTER INSERT ON {values} FOR EACH ROW
+WHEN (new.value IS NULL) EXECUTE FUNCTION {changes}();
+DROP TRIGGER IF EXISTS tidegate_note_inserts ON {hours};
+CREATE TRIGGER tidegate_note_inserts AFTER INSERT ON {hours}
+REFERENCING NEW TABLE AS changed EXECUTE FUNCTION {changes}();
+DROP TRIGGER IF EXISTS tidegate_note_updates ON {hours};
+CREATE TRIGGER tidegate_note_updates AFTER UPDATE ON {hours}
+REFERENCING NEW TABLE AS changed EXECUTE FUNCTION {changes}()""",
+    """
+INSERT INTO {changes} SELECT '-infinity', id, '-infinity', 'infinity' FROM {series}
+WHERE NOT EXISTS (SELECT FROM {spans}) ON CONFLICT DO NOTHING""",
+]
+"""Idempotent statements that bring earlier tables up to date. They run after the tables exist, and before the views."""

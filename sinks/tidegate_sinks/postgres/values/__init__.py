@@ -1,0 +1,1 @@
+"""Stores the values of events: their series, their summaries, and why some are missing."""

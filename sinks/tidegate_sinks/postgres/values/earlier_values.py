@@ -1,0 +1,127 @@
+"""Finds the events whose values were stored by other rules, or under another mapping, than today's.
+
+The primary key keeps a value out only if it has the same series and time as before. So writing such an event again
+would add a second copy of its readings. It is left as it is, until a remap replaces its values.
+
+The table of values has no index on the event. The search covers the series of the event's topic, at the times that
+any reading of the event gives: by the released rules, by today's, or under a mapping that a sink has used.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from tidegate import Event
+from tidegate.errors import ConfigError
+from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate.values import read_values
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, time_field
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.value_rows import REPEATS_END, VALUE_COLUMNS, Origin, event_key
+from tidegate_sinks.postgres.values.problems import mapping_key, mapping_of
+from tidegate_sinks.values import TIME_MS_MAX
+
+MAPPINGS_MAX: Final = 1_000
+_MAPPINGS_PER_TOPIC_MAX: Final = 8
+_RANGE_GAP_MS: Final = 600_000
+"""Times that are closer than this are searched as one range."""
+_YEAR_2100_MS: Final = 4_102_444_800_000
+
+_RANGE_COLUMNS: Final = {"first_time": "timestamptz", "last_time": "timestamptz"}
+_FIND: Final = f"""
+    WITH ranges AS (
+        SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::timestamptz[], $6::timestamptz[])
+            AS given (edge, stream, device, topic, first_time, last_time)
+    ), stored AS MATERIALIZED (
+        SELECT v.* FROM ranges JOIN {{series}} AS s USING (edge, stream, device, topic), LATERAL (
+            SELECT series, event_time, id FROM {{values}}
+            WHERE series = s.id AND event_time BETWEEN first_time AND last_time OFFSET 0
+        ) AS v
+        EXCEPT SELECT * FROM unnest($7::bigint[], $8::timestamptz[], $9::bigint[])
+    )
+    SELECT DISTINCT number FROM stored
+    JOIN unnest($10::integer[], $11::bigint[], $12::bigint[], $13::text[], $14::text[])
+        AS e (number, key, block, edge, stream)
+    ON id / {REPEATS_END} = block AND id - key BETWEEN 0 AND {REPEATS_END - 1}
+    WHERE (SELECT (s.edge, s.stream) = (e.edge, e.stream) FROM {{series}} AS s WHERE s.id = stored.series)
+"""
+_READ_MAPPINGS: Final = "SELECT settings FROM {mappings} ORDER BY first_used DESC"
+_STORE_MAPPINGS: Final = """
+    INSERT INTO {mappings} (key, settings, first_used)
+    SELECT *, now() FROM unnest($1::bigint[], $2::text[]) ORDER BY 1 ON CONFLICT DO NOTHING
+"""
+DELETE_OLD_MAPPINGS: Final = f"""
+    DELETE FROM {{mappings}} WHERE key IN (SELECT key FROM {{mappings}} ORDER BY first_used DESC OFFSET {MAPPINGS_MAX})
+"""
+
+
+async def remember_mappings(connection: Connection, schema: Schema, events: Iterable[Event]) -> None:
+    """Store the mappings with which the values of events were written."""
+    mappings = set(map(mapping_of, {event.topic: event for event in events}.values()))
+    if rows := [(mapping_key(one), json.dumps(one.to_dict())) for one in mappings if one is not None]:
+        await connection.execute(schema.statement(_STORE_MAPPINGS), as_lists(rows))
+
+
+async def read_otherwise(
+    connection: Connection, schema: Schema, events: Sequence[Event], rows: Sequence[bytes]
+) -> set[int]:
+    """Return the index of each event that has a stored value which is not among the encoded `rows`."""
+    used = await _used_mappings(connection, schema) if schema.version > 2 else []
+    times_ms: defaultdict[Origin, set[int]] = defaultdict(set)
+    matching: dict[str, list[TopicMappings]] = {}
+    for event in events:
+        if event.topic not in matching:
+            matching[event.topic] = [one for one in used if one.find(event.topic)][:_MAPPINGS_PER_TOPIC_MAX]
+        for device, time_ms in _places(event, matching[event.topic]):
+            times_ms[event.edge, event.stream, device, event.topic].add(time_ms)
+    ranges = [(origin, one) for origin, times in times_ms.items() for one in _ranges(times)]
+    names = as_lists(tuple(map(storable_text, origin)) for origin, _ in ranges)
+    bounds = as_arrays([b"\0\2" + time_field(first) + time_field(last) for _, (first, last) in ranges], _RANGE_COLUMNS)
+    primary_keys = as_arrays(rows, dict(list(VALUE_COLUMNS.items())[:3]))
+    blocks = as_lists(
+        (index, key, key // REPEATS_END + step, storable_text(event.edge), storable_text(event.stream))
+        for index, (event, key) in enumerate(zip(events, map(event_key, events), strict=True))
+        for step in (0, 1)
+    )
+    return {row[0] for row in await fetch(connection, schema.statement(_FIND), *names, *bounds, *primary_keys, *blocks)}
+
+
+def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]:
+    """The devices and times under which the values of an event may be stored."""
+    places = {(event.device, event.event_time_ms)}
+    variants = [event, *(replace(event, mappings=one) for one in used if one.find(event.topic) != mapping_of(event))]
+    variants += [replace(event, mappings=None)] if mapping_of(event) else []
+    for variant in variants:
+        read = read_values(variant)
+        places |= {(value.device or event.device, value.time_ms) for value in read.values}
+        if not read.is_mapped and any(problem.kind == "time" for problem in read.problems):
+            # The released rules kept any time of SenML and Sparkplug B. Today's keep one that is before the event's.
+            values = read_values(replace(variant, event_time_ms=_YEAR_2100_MS - 1)).values
+            places |= {(event.device, value.time_ms) for value in values}
+    return places
+
+
+async def _used_mappings(connection: Connection, schema: Schema) -> list[TopicMappings]:
+    used = []
+    for (settings,) in await fetch(connection, schema.statement(_READ_MAPPINGS)):
+        with suppress(ConfigError):  # a later version has stored it
+            used.append(TopicMappings([TopicMapping.parse(json.loads(settings))]))
+    return used
+
+
+def _ranges(times_ms: set[int]) -> Iterator[tuple[int, int]]:
+    """Cover the times with few ranges. Only the released rules gave times from 2100 on, so all of those are added."""
+    yield _YEAR_2100_MS, TIME_MS_MAX
+    first_ms = last_ms = min(times_ms)
+    for time_ms in sorted(times_ms):
+        if time_ms - last_ms > _RANGE_GAP_MS:
+            yield first_ms, last_ms
+            first_ms = time_ms
+        last_ms = time_ms
+    yield first_ms, last_ms

@@ -1,0 +1,261 @@
+"""Decides which row of the table of series holds which values, inside the caller's transaction.
+
+A series is one field of one source in one unit. The first series of a field has the id that tables 2 gave the field.
+
+- A topic of a device is shared once it has shown two sources. Its series are then named `SOURCE/FIELD`, and the first
+  source's series are renamed. A series that tables 2 filled may mix the sources, so it belongs to none from then on.
+- A unit never changes. But a series without one takes the unit of its first number, if it has held no number yet, or
+  only numbers from tables 2, whose sink read fewer spellings of units.
+
+All of that is stored in the rows, and changes only under a lock on the edge. What a catalog remembers is compared with
+the rows in each transaction. So a rollback, a restore or another sink can't mislead it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.rows import as_lists, storable_text
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.value_rows import ANY_UNIT, Origin, Series, received_ms
+from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
+from tidegate_sinks.postgres.values.series_limits import SeriesLimits
+
+_REMEMBERED_MAX: Final = 500_000
+
+_COLUMNS: Final = {
+    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open",
+    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL",
+}
+"""What a statement selects for a `_Row`, by the version of the tables."""
+_BY_ID: Final = "SELECT COLUMNS FROM {series} WHERE id = ANY($1::bigint[])"
+_BY_NAME: Final = """
+    SELECT number, found.* FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::integer[])
+        AS given (e, s, d, t, f, number),
+    LATERAL (
+        SELECT COLUMNS FROM {series} WHERE (edge, device, field, stream, topic) = (e, d, f, s, t) OFFSET 0
+    ) AS found
+"""
+_READ_SOURCES: Final = """
+    SELECT edge, stream, device, topic, max(source), bool_or(is_shared), bool_or(may_be_mixed) FROM {series}
+    WHERE (edge, stream, device, topic) IN (SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[]))
+    GROUP BY 1, 2, 3, 4
+"""
+_READ_LISTS: Final = r"""
+    SELECT DISTINCT edge, stream, device, topic, (regexp_match(field, '^(|.*?\.)0\.'))[1] FROM {series}
+    WHERE (edge, stream, device, topic) IN (SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::text[]))
+    AND may_be_mixed AND field ~ '(^|\.)0\.'
+"""
+"""The start of each name under which tables 2 stored the first object of a list."""
+_POSITION: Final = re.compile(r"[0-9]+\.")
+_SHARE: Final = """
+    UPDATE {series} SET is_shared = true,
+        field = CASE WHEN may_be_mixed OR source = '' THEN field ELSE source || '/' || field END,
+        source = CASE WHEN may_be_mixed THEN '' ELSE source END
+    WHERE (edge, stream, device, topic) = ($1::text, $2::text, $3::text, $4::text) AND NOT is_shared
+"""
+# All edges share 32 locks, because PostgreSQL has room for only a few thousand.
+_LOCK_EDGES: Final = """
+    SELECT pg_advisory_xact_lock(hashtext('tidegate sink: new series of ' || {events_name}), number)
+    FROM (SELECT DISTINCT hashtext(edge) & 31 AS number FROM unnest($1::text[]) AS edge ORDER BY 1) AS locks
+"""
+_GIVEN: Final = """
+    unnest(
+        $1::text[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
+        $9::boolean[], $10::boolean[]
+    ) AS given (edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open)
+"""
+_STORE: Final = {
+    3: f"""
+    INSERT INTO {{series}} (edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, may_be_mixed)
+    SELECT *, false FROM {_GIVEN} ORDER BY id
+    ON CONFLICT (id) DO UPDATE SET unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open
+    """,
+    2: f"""
+    INSERT INTO {{series}} (edge, stream, device, topic, id, field, unit)
+    SELECT edge, stream, device, topic, id, field, unit FROM {_GIVEN} ORDER BY id
+    ON CONFLICT (id) DO UPDATE SET unit = excluded.unit
+    """,
+}
+
+
+@dataclass(slots=True)
+class _Row:
+    id: int
+    field: str
+    unit: str | None
+    source: str
+    is_shared: bool
+    is_unit_open: bool
+
+    @property
+    def name(self) -> str:
+        """The field's name in the payload."""
+        return self.field[len(self.source) + 1 :] if self.is_shared and self.source else self.field
+
+    def columns(self) -> tuple[Any, ...]:
+        return self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
+
+
+class _Wanted:
+    """A series of the encoder, with its names as the table holds them, and the rows that have its name."""
+
+    def __init__(self, series: Series) -> None:
+        self.series = series
+        edge, stream, device, topic, self.source, self.name = map(
+            storable_text, (*series.origin, series.source, series.name)
+        )
+        self.origin: Origin = edge, stream, device, topic
+        self.takes_any_unit = series.unit == ANY_UNIT
+        self.unit = None if self.takes_any_unit else series.unit and storable_text(series.unit)
+        self.rows: list[_Row] = []
+
+    def best_row(self) -> _Row | None:
+        """The row that may hold the values. While a topic is not shared, values without a source are its source's."""
+        rows = [row for row in self.rows if row.source == self.source or not row.is_shared]
+        if not self.takes_any_unit:
+            rows = [row for row in rows if row.unit == self.unit or (row.unit is None and row.is_unit_open)]
+        return min(rows, key=lambda row: (row.unit != self.unit, row.id), default=None)
+
+    def changes(self, row: _Row) -> bool:
+        """Whether the values tell the row its source or its unit."""
+        is_unit_new = row.is_unit_open and row.unit is None and not self.takes_any_unit
+        return is_unit_new or self.source not in {"", row.source}
+
+
+class SeriesCatalog:
+    """Finds and adds the series for one connection."""
+
+    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
+        self.known: dict[int, tuple[int, int]] = {}
+        """By the key of a series: its id, and a hash of its row."""
+        self._schema = schema
+        self._limits = SeriesLimits(schema, settings)
+
+    async def admit(self, connection: Connection, all_series: Sequence[Series], findings: Findings) -> dict[int, int]:
+        """Add the series that the table lacks, within the limits. Return the id for the key of each that it has now."""
+        remembered = {one.key: known for one in all_series if (known := self.known.get(one.key))}
+        rows = await self._select(connection, _BY_ID, [known[0] for known in remembered.values()]) if remembered else []
+        confirmed = {(row[0], hash(row)) for row in rows}
+        ids = {key: known[0] for key, known in remembered.items() if known in confirmed}
+        if len(ids) == len(all_series):
+            return ids
+        if len(self.known) > _REMEMBERED_MAX:
+            self.known.clear()
+        wanted = [_Wanted(one) for one in all_series if one.key not in ids]
+        await self._load_rows(connection, wanted)
+        found = {one: row for one in wanted if (row := one.best_row()) and not one.changes(row)}
+        if origins := {one.series.origin for one in wanted if one not in found}:
+            # A second source also affects the series that were found.
+            wanted = [_Wanted(one) for one in all_series if one.origin in origins]
+            found = {one: row for one, row in found.items() if one.series.origin not in origins}
+            found |= await self._change(connection, wanted, findings)
+        for one in wanted:
+            ids.pop(one.series.key, None)
+            self.known.pop(one.series.key, None)
+        for one, row in found.items():
+            ids[one.series.key] = row.id
+            self.known[one.series.key] = row.id, hash(row.columns())
+        return ids
+
+    async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
+        statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[max(self._schema.version, 2)]))
+        return await fetch(connection, statement, *parameters)
+
+    async def _load_rows(self, connection: Connection, wanted: Sequence[_Wanted]) -> None:
+        """Give all that have the same origin and name the same list of rows."""
+        lists: defaultdict[tuple[Origin, str], list[_Row]] = defaultdict(list)
+        asked: dict[tuple[Origin, str, str], _Wanted] = {}
+        for one in wanted:
+            one.rows = lists[one.origin, one.name]
+            asked[one.origin, one.name, one.name] = one
+            if one.source:
+                asked[one.origin, one.name, f"{one.source}/{one.name}"] = one
+        askers = list(asked.values())
+        names = [(*origin, field, number) for number, (origin, _, field) in enumerate(asked)]
+        for number, *columns in await self._select(connection, _BY_NAME, *as_lists(names)):
+            if (row := _Row(*columns)).name == askers[number].name:
+                askers[number].rows.append(row)
+
+    async def _change(self, connection: Connection, wanted: list[_Wanted], findings: Findings) -> dict[_Wanted, _Row]:
+        await connection.execute(self._schema.statement(_LOCK_EDGES), [list({one.origin[0] for one in wanted})])
+        wanted = [one for one in wanted if self._limits.allows_names(one.series, findings)]
+        if not wanted:
+            return {}
+        shared = await self._share(connection, wanted, findings) if self._schema.version > 2 else set()
+        await self._load_rows(connection, wanted)
+        # An earlier value may close the unit of a row that a later one counted on, so any of them may need a new row.
+        unsettled = [one.series for one in wanted if (row := one.best_row()) is None or one.changes(row)]
+        taken = {row[0] for row in await self._select(connection, _BY_ID, [one.plain_id for one in unsettled])}
+        room = await self._limits.room(connection, unsettled)
+        if self._schema.version > 2:
+            await self._report_positions(connection, wanted, findings)
+        found, changed = {}, {}
+        for one in sorted(wanted, key=lambda one: one.takes_any_unit):
+            if (row := one.best_row()) is None:
+                if not room.take(one.series, findings):
+                    continue
+                plain_id, is_shared = one.series.plain_id, one.origin in shared
+                field = f"{one.source}/{one.name}" if is_shared and one.source else one.name
+                series_id = one.series.own_id if plain_id in taken else plain_id
+                taken.add(series_id)
+                row = _Row(series_id, field, None, one.source, is_shared, is_unit_open=True)
+                one.rows.append(row)
+                changed[row.id] = one.origin, row
+            if one.changes(row):
+                row.source = one.source or row.source
+                if not one.takes_any_unit:
+                    row.unit, row.is_unit_open = one.unit, False
+                changed[row.id] = one.origin, row
+            found[one] = row
+        if rows := [(*origin, *row.columns()) for origin, row in changed.values()]:
+            await connection.execute(self._schema.statement(_STORE[max(self._schema.version, 2)]), as_lists(rows))
+        return found
+
+    async def _report_positions(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> None:
+        """Report each topic whose lists tables 2 named by position, when their records first get names of their own."""
+        new = [one for one in wanted if not one.rows]
+        if not (origins := {one.origin for one in new}):
+            return
+        lists = defaultdict(list)
+        for *origin, start in await fetch(connection, self._schema.statement(_READ_LISTS), *as_lists(origins)):
+            lists[tuple(origin)].append(start)
+        for one in new:
+            rests = (one.name[len(start) :] for start in lists.get(one.origin, ()) if one.name.startswith(start))
+            if not all(map(_POSITION.match, rests)) and (event := one.series.event) is not None:
+                del lists[one.origin]
+                detail = f"Before the upgrade, records such as {quoted(one.name)} were stored by their position."
+                findings.add(event, MIXED, detail, [received_ms(event)], needs_attention=True)
+
+    async def _share(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> set[Origin]:
+        """Rename the series of each origin that shows its second source now. Return all that are shared."""
+        sources: defaultdict[Origin, dict[str, Series]] = defaultdict(dict)
+        for one in wanted:
+            sources[one.origin].setdefault(one.source, one.series)
+        rows = await fetch(connection, self._schema.statement(_READ_SOURCES), *as_lists(sources))
+        stored, shared = {row[:4]: row[4:] for row in rows}, set()
+        for origin, by_source in sources.items():
+            first, is_shared, may_be_mixed = stored.get(origin, ("", False, False))
+            names = [name for name in dict.fromkeys([first, *by_source]) if name]
+            if is_shared or len(names) > 1:
+                shared.add(origin)
+            if not is_shared and len(names) > 1:
+                await connection.execute(self._schema.statement(_SHARE), origin)
+                _report_shared(by_source[names[1]], names, findings, may_be_mixed=may_be_mixed)
+        return shared
+
+
+def _report_shared(series: Series, sources: Sequence[str], findings: Findings, *, may_be_mixed: bool) -> None:
+    assert series.event is not None
+    start = f"The topic carries several sensors, such as {quoted(sources[0])} and {quoted(sources[1])}."
+    details = {SHARED: f"{start} Each has its own series, named SOURCE/FIELD."}
+    if may_be_mixed:
+        details[MIXED] = f"{start} Its series from before the upgrade may mix them, until they are remapped."
+    for kind, detail in details.items():
+        findings.add(series.event, kind, detail, [received_ms(series.event)], needs_attention=kind == MIXED)

@@ -1,0 +1,206 @@
+"""Writes the values of events, with their series, summaries and problems, inside the caller's transaction.
+
+Writing an event again changes nothing. The primary key keeps a value out that the table has, and only a value that was
+inserted is added to its hour. An event that was read differently before keeps the values that it has.
+
+Rows are locked in the order of their keys, so that several sinks don't deadlock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Final
+
+from tidegate import Event
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.value_rows import VALUE_COLUMNS, Series, ValueEncoder
+from tidegate_sinks.postgres.values.doubts import check_doubts
+from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
+from tidegate_sinks.postgres.values.problems import Findings
+from tidegate_sinks.postgres.values.series import SeriesCatalog
+from tidegate_sinks.postgres.values.summaries import add_points
+
+_CHUNK_VALUES: Final = 1_500
+"""Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
+_STATEMENT_VALUES: Final = 150_000
+
+_COPY: Final = f"COPY {{values}} ({', '.join(VALUE_COLUMNS)}) FROM STDIN (FORMAT binary)"
+_INSERT_NEW: Final = f"""
+    INSERT INTO {{values}} ({", ".join(VALUE_COLUMNS)}) SELECT * FROM {unnest_of(VALUE_COLUMNS)}
+    ON CONFLICT (series, event_time, id) DO NOTHING RETURNING series, id
+"""
+_KEY_COLUMNS: Final = {"event_time": "timestamptz", "id": "text"}
+# A device can publish any JSON under a Sparkplug topic, so the cast is guarded. A row's time may have microseconds.
+_INSERT_TIMES: Final = f"""
+    INSERT INTO {{times}} (event_time, id, receive_time, time, metrics)
+    SELECT e.event_time, e.id, e.receive_time, t.time, t.metrics FROM {unnest_of(_KEY_COLUMNS)}, LATERAL (
+        SELECT event_time, id, receive_time, json->'metrics' AS metrics FROM {{events}}
+        WHERE event_time BETWEEN given.event_time - interval '1 ms' AND given.event_time + interval '1 ms'
+        AND id = given.id AND json ? 'birth_known' AND jsonb_typeof(json->'metrics') = 'array' LIMIT 1
+    ) AS e, LATERAL (
+        SELECT
+            CASE WHEN metric->>'time_ms' ~ '^[0-9]+$' AND length(metric->>'time_ms') < 16
+                THEN to_timestamp((metric->>'time_ms')::bigint / 1000.0) ELSE e.event_time
+            END AS time,
+            CASE WHEN count(*) < jsonb_array_length(e.metrics) THEN jsonb_agg(metric) END AS metrics
+        FROM jsonb_array_elements(e.metrics) AS metric GROUP BY 1
+    ) AS t
+    ON CONFLICT DO NOTHING
+"""
+
+
+class ValueWriter:
+    """Writes values for one connection. What it remembers is only a hint, so a rollback or restore does no harm."""
+
+    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
+        self._schema = schema
+        self._statement = schema.statement
+        self._settings = settings
+        self._catalog = SeriesCatalog(schema, settings)
+
+    async def write(
+        self, connection: Connection, events: Iterable[Event], *, expects_duplicates: bool, is_retry: bool = False
+    ) -> bool:
+        """Store the events' values, and return whether the table had some of them.
+
+        Args:
+            connection: A connection in a transaction.
+            events: The events.
+            expects_duplicates: Without it the faster COPY is used, and a duplicate raises `UniqueViolation`.
+            is_retry: The events were set aside, so no hour has counted them.
+        """
+        await self._notice_upgrade(connection)
+        remaining, had_duplicates = iter(events), False
+        for first in remaining:  # each statement takes as many of the remaining events as fit
+            encoder = self._encoder({} if expects_duplicates else self._catalog.known)
+            async with connection.transaction() as savepoint:
+                if expects_duplicates:
+                    encoder.add(chain([first], remaining), _STATEMENT_VALUES)
+                else:
+                    await self._copy_while_encoding(connection, encoder, chain([first], remaining))
+                findings = Findings()
+                ids = await self._catalog.admit(connection, encoder.series, findings)
+                again = await self._to_encode_again(connection, encoder, ids, expects_duplicates=expects_duplicates)
+                savepoint.force_rollback = again is not None
+            if again is not None:
+                had_duplicates |= len(again) < len(encoder.events)
+                await self._store_times(connection, encoder)
+                encoder, ids, findings = await self._admit(connection, again)
+            series = _merged(encoder, ids)
+            had_duplicates |= await self._store_rows(connection, series, expects_duplicates=expects_duplicates)
+            await add_points(connection, self._schema, series, is_retry=is_retry)
+            await self._store_remarks(connection, encoder, ids, findings, may_repeat=expects_duplicates)
+        return had_duplicates
+
+    async def resolve(self, connection: Connection, events: Iterable[Event]) -> list[Series]:
+        """Store all that `write` stores, except the values and their summaries. Return the series with their rows."""
+        await self._notice_upgrade(connection)
+        encoder, ids, findings = await self._admit(connection, events)
+        await self._store_remarks(connection, encoder, ids, findings, may_repeat=False)
+        return _merged(encoder, ids)
+
+    async def _notice_upgrade(self, connection: Connection) -> None:
+        if self._schema.version < 3:
+            await self._schema.is_current(connection)
+
+    def _encoder(self, known: Mapping[int, tuple[int, int]]) -> ValueEncoder:
+        return ValueEncoder(known, separates_sources=self._schema.version > 2)
+
+    async def _admit(
+        self, connection: Connection, events: Iterable[Event]
+    ) -> tuple[ValueEncoder, dict[int, int], Findings]:
+        encoder, findings, remaining = self._encoder({}), Findings(), iter(events)
+        while encoder.add(remaining, _STATEMENT_VALUES):
+            pass
+        return encoder, await self._catalog.admit(connection, encoder.series, findings), findings
+
+    async def _to_encode_again(
+        self, connection: Connection, encoder: ValueEncoder, ids: Mapping[int, int], *, expects_duplicates: bool
+    ) -> list[Event] | None:
+        """If a remembered id was wrong, or some events must be left out, return the events that are to be written."""
+        if not expects_duplicates:
+            is_stale = any(one.rows is encoder.ready and ids.get(one.key) != one.id for one in encoder.series)
+            return encoder.events if is_stale else None
+        rows = [row for one in _admitted(encoder, ids) for row in one.rows]
+        stored = await read_otherwise(connection, self._schema, encoder.events, rows) if encoder.series else None
+        return [event for index, event in enumerate(encoder.events) if index not in stored] if stored else None
+
+    async def _store_rows(self, connection: Connection, series: Sequence[Series], *, expects_duplicates: bool) -> bool:
+        rows = [row for one in series for row in one.rows]
+        if rows and expects_duplicates:
+            return await self._insert_new(connection, series, rows)
+        if rows:
+            async with connection.cursor().copy(self._statement(_COPY)) as copy:
+                await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
+        return False
+
+    async def _copy_while_encoding(
+        self, connection: Connection, encoder: ValueEncoder, events: Iterator[Event]
+    ) -> None:
+        has_more = True
+        async with connection.cursor().copy(self._statement(_COPY)) as copy:
+            await copy.write(COPY_HEADER)
+            while has_more and encoder.count < _STATEMENT_VALUES:
+                has_more = encoder.add(events, _CHUNK_VALUES)
+                await copy.write(b"".join(encoder.ready))
+                encoder.ready.clear()
+                await asyncio.sleep(0)
+            await copy.write(COPY_TRAILER)
+
+    async def _insert_new(self, connection: Connection, series: Sequence[Series], rows: Sequence[bytes]) -> bool:
+        """Insert the rows that the table lacks, and keep only their points. Return whether it had any."""
+        inserted = await fetch(connection, self._statement(_INSERT_NEW), *as_arrays(rows, VALUE_COLUMNS))
+        if len(inserted) == len(rows):
+            return False
+        new = set(inserted)
+        for one in series:
+            one.points = list({point[0]: point for point in one.points if (one.id, point[0]) in new}.values())
+        return True
+
+    async def _store_times(self, connection: Connection, encoder: ValueEncoder) -> None:
+        if keys := encoder.sparkplug_keys:
+            await connection.execute(self._statement(_INSERT_TIMES), as_arrays(keys, _KEY_COLUMNS))
+
+    async def _store_remarks(
+        self,
+        connection: Connection,
+        encoder: ValueEncoder,
+        ids: Mapping[int, int],
+        findings: Findings,
+        *,
+        may_repeat: bool,
+    ) -> None:
+        """Store what the events have shown beside their values."""
+        await self._store_times(connection, encoder)
+        if self._schema.version < 3:
+            return
+        for event, problems, is_mapped in encoder.remarkable:
+            findings.add_payload(event, problems, is_mapped=is_mapped)
+        await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
+        if encoder.doubts:  # only those with a series, so that the limits on series bound them too
+            owners = {(one.origin, one.source) for one in encoder.series if one.key in ids}
+            doubts = {owner: events for owner, events in encoder.doubts.items() if owner in owners}
+            await check_doubts(connection, self._schema, doubts, findings)
+        await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
+
+
+def _admitted(encoder: ValueEncoder, ids: Mapping[int, int]) -> Iterator[Series]:
+    """Yield the series that the table has, each with its right id."""
+    for one in encoder.series:
+        if (series_id := ids.get(one.key)) is not None:
+            one.move_to(series_id)
+            yield one
+
+
+def _merged(encoder: ValueEncoder, ids: Mapping[int, int]) -> list[Series]:
+    """One series for each id, with the rows that are not written yet."""
+    merged: dict[int, Series] = {}
+    for one in _admitted(encoder, ids):
+        if (first := merged.setdefault(one.id, one)) is not one:
+            first.rows, first.points = first.rows + one.rows, first.points + one.points
+    return list(merged.values())

@@ -1,0 +1,1 @@
+"""Writes each event exactly once, in one transaction with its offset."""

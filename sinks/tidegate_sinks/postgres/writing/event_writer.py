@@ -1,0 +1,198 @@
+"""Inserts events with their values, and updates the last values, inside the caller's transaction.
+
+If a user's trigger may change or drop rows, the values come from the rows that the table holds. `Upkeep` reads the same
+rows, so it finds the same values and does not add them again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain, islice, tee
+from typing import Final
+
+import psycopg
+import structlog
+
+from tidegate import Event
+from tidegate.values import Problem
+from tidegate_sinks.postgres.database import (
+    Connection,
+    about_a_row,
+    can_continue,
+    fetch,
+    transaction,
+)
+from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_ms
+from tidegate_sinks.postgres.tables.marker import Marker
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.upkeep import SERIES_LOCK
+from tidegate_sinks.postgres.values.problems import record_problem
+from tidegate_sinks.postgres.values.value_writer import ValueWriter
+from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
+from tidegate_sinks.postgres.writing.last_values import UPDATE_LAST, store_last
+
+_CHUNK_BYTES: Final = 128 * 1024
+"""Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
+
+_STATEMENT_BYTES: Final = 8 * 1024 * 1024
+"""A statement takes rows up to about this size, because decoded Sparkplug B can be far larger than its payload."""
+
+_COPY_TO_EVENTS: Final = "COPY {events} ({columns}) FROM STDIN (FORMAT binary)"
+_INSERT: Final = "INSERT INTO {events} ({columns}) SELECT * FROM {given_rows}"
+# Triggers and constraints run before ON CONFLICT, and could refuse a row that the table already has.
+_INSERT_MISSING: Final = f"""
+    {_INSERT} WHERE NOT EXISTS (SELECT FROM {{events}} AS e WHERE e.event_time = given.event_time AND e.id = given.id)
+    ON CONFLICT (event_time, id) DO NOTHING
+"""
+_INSERT_NEW: Final = f"{_INSERT_MISSING} RETURNING id"
+_INSERT_AND_READ: Final = f"{_INSERT_MISSING} RETURNING {STORED_COLUMNS}"
+_READ_ROWS: Final = f"""
+    SELECT {STORED_COLUMNS} FROM {{events}} WHERE (event_time, id) IN (SELECT event_time, id FROM {{given_rows}})
+"""
+_READ_NEWEST: Final = f"""
+    SELECT coalesce((SELECT {in_ms("max(receive_time)")} FROM {{last}} WHERE receive_time <= now()), 0)
+    WHERE EXISTS (SELECT FROM {{series}})
+"""
+_FORGET_REJECTED: Final = "DELETE FROM {rejected} WHERE id = ANY($1::text[])"
+# The bits 7 mean BEFORE INSERT FOR EACH ROW. TimescaleDB's own trigger changes no row.
+_MAY_CHANGE_ROWS: Final = """
+    EXISTS (
+        SELECT FROM pg_trigger
+        WHERE tgrelid = {events_name}::regclass AND tgtype & 7 = 7 AND tgname <> 'ts_insert_blocker'
+    )
+"""
+_FORBIDS_COPY: Final = "row_security_active({events_name}::regclass)"
+_BEGIN_WRITING: Final = f"""
+    SELECT {_MAY_CHANGE_ROWS}, {_FORBIDS_COPY},
+        set_config('tidegate.writes_values', 'on', true), pg_advisory_xact_lock_shared({SERIES_LOCK})
+"""
+
+_TOO_HEAVY: Final = "The database did not store the values of an event in time, so they are only in the raw event."
+
+_log = structlog.get_logger()
+
+
+class EventWriter:
+    """Writes events for one connection."""
+
+    def __init__(self, schema: Schema, settings: PostgresSettings, limit: BatchLimit) -> None:
+        self.has_values = True
+        """Otherwise the tables are those of the first version, and get only the events."""
+        self.expects_duplicates = False
+        """Otherwise the faster COPY is used, and a duplicate raises `UniqueViolation`."""
+        self._schema = schema
+        self._settings = settings
+        self._limit = limit
+        self._values = ValueWriter(schema, settings)
+        self._marker = Marker(schema)
+        self._replayed_up_to_ms = 0  # of an event that was received by then, only the values may be left in the tables
+
+    async def check_rights(self, connection: Connection) -> None:
+        """Run the statements without rows, which reveals a missing privilege now."""
+        try:
+            async with connection.transaction():
+                for template in (_INSERT_NEW, UPDATE_LAST):
+                    await connection.execute(self._schema.statement(template), as_arrays(()))
+        except psycopg.Error as error:  # a statement's trigger may refuse all for now
+            if not can_continue(connection):
+                raise
+            about_a_row(error)
+
+    async def expect_replay(self, connection: Connection) -> None:
+        """Check the next events for stored values, until a batch has only events that are newer than the tables."""
+        if self.has_values and (newest := await fetch(connection, self._schema.statement(_READ_NEWEST))):
+            self.expects_duplicates, self._replayed_up_to_ms = True, newest[0][0]
+
+    async def insert(
+        self, connection: Connection, events: Sequence[Event], *, with_json: bool, is_retry: bool = False
+    ) -> int:
+        """Insert the events and values that the tables lack, and return the number of new events."""
+        reads_back = forbids_copy = had_values = False
+        if self.has_values and events:
+            ((reads_back, forbids_copy, *_),) = await fetch(connection, self._schema.statement(_BEGIN_WRITING))
+        can_copy = not (self.expects_duplicates or reads_back or forbids_copy)  # COPY can't skip duplicates
+        inserted, remaining, stored = 0, iter(events), list(events) if can_copy else []
+        for first in remaining:  # each statement takes as many of the remaining events as fit
+            rest = chain([first], remaining)
+            if can_copy:
+                inserted += await self._copy(connection, rest, with_json=with_json)
+            else:
+                count, held = await self._insert_new(connection, rest, with_json=with_json, reads_back=reads_back)
+                inserted += count
+                stored += held
+        if self.has_values and stored:
+            had_values = await self._write_values(
+                connection, stored, expects_duplicates=not can_copy, is_retry=is_retry
+            )
+            if not is_retry:
+                await self._marker.move_to(connection, stored[-1])
+        if not can_copy and events:
+            is_old = any(0 < (event.receive_time_ms or 0) <= self._replayed_up_to_ms for event in events)
+            self.expects_duplicates = had_values or inserted < len(events) or is_old
+        return inserted
+
+    async def _write_values(
+        self, connection: Connection, events: Sequence[Event], *, expects_duplicates: bool, is_retry: bool = False
+    ) -> bool:
+        if too_heavy := self._limit.too_heavy(events, time.monotonic()):
+            for event in too_heavy:
+                await record_problem(connection, self._schema, self._settings, event, Problem("limit", _TOO_HEAVY))
+            events = [event for event in events if not self._limit.is_too_heavy(event)]
+        return await self._values.write(connection, events, expects_duplicates=expects_duplicates, is_retry=is_retry)
+
+    async def _copy(self, connection: Connection, events: Iterator[Event], *, with_json: bool) -> int:
+        encoder, count = RowEncoder(with_json=with_json), 0
+        async with connection.cursor().copy(self._schema.statement(_COPY_TO_EVENTS)) as copy:
+            await copy.write(COPY_HEADER)
+            while encoder.size_bytes < _STATEMENT_BYTES and (rows := encoder.encode(events, _CHUNK_BYTES)):
+                await copy.write(b"".join(rows))
+                await asyncio.sleep(0)
+                count += len(rows)
+            await copy.write(COPY_TRAILER)
+        await store_last(connection, self._schema, encoder.groups, with_json=with_json)
+        return count
+
+    async def _insert_new(
+        self, connection: Connection, events: Iterator[Event], *, with_json: bool, reads_back: bool
+    ) -> tuple[int, list[Event]]:
+        """Insert as many events as fit in a statement. Return how many were new, and those that the table holds."""
+        statement, (events, taken) = self._schema.statement, tee(events)
+        rows = RowEncoder(with_json=with_json).encode(events, _STATEMENT_BYTES)
+        held, arrays = list(islice(taken, len(rows))), as_arrays(rows)
+        if reads_back:
+            old_ids = {row[0] for row in await fetch(connection, statement(_READ_ROWS), *arrays)}
+            found = await fetch(connection, statement(_INSERT_AND_READ), *arrays)
+            if len(found) < len(rows):  # duplicates, and rows that a trigger has moved to a child table
+                found += await fetch(connection, statement(_READ_ROWS), *arrays)
+            held, new_ids = as_stored(held, found), {row[0] for row in found} - old_ids
+        else:
+            new_ids = {row[0] for row in await fetch(connection, statement(_INSERT_NEW), *arrays)}
+        if self.has_values and new_ids:  # a replay has brought an event that was set aside before
+            await connection.execute(statement(_FORGET_REJECTED), [list(new_ids)])
+        for is_replay in (True, False):
+            encoder = RowEncoder(with_json=False)
+            encoder.encode(event for event in held if (event.id in new_ids) != is_replay)
+            await store_last(connection, self._schema, encoder.groups, with_json=with_json, is_replay=is_replay)
+        return len(new_ids), held
+
+    async def store_one(self, connection: Connection, event: Event, with_json: bool) -> None:
+        """Insert one event as a trial, even if the table has it."""
+        rows = RowEncoder(with_json=with_json).encode([event])
+        for template in (_INSERT, UPDATE_LAST):
+            await connection.execute(self._schema.statement(template), as_arrays(rows))
+        if self.has_values:
+            await self._write_values(connection, [event], expects_duplicates=True)
+
+    async def blame_values(self, connection: Connection, event: Event) -> None:
+        """Leave the event's values out, unless one value alone times out too, as it does in a table that is locked."""
+        async with transaction(connection, rolls_back=True):
+            await connection.execute(self._schema.statement(_BEGIN_WRITING))
+            control = replace(event, payload=b"1", mappings=None, sparkplug_context=None)
+            await self._values.write(connection, [control], expects_duplicates=True)
+        self._limit.blame(event, time.monotonic())
+        _log.warning("sink_values_left_out", id=event.id, topic=event.topic[:200], reason=_TOO_HEAVY)

@@ -1,0 +1,99 @@
+"""Keeps the table that has the newest event of each edge, device and topic.
+
+The event that the edge received last is the newest, because clocks can be wrong. The exception is a late reading, as
+from a device's buffer: it has an earlier time of its own than the stored event. A clock that was set back looks the
+same, so the stored event holds its place only for a while, and only if both times are plausible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from tidegate import Event
+from tidegate_sinks.postgres.database import Connection
+from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.values import is_historical
+
+_HOLD_MS: Final = 15 * 60_000
+"""For how long after it was received an event keeps late readings out."""
+_LATE_MS_MAX: Final = 90 * 86_400_000
+"""An older time comes from a clock that has started again."""
+_AHEAD_MS_MAX: Final = 60_000
+"""An event from further in the future keeps nothing out."""
+
+# The same as `_is_late`.
+_IS_LATE: Final = f"""(
+    excluded.event_time < least(old.event_time, excluded.receive_time)
+    AND excluded.event_time > excluded.receive_time - interval '{_LATE_MS_MAX // 1000} s'
+    AND old.event_time <= excluded.receive_time + interval '{_AHEAD_MS_MAX // 1000} s'
+    AND excluded.receive_time BETWEEN old.receive_time AND old.receive_time + interval '{_HOLD_MS // 1000} s'
+)"""
+_STORE: Final = f"""
+    INSERT INTO {{last}} AS old (key, {{columns}})
+    SELECT DISTINCT ON (1) sha256(
+        convert_to(edge, 'UTF8') || decode('00', 'hex') || convert_to(device, 'UTF8') || decode('00', 'hex')
+        || convert_to(topic, 'UTF8')
+    ), {{columns}}
+    FROM {{given_rows}} ORDER BY 1, receive_time DESC
+    ON CONFLICT (key) DO UPDATE SET
+        stream = excluded.stream, sequence = excluded.sequence, id = excluded.id, event_time = excluded.event_time,
+        receive_time = excluded.receive_time, payload = excluded.payload, json = excluded.json
+    WHERE {_IS_LATE} IS NOT TRUE
+"""
+# Within a stream the sequence decides, because an edge's clock can jump back. The receive time decides between streams,
+# and for a replaced edge that starts its sequences again.
+UPDATE_LAST: Final = f"""
+    {_STORE} AND (
+        excluded.receive_time > old.receive_time OR excluded.stream = old.stream AND excluded.sequence > old.sequence
+    ) IS NOT FALSE
+"""
+# A replay refills a table of last values that was emptied. It replaces only a row that is older by both measures.
+_REFILL_LAST: Final = f"""
+    {_STORE} AND excluded.receive_time >= old.receive_time
+    AND (excluded.stream <> old.stream OR excluded.sequence > old.sequence)
+"""
+
+
+async def store_last(
+    connection: Connection, schema: Schema, groups: Iterable[list[Event]], *, with_json: bool, is_replay: bool = False
+) -> None:
+    """Store the newest event of each of `RowEncoder.groups`. With `is_replay`, the events were stored before."""
+    if rows := RowEncoder(with_json=with_json).encode(_newest(groups)):
+        await connection.execute(schema.statement(_REFILL_LAST if is_replay else UPDATE_LAST), as_arrays(rows))
+
+
+def _newest(groups: Iterable[list[Event]]) -> Iterable[Event]:
+    for group in groups:
+        newest = _newest_of(group)
+        if newest.sparkplug_context is None or not is_historical(newest):
+            yield newest
+        elif current := [event for event in group if not is_historical(event)]:
+            yield _newest_of(current)
+
+
+def _newest_of(events: Sequence[Event]) -> Event:
+    newest = events[0]
+    for event in events:
+        if event.event_time_ms > newest.event_time_ms or not (_is_late(event, newest) or _is_resent(event, newest)):
+            newest = event
+    return newest
+
+
+def _is_resent(event: Event, stored: Event) -> bool:
+    """Whether the event is older by sequence and by receive time, so that `UPDATE_LAST` would refuse it too."""
+    if event.stream != stored.stream or (event.sequence or 0) >= (stored.sequence or 0):
+        return False
+    return (event.receive_time_ms or 0) <= (stored.receive_time_ms or 0)
+
+
+def _is_late(event: Event, stored: Event) -> bool:
+    receive_ms, stored_ms = event.receive_time_ms, stored.receive_time_ms
+    if receive_ms is None or stored_ms is None:
+        return False
+    return (
+        receive_ms - _LATE_MS_MAX < event.event_time_ms < min(stored.event_time_ms, receive_ms)
+        and stored.event_time_ms <= receive_ms + _AHEAD_MS_MAX
+        and 0 <= receive_ms - stored_ms <= _HOLD_MS
+    )

@@ -1,0 +1,66 @@
+"""Keeps each partition's next offset, inside the caller's transaction.
+
+The evidence for an offset is in the table `seen`, which has the last event of each edge. That includes events that were
+filtered, set aside or deleted since, and it also exists for tables that a released version has written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from tidegate import StreamPartition
+from tidegate.checkpoint import Checkpoint, Fingerprint
+from tidegate.event import event_id
+from tidegate_sinks.postgres.database import Connection, fetch
+from tidegate_sinks.postgres.losses.holes import FORGET_SEEN, source_key
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.target import Source
+from tidegate_sinks.values import TIME_MS_MAX, TIME_MS_MIN
+
+_ADVANCE: Final = """
+    INSERT INTO {offsets} AS old (stream, cluster_id, stream_id, partition, next_offset)
+    SELECT * FROM unnest($1::text[], $2::text[], $3::text[], $4::integer[], $5::bigint[]) ORDER BY 1, 4
+    ON CONFLICT (stream, cluster_id, stream_id, partition)
+    DO UPDATE SET next_offset = greatest(old.next_offset, excluded.next_offset)
+    RETURNING stream, partition, next_offset
+"""
+_REWIND: Final = """
+    UPDATE {offsets} SET next_offset = least(next_offset, $5::bigint)
+    WHERE (stream, cluster_id, stream_id, partition) = ($1::text, $2::text, $3::text, $4::integer)
+"""
+_READ_SEEN: Final = """
+    SELECT last_offset, edge, sequence, round(extract(epoch FROM receive_time) * 1000)::bigint FROM {seen}
+    WHERE source = $1::text AND last_offset < $2::bigint
+"""
+
+
+async def advance_offsets(
+    connection: Connection, schema: Schema, sources: Mapping[str, Source], offsets: Mapping[StreamPartition, int]
+) -> dict[StreamPartition, int]:
+    """Lock the stored offsets, raise them to at least `offsets`, and return them."""
+    rows = [(*sources[stream], partition, offset) for (stream, partition), offset in offsets.items()]
+    columns = [[row[index] for row in rows] for index in range(5)]
+    cursor = await connection.execute(schema.statement(_ADVANCE), columns)
+    return {StreamPartition(stream, partition): offset for stream, partition, offset in await cursor.fetchall()}
+
+
+async def rewind_offset(connection: Connection, schema: Schema, source: Source, partition: int, offset: int) -> None:
+    """Lower a stored offset, and delete the evidence from there on."""
+    await connection.execute(schema.statement(_REWIND), [*source, partition, offset])
+    if schema.version > 1:
+        await connection.execute(schema.statement(FORGET_SEEN), [source_key(source, partition), offset])
+
+
+async def read_checkpoint(
+    connection: Connection, schema: Schema, source: Source, partition: int, offset: int
+) -> Checkpoint:
+    """Return a stored offset with its evidence."""
+    key = source_key(source, partition)
+    rows = await fetch(connection, schema.statement(_READ_SEEN), key, offset) if schema.version > 1 else []
+    fingerprints = [
+        Fingerprint.of(at, event_id(edge, source.stream, sequence, receive_ms))
+        for at, edge, sequence, receive_ms in rows
+        if TIME_MS_MIN < receive_ms < TIME_MS_MAX  # a time at a limit may have been changed to fit
+    ]
+    return Checkpoint(0).at(offset, fingerprints)

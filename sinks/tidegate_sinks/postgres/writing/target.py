@@ -1,0 +1,412 @@
+"""Writes each event into PostgreSQL exactly once.
+
+One transaction holds a batch's rows, their values, the gaps and the partitions' next offsets, so a crash never
+separates them. The transaction first locks the offsets and drops the events before them, so it is harmless when the
+former owner of a partition still writes. Offsets mean nothing on another cluster. There, the unique index on the
+event's id keeps duplicates out.
+
+A batch with too many values takes several transactions, as `BatchLimit` decides. A row that the table refuses is set
+aside if `Refusals` finds that it is to blame.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final, TypeVar
+
+import psycopg
+import structlog
+from psycopg import errors
+
+from tidegate import Event, StreamPartition
+from tidegate.checkpoint import Checkpoint
+from tidegate.errors import RefusedError
+from tidegate.mappings import TopicMappings
+from tidegate.sink_report import SinkNotice
+from tidegate_sinks.postgres.database import (
+    Connection,
+    Database,
+    TimedOutError,
+    about_a_row,
+    fetch,
+    is_row_error,
+    reason_of,
+    transaction,
+)
+from tidegate_sinks.postgres.lease import COUNT_FOR_RELOAD
+from tidegate_sinks.postgres.losses.completeness import withdraw_times
+from tidegate_sinks.postgres.losses.gaps import gaps_before_start, store_gaps
+from tidegate_sinks.postgres.repair import READ_OFFSETS
+from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
+from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.upkeep import RESTART_SCAN
+from tidegate_sinks.postgres.values.problems import current_notices
+from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
+from tidegate_sinks.postgres.writing.event_writer import EventWriter
+from tidegate_sinks.postgres.writing.offsets import advance_offsets, read_checkpoint, rewind_offset
+from tidegate_sinks.postgres.writing.refusals import Refusals
+from tidegate_sinks.target import (
+    Batch,
+    Counts,
+    NothingAcceptedError,
+    OffsetsRewoundError,
+    Source,
+    StartOffset,
+    TargetUnavailableError,
+    global_host,
+)
+
+IDLE_CHECK_INTERVAL_S: Final = 5.0
+"""While no event comes, the sink checks this often that the database still has what it wrote."""
+
+_INSERT_REJECTED: Final = """
+    INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
+"""
+_LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequence"
+_TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
+_UPDATE_REASON: Final = "UPDATE {rejected} SET reason = $2::text WHERE id = $1::text"
+_UPGRADE_HINT: Final = "have the tables' owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints"
+
+T = TypeVar("T")
+
+_log = structlog.get_logger()
+
+
+class PostgresTarget:
+    """A `Target` for one table."""
+
+    def __init__(self, settings: PostgresSettings) -> None:
+        self.counts = Counts()
+        self.partitions: set[StreamPartition] = set()
+        """Those that are assigned to this sink."""
+        self._settings = settings
+        self._database = Database(settings)
+        self._schema = Schema(settings.table)
+        self._marker = Marker(self._schema)
+        self._limit = BatchLimit()
+        self._writer = EventWriter(self._schema, settings, self._limit)
+        self._refusals = Refusals(self._schema, self._writer.store_one)
+        self._unwritten: tuple[Batch, Sequence[Event]] | None = None  # a batch that failed midway, and its rest
+        self._checked_s = 0.0
+        self._prepared: Connection | None = None
+        self._offsets: dict[StreamPartition, int] = {}  # the stored next offsets, as last seen
+        self._accepts_nothing = False
+        self._notices: Sequence[SinkNotice] = ()
+
+    @property
+    def name(self) -> str:
+        """The table, the database and the server."""
+        host, port, database = self._address()
+        return f"table {self._schema.table} of database {database} at {host or 'localhost'}:{port}"
+
+    @property
+    def identity(self) -> str:
+        """See `Target`."""
+        host, port, database = self._address()
+        return f"{global_host(host)}:{port}/{database}/{self._schema.table}"
+
+    def _address(self) -> tuple[str, str, str]:
+        parameter = self._database.parameter
+        return parameter("host") or parameter("hostaddr"), parameter("port"), parameter("dbname") or parameter("user")
+
+    async def check(self) -> str:
+        """Prepare everything in a transaction that is rolled back."""
+        async with self._database.connection() as connection, transaction(connection, rolls_back=True):
+            created = await self._prepare(connection)
+            if self._writer.has_values and await self._marker.is_lost(connection):
+                raise TableLostError(self._schema.table)
+            state = "the sink will create its tables" if created else "the tables exist"
+            state = state if self._writer.has_values else f"gets no values or gaps: {_UPGRADE_HINT}"
+            state += f". {self._schema.upgrade_advice}" if self._writer.has_values and self._schema.version < 3 else ""
+            return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
+
+    async def open(self) -> None:
+        """Create the tables."""
+        async with self._database.connection() as connection:
+            await self._prepare_once(connection)
+            await self._check_table(connection)
+
+    def notices(self) -> Sequence[SinkNotice]:
+        """See `Target`."""
+        return self._notices
+
+    async def close(self) -> None:
+        """See `Target`."""
+        await self._database.close()
+
+    async def _prepare_once(self, connection: Connection) -> None:
+        if connection is not self._prepared:
+            async with transaction(connection):
+                created = await self._prepare(connection)
+            self._prepared = connection
+            if created:
+                _log.info("sink_tables_created", tables=list(map(self._schema.quoted, created)))
+            if not self._writer.has_values:
+                _log.warning("sink_tables_not_upgraded", reason="only raw events are stored", hint=_UPGRADE_HINT)
+
+    async def _check_table(self, connection: Connection) -> None:
+        """Raise `TableLostError` if the table has lost its rows. Nothing is called complete after that."""
+        async with transaction(connection):
+            if is_lost := self._writer.has_values and await self._marker.is_lost(connection):
+                await withdraw_times(connection, self._schema)
+        if is_lost:
+            raise TableLostError(self._schema.table)
+
+    async def _prepare(self, connection: Connection) -> list[str]:
+        """Create what is missing. Then run the statements without rows, which reveals a missing privilege now."""
+        created = await self._schema.create(connection)
+        statement, no_rows = self._schema.statement, as_arrays(())
+        self._writer.has_values = await self._schema.is_current(connection)
+        if self._writer.has_values:
+            await self._marker.initialize(connection, is_table_new="events" in created)
+            if {"series", "values", "times"} & set(created):
+                await connection.execute(statement(RESTART_SCAN))
+        await self._writer.check_rights(connection)
+        await connection.execute(statement(_INSERT_REJECTED), [*no_rows, ""])
+        await advance_offsets(connection, self._schema, {}, {})
+        return created
+
+    async def start_offsets(
+        self, partitions: Sequence[StreamPartition], sources: Mapping[str, Source]
+    ) -> Mapping[StreamPartition, StartOffset]:
+        """The offsets that were stored with the rows."""
+        async with self._database.connection() as connection:
+            await self._prepare_once(connection)
+            async with transaction(connection):
+                stored = await advance_offsets(connection, self._schema, sources, dict.fromkeys(partitions, 0))
+                await self._writer.expect_replay(connection)
+        self._offsets |= stored
+        self.partitions.update(partitions)
+        return {partition: offset or "earliest" for partition, offset in stored.items()}
+
+    async def checkpoint(self, partition: StreamPartition, source: Source, offset: int) -> Checkpoint:
+        """See `Target`."""
+        async with self._database.connection() as connection, transaction(connection):
+            return await read_checkpoint(connection, self._schema, source, partition.partition, offset)
+
+    async def rewind(self, offsets: Mapping[StreamPartition, int], sources: Mapping[str, Source]) -> None:
+        """See `Target`."""
+        async with self._database.connection() as connection, transaction(connection):
+            for (stream, partition), offset in sorted(offsets.items()):
+                await rewind_offset(connection, self._schema, sources[stream], partition, offset)
+            await self._writer.expect_replay(connection)
+        self._offsets |= offsets
+
+    async def write(self, batch: Batch) -> None:
+        """Store the batch, in as few transactions as its values and the rows that PostgreSQL rejects allow."""
+        self.partitions = set(batch.next_offsets)
+        moved = {key: offset for key, offset in batch.next_offsets.items() if offset > self._offsets.get(key, 0)}
+        if time.monotonic() - self._checked_s > IDLE_CHECK_INTERVAL_S:
+            async with self._database.connection() as connection:
+                await self._prepare_once(connection)
+                await self._check(connection, batch)
+        if not moved:
+            self.counts.duplicates += len(batch.events)
+            return
+        gaps = [*batch.gaps, *await gaps_before_start(batch, self._offsets, self._settings)]
+        unwritten = self._unwritten[1] if self._unwritten and self._unwritten[0] is batch else batch.events
+        rest = replace(batch, events=unwritten, next_offsets=moved, gaps=gaps)
+        while True:
+            count = self._limit.fitting(rest.events, time.monotonic())
+            part, later = _first_part(rest, count), rest.events[count:]
+            if await self._write_in_time(part, later):
+                self._unwritten = (batch, later) if later else None
+                if not later:
+                    break
+                rest = replace(rest, events=later)
+        if self._settings.until_end:  # there may be no later check
+            with suppress(TargetUnavailableError):
+                async with self._database.connection() as connection:
+                    await self._read_notices(connection)
+
+    async def _read_notices(self, connection: Connection) -> None:
+        async with transaction(connection):
+            self._notices = await current_notices(connection, self._schema)
+
+    async def _write_in_time(self, batch: Batch, later: Sequence[Event]) -> bool:
+        """Write a batch. Return False if it timed out, and the next attempt will be a lighter one."""
+        has_begun = False
+        try:
+            async with self._database.connection() as connection:
+                await self._prepare_once(connection)
+                has_begun = True
+                try:
+                    await self._write_or_split(connection, batch, later)
+                except TableLostError:
+                    await self._check_table(connection)
+                    raise OffsetsRewoundError("the table is being loaded again") from None
+        except TimedOutError as error:
+            if not has_begun:
+                raise
+            self._limit.timed_out(batch.events, time.monotonic())
+            if len(batch.events) > 1:
+                _log.warning("sink_batch_split", events=len(batch.events), reason=str(error))
+            elif self._writer.has_values and self._limit.suspects(batch.events):
+                async with self._database.connection() as connection:
+                    await self._writer.blame_values(connection, batch.events[0])
+            else:
+                raise
+            return False
+        return True
+
+    async def _check(self, connection: Connection, batch: Batch) -> None:
+        """Notice a failover, a reload, an emptied table or an upgrade, also in a partition that has no new events."""
+        async with transaction(connection):
+            rows = await fetch(connection, self._schema.statement(READ_OFFSETS))
+            if not self._writer.has_values and await self._schema.is_current(connection):
+                self._prepared = None
+        await self._prepare_once(connection)
+        stored = {StreamPartition(row[0], row[3]): row[4] for row in rows if row[:3] == batch.sources.get(row[0])}
+        self._check_offsets({partition: stored.get(partition, 0) for partition in batch.next_offsets})
+        await self._check_table(connection)
+        await self._read_notices(connection)
+        self._checked_s = time.monotonic()
+
+    def _check_offsets(self, stored: Mapping[StreamPartition, int]) -> None:
+        for partition, offset in stored.items():
+            if offset < (earlier := self._offsets.get(partition, 0)):
+                raise OffsetsRewoundError(
+                    f"the database had {partition.stream}[{partition.partition}] up to offset {earlier}, "
+                    f"and now has it up to {offset}"
+                )
+
+    async def _write_or_split(self, connection: Connection, batch: Batch, later: Sequence[Event]) -> None:
+        """Halve a batch that fails until the row is found that PostgreSQL refuses. `later` follows the batch."""
+        if self._accepts_nothing and len(batch.events) > 1:  # each row of a failed attempt is left for VACUUM
+            await self._split(connection, batch, later, 1)
+            return
+        try:
+            await self._commit(connection, batch)
+        except psycopg.Error as error:
+            if not is_row_error(error) and not isinstance(error, errors.OutOfMemory):  # too many chunks to lock
+                raise
+            if isinstance(error, errors.UniqueViolation) and not self._writer.expects_duplicates:
+                self._writer.expects_duplicates = True
+                await self._write_or_split(connection, batch, later)
+            elif len(batch.events) > 1:
+                await self._split(connection, batch, later, len(batch.events) // 2)
+            elif batch.events and is_row_error(error):
+                await self._write_refused(connection, batch, later, error)
+            else:
+                raise
+
+    async def _split(self, connection: Connection, batch: Batch, later: Sequence[Event], index: int) -> None:
+        second = batch.events[index:]
+        await self._write_or_split(connection, _first_part(batch, index), [*second, *later])
+        await self._write_or_split(connection, replace(batch, events=second), later)
+
+    async def _write_refused(
+        self, connection: Connection, batch: Batch, later: Sequence[Event], error: psycopg.Error
+    ) -> None:
+        """Try the batch's only event again, and set it aside if it is to blame.
+
+        Raises:
+            NothingAcceptedError: nothing shows that it is to blame.
+        """
+        (event,) = batch.events
+        with_json = await self._refusals.is_jsonb(connection, event)
+        if not with_json:
+            self._writer.expects_duplicates = True
+            try:
+                return await self._commit(connection, batch, with_json=False)
+            except psycopg.Error as other:
+                error = about_a_row(other)
+        try:
+            is_consistent = await self._refusals.is_to_blame(connection, event, later, error, with_json=with_json)
+        except NothingAcceptedError:
+            self._accepts_nothing = True
+            raise
+        self._writer.expects_duplicates = True
+        try:
+            await self._commit(connection, batch, with_json=with_json)
+        except psycopg.Error as again:
+            about_a_row(again)
+            if not is_consistent:
+                raise TargetUnavailableError(f"the table refuses rows on and off: {reason_of(again)}") from again
+            await self._commit(connection, batch, with_json=with_json, rejection=reason_of(again))
+            _log.warning("sink_event_rejected", id=event.id, sqlstate=again.sqlstate)
+        return None
+
+    async def _commit(
+        self, connection: Connection, batch: Batch, *, with_json: bool = True, rejection: str | None = None
+    ) -> None:
+        """Run one transaction, and count its events after it has committed."""
+        async with transaction(connection):
+            before = await advance_offsets(
+                connection, self._schema, batch.sources, dict.fromkeys(batch.next_offsets, 0)
+            )
+            self._check_offsets(before)
+            offsets: Mapping[tuple[str, int], int] = dict((self._offsets | before).items())
+            events = [event for event in batch.events if event.offset >= offsets[event.stream, event.partition]]
+            if self._writer.has_values:
+                if await self._marker.is_lost(connection):
+                    raise TableLostError(self._schema.table)
+                await store_gaps(connection, self._schema, batch, before)
+            if rejection is None:
+                inserted = await self._writer.insert(connection, events, with_json=with_json)
+            else:
+                parameters = [*as_arrays(RowEncoder(with_json=with_json).encode(events)), rejection]
+                inserted = (await connection.execute(self._schema.statement(_INSERT_REJECTED), parameters)).rowcount
+            stored = await advance_offsets(connection, self._schema, batch.sources, batch.next_offsets)
+            written, rejected = (inserted, 0) if rejection is None else (0, inserted)
+            if events and self._schema.version > 2:
+                numbers = [written, len(events) - inserted, rejected]
+                await connection.execute(self._schema.statement(COUNT_FOR_RELOAD), numbers)
+        self._offsets |= stored
+        self._accepts_nothing = False
+        self.counts.written += written
+        self.counts.rejected += rejected
+        self.counts.duplicates += len(batch.events) - inserted
+
+    # --- for an operator's commands
+
+    async def repair(self, action: Callable[[Connection, Schema], Awaitable[T]]) -> T:
+        """Create what is missing, and run one of the functions of the module `repair`."""
+        async with self._database.connection() as connection:
+            await self._prepare_once(connection)
+            if not self._writer.has_values:
+                raise RefusedError("the tables are those of an earlier version", hint=_UPGRADE_HINT)
+            result = await action(connection, self._schema)
+        self._writer.expects_duplicates = True
+        return result
+
+    async def retry_rejected(self, mappings: TopicMappings | None = None) -> None:
+        """Move each event that was set aside to the table, in a transaction of its own. `counts` has the outcome."""
+        await self.repair(lambda connection, _: self._retry_all(connection, mappings))
+
+    async def _retry_all(self, connection: Connection, mappings: TopicMappings | None) -> None:
+        statement = self._schema.statement
+        await self._check_table(connection)
+        async with transaction(connection):
+            ids = await fetch(connection, statement(_LIST_REJECTED))
+        for (event_id,) in ids:
+            self._writer.expects_duplicates = True
+            try:
+                async with transaction(connection):
+                    rows = await fetch(connection, statement(_TAKE_REJECTED), event_id)
+                    events = [StoredEvent.from_row(row, mappings) for row in rows]
+                    with_json = all([await self._refusals.is_jsonb(connection, event) for event in events])
+                    inserted = await self._writer.insert(connection, events, with_json=with_json, is_retry=True)
+            except psycopg.Error as error:
+                reason = reason_of(about_a_row(error))
+                async with transaction(connection):
+                    await connection.execute(statement(_UPDATE_REASON), [event_id, reason])
+                self.counts.rejected += 1
+            else:
+                self.counts.written += inserted
+                self.counts.duplicates += len(events) - inserted
+
+
+def _first_part(batch: Batch, count: int) -> Batch:
+    """The batch that ends after its first `count` events."""
+    if count == len(batch.events):
+        return batch
+    events = batch.events[:count]
+    offsets = {StreamPartition(event.stream, event.partition): event.offset + 1 for event in events}
+    return replace(batch, events=events, next_offsets=offsets)
