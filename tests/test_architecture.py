@@ -148,6 +148,19 @@ def test_no_modules_import_each_other_in_a_cycle() -> None:
         pytest.fail(f"These modules import each other: {' <- '.join(error.args[1])}")
 
 
+def _imported_test_modules(source: str) -> list[str]:
+    statements = re.findall(r"(?m)^\s*(?:from [\w.]+ )?import (?:\([^)]*|[^#\n]*)", source)
+    return re.findall(r"\btest_\w+", " ".join(statements))
+
+
+def test_nothing_imports_a_test_module() -> None:
+    forms = "from a.test_a import b\nimport a.test_b\n  from . import (\n c,\n test_c)\nimport latest_d  # test_e"
+    assert _imported_test_modules(forms) == ["test_a", "test_b", "test_c"]
+    files = [file for folder in ("tests", "bench", "docs") for file in (ROOT / folder).rglob("*.py")]
+    found = [f"{file}: {name}" for file in files for name in _imported_test_modules(file.read_text("utf-8"))]
+    assert found == [], "move what the tests share into a module whose name does not begin with test_"
+
+
 def test_every_page_that_the_source_names_exists() -> None:
     named = {page for path in _sources() for page in re.findall(r"docs/[\w/-]+\.md", path.read_text(encoding="utf-8"))}
     assert named

@@ -2,7 +2,7 @@
 
 import json
 
-from tests.core.test_restored_metadata import image_of, topic, user
+from tests.core.metadata_images import image_of, topic, user
 from tidegate_admin.cluster.later_metadata import FOLDER_NAME, hand_over, newest_image, prefer_copy
 from tidegate_core.cluster.metadata.metadata_log import encode_snapshot
 from tidegate_core.partition.data_dir import META_NAME

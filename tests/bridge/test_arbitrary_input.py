@@ -15,7 +15,7 @@ import zstandard
 from structlog.testing import capture_logs
 
 from tests.bridge.batches import SENT_MS, cut
-from tests.bridge.test_record_checks import record, seal
+from tests.bridge.raw_records import record, seal
 from tests.support.waiting import until
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.producer_progress import ProducerRecord

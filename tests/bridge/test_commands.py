@@ -11,7 +11,7 @@ from paho.mqtt.enums import CallbackAPIVersion
 from structlog.testing import capture_logs
 
 from tests.bridge.conftest import stop
-from tests.bridge.test_with_edges import EDGE, TIMEOUT_S, Site, mosquitto
+from tests.bridge.real_site import EDGE, TIMEOUT_S, Site, mosquitto
 from tests.support.tmpfs import small_disk
 from tests.support.waiting import until
 from tidegate import Gateway

@@ -5,7 +5,7 @@ from pydantic import ValidationError
 
 from tests.bridge.conftest import stop
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.test_with_edges import site  # noqa: F401 # a fixture
+from tests.bridge.real_site import site  # noqa: F401 # a fixture
 from tests.support.ports import free_port
 from tests.support.waiting import until  # a fixture
 from tidegate_bridge.settings import BridgeSettings

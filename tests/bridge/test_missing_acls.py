@@ -9,18 +9,13 @@ from structlog.testing import capture_logs
 from tests.bridge.batches import cut
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
+from tests.core.server.guarded import acl, grant, tls_settings
 from tests.core.server.harness import RawClient
-from tests.core.server.test_access import acl, grant, tls_settings
-from tests.support.certificates import Authority
+from tests.support.certificates import Authority, identity_settings
 from tests.support.waiting import until
-from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.kafka.acls import Operation, ResourceType
 
 BRIDGE = "bridge-1"
-
-
-def identity_settings(identity: TlsIdentity) -> dict[str, Path]:
-    return {"tls_certificate": identity.certificate, "tls_key": identity.key, "tls_authorities": identity.authorities}
 
 
 async def test_a_batch_that_may_not_be_written_is_handed_back_and_stored_once_it_may(

@@ -1,5 +1,7 @@
 """Tests edges with cloned or restored SD cards and with wrong clocks, against real bridges and a real core."""
 
+# ruff: noqa: F811 # a test's argument has the name of an imported fixture
+
 from __future__ import annotations
 
 import random
@@ -11,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 from kio.schema.delete_topics.v4.request import DeleteTopicsRequest
 
-from tests.bridge import test_with_edges
-from tests.bridge.test_with_edges import stop
+from tests.bridge.conftest import stop
+from tests.bridge.real_site import site  # noqa: F401 # a fixture
 from tests.edge.support import event
 from tests.support.ports import free_port
 from tests.support.waiting import until
@@ -24,8 +26,6 @@ from tidegate_bridge.uplink.batch_checks import StreamPolicy
 from tidegate_edge.event_log.recovery.backup import back_up, restore
 from tidegate_edge.uplink import health
 from tidegate_wire.kafka.messages import ErrorCode
-
-site = test_with_edges.site
 
 
 async def events(site):

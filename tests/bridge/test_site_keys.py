@@ -6,7 +6,7 @@ from contextlib import nullcontext
 import pytest
 from pydantic import ValidationError
 
-from tests.bridge.test_record_checks import AS_B, OWN, formed, random_records, record, seal
+from tests.bridge.raw_records import AS_B, OWN, formed, random_records, record, seal
 from tests.cli.commands.tidegate import tidegate
 from tests.support.commits import V0_3_0, parts_of
 from tests.support.device import Device

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 
 from tests.broker.bench import V5, Bench
 from tests.broker.durable import Site
-from tests.broker.test_fairness import OnlyTele, granted, log_in
+from tests.broker.logins import OnlyTele, granted, log_in
 from tests.support.seeds import seeded
 from tidegate_broker import EndpointLimits
 from tidegate_broker.budget import connected_queue_bytes_max

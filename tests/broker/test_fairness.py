@@ -10,8 +10,8 @@ from structlog.testing import capture_logs
 
 from tests.broker.bench import V5, V311, Bench
 from tests.broker.durable import Site
+from tests.broker.logins import OnlyTele, granted, log_in, subscribe_packet
 from tidegate_broker import EndpointLimits
-from tidegate_broker.access import Client
 from tidegate_broker.budget import memory_plan
 from tidegate_broker.connections import retransmissions
 from tidegate_broker.sessions import sorted_topics
@@ -19,39 +19,12 @@ from tidegate_broker.storage.clock import Boot
 from tidegate_broker.storage.journal import FORBIDDEN, Journal
 from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.mqtt import ReceivedMessage, encode
-from tidegate_wire.mqtt.packets import Connect, Pingreq, Pingresp, Puback, Publish, Subscribe, Subscription, Will
+from tidegate_wire.mqtt.packets import Pingreq, Pingresp, Puback, Publish, Subscribe, Subscription, Will
 from tidegate_wire.mqtt.properties import Properties
 from tidegate_wire.mqtt.topics import filter_matches
 
 DAY_MS = 86_400_000
 JOBS = "$share/workers/jobs"
-
-
-class OnlyTele:
-    def may_publish(self, _client, topic):
-        return topic.startswith("tele/")
-
-    def may_hear(self, _client, _topic):
-        return True
-
-
-def log_in(bench, client_id, username, *, clean_start=True):
-    client = bench.socket()
-    client.send(Connect(client_id=client_id, clean_start=clean_start))
-    client.connection.admit(Client(client_id, username), bench.now_s)
-    bench.server.flush()
-    bench.settle()
-    client.connack = client.read()[0]
-    return client
-
-
-def subscribe_packet(filters):
-    return Subscribe(packet_id=1, subscriptions=tuple(Subscription(topic_filter=one) for one in filters))
-
-
-def granted(client, filters):
-    client.send(subscribe_packet(filters))
-    return client.read()[0].reason_codes.count(0)
 
 
 def acknowledge_all(client, packets):

@@ -10,8 +10,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import AsyncIterator, MutableMapping
-from contextlib import asynccontextmanager
+from collections.abc import MutableMapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -20,13 +19,13 @@ from uuid import uuid5
 import pytest
 from structlog.testing import capture_logs
 
+from tests.core.data_directory import made, manager_at
 from tests.core.log.support import (
     ALONE,
     NOW_MS,
     TOPIC_ID,
     append,
     commit,
-    lead_alone,
     make_batch,
     read_all,
     synced,
@@ -46,39 +45,12 @@ from tidegate_core.log.control import voters_record
 from tidegate_core.log.identity import PartitionIdentity, id_of_old_topic, write_identity
 from tidegate_core.partition import log_manager
 from tidegate_core.partition.data_dir import DataDir
-from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.opening import open_partition
 from tidegate_core.partition.partition import Partition
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
 SHARED = (NodeId(1), NodeId(2), NodeId(3))
 OTHERS = (NodeId(2), NodeId(1))
-
-
-@asynccontextmanager
-async def manager_at(
-    path: Path,
-    *,
-    node_id: int = 1,
-    config: LogConfig | None = None,
-    upkeep_interval_s: float = 3600.0,
-) -> AsyncIterator[LogManager]:
-    async with await LogManager.open(
-        DataDir.claim(path, node_id=NodeId(node_id)),
-        config_of=lambda topic: config or LogConfig(),
-        clock_ms=lambda: NOW_MS,
-        upkeep_interval_s=upkeep_interval_s,
-    ) as manager:
-        for partition in manager.partitions.values():
-            lead_alone(partition)
-        yield manager
-
-
-def made(manager: LogManager, topic: str, index: int) -> Partition:
-    """A new partition that this node alone has, and leads."""
-    partition = manager.create(topic, index, LogConfig(), uuid5(TOPIC_ID, topic), ALONE)
-    lead_alone(partition)
-    return partition
 
 
 async def test_a_start_that_takes_long_says_how_far_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,33 +1,14 @@
 """What a restored cluster takes from a later image of its metadata."""
 
-from uuid import UUID
-
-from tidegate_core.cluster.metadata.image import MetadataImage, Topic, acl_added, topic_deleted, user_changed
+from tests.core.metadata_images import image_of, topic, user
+from tidegate_core.cluster.metadata.image import acl_added, topic_deleted
 from tidegate_core.cluster.metadata.metadata_log import encode_snapshot
 from tidegate_core.cluster.metadata.restored import access_changes, decode_image, later_topics
 from tidegate_wire.kafka.acls import Acl
-from tidegate_wire.kafka.scram import Credential, Scram
-
-
-def image_of(*records):
-    image = MetadataImage(1)
-    for record in records:
-        image.apply(*record, 1_000)
-    return image
-
-
-def user(name, salt):
-    scram = next(iter(Scram))
-    return user_changed(name, {scram: Credential(scram, salt, 4096, b"stored", b"server")})
 
 
 def right(name):
     return acl_added(Acl.from_words(["topic", "literal", "events", f"User:{name}", "*", "read", "allow"]))
-
-
-def topic(name, number, partitions=1, **settings):
-    settings = {key.replace("_", "."): value for key, value in settings.items()}
-    return Topic(name=name, topic_id=UUID(int=number), replicas=((1,),) * partitions, settings=settings).to_record()
 
 
 def test_users_and_acls_become_those_of_the_later_image_whose_time_rises_with_each_change():

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.core.data_directory import made, manager_at
 from tests.core.log.support import append, commit, make_batch, values
-from tests.core.test_log_manager import made, manager_at
 from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.segment import Segment

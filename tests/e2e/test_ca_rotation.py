@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.serialization import Encoding
 from paho.mqtt import publish
 
-from tests.e2e.test_server_join import added, joined
+from tests.e2e.servers import added, joined
 from tests.support.clock import JumpingClock
 from tests.support.commits import V0_2_0, V0_3_0
 from tests.support.processes import wait_until

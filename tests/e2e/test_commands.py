@@ -9,6 +9,7 @@ import tomllib
 import pytest
 
 import tidegate
+from tests.e2e.valve import TIMEOUT_S, valve
 from tests.support.cluster import Cluster
 from tests.support.commits import V0_1_0, V0_2_0_PREVIEW, every_release, parts_of
 from tests.support.device import Device
@@ -28,19 +29,12 @@ from tidegate_wire.uplink.commands import COMMANDS_STREAM
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 PAGE = manual("sites/commands")
-TIMEOUT_S = 120
 
 
 @pytest.fixture
 def parts(tmp_path):
     with Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.2"]})) as gateway:
         yield gateway
-
-
-def valve(parts):
-    address = ["-h", "127.0.0.1", "-p", str(parts.ports["edge"])]
-    command = [require_peer("mosquitto_sub"), *address, "-i", "valve-3", "-q", "1", "-t", "tidegate/commands/valve-3/+"]
-    return Process(command, parts.directory / "valve.log")
 
 
 def test_the_page_works_as_printed(tmp_path):

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.cli.commands.tidegate import in_process
-from tests.e2e.test_one_image import DATA, boot, card, is_online, new_token, operate, run_edge
+from tests.e2e.cards import DATA, boot, card, is_online, new_token, operate, run_edge
 from tests.support.certificates import tls_options
 from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway

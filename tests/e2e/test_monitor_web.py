@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 import pytest
 from playwright.sync_api import Page, WebSocket, sync_playwright
 
+from tests.e2e.chromium import CHROMIUM_OPTIONS
 from tests.e2e.dev_environment import Dev
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
@@ -19,15 +20,6 @@ from tests.support.processes import Process, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("chromium")]
 
-CHROMIUM_OPTIONS = [
-    "--no-sandbox",
-    "--disable-gpu",
-    "--disable-background-networking",
-    "--disable-component-update",
-    "--disable-sync",
-    "--no-first-run",
-]
-"""As root in a container, and without a word to anybody but the page's host."""
 
 SCREENS = {
     "2": "Drains in",

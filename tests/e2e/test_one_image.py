@@ -15,20 +15,17 @@ import pytest
 from paho.mqtt import publish
 
 from tests.cli.commands.tidegate import in_process
-from tests.support.certificates import tls_options
+from tests.e2e.cards import DATA, SETTINGS, boot, card, is_online, new_token, operate, run_edge
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
 from tests.support.server import Machine
 from tests.support.site_gateway import ACCEPTED, CONNECT, PATIENCE_S, Gateway, heard, wait_for
 from tests.support.tmpfs import small_disk
 from tidegate_admin.ca.inventory import Inventory
-from tidegate_admin.machine.first_boot import join_at_boot
-from tidegate_admin.machine.installation import Installation
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_edge.configuration.accounts import StoredAccounts
 from tidegate_edge.configuration.desired import Stored
 from tidegate_edge.event_log.recovery.backup import back_up
-from tidegate_edge.settings import EdgeSettings
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import new_key, pem
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
@@ -36,30 +33,13 @@ from tidegate_wire.errors import RefusedError
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-SETTINGS = "listen=127.0.0.1:0\nmetrics_listen = '127.0.0.1:0'\ndisk-free-bytes-min=0\nretain_available=true\n"
-DATA = "var/lib/tidegate/edge"
 BRIDGES = ("bridge-1", "bridge-2")
-
-
-class NotYetError(Exception):
-    """The machine would wait, and try again."""
 
 
 @pytest.fixture(scope="module")
 def gateway(tmp_path_factory):
     with ExitStack() as stack:
         yield Gateway(tmp_path_factory.mktemp("image"), stack, nodes=1)
-
-
-def operate(gateway, *words, exit_code=0, with_core=False):
-    core = ["--core", gateway.nodes[0], *tls_options(gateway.admin)] * with_core
-    done = in_process(*words, *core, *["--dir", str(gateway.pki)] * (words[0] != "status"))
-    assert done.exit_code == exit_code, done.stderr
-    return done
-
-
-def new_token(gateway, *options):
-    return operate(gateway, "site", "token", *options).stdout.strip()
 
 
 def states(gateway):
@@ -70,45 +50,13 @@ def token_entry(gateway):
     return json.loads(operate(gateway, "site", "token", "list", "--json").stdout)[-1]
 
 
-def is_online(gateway, site):
-    sites = json.loads(operate(gateway, "status", "--json", with_core=True).stdout)["sites"]
-    return any((one["name"], one["state"]) == (site, "online") for one in sites)
-
-
 def needs_attention(gateway, words):
     wait_until(lambda: words in operate(gateway, "status", "--json", with_core=True).stdout, PATIENCE_S, words)
-
-
-def card(root, token, host, serial=""):
-    """A fresh card, whose token file was saved on Windows."""
-    for folder in ("boot/firmware", "etc", "sys/firmware/devicetree/base"):
-        (root / folder).mkdir(parents=True, exist_ok=True)
-    (root / "boot/firmware/tidegate-token.txt").write_text(f"{token}\n{SETTINGS}", "utf-8-sig", newline="\r\n")
-    (root / "etc/hostname").write_text(f"{host}\n")
-    (root / "sys/firmware/devicetree/base/serial-number").write_text(f"{serial}\0")
-    return root
-
-
-def boot(root):
-    """Return the site's name, or the reason why the machine has to try again."""
-
-    def give_up(_pause_s):
-        raise NotYetError
-
-    try:
-        return join_at_boot(Installation("edge", EdgeSettings, root), lambda _notice: None, give_up)
-    except NotYetError:
-        return (root / "boot/firmware/tidegate-join.log").read_text()
 
 
 def is_admitted(gateway, root):
     files = (root / "var/lib/tidegate/edge/tls" / name for name in ("site.crt", "site.key", "authority.crt"))
     return heard(gateway.uplink, TlsIdentity(*files), CONNECT) == ACCEPTED
-
-
-def run_edge(gateway, root):
-    gateway.words[root.name] = ["edge", "--config", str(root / "etc/tidegate/edge.toml")]
-    return gateway.start(root.name)
 
 
 def test_copies_of_an_image_join_as_sites_that_the_folder_knows(gateway, tmp_path):

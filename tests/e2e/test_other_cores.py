@@ -12,8 +12,8 @@ import sys
 
 import pytest
 
+from tests.e2e.demo import Demo
 from tests.e2e.dev_environment import Dev
-from tests.e2e.test_demo import Demo
 from tests.support.apache_kafka import POM, ROOT, maven_jars
 from tests.support.certificates import Authority, tls_options
 from tests.support.kafka_requests import create_topic, produce

@@ -9,8 +9,7 @@ from contextlib import ExitStack
 import pytest
 from paho.mqtt import MQTTException, publish
 
-from tests.e2e.test_server_join import Gateway, joined
-from tests.e2e.test_server_restore import lose
+from tests.e2e.servers import Gateway, joined, lose
 from tests.support.processes import wait_until
 from tests.support.server import PATIENCE_S
 

@@ -10,7 +10,7 @@ import psycopg
 import pytest
 from paho.mqtt import publish
 
-from tests.e2e.test_server_join import added, joined
+from tests.e2e.servers import added, joined
 from tests.support.apache_kafka import TOOLS, ApacheKafka, java_command
 from tests.support.commits import V0_2_0_PREVIEW, every_release
 from tests.support.markdown import manual

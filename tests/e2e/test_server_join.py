@@ -1,17 +1,15 @@
 """Tests `server add` and `server join` with real services: mistakes, and a grown cluster that loses its first node."""
 
 import json
-import os
-import re
 import select
 import shutil
-import signal
 import socket
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 
 import pytest
 from paho.mqtt import publish
 
+from tests.e2e.servers import Gateway, added, free_settings, joined
 from tests.support import site_gateway
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.server import PATIENCE_S, Machine
@@ -26,54 +24,6 @@ from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, Unrea
 from tidegate_wire.records import read_fetched_records
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-
-
-class Gateway:
-    def __init__(self, directory, stack):
-        self.directory, self.stack = directory, stack
-        self.server = self.machine("server")
-        self.server.must(*self.server.server_install("--set=bridge.streams=events,alarms"))
-        self.pki = self.server.etc / "pki"
-
-    def machine(self, name):
-        return self.stack.enter_context(Machine(self.directory / name))
-
-    def add(self, role):
-        return added(self.server, self.stack, role)
-
-    def invite(self, role="node", hours=1, host="127.0.0.1"):
-        """Return a token for which no signer waits."""
-        return invite(self.pki, role, [host], hours=hours).text
-
-    def health(self):
-        return json.loads(self.server.run("cluster", "health", "--json").stdout)
-
-
-def added(operator, stack, role, *options):
-    """Return a token, and a descriptor that becomes readable when its signer exits."""
-    done = operator.must("server", "add", role, "--host", "127.0.0.1", *options)
-    signer = os.pidfd_open(int(re.search(r"process (\d+)", done.stderr)[1]))
-    stack.callback(end, signer)
-    return done.stdout.split()[-1], signer
-
-
-def end(process):
-    with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(process, signal.SIGKILL)
-    os.close(process)
-
-
-def free_settings(machine, role):
-    at = {name: f"127.0.0.1:{port}" for name, port in machine.ports.items()}
-    node = {"listen": at["core"], "listeners": f"readers=sasl_ssl://{at['readers']}"}
-    return (node if role == "node" else {"listen": at["uplink"], "join_listen": at["join"]}) | {
-        "metrics_listen": at["metrics"]
-    }
-
-
-def joined(machine, role, token, *more):
-    options = (f"--set={name}={value}" for name, value in free_settings(machine, role).items())
-    return machine.must("server", "join", token, *options, *more).stderr
 
 
 def refusal(directory, token, role="node", **given):

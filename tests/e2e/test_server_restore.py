@@ -2,14 +2,13 @@
 
 import json
 import re
-import shutil
 from contextlib import ExitStack
 
 import psycopg
 import pytest
 from paho.mqtt import publish
 
-from tests.e2e.test_server_join import Gateway, joined
+from tests.e2e.servers import Gateway, joined, lose
 from tests.support.markdown import manual
 from tests.support.postgres import Postgres
 from tests.support.processes import wait_until
@@ -19,13 +18,6 @@ from tidegate_admin.sites.registry import SiteRegistry
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 NAMED_SINK = "tidegate-sink-postgres_archive"
-
-
-def lose(server):
-    """Kill the machine's services, and delete its disk."""
-    server.kill()
-    for top in ("etc", "var"):
-        shutil.rmtree(server.root / top)
 
 
 def send(plant, *payloads):

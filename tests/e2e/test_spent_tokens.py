@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.e2e.test_one_image import boot, card, new_token, operate
+from tests.e2e.cards import boot, card, new_token, operate
 from tests.observability.scrape import scrape
 from tests.support.processes import wait_until
 from tests.support.site_gateway import PATIENCE_S, Gateway

@@ -12,6 +12,7 @@ from typing import Any
 from tidegate_edge.event_log import Event, EventLog, LogLimits, Rows
 from tidegate_edge.event_log.event import EventBurst
 from tidegate_edge.event_log.opening import FILE_NAME
+from tidegate_edge.settings import EdgeSettings
 
 EDGE = "edge-1"
 
@@ -70,3 +71,16 @@ def query(directory: Path, sql: str) -> list[Any]:
         return connection.execute(sql).fetchall()
     finally:
         connection.close()
+
+
+def edge_settings(tmp_path: Path, uplink_port: int, **fields: Any) -> EdgeSettings:
+    values: dict[str, Any] = {
+        "id": EDGE,
+        "listen": "127.0.0.1:0",
+        "uplink": f"mqtt://127.0.0.1:{uplink_port}",
+        "data_dir": tmp_path / "data",
+        "disk_free_bytes_min": 0,
+        "reconnect_delay_max_s": 0.2,
+        "ready_file": tmp_path / "ready.json",
+    }
+    return EdgeSettings.model_validate(values | fields)

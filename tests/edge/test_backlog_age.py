@@ -1,48 +1,20 @@
 """The backlog's age follows neither the devices' clocks nor the edge's wall clock, also across restarts and reboots."""
 
+# ruff: noqa: F811 # a test's argument has the name of an imported fixture
+
 import asyncio
 import shutil
 import sqlite3
-import time
 from contextlib import closing
 
-import pytest
-
-from tests.edge.support import event, open_log
+from tests.edge.clocks import (
+    DAY_MS,
+    HOUR_MS,
+    machine,  # noqa: F401 # a fixture
+)
+from tests.edge.support import open_log
 from tests.support.seeds import seeded
 from tidegate_edge.event_log import writer
-from tidegate_edge.event_log.clock import backlog_clock
-
-DAY_MS = 86_400_000
-HOUR_MS = 3_600_000
-
-
-class Machine:
-    """Stands in for the boot clock and the wall clock."""
-
-    def __init__(self):
-        self.boot_id, self.uptime_ms, self.wall_ms = "first", 5_000, 1_800_000_000_000
-
-    def now_ms(self):
-        return self.uptime_ms
-
-    def wait(self, duration_ms):
-        self.uptime_ms += duration_ms
-        self.wall_ms += duration_ms
-
-    def reboot(self, wall_ms):
-        self.boot_id, self.uptime_ms, self.wall_ms = self.boot_id + "+", 5_000, wall_ms
-
-    async def receive(self, log, stream="events"):
-        await log.append([event(1, stream=stream, event_time_ms=4_000_000_000_000, receive_time_ms=self.wall_ms)])
-
-
-@pytest.fixture
-def machine(monkeypatch):
-    machine = Machine()
-    monkeypatch.setattr(backlog_clock, "BootClock", lambda: machine)
-    monkeypatch.setattr(time, "time_ns", lambda: machine.wall_ms * 1_000_000)
-    return machine
 
 
 async def test_the_age_is_right_through_jumps_restarts_and_reboots(tmp_path, machine):

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.edge.test_mailbox import World
+from tests.edge.mailbox_world import World
 from tidegate_bridge.commands.ledger import CommandLedger
 from tidegate_wire.uplink.commands import CANCEL_TOPIC, Command, Poll, Status, commands_stream
 

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.edge.clocks import DAY_MS, HOUR_MS, machine  # noqa: F401 # a fixture
+from tests.edge.screening_rig import message, opened
 from tests.edge.support import burst, event, open_log
-from tests.edge.test_backlog_age import DAY_MS, HOUR_MS, machine  # noqa: F401 # a fixture
-from tests.edge.test_screening import message, opened
 from tests.support.seeds import seeded
 from tidegate_edge.event_log.clock.clock_repair import TrueTime
 from tidegate_edge.uplink import health

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.edge.logs import cut
 from tests.edge.support import event, open_log, query, small_disk, stored
 from tidegate_edge.errors import (
     BatchSetConflict,
@@ -16,36 +17,11 @@ from tidegate_edge.errors import (
     EventLogTooNew,
     WrongEdge,
 )
-from tidegate_edge.event_log import AddBatchSet, EncodedBatch, EventLog, RecordedBatch, Refusal, Rows, SettleBatchSet
+from tidegate_edge.event_log import AddBatchSet, EncodedBatch, EventLog, Refusal, Rows, SettleBatchSet
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_wire.identifiers import BatchSequence, EventSequence, ProducerEpoch, ProducerId
 from tidegate_wire.uplink.event import LOSS_STREAM, partition_for
-
-
-async def cut(
-    log: EventLog, first: int, last: int, *, stream: str = "events", base: int = 0, records: int | None = None
-) -> tuple[RecordedBatch, ...]:
-    return await log.change(
-        AddBatchSet(
-            stream=stream,
-            read_from=log.stats.streams[stream].first_unbatched,
-            first_sequence=EventSequence(first),
-            last_sequence=EventSequence(last),
-            device_partitions=0,
-            producer_id=ProducerId(7),
-            producer_epoch=ProducerEpoch(0),
-            batches=[
-                EncodedBatch(
-                    partition=0,
-                    base_sequence=BatchSequence(base),
-                    record_count=last - first + 1 if records is None else records,
-                    record_batch=b"x" * 100,
-                    crc=1,
-                )
-            ],
-        )
-    )
 
 
 async def test_what_is_appended_is_there_after_a_restart(tmp_path: Path) -> None:

@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from tests.edge.courier import Core, drained
+from tests.edge.logs import flip
 from tests.edge.support import EDGE, burst, event, open_log, query, small_disk
-from tests.edge.test_event_log_damage import flip
 from tests.support.commits import EVENT_LOG_2
 from tests.support.seeds import seeded
 from tidegate_edge.event_log.event import RUN_BYTES, EventBurst, EventEncoder, count_events

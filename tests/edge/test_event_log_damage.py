@@ -10,29 +10,14 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.format1 import write_format1
-from tests.edge.support import EDGE, burst, event, open_log, stored
-from tests.edge.test_event_log_format import TakeNotes
+from tests.edge.logs import EVENTS, TakeNotes, fill, flip
+from tests.edge.support import EDGE, event, open_log, stored
 from tests.support.seeds import seeded
 from tidegate_edge.errors import EventLogDamaged, EventLogFailed, EventLogInUse
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.event_log.recovery.backup import back_up, restore
 from tidegate_wire.errors import ConfigError
 from tidegate_wire.uplink.event import LOSS_STREAM
-
-EVENTS = 603
-
-
-async def fill(log):
-    for first in range(1, EVENTS + 1, 40):
-        numbers = range(first, min(first + 40, EVENTS + 1))
-        await log.append([burst(numbers)] if first % 120 == 1 else [event(number) for number in numbers], b"note")
-
-
-def flip(path, sequence):
-    """One bit in the payload of an event."""
-    content, payload = path.read_bytes(), b'"sequence": %d}' % sequence
-    assert payload in content
-    path.write_bytes(content.replace(payload, payload.replace(b"s", b"r")))
 
 
 async def lost_from(directory, core=None):

@@ -11,13 +11,14 @@ import pytest
 
 from tests.edge.courier import Core, Courier, crashed, drained
 from tests.edge.format1 import write_format1
+from tests.edge.logs import TakeNotes
 from tests.edge.support import EDGE, burst, event, open_log, query, small_disk
 from tests.support import tmpfs
 from tests.support.seeds import seeded
 from tests.support.waiting import until
 from tidegate_edge.devices.router import Router
 from tidegate_edge.event_log import SettleBatchSet
-from tidegate_edge.event_log.changes import Change, Flush
+from tidegate_edge.event_log.changes import Flush
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.uplink.event import LOSS_STREAM, batch_bytes, property_name
@@ -78,11 +79,6 @@ async def test_a_devices_properties_hide_no_header_of_ours_and_stay_readable(tmp
     assert [headers.pop(name) for name in names[:5]] == [EDGE, "a/b", "1", "5", "image/png"]
     assert tuple((property_name(name), value) for name, value in headers.items()) == properties
     assert batch.size_bytes <= batch_bytes(EDGE, message)
-
-
-class TakeNotes(Change):
-    def apply(self, transaction):
-        return transaction.take_notes()
 
 
 async def test_notes_come_back_in_order_after_a_crash_and_once(tmp_path):

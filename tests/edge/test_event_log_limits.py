@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import structlog
 
+from tests.edge.logs import cut
 from tests.edge.support import event, open_log, small_disk, stored
-from tests.edge.test_event_log import cut
 from tests.support import tmpfs
 from tests.support.waiting import until
 from tidegate_edge.devices.broker_store import _Fold

@@ -7,9 +7,9 @@ from contextlib import closing
 
 import pytest
 
+from tests.edge.logs import fill, flip
+from tests.edge.raw_devices import TIDEGATE, connect, publish, running
 from tests.edge.support import EDGE, open_log
-from tests.edge.test_event_log_damage import fill, flip
-from tests.edge.test_memory import TIDEGATE, connect, publish, running
 from tests.support.commits import RELEASES, V0_2_0, V0_3_0
 from tests.support.markdown import manual
 from tests.support.ports import free_port

@@ -10,10 +10,10 @@ from random import Random
 
 import pytest
 
+from tests.edge.clocks import clock  # noqa: F401 # a fixture
 from tests.edge.courier import Core, Courier, crashed, drained
+from tests.edge.logs import MIB, cut
 from tests.edge.support import burst, event, open_log, query, small_disk
-from tests.edge.test_event_log import cut
-from tests.edge.test_retention import MIB, clock  # noqa: F401 - a fixture
 from tests.support.waiting import until
 from tidegate_edge.event_log import Change, Refusal, SettleBatchSet
 from tidegate_edge.event_log.changes import Flush

@@ -8,7 +8,7 @@ import tomllib
 
 import pytest
 
-from tests.edge.test_screening import NOW_MS, Rig, message, opened, stream
+from tests.edge.screening_rig import NOW_MS, Rig, message, opened, stream
 from tests.support.markdown import manual, programs_of
 from tests.support.seeds import seeded
 from tests.support.waiting import until

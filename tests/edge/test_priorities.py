@@ -9,7 +9,7 @@ from random import Random
 
 import pytest
 
-from tests.edge.test_window import Script, a_batch
+from tests.edge.window_script import Script, a_batch
 from tidegate_edge.stream_policy import StreamPolicy
 from tidegate_edge.uplink.drain import DrainEstimate
 from tidegate_edge.uplink.outputs import BuildBatchSet, SendBatch, Settle

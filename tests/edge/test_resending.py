@@ -12,9 +12,9 @@ from unittest.mock import Mock, patch
 import pytest
 
 from tests.edge import courier
+from tests.edge.running_uplink import drained, options, running, sequences
 from tests.edge.scripted_bridge import ScriptedBridge
 from tests.edge.support import event, open_log
-from tests.edge.test_uplink import drained, options, running, sequences
 from tests.support.waiting import until
 from tidegate_edge.event_log import LogLimits
 from tidegate_edge.event_log.resend.repair import SkipHeld

@@ -1,5 +1,7 @@
 """Stream policies in the event log: what is dropped at a limit or by age, and that loss records account for it."""
 
+# ruff: noqa: F811 # a test's argument has the name of an imported fixture
+
 import asyncio
 import json
 import sqlite3
@@ -9,31 +11,16 @@ from random import Random
 
 import pytest
 
+from tests.edge.clocks import clock  # noqa: F401 # a fixture
+from tests.edge.logs import MIB, cut
 from tests.edge.support import burst, event, open_log, small_disk, stored
-from tests.edge.test_event_log import cut
 from tests.support.waiting import until
 from tidegate_edge.event_log import SettleBatchSet
 from tidegate_edge.event_log.event import decode_body
 from tidegate_edge.event_log.opening import FILE_NAME, verify
 from tidegate_edge.event_log.storage import runs
 from tidegate_edge.stream_policy import StreamPolicy
-from tidegate_runtime import boot_clock
 from tidegate_wire.uplink.event import LOSS_STREAM
-
-MIB = 1024 * 1024
-
-
-@pytest.fixture
-def clock(monkeypatch):
-    """Moves the boot clock and the wall clock; `clock(0, wall_s=...)` sets the wall clock alone."""
-    ahead_s, ticks_ms, wall_ns = [0, 0], boot_clock._ticks_ms, time.time_ns
-    monkeypatch.setattr(boot_clock, "_ticks_ms", lambda: ticks_ms() + 1000 * ahead_s[0])
-    monkeypatch.setattr(time, "time_ns", lambda: wall_ns() + 10**9 * ahead_s[1])
-
-    def move(seconds, wall_s=0):
-        ahead_s[:] = ahead_s[0] + seconds, ahead_s[1] + seconds + wall_s
-
-    return move
 
 
 async def put(log, stream, count=1, size_bytes=20, topic="t"):

@@ -20,7 +20,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
 from tests.edge.scripted_bridge import ScriptedBridge
-from tests.edge.support import EDGE, query
+from tests.edge.support import edge_settings, query
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.processes import mosquitto_broker
@@ -40,19 +40,6 @@ def broker(tmp_path: Path) -> Iterator[int]:
     directory.mkdir()
     with mosquitto_broker(require_peer("mosquitto"), directory) as port:
         yield port
-
-
-def edge_settings(tmp_path: Path, uplink_port: int, **fields: Any) -> EdgeSettings:
-    values: dict[str, Any] = {
-        "id": EDGE,
-        "listen": "127.0.0.1:0",
-        "uplink": f"mqtt://127.0.0.1:{uplink_port}",
-        "data_dir": tmp_path / "data",
-        "disk_free_bytes_min": 0,
-        "reconnect_delay_max_s": 0.2,
-        "ready_file": tmp_path / "ready.json",
-    }
-    return EdgeSettings.model_validate(values | fields)
 
 
 @asynccontextmanager

@@ -8,7 +8,7 @@ import confluent_kafka
 from confluent_kafka import Producer, TopicPartition
 
 from tests.admin.state.looking import see, watching
-from tests.faults.test_damage_of_one_node import flip
+from tests.faults.damage import flip
 from tests.support.cluster import Cluster
 from tests.support.processes import wait_until
 from tidegate import Consumer

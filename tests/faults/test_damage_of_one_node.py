@@ -11,18 +11,12 @@ from urllib.request import urlopen
 import pytest
 from confluent_kafka import Producer
 
-from tests.cli.commands.test_verify import write_ledger
+from tests.cli.commands.ledgers import write_ledger
 from tests.cli.commands.tidegate import tidegate
+from tests.faults.damage import flip
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
-
-
-def flip(directory, near):
-    (segment,) = directory.glob("*.log")
-    data = bytearray(segment.read_bytes())
-    data[data.index(near)] ^= 1
-    segment.write_bytes(data)
 
 
 @pytest.mark.parametrize(("end", "hit"), [("kill", 9), ("terminate", 4)])

@@ -1,5 +1,7 @@
 """The edge loses its power while the core goes on: what was acknowledged is in the core, once."""
 
+# ruff: noqa: F811 # a test's argument has the name of an imported fixture
+
 from __future__ import annotations
 
 import asyncio
@@ -9,10 +11,13 @@ import time
 import pytest
 
 import tidegate
-from tests.e2e.test_commands import TIMEOUT_S, valve
+from tests.e2e.valve import TIMEOUT_S, valve
+from tests.faults.power_cuts import (
+    cut_power,
+    site,  # noqa: F401 # a fixture
+)
 from tests.support.device import Device
-from tests.support.gateway import DEFAULT_STREAM, Gateway, Wiring
-from tests.support.power_cut import PowerCutDisks
+from tests.support.gateway import DEFAULT_STREAM
 from tests.support.processes import wait_until
 from tests.support.seeds import seeded
 from tests.support.waiting import until
@@ -20,20 +25,6 @@ from tidegate_wire.mqtt.packets import Puback, Publish
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("mkfs.xfs")]
-
-
-@pytest.fixture
-def site(tmp_path):
-    with PowerCutDisks(tmp_path, 1) as disks:
-        wiring = Wiring(options={"edge": ["--disk-free-bytes-min", "0"]}, data_dirs={"edge": disks.paths[1] / "edge"})
-        with Gateway(tmp_path, wiring) as gateway:
-            yield gateway, disks
-
-
-def cut_power(gateway, disks):
-    gateway.kill("edge")
-    disks.cut()
-    disks.power_on()
 
 
 def test_power_cuts_under_load_lose_and_double_nothing(site):

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.faults.test_stream_intake import connect
+from tests.faults.devices import connect
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import wait_until
 from tests.support.site import DEADLINE_S

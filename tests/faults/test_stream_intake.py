@@ -7,15 +7,15 @@ import subprocess
 import sys
 
 import pytest
-from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+from tests.faults.devices import connect
 from tests.observability.scrape import scrape, value_of
 from tests.support.gateway import Gateway, Wiring
 from tests.support.power_cut import PowerCutDisks
 from tests.support.processes import wait_until
-from tests.support.site import DEADLINE_S, Paho
+from tests.support.site import DEADLINE_S
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport
 
@@ -48,16 +48,6 @@ topics = ["zigbee2mqtt/#"]
 device_topic = "zigbee2mqtt/{device}"
 time_field = "last_seen"
 """
-
-
-def connect(gateway, name, will=None):
-    client = Paho(CallbackAPIVersion.VERSION2, name, protocol=MQTTProtocolVersion.MQTTv5, reconnect_on_failure=False)
-    if will:
-        client.will_set(will, "offline", qos=1)
-    client.connect("127.0.0.1", gateway.ports["edge"])
-    client.loop_start()
-    client.answers.get(timeout=DEADLINE_S)
-    return client
 
 
 def wait_for_topic(gateway, name, is_wanted):

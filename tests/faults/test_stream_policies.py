@@ -8,7 +8,7 @@ import time
 import pytest
 
 from tests.bridge.conftest import Stage
-from tests.faults.test_edge_power import cut_power, site  # noqa: F401 # a fixture
+from tests.faults.power_cuts import cut_power, site  # noqa: F401 # a fixture
 from tests.observability.scrape import scrape, value_of
 from tests.support.clock import JumpingClock
 from tests.support.device import Device

@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 from tests.bridge.batches import cut
 from tests.bridge.conftest import stop
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.test_with_edges import Site
+from tests.bridge.real_site import Site
 from tests.edge.support import event
 from tests.sdk.streams import Core
 from tests.support.waiting import until

@@ -1,5 +1,7 @@
 """Apache Kafka in the core's place: bridge, SDK and monitor get its address, and nothing else changes."""
 
+# ruff: noqa: F811 # a test's argument has the name of an imported fixture
+
 from __future__ import annotations
 
 import asyncio
@@ -16,12 +18,13 @@ from confluent_kafka.admin import AdminClient
 
 from tests.admin.state.looking import see, watching
 from tests.bridge.batches import cut
+from tests.bridge.birth_checks import check_aliases_resolve
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
-from tests.bridge.test_births import check_aliases_resolve
-from tests.bridge.test_latest_values import check_latest_values
+from tests.bridge.latest_value_checks import check_latest_values
 from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
 from tests.interop import kafka_retention_checks as retention
+from tests.interop.forgetful_kafka import kafka  # noqa: F401 # a fixture
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
@@ -36,20 +39,6 @@ of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in 
 pytestmark = pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + 120)
 
 DEVICES = 10
-
-
-@pytest.fixture(scope="module")
-def kafka(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApacheKafka]:
-    properties = {
-        # Kafka would take minutes to delete old records, and to forget producers whose records are old.
-        "log.initial.task.delay.ms": "100",
-        "log.retention.check.interval.ms": "200",
-        "producer.id.expiration.check.interval.ms": "100",
-        "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-        "allow.everyone.if.no.acl.found": "true",
-    }
-    with ApacheKafka(tmp_path_factory.mktemp("kafka"), properties=properties) as kafka:
-        yield kafka
 
 
 @pytest.fixture(scope="module")

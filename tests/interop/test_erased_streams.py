@@ -8,7 +8,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from kafka import KafkaConsumer
 
-from tests.interop.test_kafka_clients import start_core
+from tests.interop.kafka_clients import start_core
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.sites import events as site_events
 

@@ -21,7 +21,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # its documen
 )
 from confluent_kafka.cimpl import NewTopic
 
-from tests.interop.test_kafka_tls import client_options, tidegate
+from tests.interop.kafka_clients import client_options, tidegate
 from tests.support.apache_kafka import KafkaTools
 from tests.support.certificates import Authority, tls_options
 from tests.support.cluster import Cluster

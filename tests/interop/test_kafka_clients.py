@@ -31,8 +31,8 @@ from confluent_kafka.admin import AdminClient
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer
 from kafka.admin import NewTopic as KafkaPythonTopic
 
+from tests.interop.kafka_clients import start_core
 from tests.support.peers import require_peer
-from tests.support.ports import free_port
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.waiting import until
 
@@ -41,20 +41,6 @@ of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in 
 TIMEOUT_S = 30.0
 SESSION_MS = 6000
 _numbers = itertools.count()
-
-
-def start_core(directory: Path, name: str = "core") -> tuple[TidegatePart, str]:
-    arguments = [
-        "core",
-        "--node-id",
-        "1",
-        "--listen",
-        f"127.0.0.1:{free_port()}",
-        "--data-dir",
-        str(directory / "data"),
-    ]
-    core = TidegatePart(arguments, directory, name=name)
-    return core, core.wait_ready()["listen"]
 
 
 @pytest.fixture(scope="module")

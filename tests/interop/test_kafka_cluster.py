@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import itertools
 import subprocess
 import threading
 import time
-import warnings
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import closing
@@ -23,6 +21,7 @@ from confluent_kafka.admin import AdminClient
 from kafka import KafkaConsumer, KafkaProducer
 from kafka.errors import KafkaConnectionError
 
+from tests.interop.kafka_clients import what_clients_left_open  # noqa: F401 # a fixture
 from tests.support.cluster import Cluster
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
@@ -58,15 +57,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         for node in cluster.node_ids:
             for word in ("request_failed", "connection_failed", "Traceback"):
                 assert word not in cluster.output(node), f"node {node}"
-
-
-@pytest.fixture(autouse=True, scope="module")
-def what_clients_left_open() -> Iterator[None]:
-    """Collected here, so that no later test is blamed for it."""
-    yield
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", ResourceWarning)
-        gc.collect()
 
 
 @pytest.fixture(autouse=True)

@@ -1,15 +1,18 @@
 """Tests conversions, forgotten producers and a rollback on an Apache Kafka node on which no other bridge runs."""
 
+# ruff: noqa: F811 # a test's argument has the name of an imported fixture
+
 import pytest
 
 from tests.bridge import conftest
 from tests.interop import kafka_duplicate_checks as duplicates
 from tests.interop import kafka_receipt_checks as receipts
 from tests.interop import kafka_retention_checks as retention
-from tests.interop import test_apache_kafka_as_core as as_core
+from tests.interop.forgetful_kafka import kafka  # noqa: F401 # a fixture
+from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S
 
-pytestmark = as_core.pytestmark
-kafka, stage = as_core.kafka, conftest.stage
+pytestmark = pytest.mark.timeout(DOWNLOAD_TIMEOUT_S + 120)
+stage = conftest.stage
 
 
 def test_streams_and_arrivals_of_format_1_are_converted_beside_an_old_bridge(kafka, tmp_path):

@@ -18,8 +18,8 @@ from structlog.testing import capture_logs
 
 from tests.admin.state.looking import see
 from tests.cli.commands.tidegate import tidegate
+from tests.core.server.guarded import OFFICE, admin_at, cluster_at, listener
 from tests.core.server.harness import batch_of, running_core
-from tests.core.server.test_logins import OFFICE, admin_at, cluster_at, listener
 from tests.support.apache_kafka import BRIEF, DOWNLOAD_TIMEOUT_S, ApacheKafka, KafkaTools
 from tests.support.certificates import Authority
 from tests.support.gateway import Gateway, Wiring

@@ -8,17 +8,16 @@ import contextlib
 import socket
 import ssl
 import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
+from tests.interop.kafka_clients import TIMEOUT_S, client_options, tidegate
 from tests.support.certificates import Authority, tls_options
 from tests.support.cluster import Cluster
 from tests.support.peers import require_peer
@@ -28,7 +27,6 @@ from tidegate_runtime.tls.identity import TlsIdentity
 
 COUNT = 900
 KILL_AT = 300
-TIMEOUT_S = 60.0
 API_VERSIONS = b"\0\0\0\x0a" + b"\0\x12" + b"\0\0" + b"\0\0\0\x07" + b"\xff\xff"
 
 
@@ -46,15 +44,6 @@ def cluster(tmp_path: Path, authority: Authority) -> Iterator[Cluster]:
         cluster.start()
         yield cluster
         cluster.stop(*cluster.running())
-
-
-def client_options(identity: TlsIdentity) -> dict[str, Any]:
-    return {
-        "security.protocol": "ssl",
-        "ssl.certificate.location": str(identity.certificate),
-        "ssl.key.location": str(identity.key),
-        "ssl.ca.location": str(identity.authorities),
-    }
 
 
 def create_topic(core: str, identity: TlsIdentity, name: str) -> None:
@@ -145,11 +134,6 @@ def test_who_has_no_certificate_of_the_authority_is_refused_in_one_line(
             assert len(lines) == 1, reason
             assert "connection_refused" in lines[0]
         assert is_answered(honest)
-
-
-def tidegate(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tidegate", *arguments]
-    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)
 
 
 def test_each_command_that_reads_does_so_in_tls(cluster: Cluster, authority: Authority, tmp_path: Path) -> None:

@@ -14,8 +14,8 @@ import confluent_kafka
 import kafka
 import pytest
 
-from tests.faults.test_cluster_backup import produce, typed
-from tests.interop.test_kafka_cluster import what_clients_left_open  # noqa: F401 # a fixture
+from tests.faults.cluster_commands import produce, typed
+from tests.interop.kafka_clients import what_clients_left_open  # noqa: F401 # a fixture
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, KafkaTools
 from tests.support.cluster import Cluster
 from tests.support.processes import Process, wait_until

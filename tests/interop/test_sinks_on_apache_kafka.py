@@ -5,10 +5,10 @@ import pytest
 from tests.cli.commands.stream_checks import Operator
 from tests.sdk.snapshots import KafkaSnapshots
 from tests.sdk.streams import Core
+from tests.sinks.mqtt_rig import broker, subscriber
+from tests.sinks.parquet_rig import numbered, select
 from tests.sinks.rig import DEADLINE_S, copy_to_end
-from tests.sinks.test_mqtt import broker, subscriber
-from tests.sinks.test_parquet import numbered, select
-from tests.sinks.test_restored_core import check_running_sinks
+from tests.sinks.rollback_checks import check_running_sinks
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.postgres import Postgres, query
 from tests.support.processes import wait_until

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import sync_playwright
 
-from tests.e2e.test_monitor_web import CHROMIUM_OPTIONS
+from tests.e2e.chromium import CHROMIUM_OPTIONS
 from tests.support.peers import require_peer
 from tests.support.processes import mosquitto_broker
 from tests.support.site import DEADLINE_S, Site

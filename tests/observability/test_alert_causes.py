@@ -21,11 +21,11 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
-from tests.admin.rollout.test_upgrades import REDIRECTION
+from tests.admin.rollout.redirection import REDIRECTION
 from tests.admin.state.looking import see, watching
 from tests.cli.commands.tidegate import in_process, tidegate
-from tests.e2e.test_fleet import TROUBLES
-from tests.e2e.test_one_image import boot, card, new_token
+from tests.e2e.cards import boot, card, new_token
+from tests.e2e.troubles import TROUBLES
 from tests.observability.time_lapse import TIMEOUT_S, Camera
 from tests.support import site_gateway
 from tests.support.certificates import Authority, tls_options

@@ -3,25 +3,15 @@
 from __future__ import annotations
 
 import json
-import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.observability.conftest import ObservedGateway
+from tests.observability.promtool import PROMETHEUS, promtool
 from tests.observability.scrape import get
-from tests.support.peers import require_peer
-
-PROMETHEUS = Path(__file__).parents[2] / "docs" / "prometheus"
 
 pytestmark = pytest.mark.peer("promtool")
-
-
-def promtool(*arguments: str, standard_input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
-    command = [require_peer("promtool"), *arguments]
-    return subprocess.run(
-        command, input=standard_input, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, cwd=PROMETHEUS, check=False
-    )
 
 
 @pytest.mark.parametrize("part", ["core", "bridge", "edge"])

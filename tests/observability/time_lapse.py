@@ -7,8 +7,8 @@ import re
 import time
 from dataclasses import dataclass, replace
 
+from tests.observability.promtool import PROMETHEUS, promtool
 from tests.observability.scrape import scrape, values_in
-from tests.observability.test_promtool import PROMETHEUS, promtool
 from tests.support.ports import free_port
 
 RULES = PROMETHEUS / "alerts.yml"

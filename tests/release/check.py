@@ -1,7 +1,7 @@
 """Runs make's targets one after the other, keeps their results in build/release-check/, and makes one table of them.
 
-A step's result holds for one state of all files. A test's result also outlasts a change of another test file that
-nothing imports, so the repair of a test does not repeat the hours before it.
+A step's result holds for one state of all files. A test's result also outlasts a change of another test file, since
+nothing imports those. So the repair of a test does not repeat the hours before it.
 """
 
 import hashlib
@@ -34,10 +34,7 @@ def fingerprints(root):
     command = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     names = sorted(subprocess.check_output(command, cwd=root, text=True).split("\0"))
     files = [root / name for name in names if (root / name).is_file()]
-    source = "\n".join(file.read_text(encoding="utf-8") for file in files if file.suffix == ".py")
-    imports = re.findall(r"(?m)^\s*(?:from|import) [^(\n]*(?:\([^)]*)?", source)
-    imported = set(re.findall(r"\w+", " ".join(imports)))
-    shared = [file for file in files if not file.match("test_*.py") or file.stem in imported]
+    shared = [file for file in files if not file.match("test_*.py")]
 
     def hash_of(some):
         listed = [(str(file.relative_to(root)), digest(file)) for file in some]

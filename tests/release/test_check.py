@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.release.__main__ import main
-from tests.release.check import all_steps, fingerprints
+from tests.release.check import all_steps
 
 ROOT = Path(__file__).parents[2]
 TEST = """
@@ -67,15 +67,6 @@ def test_it_does_not_pass_with_a_step_left_out_or_with_files_that_change(project
     assert main(project, ["lint", "docs"]) == 1
     assert re.search("docs +FILES CHANGED", capsys.readouterr().out)
     assert "Choose from: lint" in main(project, ["lint"], only=["lnt"])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("line", ["from test_a import os", "from . import (\n    test_a,\n)"])
-def test_a_change_of_an_imported_test_file_repeats_everything(project, line):
-    (project / "test_b.py").write_text(line)
-    _, before = fingerprints(project)
-    (project / "test_a.py").write_text("import os")
-    assert fingerprints(project)[1] != before
 
 
 def test_each_step_is_a_target_of_the_makefile():

@@ -17,7 +17,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from tests.bridge.conftest import Stage
-from tests.edge.test_service import edge_settings
+from tests.edge.support import edge_settings
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate_bridge import service as bridge

@@ -12,7 +12,7 @@ from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewPartitions, NewTopic
 
-from tidegate import Event
+from tidegate import Event, Table
 
 _numbers = itertools.count(1)
 
@@ -95,3 +95,14 @@ def assert_in_order(events: Iterable[Event]) -> None:
         place = (event.stream, event.partition)
         assert place not in last or event.offset == last[place] + 1, event
         last[place] = event.offset
+
+
+def put(core: Core, stream: str, *records: tuple[str, bytes | None], **where: int) -> None:
+    producer = core.producer()
+    for key, value in records:
+        producer.produce(stream, key=key, value=value, **where)
+    assert producer.flush(20) == 0
+
+
+def payloads(table: Table) -> dict[str, bytes]:
+    return {key: event.payload for key, event in table.items()}

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from tests.core.server.harness import running_core
-from tests.sdk.streams import Core, assert_in_order, numbers
+from tests.sdk.streams import Core, assert_in_order, numbers, payloads, put
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tests.support.waiting import until
@@ -409,17 +409,6 @@ async def test_since_an_hour_ago_is_not_fooled_by_a_clock_in_2099(core: Core, gr
     async with Consumer(stream, core=core.address, group=group, start=now - timedelta(hours=1)) as consumer:
         assert sorted((event.partition, event.offset) for event in await take(consumer, 3)) == [(0, 2), (0, 3), (1, 2)]
         assert sum((await consumer.lag()).values()) == 0
-
-
-def put(core: Core, stream: str, *records: tuple[str, bytes | None], **where: int) -> None:
-    producer = core.producer()
-    for key, value in records:
-        producer.produce(stream, key=key, value=value, **where)
-    assert producer.flush(20) == 0
-
-
-def payloads(table: Table) -> dict[str, bytes]:
-    return {key: event.payload for key, event in table.items()}
 
 
 async def test_a_table_is_whole_on_entry_and_follows_its_stream(core: Core) -> None:

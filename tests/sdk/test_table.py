@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.sdk.test_consumer import payloads, put
+from tests.sdk.streams import payloads, put
 from tidegate import Table
 from tidegate.errors import ConfigError
 from tidegate_wire.uplink.event import SITE_KEY_HEADER

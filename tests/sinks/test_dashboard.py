@@ -7,10 +7,9 @@ from itertools import starmap
 
 import pytest
 
+from tests.sinks.postgres_rig import keep_up, opened
+from tests.sinks.readings import Feed, Reading, add_gap, event_of
 from tests.sinks.rig import NAMES, batch_of, event
-from tests.sinks.test_postgres import opened
-from tests.sinks.test_postgres_summaries import Feed, Reading, add_gap, event_of
-from tests.sinks.test_postgres_values import keep_up
 from tests.support.postgres import query
 from tidegate_admin.machine.installation import shipped
 from tidegate_wire.sparkplug.codec import encode

@@ -14,9 +14,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.sinks import proxies
+from tests.sinks.mqtt_rig import broker, opened, subscriber
 from tests.sinks.proxies import MQTT_FAULTS, POSTGRES_FAULTS, S3_FAULTS, Plan, proxy
 from tests.sinks.rig import PARTITION, SOURCES, batch_of, event, minio
-from tests.sinks.test_mqtt import broker, opened, subscriber
 from tests.support.ports import free_ports
 from tests.support.postgres import Postgres
 from tests.support.waiting import until

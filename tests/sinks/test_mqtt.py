@@ -3,58 +3,21 @@
 import json
 import subprocess
 import time
-from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 
 import pytest
-from paho.mqtt.client import Client
-from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
+from tests.sinks.mqtt_rig import broker, opened, subscriber
 from tests.sinks.rig import DEADLINE_S, batch_of, event, hostile_events, sink, tidegate
 from tests.support.peers import require_peer
-from tests.support.processes import mosquitto_broker, wait_until
+from tests.support.processes import wait_until
 from tests.support.relay import Relay
 from tests.support.waiting import until
 from tidegate.errors import RefusedError
-from tidegate_sinks.mqtt.settings import MqttSettings
-from tidegate_sinks.mqtt.target import MqttTarget
 from tidegate_sinks.target import NothingAcceptedError, TargetUnavailableError
 from tidegate_wire.uplink.event import HEADER_CLOCK, HEADER_EXPIRY, HEADER_RECEIVED, HEADER_RETAIN
 
 pytestmark = pytest.mark.peer("mosquitto")
-
-
-def broker(directory, extra_config="", **options):
-    config = f"user root\nmax_queued_messages 0\n{extra_config}"
-    return mosquitto_broker(require_peer("mosquitto"), directory, extra_config=config, **options)
-
-
-@contextmanager
-def subscriber(port):
-    """Yields the list of the messages that have arrived."""
-    messages, subscribed = [], []
-    client = Client(CallbackAPIVersion.VERSION2, protocol=MQTTProtocolVersion.MQTTv5)
-    client.on_message = lambda _client, _data, message: messages.append(message)
-    client.on_subscribe = lambda *_: subscribed.append(True)
-    client.connect("127.0.0.1", port)
-    client.subscribe("#")
-    client.loop_start()
-    try:
-        wait_until(lambda: subscribed, DEADLINE_S, "the subscription is granted")
-        yield messages
-    finally:
-        client.disconnect()
-        client.loop_stop()
-
-
-@asynccontextmanager
-async def opened(port, **settings):
-    target = MqttTarget(MqttSettings(core=["127.0.0.1:1"], broker=f"mqtt://127.0.0.1:{port}", **settings))
-    try:
-        await target.open()
-        yield target
-    finally:
-        await target.close()
 
 
 async def write(target, events):

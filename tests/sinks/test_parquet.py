@@ -5,11 +5,11 @@ import itertools
 import json
 import shutil
 
-import duckdb
 import pyarrow.fs
 import pyarrow.parquet
 import pytest
 
+from tests.sinks.parquet_rig import numbered, select
 from tests.sinks.rig import (
     DEADLINE_S,
     NOT_JSON,
@@ -30,19 +30,6 @@ from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.stores import Folder
 from tidegate_sinks.parquet.target import ParquetTarget
 from tidegate_sinks.target import TargetUnavailableError
-
-
-def select(folder, columns="sequence"):
-    if not list(folder.rglob("*.parquet")):
-        return []
-    with duckdb.connect() as database:
-        return database.execute(
-            f"SELECT {columns} FROM read_parquet(?) ORDER BY 1", [f"{folder}/**/*.parquet"]
-        ).fetchall()
-
-
-def numbered(count):
-    return [(number,) for number in range(1, count + 1)]
 
 
 async def resumed(folder):

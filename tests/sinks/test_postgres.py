@@ -1,18 +1,16 @@
 """The PostgreSQL sink against a real server: first its target alone, then as a process."""
 
 import asyncio
-import os
 import random
 import signal
 import time
-from contextlib import asynccontextmanager, contextmanager
 from dataclasses import replace
 from urllib.request import ProxyHandler, build_opener
 
 import pytest
 
-from tests.machines.roots import bootable_root
 from tests.sdk.streams import Core
+from tests.sinks.postgres_rig import add_trigger, opened, sequences, timescale, wait_for_rows
 from tests.sinks.rig import (
     DEADLINE_S,
     NAMES,
@@ -30,7 +28,7 @@ from tests.sinks.rig import (
     tidegate,
 )
 from tests.support.ports import free_port
-from tests.support.postgres import PASSWORD, Postgres, query, row_count
+from tests.support.postgres import PASSWORD, query, row_count
 from tests.support.processes import wait_until
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.writing.target import PostgresTarget
@@ -38,25 +36,6 @@ from tidegate_sinks.runner import Runner
 from tidegate_sinks.target import NothingAcceptedError, OffsetsRewoundError, Source
 
 pytestmark = pytest.mark.peer("postgres")
-
-
-@asynccontextmanager
-async def opened(dsn, table="readings", **settings):
-    target = PostgresTarget(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, table=table, **settings))
-    try:
-        await target.open()
-        await target.start_offsets([PARTITION], SOURCES)
-        yield target
-    finally:
-        await target.close()
-
-
-def sequences(dsn):
-    return [row[0] for row in query(dsn, "SELECT sequence FROM readings ORDER BY 1")]
-
-
-def wait_for_rows(dsn, count):
-    wait_until(lambda: row_count(dsn) >= count, DEADLINE_S, f"the table has {count} rows")
 
 
 async def assert_stores_hostile_events(dsn):
@@ -75,18 +54,6 @@ async def assert_stores_hostile_events(dsn):
 
 async def test_no_payload_name_or_time_stops_the_sink_or_is_lost(dsn):
     await assert_stores_hostile_events(dsn)
-
-
-@contextmanager
-def timescale():
-    """Debian has TimescaleDB from release 13 on."""
-    if os.geteuid() != 0:
-        pytest.skip("running another Debian's PostgreSQL needs root")
-    options = ("--shared_preload_libraries=timescaledb", "--timescaledb.telemetry_level=off", "--jit=off")
-    with Postgres(*options, system=bootable_root(13)) as server:
-        dsn = server.new_database()
-        query(dsn, "CREATE EXTENSION timescaledb")
-        yield dsn
 
 
 @pytest.mark.timeout(900)
@@ -142,12 +109,6 @@ async def test_a_row_that_the_users_constraint_rejects_is_set_aside(dsn):
         await target.write(batch_of([event(0), event(1, b"x", device="stranger"), event(2)]))
     assert sequences(dsn) == [1, 3]
     assert query(dsn, "SELECT payload, reason ~ 'known' FROM readings_rejected") == [(b"x", True)]
-
-
-def add_trigger(dsn, condition, timing="BEFORE INSERT ON readings FOR EACH ROW", action="RAISE 'over quota'"):
-    body = f"BEGIN IF {condition} THEN {action}; END IF; RETURN new; END"
-    query(dsn, f"CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ {body} $$")
-    query(dsn, f"CREATE TRIGGER refuse {timing} EXECUTE FUNCTION refuse()")
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,8 @@
 
 import pytest
 
+from tests.sinks.postgres_rig import add_trigger, keep_up, opened, sequences
 from tests.sinks.rig import PARTITION, SOURCES, batch_of, event
-from tests.sinks.test_postgres import add_trigger, opened, sequences
-from tests.sinks.test_postgres_values import keep_up
 from tests.support.postgres import PASSWORD, query, row_count
 from tidegate_sinks.postgres.repair import rewind
 from tidegate_sinks.postgres.tables.marker import TableLostError

@@ -10,11 +10,10 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 
-from tests.sdk.test_unreadable import batch as record_batch
-from tests.sdk.test_unreadable import forged, stream_of
+from tests.sdk.forged_batches import batch as record_batch
+from tests.sdk.forged_batches import forged, stream_of
+from tests.sinks.postgres_rig import add_trigger, opened, reading, sequences
 from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, copy_to_end, create_stream, event, tidegate
-from tests.sinks.test_postgres import add_trigger, opened, sequences
-from tests.sinks.test_postgres_values import reading
 from tests.support.postgres import query, row_count
 from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Fingerprint

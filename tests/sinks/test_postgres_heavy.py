@@ -6,8 +6,8 @@ from dataclasses import replace
 import psycopg
 import pytest
 
+from tests.sinks.postgres_rig import add_trigger, opened, set_statement_timeout, take_too_long_above
 from tests.sinks.rig import batch_of, copy_to_end, create_stream, event, tidegate
-from tests.sinks.test_postgres import add_trigger, opened
 from tests.support.postgres import query, row_count
 from tidegate_sinks.postgres.database import TimedOutError
 from tidegate_sinks.postgres.writing.batch_limit import REST_S, BatchLimit
@@ -21,17 +21,6 @@ CELSIUS = "ALTER TABLE readings ADD celsius float GENERATED ALWAYS AS ((json->>'
 
 def spectrum(offset, count, device="motor"):
     return event(offset, json.dumps({f"bin{n}": n for n in range(count)}).encode(), device=device)
-
-
-def take_too_long_above(dsn, count):
-    """A transaction hangs at that many values, on a machine of any speed."""
-    counted = "set_config('test.n', (coalesce(nullif(current_setting('test.n', true), ''), '0')::int + 1)::text, true)"
-    each_value = "BEFORE INSERT ON readings_values FOR EACH ROW"
-    add_trigger(dsn, f"{counted}::int = {count}", each_value, "PERFORM pg_sleep(2)")
-
-
-def set_statement_timeout(dsn):
-    query(dsn, f"ALTER DATABASE {dsn.rpartition('/')[2]} SET statement_timeout = '1s'")
 
 
 def test_a_transaction_is_bounded_by_its_values_and_the_bound_recovers_after_a_timeout():

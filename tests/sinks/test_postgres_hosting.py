@@ -8,9 +8,8 @@ from contextlib import contextmanager, suppress
 import psycopg
 import pytest
 
+from tests.sinks.postgres_rig import create_earlier_tables, keep_up, opened, replay, sequences
 from tests.sinks.rig import DEADLINE_S, batch_of, event, tidegate
-from tests.sinks.test_postgres import opened, sequences
-from tests.sinks.test_postgres_values import create_earlier_tables, keep_up, replay
 from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.postgres import PASSWORD, Postgres, query, row_count

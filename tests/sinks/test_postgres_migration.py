@@ -11,10 +11,18 @@ from pathlib import Path
 import psycopg
 import pytest
 
+from tests.sinks.postgres_rig import (
+    PROBLEMS,
+    connected,
+    create_earlier_tables,
+    keep_up,
+    message,
+    notices,
+    opened,
+    replay,
+    write_each,
+)
 from tests.sinks.rig import PARTITION, batch_of
-from tests.sinks.test_postgres import opened
-from tests.sinks.test_postgres_series import PROBLEMS, connected, message, notices, write_each
-from tests.sinks.test_postgres_values import create_earlier_tables, keep_up, replay
 from tests.support.commits import V0_3_0
 from tests.support.postgres import PASSWORD, query, row_count
 from tidegate.gap import Gap

@@ -9,12 +9,10 @@ from dataclasses import replace
 import cbor2
 import pytest
 
+from tests.sinks.postgres_rig import keep_up, opened, set_statement_timeout, take_too_long_above, wait_for_rows
+from tests.sinks.postgres_rig import notices as all_notices
 from tests.sinks.rig import DEADLINE_S, PARTITION, batch_of, create_stream, event, hostile_events, sink, tidegate
-from tests.sinks.test_postgres import opened, wait_for_rows
-from tests.sinks.test_postgres_heavy import set_statement_timeout, take_too_long_above
-from tests.sinks.test_postgres_series import notices as all_notices
-from tests.sinks.test_postgres_values import keep_up
-from tests.sinks.test_sparkplug import data
+from tests.sinks.sparkplug_events import data
 from tests.support.commits import V0_3_0
 from tests.support.postgres import query, row_count
 from tidegate.errors import RefusedError

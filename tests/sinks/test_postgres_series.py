@@ -1,20 +1,28 @@
 """Which series the PostgreSQL sink gives a value, its limits on series, and the problems that it reports."""
 
 import asyncio
-import json
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
 
-from tests.sinks.rig import SOURCES, batch_of, event
-from tests.sinks.test_postgres import opened
-from tests.sinks.test_postgres_values import DAY_MS, insert_raw, keep_up, replay
-from tests.sinks.test_sparkplug import data
+from tests.sinks.postgres_rig import (
+    DAY_MS,
+    PROBLEMS,
+    connected,
+    insert_raw,
+    keep_up,
+    message,
+    notices,
+    opened,
+    replay,
+    write_each,
+)
+from tests.sinks.rig import SOURCES, batch_of
+from tests.sinks.sparkplug_events import data
 from tests.support.postgres import query, row_count
 from tidegate import StreamPartition
-from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate_sinks.postgres.database import Database, transaction
+from tidegate.mappings import TopicMapping
+from tidegate_sinks.postgres.database import transaction
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import digest
@@ -26,36 +34,10 @@ from tidegate_wire.sparkplug.message import Context, Metric
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
 SERIES = "SELECT field, unit, array_agg(value ORDER BY receive_time) FROM readings_fields GROUP BY 1, 2 ORDER BY 1, 2"
-PROBLEMS = "SELECT topic, kind, count, needs_attention FROM readings_problems ORDER BY 1, 2"
-
-
-def message(offset, document, mapping=None, **fields):
-    one = event(offset, json.dumps(document).encode(), **fields)
-    return replace(one, mappings=mapping and TopicMappings([TopicMapping.parse({"topic": "#", **mapping})]))
 
 
 def energy(offset, number, unit):
     return message(offset, [{"n": "energy", "v": number, "u": unit}])
-
-
-@asynccontextmanager
-async def connected(dsn):
-    database = Database(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn))
-    try:
-        async with database.connection() as connection:
-            yield connection
-    finally:
-        await database.close()
-
-
-async def notices(dsn):
-    async with connected(dsn) as connection, transaction(connection):
-        return await problems.current_notices(connection, Schema("readings"))
-
-
-async def write_each(target, events):
-    for one in events:
-        await target.write(batch_of([one]))
 
 
 async def test_a_new_unit_gets_a_series_of_its_own_and_the_first_keeps_the_released_id(dsn):

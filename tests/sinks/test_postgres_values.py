@@ -1,25 +1,27 @@
 """The PostgreSQL sink's values and hourly summaries: replays, retention, limits, and the upgrade of earlier tables."""
 
 import asyncio
-import json
 import time
-from contextlib import aclosing
 from dataclasses import replace
-from pathlib import Path
 
-import psycopg
 import pytest
 
-from tests.sinks.rig import NOT_JSONB, PARTITION, SOURCES, batch_of, event, hostile_events
-from tests.sinks.test_postgres import opened, timescale
-from tests.sinks.test_sparkplug import data
+from tests.sinks.postgres_rig import (
+    DAY_MS,
+    HOUR_MS,
+    create_earlier_tables,
+    insert_raw,
+    keep_up,
+    opened,
+    reading,
+    replay,
+    timescale,
+)
+from tests.sinks.rig import NOT_JSONB, SOURCES, batch_of, event, hostile_events
+from tests.sinks.sparkplug_events import data
 from tests.support.postgres import query, row_count
 from tidegate import StreamPartition
-from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres import upkeep
-from tidegate_sinks.postgres.repair import rewind
-from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, RowEncoder
-from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.target import Batch
@@ -28,40 +30,8 @@ from tidegate_wire.sparkplug.message import Metric
 
 pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
 
-HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 NOW_MS = round(time.time() * 1000) // HOUR_MS * HOUR_MS
 HOURLY = "SELECT count, minimum, maximum, mean FROM readings_hourly ORDER BY hour, field"
-
-
-def reading(offset, number, time_ms, receive_ms=None):
-    one = event(offset, json.dumps(number).encode(), time_ms=time_ms)
-    return replace(one, headers=[*one.headers[:3], ("received", b"%d" % (receive_ms or time_ms))])
-
-
-async def keep_up(dsn, mappings=(), **settings):
-    async def read_mappings():
-        return TopicMappings(mappings)
-
-    all_settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)
-    async with aclosing(upkeep.Upkeep(all_settings, read_mappings)) as work:
-        return await work.run_once()
-
-
-async def replay(target, events):
-    await target.repair(rewind)
-    await target.start_offsets([PARTITION], SOURCES)
-    await target.write(batch_of(events))
-
-
-def create_earlier_tables(dsn):
-    query(dsn, Path(__file__).with_name("tables_of_0_2_0.sql").read_text())
-
-
-def insert_raw(dsn, events):
-    """As a sink of an earlier version does."""
-    statement = f"COPY readings ({', '.join(COLUMNS)}) FROM STDIN (FORMAT binary)"
-    with psycopg.connect(dsn) as connection, connection.cursor().copy(statement) as copy:
-        copy.write(b"".join([COPY_HEADER, *RowEncoder().encode(events), COPY_TRAILER]))
 
 
 async def test_a_late_backlog_corrects_its_hour_which_is_final_once_the_edge_is_complete(dsn):

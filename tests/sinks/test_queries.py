@@ -7,10 +7,9 @@ from datetime import date, datetime, timedelta
 
 import pytest
 
+from tests.sinks.postgres_rig import keep_up, opened
+from tests.sinks.readings import add_gap
 from tests.sinks.rig import batch_of, event
-from tests.sinks.test_postgres import opened
-from tests.sinks.test_postgres_summaries import add_gap
-from tests.sinks.test_postgres_values import keep_up
 from tests.support.markdown import manual, programs_of
 from tests.support.postgres import query
 

@@ -1,25 +1,17 @@
 """What the sinks make of Sparkplug B events."""
 
 import json
-from dataclasses import replace
 
 import pytest
 
-from tests.sinks.rig import batch_of, event
-from tests.sinks.test_postgres import opened
+from tests.sinks.postgres_rig import opened
+from tests.sinks.rig import batch_of
+from tests.sinks.sparkplug_events import data
 from tests.support.markdown import manual, programs_of
 from tests.support.postgres import query
 from tidegate_sinks.mqtt.messages import message_of
 from tidegate_sinks.values import json_of
-from tidegate_wire.sparkplug.codec import encode, read_definitions
-from tidegate_wire.sparkplug.message import Context, Metric
-
-CONTEXT = Context(read_definitions(encode([Metric("level", "Int16", 0, alias=1, unit="cm")])))
-
-
-def data(offset, *metrics, payload=None):
-    plain = event(offset, payload or encode(metrics), topic="spBv1.0/g/DDATA/n/tank")
-    return replace(plain, sparkplug_context=CONTEXT)
+from tidegate_wire.sparkplug.message import Metric
 
 
 def test_transient_metrics_are_republished_but_not_stored():

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import pyarrow.parquet as pq
 import pytest
 
+from tests.sinks.postgres_rig import add_trigger, opened
 from tests.sinks.rig import DEADLINE_S, create_stream, running_core, tidegate
-from tests.sinks.test_postgres import add_trigger, opened
 from tests.support.postgres import query
 from tidegate import StreamPartition
 from tidegate.errors import RefusedError

@@ -34,3 +34,7 @@ def tls_options(identity: TlsIdentity) -> list[str]:
         *("--tls-key", str(identity.key)),
         *("--tls-authorities", str(identity.authorities)),
     ]
+
+
+def identity_settings(identity: TlsIdentity) -> dict[str, Path]:
+    return {"tls_certificate": identity.certificate, "tls_key": identity.key, "tls_authorities": identity.authorities}

@@ -10,8 +10,8 @@ import pytest
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
 from tests.cli.commands.tidegate import in_process
+from tests.core.server.guarded import acl, grant, tls_settings
 from tests.core.server.harness import RawClient
-from tests.core.server.test_access import acl, grant, tls_settings
 from tests.support.certificates import Authority
 from tests.support.waiting import until
 from tidegate.event import StreamPartition

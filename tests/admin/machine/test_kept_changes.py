@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 from typer.testing import CliRunner
 
-from tests.admin.machine.test_server_backup import alerts, contents, folder, new, server  # noqa: F401 # fixtures
+from tests.admin.machine.server_files import alerts, contents, folder, new, server  # noqa: F401 # fixtures
 from tests.support.server import Machine
 from tidegate_admin.accounts.changes import AccountEditor, Target
 from tidegate_admin.ca.inventory import Inventory

@@ -1,5 +1,7 @@
 """A server's backup is whole or absent, and a restore that fails changes nothing. No service runs here."""
 
+# ruff: noqa: F811 # a test's argument has the name of an imported fixture
+
 import errno
 import json
 import shutil
@@ -12,13 +14,19 @@ from pathlib import Path
 
 import pytest
 
+from tests.admin.machine.server_files import (
+    alerts,
+    contents,
+    folder,  # noqa: F401 # a fixture
+    new,  # noqa: F401 # a fixture
+    server,  # noqa: F401 # a fixture
+)
 from tests.support.server import Machine
 from tidegate_admin.ca import authority
-from tidegate_admin.contexts.store import ContextFile
 from tidegate_admin.machine.backup import making
 from tidegate_admin.machine.backup.folder import find_backup, write_manifest
 from tidegate_admin.machine.backup.last import LastBackup
-from tidegate_admin.machine.backup.report import OVERDUE_MS, backup_report
+from tidegate_admin.machine.backup.report import OVERDUE_MS
 from tidegate_admin.machine.server import install
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.sites import bridge_client
@@ -30,37 +38,6 @@ from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
 from tidegate_runtime.tls.identity import read_certificate
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def server(tmp_path, monkeypatch):
-    """A gateway on Kafka, so that it has no core's data."""
-    monkeypatch.setattr(install, "check_kafka", lambda _: None)
-    server = Machine(tmp_path / "old", systemd=False)
-    (server.home / "kafka.properties").write_text("bootstrap.servers=127.0.0.1:1\n")
-    server.must(*server.server_install("--client-properties", "kafka.properties", core=False))
-    server.token("plant-1", "--label", "region=north")
-    return server
-
-
-@pytest.fixture
-def folder(tmp_path):
-    return tmp_path / "backups"
-
-
-@pytest.fixture
-def new(tmp_path):
-    return Machine(tmp_path / "new", systemd=False)
-
-
-def contents(folder):
-    return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
-
-
-def alerts(server, monkeypatch, after_ms=0):
-    monkeypatch.setenv("TIDEGATE_ROOT", str(server.root))
-    report = backup_report(ContextFile.of_machine().read().contexts["localhost"])
-    return [alert.kind for alert in report.alerts(round(time.time() * 1000) + after_ms)]
 
 
 def test_a_restore_brings_back_every_file_with_its_mode_also_under_another_root(server, folder, new):

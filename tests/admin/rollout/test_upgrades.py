@@ -10,6 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.admin.rollout.redirection import REDIRECTION
 from tests.cli.commands.tidegate import in_process, tidegate
 from tests.support.gateway import Gateway
 from tests.support.processes import TidegatePart, wait_until
@@ -22,14 +23,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 WAIT_S = 120
 BAD, ENDLESS, UNREACHABLE = "2.0", "3.0", "4.0"
 """A version that is rolled back, one whose download never ends, and one whose download fails for the time being."""
-REDIRECTION = """
-import pathlib
-from tidegate_edge.upgrade import installer, progress, remote
-home = pathlib.Path(__file__).parent
-installer.PROGRAM = installer.SOURCES = home
-installer.HOME, installer.STATE, installer.REQUEST = home / "none", home / "state.json", home / "request"
-progress.STEADY_S, remote.LOOK_INTERVAL_S = 0, 0.05
-"""
 
 
 class Fleet:

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.cli.commands.tidegate import tidegate
-from tests.faults.test_cluster_backup import produce
+from tests.faults.cluster_commands import produce
 from tests.support.cluster import Cluster
 from tidegate import Consumer
 from tidegate_admin.machine.doctor.core import judge_core, measure_core

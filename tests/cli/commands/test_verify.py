@@ -8,18 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.commands.ledgers import write_ledger
 from tests.cli.commands.tidegate import tidegate, without_progress
 from tests.sdk.streams import Core
 from tests.support.ports import free_port
-from tidegate_sim.ledger import LedgerEntry
-
-
-def write_ledger(path: Path, acknowledged: Iterable[tuple[str, int]]) -> Path:
-    lines = []
-    for device, sequence in acknowledged:
-        lines += [LedgerEntry(device, sequence, "published"), LedgerEntry(device, sequence, "acknowledged")]
-    path.write_text("".join(entry.to_line() for entry in lines))
-    return path
 
 
 def write_stream(core: Core, events: Iterable[tuple[str, int]]) -> str:

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.core.access.strategies import HOSTS, NAMES, PRINCIPALS, acls
 from tidegate_wire.kafka.acls import (
     MATCH,
     Acl,
@@ -17,20 +18,6 @@ from tidegate_wire.kafka.acls import (
     ResourceType,
 )
 
-NAMES = ("*", "e", "ev", "events", "events.raw", "x")
-PRINCIPALS = ("User:a", "User:b", "User:*")
-HOSTS = ("10.0.0.1", "10.0.0.2", "*")
-
-acls = st.builds(
-    Acl,
-    st.sampled_from(ResourceType),
-    st.sampled_from(PatternType),
-    st.sampled_from(NAMES),
-    st.sampled_from(PRINCIPALS),
-    st.sampled_from(HOSTS),
-    st.sampled_from(Operation),
-    st.sampled_from([Permission.ALLOW, Permission.ALLOW, Permission.DENY]),
-)
 who = st.tuples(st.sampled_from(PRINCIPALS[:2]), st.sampled_from(HOSTS[:2]))
 
 

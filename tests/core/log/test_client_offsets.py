@@ -8,12 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.core.log.support import NODE, NOW_MS, append, checkpoint, make_batch, records_in, synced, values
-from tests.core.log.test_following import VOTERS, replica, take
+from tests.core.log.replicas import read, replica, take, write
+from tests.core.log.support import NOW_MS, checkpoint
 from tidegate_core.errors import OffsetOutOfRange
 from tidegate_core.log.checkpoint import load_checkpoint
 from tidegate_core.log.client_offsets import ClientOffsets
-from tidegate_core.log.control import leader_change
 from tidegate_core.log.snapshots import PartitionSnapshot
 from tidegate_core.partition.readers import offset_for_time, offset_of_latest_time, read_for_client
 
@@ -36,26 +35,6 @@ def test_a_client_reads_on_at_the_first_record_that_it_has_not_had(log, start):
     assert offsets.span(start, len(log)) == (min(kept.values(), default=end), end)
     for asked in range(offsets.end_at(start), offsets.from_log(len(log)) + 1):
         assert offsets.to_log(asked) == min((at for at in kept if kept[at] >= asked), default=len(log))
-
-
-async def write(partition, log):
-    """Returns the offsets that producers were told."""
-    partition.lead(partition.leader_epoch)
-    told = []
-    for kind in log:
-        if kind == "r":
-            told.append(append(partition, make_batch(values(1))))
-        else:
-            partition.lead(partition.leader_epoch + 1)
-            partition.append_control(leader_change(NODE, VOTERS), NOW_MS + 1000, may_hide=kind == "H")
-    await synced(partition, partition.log_end_offset)
-    partition.set_high_watermark(partition.log_end_offset)
-    return told
-
-
-def read(partition, offset=0, bytes_max=2**20):
-    partition.set_high_watermark(partition.log_end_offset)
-    return [record.offset for record in records_in(read_for_client(partition, offset, bytes_max).buffers)]
 
 
 @pytest.mark.parametrize("stops_cleanly", [False, True])

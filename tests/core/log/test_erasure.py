@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from tests.core.log.replicas import batches_of, begun, replica, stamped, sync, take
 from tests.core.log.support import NOW_MS, commit, opened, read_all
-from tests.core.log.test_following import batches_of, begun, replica, stamped, sync, take
 from tidegate_core.errors import InvalidLogConfig
 from tidegate_core.log.config import LogConfig
 from tidegate_core.partition.upkeep import erase_in_partition

@@ -6,15 +6,16 @@ import asyncio
 import errno
 import os
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.core.log.support import NOW_MS, checkpoint, hear, make_batch, open_or_create, synced, values
+from tests.core.log.replicas import VOTERS, batches_of, begun, replica, stamped, sync, take
+from tests.core.log.support import NOW_MS, checkpoint, hear, make_batch, values
 from tidegate_core.errors import (
     CorruptBatchRefused,
     DiskFull,
@@ -24,67 +25,13 @@ from tidegate_core.errors import (
     PartitionError,
     StorageFailed,
 )
-from tidegate_core.log import files
 from tidegate_core.log.config import LogConfig
-from tidegate_core.log.control import leader_change, voters_record
-from tidegate_core.log.files import OpenFiles
-from tidegate_core.log.flusher import Flusher
+from tidegate_core.log.control import voters_record
 from tidegate_core.log.snapshots import PartitionSnapshot, write_app_state
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.upkeep import compact_partition, keep_in_bounds
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset, ProducerId
-from tidegate_wire.records import BatchHeader, iter_batches, stamp
-
-VOTERS = (NodeId(1), NodeId(2), NodeId(3))
-SMALL = LogConfig(segment_bytes=1000)
-
-
-@asynccontextmanager
-async def replica(
-    directory: Path, config: LogConfig = SMALL, *, epoch: int = 1, voters: tuple[NodeId, ...] = VOTERS
-) -> AsyncIterator[Partition]:
-    """A replica of three that follows in `epoch`; closed at the end as a crash leaves it."""
-    files._unsafe_directories.clear()  # as in a new process
-    flusher = Flusher()
-    partition = open_or_create(directory, config, OpenFiles(8), flusher, voters=voters)
-    partition.follow(LeaderEpoch(epoch))
-    try:
-        yield partition
-    finally:
-        await flusher.close()
-        partition.close()
-
-
-def stamped(batch: bytes | bytearray, offset: int, epoch: int = 1) -> bytes:
-    data = bytearray(batch)
-    stamp(data, Offset(offset), LeaderEpoch(epoch))
-    return bytes(data)
-
-
-def take(partition: Partition, *batches: bytes) -> None:
-    partition.append_as_follower(memoryview(b"".join(batches)))
-
-
-def begun(offset: int, epoch: int) -> bytes:
-    """The record with which a leader begins its epoch."""
-    return stamped(leader_change(NodeId(2), VOTERS).to_batch(NOW_MS), offset, epoch)
-
-
-async def sync(partition: Partition) -> None:
-    async with asyncio.timeout(20):
-        await synced(partition, partition.log_end_offset)
-
-
-def batches_of(partition: Partition) -> list[bytes]:
-    """All from the log's start to its end."""
-    found: list[bytes] = []
-    offset = partition.log_start_offset
-    while offset < partition.log_end_offset:
-        for buffer in partition.read_for_replica(offset, 1 << 20):
-            found += [bytes(batch) for batch in iter_batches(buffer)]
-        offset = Offset(BatchHeader.parse(found[-1]).last_offset + 1)
-    return found
-
+from tidegate_wire.records import BatchHeader, iter_batches
 
 # Taking what the leader sends.
 

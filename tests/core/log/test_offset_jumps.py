@@ -9,9 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.core.log.replicas import VOTERS, read, replica, take, write
 from tests.core.log.support import NODE, checkpoint
-from tests.core.log.test_client_offsets import read, write
-from tests.core.log.test_following import VOTERS, replica, take
 from tidegate_core.errors import OffsetOutOfRange
 from tidegate_core.log.checkpoint import load_checkpoint
 from tidegate_core.log.control import leader_change

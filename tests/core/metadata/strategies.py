@@ -6,7 +6,7 @@ from uuid import UUID
 
 from hypothesis import strategies as st
 
-from tests.core.access.test_acls import acls
+from tests.core.access.strategies import acls
 from tidegate_core.cluster.metadata.image import (
     MetadataRecord,
     NodeInfo,

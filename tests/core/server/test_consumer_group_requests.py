@@ -10,9 +10,9 @@ from uuid import UUID
 
 import pytest
 
+from tests.core.server.group_requests import commit, coordinated, join_and_sync
+from tests.core.server.guarded import acl, grant, guarded_core, revoke
 from tests.core.server.harness import RawClient, running_core, seconds
-from tests.core.server.test_access import acl, grant, guarded_core, revoke
-from tests.core.server.test_group_requests import commit, coordinated, join_and_sync
 from tests.support.certificates import Authority
 from tidegate.kafka_admin.requests import decode_assignment
 from tidegate_core.cluster.groups.topic_patterns import PATTERN_CHARS_MAX, TopicPatterns

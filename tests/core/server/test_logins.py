@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from dataclasses import replace
 
 import confluent_kafka
 import pytest
 from aiokafka import AIOKafkaProducer
 
+from tests.core.server.guarded import OFFICE, REQUESTS, admin_at, cluster_at, listener, tls_settings
 from tests.core.server.harness import RawClient, batch_of, produce_fields, running_cluster, running_core, values_of
-from tests.core.server.test_access import REQUESTS, tls_settings
 from tests.support.certificates import Authority
 from tidegate import Consumer
 from tidegate.errors import RefusedError
 from tidegate.event import StreamPartition
-from tidegate.kafka_admin import KafkaAdmin, RequestRefused
+from tidegate.kafka_admin import RequestRefused
 from tidegate.kafka_admin.access import add_acls, list_users, remove_user, set_password
 from tidegate.kafka_settings import login_settings
 from tidegate_core.cluster.metadata.image import MetadataImage, listeners_registered, node_unregistered, user_changed
@@ -34,21 +33,7 @@ from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.scram import Credential, Scram
 
 MECHANISMS = ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512")
-OFFICE = ("office=sasl_plaintext://127.0.0.1:0",)
 ANNA = Login(protocol="SASL_PLAINTEXT", username="anna", password="pass, wörd=")
-
-
-def listener(directory, name="office"):
-    return Address.parse(json.loads((directory / "ready.json").read_text())["listeners"][name])
-
-
-def admin_at(address, login=None):
-    return KafkaAdmin(str(address), login=login, request_timeout_ms=20_000)
-
-
-async def cluster_at(address, login=None):
-    async with admin_at(address, login) as admin:
-        return await admin.describe_cluster()
 
 
 def allow(operation, resource, name):

@@ -14,7 +14,7 @@ import pytest
 from textual.strip import Strip
 
 from tests.tui.tail.scripted import readings
-from tests.tui.tail.test_stories import stage
+from tests.tui.tail.stage import stage
 from tidegate_tui.events.difference import REMEMBERED_BYTES_MAX
 from tidegate_tui.events.filter import EventFilter
 from tidegate_tui.events.sensors import SensorKey

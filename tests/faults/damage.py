@@ -1,0 +1,10 @@
+"""Damages a partition's segment."""
+
+from __future__ import annotations
+
+
+def flip(directory, near):
+    (segment,) = directory.glob("*.log")
+    data = bytearray(segment.read_bytes())
+    data[data.index(near)] ^= 1
+    segment.write_bytes(data)

@@ -1,0 +1,134 @@
+"""Opens the PostgreSQL sink's target, writes readings to it and changes its tables."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import aclosing, asynccontextmanager, contextmanager
+from dataclasses import replace
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from tests.machines.roots import bootable_root
+from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, event
+from tests.support.postgres import Postgres, query, row_count
+from tests.support.processes import wait_until
+from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate_sinks.postgres import upkeep
+from tidegate_sinks.postgres.database import Database, transaction
+from tidegate_sinks.postgres.repair import rewind
+from tidegate_sinks.postgres.rows import COLUMNS, COPY_HEADER, COPY_TRAILER, RowEncoder
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.values import problems
+from tidegate_sinks.postgres.writing.target import PostgresTarget
+
+HOUR_MS, DAY_MS = 3_600_000, 86_400_000
+
+PROBLEMS = "SELECT topic, kind, count, needs_attention FROM readings_problems ORDER BY 1, 2"
+
+
+@asynccontextmanager
+async def opened(dsn, table="readings", **settings):
+    target = PostgresTarget(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, table=table, **settings))
+    try:
+        await target.open()
+        await target.start_offsets([PARTITION], SOURCES)
+        yield target
+    finally:
+        await target.close()
+
+
+def sequences(dsn):
+    return [row[0] for row in query(dsn, "SELECT sequence FROM readings ORDER BY 1")]
+
+
+def wait_for_rows(dsn, count):
+    wait_until(lambda: row_count(dsn) >= count, DEADLINE_S, f"the table has {count} rows")
+
+
+@contextmanager
+def timescale():
+    """Debian has TimescaleDB from release 13 on."""
+    if os.geteuid() != 0:
+        pytest.skip("running another Debian's PostgreSQL needs root")
+    options = ("--shared_preload_libraries=timescaledb", "--timescaledb.telemetry_level=off", "--jit=off")
+    with Postgres(*options, system=bootable_root(13)) as server:
+        dsn = server.new_database()
+        query(dsn, "CREATE EXTENSION timescaledb")
+        yield dsn
+
+
+def add_trigger(dsn, condition, timing="BEFORE INSERT ON readings FOR EACH ROW", action="RAISE 'over quota'"):
+    body = f"BEGIN IF {condition} THEN {action}; END IF; RETURN new; END"
+    query(dsn, f"CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ {body} $$")
+    query(dsn, f"CREATE TRIGGER refuse {timing} EXECUTE FUNCTION refuse()")
+
+
+def take_too_long_above(dsn, count):
+    """A transaction hangs at that many values, on a machine of any speed."""
+    counted = "set_config('test.n', (coalesce(nullif(current_setting('test.n', true), ''), '0')::int + 1)::text, true)"
+    each_value = "BEFORE INSERT ON readings_values FOR EACH ROW"
+    add_trigger(dsn, f"{counted}::int = {count}", each_value, "PERFORM pg_sleep(2)")
+
+
+def set_statement_timeout(dsn):
+    query(dsn, f"ALTER DATABASE {dsn.rpartition('/')[2]} SET statement_timeout = '1s'")
+
+
+def message(offset, document, mapping=None, **fields):
+    one = event(offset, json.dumps(document).encode(), **fields)
+    return replace(one, mappings=mapping and TopicMappings([TopicMapping.parse({"topic": "#", **mapping})]))
+
+
+@asynccontextmanager
+async def connected(dsn):
+    database = Database(PostgresSettings(core=["127.0.0.1:1"], dsn=dsn))
+    try:
+        async with database.connection() as connection:
+            yield connection
+    finally:
+        await database.close()
+
+
+async def notices(dsn):
+    async with connected(dsn) as connection, transaction(connection):
+        return await problems.current_notices(connection, Schema("readings"))
+
+
+async def write_each(target, events):
+    for one in events:
+        await target.write(batch_of([one]))
+
+
+def reading(offset, number, time_ms, receive_ms=None):
+    one = event(offset, json.dumps(number).encode(), time_ms=time_ms)
+    return replace(one, headers=[*one.headers[:3], ("received", b"%d" % (receive_ms or time_ms))])
+
+
+async def keep_up(dsn, mappings=(), **settings):
+    async def read_mappings():
+        return TopicMappings(mappings)
+
+    all_settings = PostgresSettings(core=["127.0.0.1:1"], dsn=dsn, **settings)
+    async with aclosing(upkeep.Upkeep(all_settings, read_mappings)) as work:
+        return await work.run_once()
+
+
+async def replay(target, events):
+    await target.repair(rewind)
+    await target.start_offsets([PARTITION], SOURCES)
+    await target.write(batch_of(events))
+
+
+def create_earlier_tables(dsn):
+    query(dsn, Path(__file__).with_name("tables_of_0_2_0.sql").read_text())
+
+
+def insert_raw(dsn, events):
+    """As a sink of an earlier version does."""
+    statement = f"COPY readings ({', '.join(COLUMNS)}) FROM STDIN (FORMAT binary)"
+    with psycopg.connect(dsn) as connection, connection.cursor().copy(statement) as copy:
+        copy.write(b"".join([COPY_HEADER, *RowEncoder().encode(events), COPY_TRAILER]))

@@ -1,0 +1,83 @@
+"""Runs the monitor on a scripted feed, and presses its keys."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+
+from textual.pilot import Pilot
+
+from tests.tui.pictures import CORE, healthy_picture, now_ms
+from tests.tui.tail.scripted import ScriptedFeed
+from tidegate.event import Event
+from tidegate_admin.state.model import Snapshot
+from tidegate_tui.app import MonitorApp
+from tidegate_tui.screens.tail import TailScreen
+
+DEADLINE_S = 20.0
+
+
+@dataclass
+class Stage:
+    """A monitor that is looked at."""
+
+    app: MonitorApp
+    feed: ScriptedFeed
+    pilot: Pilot[None]
+
+    @property
+    def text(self) -> str:
+        """What is on the screen."""
+        width, height = self.app.size
+        lines = self.app.screen._compositor.render_strips()
+        return "\n".join(line.text[:width] for line in lines[:height])
+
+    @property
+    def tail(self) -> TailScreen:
+        screen = self.app.monitor_screen
+        assert isinstance(screen, TailScreen)
+        return screen
+
+    async def press(self, *keys: str) -> None:
+        for key in keys:
+            await self.pilot.press(key)
+        await self.pilot.pause()
+
+    async def type(self, text: str) -> None:
+        names = {" ": "space", "/": "slash", "=": "equals_sign", ">": "greater_than_sign", '"': "quotation_mark"}
+        await self.press(*[names.get(char, char) for char in text])
+
+    async def until(self, seen: str | Callable[[], bool]) -> None:
+        """Wait until something is on the screen, or so."""
+        deadline_s = time.monotonic() + DEADLINE_S
+        while not (seen in self.text if isinstance(seen, str) else seen()):
+            assert time.monotonic() < deadline_s, f"{seen!r} was not seen:\n{self.text}"
+            await self.pilot.pause(0.02)
+
+    async def told(self, words: str) -> None:
+        """Wait for a notice; it may be wrapped on the screen."""
+        await self.until(lambda: any(words in notice.message for notice in self.app._notifications))
+
+    async def give(self, *events: Event) -> None:
+        """Events come, and are drawn."""
+        before = self.tail.state.seen
+        self.feed.give(events)
+        await self.until(lambda: self.tail.state.seen == before + len(events))
+        await self.until(lambda: self.tail.drawn_events == self.tail.state.seen)
+
+
+@asynccontextmanager
+async def stage(
+    first: str = "tail",
+    picture: Snapshot | None = None,
+    *,
+    size: tuple[int, int] = (80, 24),
+    ascii_only: bool = False,
+) -> AsyncIterator[Stage]:
+    feed = ScriptedFeed(healthy_picture() if picture is None else picture)
+    app = MonitorApp(feed, core=CORE, first=first, now_ms=now_ms, ascii_only=ascii_only)
+    async with app.run_test(size=size) as pilot:
+        await pilot.pause()
+        yield Stage(app, feed, pilot)
