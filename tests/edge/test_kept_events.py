@@ -149,6 +149,19 @@ async def test_kept_events_expire_from_their_delivery_by_the_steady_clock_on_an_
         assert query(tmp_path, "SELECT count(*) FROM runs_1") == [(0,)]
 
 
+@pytest.mark.usefixtures("quick_checks")
+async def test_kept_events_stay_for_all_of_their_time(tmp_path, clock):  # noqa: F811
+    limits = small_disk(policies={"events": StreamPolicy(keep_delivered_ms=100_000_000)})
+    async with open_log(tmp_path, limits=limits) as log:
+        for last, after_s in ((30, 0), (60, 99_000)):  # the step that writes a mark also deletes what has expired
+            clock(after_s)
+            await store(log, 30)
+            await until(lambda last=last: last + 1 in dict(log.stats.streams["events"].delivery_marks).values())
+        assert (await kept(log)).sequences == list(range(1, 61))
+        clock(1_000)
+        await until(lambda: log.stats.kept_events == 30)
+
+
 @pytest.mark.parametrize("when_full", ["refuse", "drop_oldest"])
 async def test_kept_events_give_way_to_the_backlog(tmp_path, when_full):
     async with open_log(tmp_path, limits=small_disk(backlog_bytes_max=MIB, when_full=when_full)) as log:

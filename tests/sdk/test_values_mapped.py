@@ -71,6 +71,12 @@ def test_a_mapping_that_does_not_fit_is_reported(payload, mapping, expected):
     assert told(payload, **mapping) == expected
 
 
+def test_the_two_highest_bits_of_its_low_byte_decide_an_opc_da_quality():
+    for code in range(512):
+        expected = ("a=bad", "a=uncertain", "a=bad", "a=1")[code % 256 // 64]
+        assert told([{"id": "a", "v": 1, "q": code}], quality_codes="opc-da") == expected, code
+
+
 def test_a_value_with_a_device_still_has_seven_elements():
     (value,) = pickle.loads(pickle.dumps(read("1", device="$topic[1]").values))
     assert (len(value), value.device, read("1").values[0].device) == (7, "oven", None)
