@@ -95,7 +95,6 @@ def outcome(records):
     )
 
 
-@pytest.mark.long
 def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalances_and_an_outage(rig):
     near, trace = rig.gateway, rig.folder / "celsius.csv"
     trace.write_text("\n".join(map(str, ["value", *[-20] * 5, -9, *[-20] * 5, *[-10] * 20, -16, -14, -16])))

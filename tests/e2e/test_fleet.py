@@ -609,7 +609,6 @@ def test_an_operator_sets_up_ten_sites_and_runs_them_by_the_page(tmp_path):
 
 
 @pytest.mark.timeout(1_500)
-@pytest.mark.long
 def test_an_operator_sets_up_a_gateway_and_grows_it_by_the_pages(tmp_path, capsys, record_property):
     with grown_gateway(tmp_path) as (operator, first_commands, second_commands):
         assert first_commands <= FIRST_PAGE_COMMANDS_MAX

@@ -113,7 +113,6 @@ def operator(tmp_path, monkeypatch):
         yield Operator(gateway)
 
 
-@pytest.mark.long
 def test_the_pages_work_as_printed(operator):
     gateway = operator.gateway
     operator.type_page(manual("sites/fleet"), ["sites.csv"])

@@ -65,7 +65,6 @@ def machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machines]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(1200)
-@pytest.mark.long
 def test_what_the_sections_show_is_what_happens(machines: Machines) -> None:
     for section in TYPED:
         machines.follow(section)

@@ -34,7 +34,6 @@ def recover_a_diverged_record(machines: Machines) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.long
 def test_what_the_page_shows_is_what_happens(tmp_path: Path) -> None:
     for program in ("mosquitto_pub", "kcat"):
         require_peer(program)

@@ -114,7 +114,6 @@ def gateway(tmp_path):
         yield gateway
 
 
-@pytest.mark.long
 def test_they_read_the_backlog_on_a_new_gateway(clients, gateway):
     gateway.start("core", "edge")
     check_backlog_is_read(clients, gateway)

@@ -16,7 +16,6 @@ from tests.support.processes import wait_until
 pytestmark = [pytest.mark.peer("java"), pytest.mark.timeout(900)]
 
 
-@pytest.mark.long
 def test_each_sink_copies_a_stream_and_continues_where_it_stopped(tmp_path):
     with ApacheKafka(tmp_path) as kafka, Postgres() as postgres, broker(tmp_path) as port, subscriber(port) as messages:
         core = Core(str(kafka.address))
