@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 import tempfile
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,9 @@ from xdist.scheduler import LoadFileScheduling
 
 from tests.release.record import Recorder
 from tests.support import peers
+from tests.support.cpu_times import CpuTimes
+from tests.support.forking import client
+from tests.support.forking.running import fork_server
 from tests.support.homes import private_home
 
 # A busy machine is no failure. All else stays as Hypothesis has it: in CI it tries the same examples each time.
@@ -61,6 +65,8 @@ def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="run only the short tests that need nothing beyond pip")
     parser.addoption("--not-quick", action="store_true", help="run only the tests that --quick leaves out")
     parser.addoption("--reverse", action="store_true", help="run the last test first, to show a dependence on order")
+    parser.addoption("--real-start", action="store_true", help="start each process anew, and fork none")
+    parser.addoption("--cpu-times", type=int, metavar="N", help="show the N files that use the most CPU time")
     parser.addoption("--record", type=Path, metavar="FILE", help="add outcomes to FILE, and leave out what has passed")
 
 
@@ -74,6 +80,19 @@ def pytest_configure(config):
     os.environ.update(private_home(Path(home.name)))
     for name in ("TIDEGATE_CONTEXT", "TIDEGATE_DEV_DATA_DIR"):
         os.environ.pop(name, None)
+    stack = ExitStack()
+    config.add_cleanup(stack.close)
+    server_pid = stack.enter_context(fork_server())
+    if files_max := config.getoption("cpu_times"):
+        config.pluginmanager.register(CpuTimes(files_max, server_pid))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item):
+    with pytest.MonkeyPatch.context() as patch:
+        if item.get_closest_marker("real_start") or item.config.getoption("real_start"):
+            patch.delenv(client.VARIABLE)
+        return (yield)
 
 
 @pytest.fixture(autouse=True)

@@ -5,7 +5,6 @@ import json
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter, defaultdict
@@ -17,6 +16,7 @@ from paho.mqtt import publish
 from tests.alarms.oracle import excursions, silences
 from tests.alarms.receivers import mail_server, webhook
 from tests.support.apache_kafka import ApacheKafka
+from tests.support.forking.client import COMMAND
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.relay import Relay
@@ -49,7 +49,7 @@ class Rig:
         return self.stack.enter_context(TidegatePart(["alarms", "--config", str(self.config)], self.folder, name=name))
 
     def run(self, *words):
-        command = [sys.executable, "-m", "tidegate", "alarms", *words, "--config", str(self.config)]
+        command = [*COMMAND, "alarms", *words, "--config", str(self.config)]
         return subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
 
     def notified(self, **fields):

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.certificates import Authority, tls_options
+from tests.support.forking.client import COMMAND
 from tests.support.peers import require_peer
 from tests.support.processes import TidegatePart, mosquitto_broker, wait_until
 from tidegate_admin.ca.authority import issue
@@ -120,7 +120,7 @@ def test_events_come_from_devices_to_the_core_and_nobody_else_s(site: Site, tmp_
     assert mosquitto_pub(edge, "the last", *device).returncode == 0
     wait_until(lambda: "the last" in site.events(), TIMEOUT_S, "the last event arrives")
     assert "nothing" not in site.events()
-    verify = [sys.executable, "-m", "tidegate", "verify", "--core", site.core, *ledger, *certificate, "--json"]
+    verify = [*COMMAND, "verify", "--core", site.core, *ledger, *certificate, "--json"]
     counts = json.loads(subprocess.run(verify, capture_output=True, text=True, check=True, timeout=60).stdout)
     assert counts["read"] == counts["published"] > 400
 

@@ -4,19 +4,19 @@ import json
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from tests.sinks.rig import page
+from tests.support.forking.running import search_path
 from tests.support.gateway import Gateway
 from tests.support.markdown import programs_of
 from tidegate_admin.contexts.store import Context, ContextFile
 
 
 def run(*command):
-    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    path = search_path()
     result = subprocess.run(command, capture_output=True, text=True, check=False, env=os.environ | {"PATH": path})
     assert result.returncode == 0, result.stderr
     return result.stdout.splitlines()

@@ -148,6 +148,7 @@ class Site:
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
+@pytest.mark.real_start
 def test_an_edge_at_all_its_default_limits_fits_its_memory_plan(tmp_path):
     allow_open_files()
     site = Site(tmp_path)

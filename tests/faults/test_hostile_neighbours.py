@@ -151,6 +151,7 @@ def take_over(attackers: Attackers, client_id: str) -> Callable[[], None]:
 
 
 @pytest.mark.slow
+@pytest.mark.real_start
 def test_honest_devices_lose_nothing_among_hostile_ones_and_memory_is_bounded(tmp_path: Path) -> None:
     chance = seeded()
     with Gateway(tmp_path) as gateway, ExitStack() as stack:

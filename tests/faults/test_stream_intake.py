@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 
 import pytest
 from paho.mqtt.packettypes import PacketTypes
@@ -12,6 +11,7 @@ from paho.mqtt.properties import Properties
 
 from tests.faults.devices import connect
 from tests.observability.scrape import scrape, value_of
+from tests.support.forking.client import COMMAND
 from tests.support.gateway import Gateway, Wiring
 from tests.support.power_cut import PowerCutDisks
 from tests.support.processes import wait_until
@@ -60,7 +60,7 @@ def wait_for_topic(gateway, name, is_wanted):
 
 def verify(gateway, *options):
     ledgers = [f"--ledger={gateway.directory}/ledger-{name}.jsonl" for name in ("climate", "faulty")]
-    command = [sys.executable, "-m", "tidegate", "verify", "--core", gateway.address("core"), *ledgers, *options]
+    command = [*COMMAND, "verify", "--core", gateway.address("core"), *ledgers, *options]
     return subprocess.run(
         [*command, "--stream=climate", "--stream=limited"], capture_output=True, text=True, check=False
     )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import subprocess
-import sys
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.forking.client import COMMAND
 from tests.support.ports import free_port
 from tests.support.processes import TidegatePart
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -52,5 +52,5 @@ def client_options(identity: TlsIdentity) -> dict[str, Any]:
 
 
 def tidegate(*arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "tidegate", *arguments]
+    command = [*COMMAND, *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=TIMEOUT_S)

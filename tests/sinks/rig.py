@@ -2,7 +2,6 @@
 
 import re
 import subprocess
-import sys
 from contextlib import contextmanager, suppress
 from urllib.error import URLError
 from urllib.request import ProxyHandler, build_opener
@@ -13,6 +12,7 @@ from confluent_kafka.admin import AdminClient
 from confluent_kafka.cimpl import NewTopic
 
 from tests.sdk.streams import Core
+from tests.support.forking.client import COMMAND
 from tests.support.markdown import manual
 from tests.support.peers import require_peer
 from tests.support.processes import Process, TidegatePart, wait_until
@@ -93,7 +93,7 @@ def sink(kind, core, stream, directory, *options, name="sink"):
 
 
 def tidegate(*arguments):
-    command = [sys.executable, "-m", "tidegate", *map(str, arguments)]
+    command = [*COMMAND, *map(str, arguments)]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=DEADLINE_S)
 
 

@@ -12,6 +12,7 @@ import sys
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from tests.support.forking.running import search_path
 from tests.support.homes import private_home
 from tests.support.netns import CLIENTS, Network
 
@@ -40,7 +41,7 @@ class Fleet:
     def __init__(self, directory, network, addresses, hosts):
         self.directory, self._network, self._profile = directory, network, ""
         own = {name: value for name, value in os.environ.items() if not re.match(r"(?i)TIDEGATE_|.*_proxy$", name)}
-        path = f"{directory / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+        path = f"{directory / 'bin'}:{search_path()}"
         self._environment = own | private_home(directory) | {"FLEET": str(directory), "PATH": path, "COLUMNS": "200"}
         (directory / "bin").mkdir()
         for name, text in _PROGRAMS.items():

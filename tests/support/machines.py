@@ -21,6 +21,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
+from tests.support.forking.client import VARIABLE
+from tests.support.forking.running import search_path
 from tests.support.homes import clean_environment, private_home
 from tests.support.markdown import blocks_of
 from tests.support.processes import Process, wait_until
@@ -100,7 +102,7 @@ class Machines:
         self._network = _free_network()
         self._services: dict[tuple[str, str], Process] = {}
         self._environment = clean_environment() | {
-            "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PATH": search_path(),
             "COLUMNS": "120",
             **private_home(directory),
         }
@@ -224,7 +226,8 @@ class Machines:
             state.mkdir(mode=0o700, parents=True, exist_ok=True)
             command = [sys.executable, "-m", "tidegate", *words[1:]]
             log = self.home(machine) / f"{unit}.log"
-            self._services[machine, unit] = Process(command, log, self._environment)
+            # The pages state each service's memory, which a forked process would exceed.
+            self._services[machine, unit] = Process(command, log, self._environment | {VARIABLE: ""})
         return 0, ""
 
     def _journalctl(self, machine: str, words: list[str]) -> tuple[int, str]:

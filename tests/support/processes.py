@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
 import sys
@@ -12,6 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import ClassVar, Self
 
+from tests.support.forking.client import fork
 from tests.support.ports import free_port
 from tidegate_devtools.local import processes
 
@@ -48,6 +50,15 @@ class Process(processes.Process):
     def __init__(self, command, log_path, env=None) -> None:
         super().__init__(command, log_path, env)
         self.start(own_session=False)
+
+    def start(self, *, own_session: bool = True) -> None:
+        with Path(os.devnull).open("rb") as nothing, self.log_path.open("ab") as log:
+            streams = nothing.fileno(), log.fileno(), log.fileno()
+            forked = fork(self.command, os.environ | self._env, streams, outlives_caller=True)
+        if forked:
+            self._started = forked
+        else:
+            super().start(own_session=own_session)
 
     def output(self) -> str:
         return self.log_path.read_text(encoding="utf-8", errors="replace")

@@ -13,6 +13,9 @@ from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).parents[2]))  # this script runs with -I
+from tests.support.forking.client import fork
+
 PATIENCE_S = 300
 
 
@@ -57,7 +60,9 @@ def start(root, unit):
         notices.bind("")
         environment = os.environ | dict(re.findall(r"(?m)^Environment=(\w+)=(.*)", text))
         environment["NOTIFY_SOCKET"] = f"@{notices.getsockname()[1:].decode()}"
-        pid = subprocess.Popen(shlex.split(command), env=environment, stdout=log, stderr=log).pid
+        words, streams = shlex.split(command), (os.open(os.devnull, os.O_RDONLY), log.fileno(), log.fileno())
+        forked = fork(words, environment, streams, outlives_caller=True)
+        pid = (forked or subprocess.Popen(words, env=environment, stdout=log, stderr=log)).pid
         (root / f"{unit}.pid").write_text(str(pid))
         reports = statuses(notices, os.pidfd_open(pid), root / f"{unit}.status")
         assert b"ready" in reports, f"{unit} does not start"

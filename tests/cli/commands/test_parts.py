@@ -64,6 +64,7 @@ def test_flag_beats_environment_beats_file_in_the_running_part(tmp_path: Path) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.real_start
 def test_a_signal_ends_a_part_cleanly(tmp_path: Path, number: signal.Signals) -> None:
     with TidegatePart(core_arguments(tmp_path), tmp_path) as core:
         core.wait_ready()

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 from typer.testing import CliRunner, Result
 
+from tests.support.forking.client import COMMAND
 from tests.support.homes import clean_environment
 from tidegate_cli.commands import make_app
 
@@ -19,7 +19,7 @@ def tidegate(
 ) -> subprocess.CompletedProcess[str]:
     environment = clean_environment()
     return subprocess.run(
-        [sys.executable, "-m", "tidegate", *arguments],
+        [*COMMAND, *arguments],
         capture_output=True,
         text=True,
         check=False,
