@@ -15,6 +15,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from tests.support.forking.client import COMMAND
 from tests.support.homes import clean_environment
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
@@ -73,7 +74,7 @@ class Dev:
     def command(self, *arguments: str, timeout_s: float = 90.0) -> subprocess.CompletedProcess[str]:
         """`tidegate dev ARGUMENTS`, as from another terminal."""
         return subprocess.run(
-            [sys.executable, "-m", "tidegate", "dev", *arguments],
+            [*COMMAND, "dev", *arguments],
             capture_output=True,
             text=True,
             check=False,

@@ -89,8 +89,8 @@ def upgrade_repository(debian: int) -> Path:
     return cached(f"upgrade-{debian}", root.name, build)
 
 
-def foreign_root(debian: int, architecture: str, packages: list[str]) -> Path:
-    """The unpacked files of these packages and of their dependencies, for qemu-user."""
+def unpacked_root(debian: int, architecture: str, packages: list[str]) -> Path:
+    """The unpacked files of these packages and of their dependencies, which is quicker than installing them."""
     options = ("--variant=extract", f"--arch={architecture}", "--skip=check/qemu", f"--include={','.join(packages)}")
     return _root(debian, *options)
 

@@ -6,14 +6,14 @@ from pathlib import Path
 import pytest
 
 from tests.machines.lab import DEBIAN, PATIENCE_S
-from tests.machines.roots import foreign_root, run
+from tests.machines.roots import run, unpacked_root
 from tests.support.device import Device
 from tests.support.gateway import Gateway
 from tests.support.peers import require_peer
 from tests.support.processes import Process, wait_until
 from tidegate_devtools.local import topology
 
-pytestmark = [pytest.mark.slow, pytest.mark.peer("qemu-aarch64-static"), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.arm64, pytest.mark.peer("qemu-aarch64-static"), pytest.mark.timeout(1800)]
 
 
 def test_the_arm64_edge_forwards_events_to_a_bridge(packages, tmp_path):
@@ -22,7 +22,7 @@ def test_the_arm64_edge_forwards_events_to_a_bridge(packages, tmp_path):
     files = packages.files("edge", "arm64")
     # The system has only what the packages say that they depend on.
     depends = {name for file in files for name in run("dpkg-deb", "--field", file, "Depends").split(", ")}
-    system = foreign_root(DEBIAN, "arm64", sorted(name for name in depends if not name.startswith("tidegate")))
+    system = unpacked_root(DEBIAN, "arm64", sorted(name for name in depends if not name.startswith("tidegate")))
     root = tmp_path / "root"
     run("cp", "--archive", system, root)
     for file in files:

@@ -12,8 +12,9 @@ def core(tmp_path_factory):
         yield core
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def postgres():
+    """Each test has a database of its own, but the names of roles are shared."""
     with Postgres() as server:
         yield server
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from tests.machines.roots import bootable_root
+from tests.machines.roots import run, unpacked_root
 from tests.sinks.rig import DEADLINE_S, PARTITION, SOURCES, batch_of, event
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.processes import wait_until
@@ -55,7 +55,8 @@ def timescale():
     if os.geteuid() != 0:
         pytest.skip("running another Debian's PostgreSQL needs root")
     options = ("--shared_preload_libraries=timescaledb", "--timescaledb.telemetry_level=off", "--jit=off")
-    with Postgres(*options, system=bootable_root(13)) as server:
+    packages = ["postgresql-17-timescaledb", "util-linux", "dash", "libc-bin"]
+    with Postgres(*options, system=unpacked_root(13, run("dpkg", "--print-architecture"), packages)) as server:
         dsn = server.new_database()
         query(dsn, "CREATE EXTENSION timescaledb")
         yield dsn

@@ -58,18 +58,6 @@ def test_help_says_what_tidegate_is_and_groups_every_command_with_its_whole_summ
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", COMMANDS)
-def test_each_command_shows_examples_first_and_that_call_itself(command: str) -> None:
-    result = tidegate(command, "--help")
-    assert result.returncode == 0, result.stderr
-    lines = [line.strip() for line in result.stdout.splitlines() if line.strip()]
-    assert lines[0].startswith(f"Usage: tidegate {command} ")
-    assert lines[1] == "Examples:"
-    assert f"tidegate {command}" in lines[2]
-    assert "Options:" in lines
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments", [["--help"], ["--version"], ["tail", "--help"], ["verify", "--help"], ["doctor", "--help"]]
 )

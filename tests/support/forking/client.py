@@ -58,6 +58,9 @@ class Forked:
 def fork(command, environment, streams, *, outlives_caller=False):
     """Start `command` with three descriptors as its standard streams. Return None if it needs a real start."""
     command = [os.fspath(word) for word in command]
+    namespaces = {kind: f"/proc/thread-self/ns/{kind}" for kind in NAMESPACES}
+    if command[:3] == ["ip", "netns", "exec"]:
+        namespaces["net"], command = f"/run/netns/{command[3]}", command[4:]
     program = next((words for words in (MODULE, SCRIPT) if command[: len(words)] == words), None)
     if program is None or not os.access(environment.get(VARIABLE, ""), os.W_OK) or any(map(os.isatty, streams)):
         return None
@@ -70,7 +73,7 @@ def fork(command, environment, streams, *, outlives_caller=False):
         "outlives_caller": outlives_caller,
     }
     connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    places = [os.open(path, os.O_RDONLY) for path in (".", *(f"/proc/thread-self/ns/{one}" for one in NAMESPACES))]
+    places = [os.open(path, os.O_RDONLY) for path in (".", *namespaces.values())]
     try:
         connection.connect(environment[VARIABLE])
         socket.send_fds(connection, [marshal.dumps(request)], [*streams, *places])

@@ -24,7 +24,7 @@ from tidegate_devtools.local.processes import die_with
 from tidegate_runtime.imports import left_out
 
 _NOT_PRELOADED = (
-    *("tidegate_tui", "tidegate_devtools", "tidegate.__main__"),
+    *("tidegate_tui", "tidegate_devtools.local.amqtt_broker", "tidegate.__main__"),
     *("tidegate.frames", "tidegate_sinks.parquet"),  # pyarrow starts threads, which a fork loses
 )
 _READ_AT_START = ("PYTHON", "LD_", "LC_", "LANG", "TZ", "MALLOC_", "OPENSSL_")
