@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(O
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-rest test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate check demo-lowest lint bench docs picture packages test-machines clean
+.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate check demo-lowest lint bench docs picture packages test-machines clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -57,13 +57,29 @@ dev: $(VENV)/installed
 test: $(VENV)/installed
 	$(PYTEST) --quick $(SELECT)
 
-# The tests that `make test` leaves out, except those marked `long`.
+# The tests that `make test` leaves out, except those of the slow jobs.
 test-rest: $(VENV)/installed
-	$(PYTEST) --not-quick -m "not long"
+	$(PYTEST) --not-quick -m "not (long or packages or arm64)"
+
+# The slow jobs whose inputs have changed, and those whose turn it is (docs/development/ci.md).
+test-due: $(VENV)/installed
+	@due=$$($(BIN)/python -m tests.release.slow_jobs) && eval "$(MAKE) $$due"
+
+# The part of `make test-due` that is tests. With exit code 5, pytest has found none for this Debian or these releases.
+test-jobs: $(VENV)/installed
+	$(PYTEST) --jobs=$(JOBS) $(JOB_FILES) || [ $$? = 5 ]
+
+# The tests that build and install packages, also for arm64.
+test-packages: $(VENV)/installed
+	$(PYTEST) -m "(packages or arm64) and not long"
+
+# The previous release's SDK tests and the examples of its manual, on this code. RELEASE chooses another one.
+test-previous: $(VENV)/installed
+	$(BIN)/python -m tests.compatibility.previous_release $(RELEASE)
 
 # The tests that are too long for every commit. `make test-machines` runs those that boot machines.
 test-long: $(VENV)/installed
-	$(PYTEST) --dist worksteal -m long --ignore tests/machines
+	$(PYTEST) --dist worksteal -m long --ignore tests/machines $(SELECT)
 
 # The newest Python repeats the tests of the code that depends most on asyncio, ssl and sqlite3. .ci/setup installs both Pythons.
 on_python = PYTHON="$(CURDIR)/build/python-$(1)/bin/python" VENV=build/venv-$(1)
@@ -113,7 +129,7 @@ FIRST ?= 0
 simulate: $(VENV)/installed
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS) --first $(FIRST)
 
-check: lint test docs test-rest
+check: lint test docs test-rest test-packages
 
 # Building the packages needs only uv, and not the development environment.
 build/packaging/installed: .ci/constraints.txt

@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
 from tests.release.record import Recorder
+from tests.release.slow_jobs import job_of
 from tests.support import peers
 from tests.support.cpu_times import CpuTimes
 from tests.support.forking import client
@@ -64,6 +65,7 @@ NOT_QUICK = ("tests/e2e/", "tests/faults/", "tests/interop/", "tests/machines/")
 def pytest_addoption(parser):
     parser.addoption("--quick", action="store_true", help="run only the short tests that need nothing beyond pip")
     parser.addoption("--not-quick", action="store_true", help="run only the tests that --quick leaves out")
+    parser.addoption("--jobs", metavar="JOB,...", help="run only the tests of these slow jobs")
     parser.addoption("--reverse", action="store_true", help="run the last test first, to show a dependence on order")
     parser.addoption("--real-start", action="store_true", help="start each process anew, and fork none")
     parser.addoption("--cpu-times", type=int, metavar="N", help="show the N files that use the most CPU time")
@@ -111,10 +113,13 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_collection_modifyitems(config, items):
+    left_out = set()
     if config.getoption("quick") or config.getoption("not_quick"):
-        left_out = {item for item in items if _is_quick(item) != config.getoption("quick")}
-        config.hook.pytest_deselected(items=list(left_out))
-        items[:] = [item for item in items if item not in left_out]
+        left_out |= {item for item in items if _is_quick(item) != config.getoption("quick")}
+    if (jobs := config.getoption("jobs")) is not None:
+        left_out |= {item for item in items if job_of(item) not in jobs.split(",")}
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
     if config.getoption("reverse"):
         items.reverse()
 

@@ -143,6 +143,7 @@ class Container(Process):
         self._popen.wait()
 
 
+@pytest.mark.arm64
 def test_all_that_the_images_need_has_a_wheel_for_arm64(tmp_path):
     fetch_wheels(tmp_path, "aarch64")
     assert list(tmp_path.glob("zstandard-*aarch64*.whl"))

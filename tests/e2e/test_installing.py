@@ -14,7 +14,7 @@ from tidegate_devtools.local import topology
 ROOT = Path(__file__).parents[2]
 (COMMANDS,) = programs_of((ROOT / "README.md").read_text(encoding="utf-8"), "sh")
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.packages, pytest.mark.timeout(600)]
 
 
 def typed(command, directory):

@@ -7,7 +7,7 @@ from tests.machines.sandbox import publish_tiny_packages, sandbox
 from tests.machines.upgrades import slow_clock
 from tidegate_edge.upgrade import installer
 
-pytestmark = [pytest.mark.slow, pytest.mark.peer("mmdebstrap"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.packages, pytest.mark.peer("mmdebstrap"), pytest.mark.timeout(900)]
 
 PAGE = b"<html><body>We will be back soon.</body></html>\n"
 UPGRADE_ALL = "apt-get update; apt-get --yes upgrade; apt-get --yes dist-upgrade"

@@ -23,7 +23,7 @@ from tests.machines.readings import assert_table_is_complete
 from tests.machines.roots import run
 from tests.support.processes import wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.packages, pytest.mark.peer("systemd-nspawn"), pytest.mark.timeout(2400)]
 
 FURTHER_SITES = ("plant-2", "plant-3")
 """These machines only run while the server is lost and restored."""

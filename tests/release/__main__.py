@@ -6,7 +6,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from tests.release.check import ReleaseCheck, all_steps
+from tests.release.check import STEPS, ReleaseCheck
 
 
 def main(root, steps, only=()):
@@ -32,4 +32,4 @@ def main(root, steps, only=()):
 
 if __name__ == "__main__":
     checkout = Path(__file__).parents[2]
-    sys.exit(main(checkout, all_steps(checkout), sys.argv[1:]))
+    sys.exit(main(checkout, STEPS, sys.argv[1:]))

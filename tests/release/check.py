@@ -13,7 +13,15 @@ import time
 
 from tests.release.record import digest, read_outcomes
 
-BEYOND_CI = (
+STEPS = (
+    "lint",
+    "test",
+    "docs",
+    "test-rest",
+    "test-packages",
+    "test-pythons",
+    "demo-lowest",
+    "test-previous",
     "test-long",
     "test-machines DEBIAN=12",
     "test-machines DEBIAN=13",
@@ -22,11 +30,7 @@ BEYOND_CI = (
     "simulate SEEDS=30",
     "packages",
 )
-
-
-def all_steps(root):
-    """Return the arguments of make for each step, beginning with those of CI."""
-    return [*re.findall(r"(?m)^make (.+)$", (root / ".ci/run").read_text(encoding="utf-8")), *BEYOND_CI]
+"""The arguments of make for each step."""
 
 
 def fingerprints(root):

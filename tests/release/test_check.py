@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from tests.release.__main__ import main
-from tests.release.check import all_steps
+from tests.release.check import STEPS
+from tests.release.slow_jobs import INPUTS
 
 ROOT = Path(__file__).parents[2]
 TEST = """
@@ -69,6 +70,8 @@ def test_it_does_not_pass_with_a_step_left_out_or_with_files_that_change(project
     assert "Choose from: lint" in main(project, ["lint"], only=["lnt"])
 
 
-def test_each_step_is_a_target_of_the_makefile():
+def test_each_step_is_a_target_of_the_makefile_and_none_of_ci_is_missing():
     targets = set(re.findall(r"(?m)^([\w-]+):", (ROOT / "Makefile").read_text(encoding="utf-8")))
-    assert {"lint", "test", "test-rest", "test-long"} <= {step.split()[0] for step in all_steps(ROOT)} <= targets
+    in_ci = targets & {*" ".join(re.findall(r"(?m)^step (.+)", (ROOT / ".ci/run").read_text("utf-8"))).split(), *INPUTS}
+    assert {"lint", "test", "test-rest", "test-due"} <= in_ci
+    assert in_ci - {"test-due"} | {"test-long", "test-packages"} <= {step.split()[0] for step in STEPS} <= targets
