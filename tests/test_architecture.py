@@ -79,6 +79,7 @@ SANS_IO = (
     "admin/tidegate_admin/state/model.py",
     "wire/tidegate_wire/kafka/acls.py",
     "admin/tidegate_admin/desired/following.py",
+    "runtime/tidegate_runtime/backoff.py",
     "runtime/tidegate_runtime/desired/*.py",
     "runtime/tidegate_runtime/kafka_client/configs.py",
     "runtime/tidegate_runtime/kafka_client/conversation.py",

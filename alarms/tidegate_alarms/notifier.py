@@ -18,9 +18,10 @@ from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.settings import Notify
+from tidegate_runtime.backoff import Backoff
 
 BURST_MESSAGES: Final = 10
-RETRY_S_MAX: Final = 60.0
+RETRY_S: Final = Backoff(first=1.0, longest=60.0)
 SENT_KEY: Final = "sent/"
 
 _log = structlog.get_logger()
@@ -92,10 +93,10 @@ class Notifier:
             return
         async with self._lock:
             await asyncio.sleep(self._next_s - time.monotonic())
-            delay_s = 1.0
+            delay_s = RETRY_S.first
             while not await self._attempt(wanted):
                 await asyncio.sleep(delay_s)
-                delay_s = min(2 * delay_s, RETRY_S_MAX)
+                delay_s = RETRY_S.after(delay_s)
             self._next_s = time.monotonic() + self._limit.count(time.monotonic())
 
     def send_test(self) -> None:

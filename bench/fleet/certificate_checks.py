@@ -22,7 +22,7 @@ from bench.fleet.loop import Loop
 from bench.fleet.tally import Tally
 from tidegate_edge.uplink.certificate_checks import UPLINK_WAIT_S
 from tidegate_runtime.enrolment import ANSWER_TIMEOUT_S
-from tidegate_runtime.enrolment.renewal import RETRY_S_MAX
+from tidegate_runtime.enrolment.renewal import RETRY_S
 from tidegate_wire.uplink.certificate_check import OFFER, Check, CheckAnswer
 from tidegate_wire.uplink.topics import UplinkKind, topic
 
@@ -80,7 +80,7 @@ class CertificateChecks:
         self._request: _Request | None = None
         self._is_expected = habits.uses_uplink
         self._state = "idle"
-        self._began_s, self._retry_s = 0.0, 0.5
+        self._began_s, self._retry_s = 0.0, 0.0
 
     def start(self) -> None:
         self._tally.certified.discard(self._name)
@@ -118,7 +118,7 @@ class CertificateChecks:
     def answered(self, answer: CheckAnswer) -> None:
         assert (answer.use_join_port, answer.version, answer.seen) == (False, None, None), answer
         self._tally.certified.add(self._name)
-        self._state, self._retry_s = "on the uplink" if self._habits.needs_revocations else "idle", 0.5
+        self._state, self._retry_s = "on the uplink" if self._habits.needs_revocations else "idle", 0.0
 
     def _stop_waiting(self, began_s: float) -> None:
         if self._state == "waiting" and began_s == self._began_s:
@@ -150,5 +150,5 @@ class CertificateChecks:
 
     def _retry(self, _reason: str = "") -> None:
         now_s = time.monotonic()
-        self._retry_s = 1.0 if now_s - self._began_s > RETRY_S_MAX else min(2 * self._retry_s, RETRY_S_MAX)
+        self._retry_s = RETRY_S.first if now_s - self._began_s > RETRY_S.longest else RETRY_S.after(self._retry_s)
         self._loop.at(now_s + self._retry_s * random.uniform(0.5, 1.0), self.start)

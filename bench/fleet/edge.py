@@ -24,10 +24,11 @@ from tidegate_edge.uplink.broker_client import GREETING_TIMEOUT_S
 from tidegate_edge.uplink.link import RetransmissionTimeout
 from tidegate_edge.uplink.outputs import Reconnect
 from tidegate_edge.uplink.reports import LOOK_INTERVAL_S, QUIET_INTERVAL_S
-from tidegate_edge.uplink.sender import RETRY_MAX_MS, RETRY_MS, SILENT_ROUNDS_MAX
+from tidegate_edge.uplink.sender import RETRY_MS, SILENT_ROUNDS_MAX
 from tidegate_edge.uplink.settings import UplinkSettings
 from tidegate_edge.uplink.uplink import RECONNECT_FIRST_S, STEADY_S
 from tidegate_edge.uplink.window import Handshake
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
 from tidegate_wire.records import Compression, RecordBatchBuilder, encode_headers, encode_record_body
@@ -53,7 +54,7 @@ FEATURES_OF_0_3_0 = ("probe", "watch", "roll-call", "commands", "partition-windo
 
 _STREAMS = (STREAM, LOSS_STREAM)
 _KEEPALIVE_S = UplinkSettings.model_fields["keepalive_s"].default
-_RECONNECT_DELAY_S_MAX = UplinkSettings.model_fields["reconnect_delay_s_max"].default
+_RECONNECT_S = Backoff(first=RECONNECT_FIRST_S, longest=UplinkSettings.model_fields["reconnect_delay_s_max"].default)
 _EDGE, _TOPIC, _SEQUENCE, _RECEIVED = map(str.encode, (HEADER_EDGE, HEADER_TOPIC, HEADER_SEQUENCE, HEADER_RECEIVED))
 _REPORT = json.loads(
     StatusReport(
@@ -167,7 +168,7 @@ class Edge:
         if self._is_welcomed:
             self._failures = self._unsteady if now_s - self._began_s < STEADY_S else 0
             self._unsteady, self._is_welcomed = self._failures + 1, False
-        delay_max_s = min(_RECONNECT_DELAY_S_MAX, RECONNECT_FIRST_S * 2 ** min(self._failures, 16))
+        delay_max_s = _RECONNECT_S.delay(self._failures)
         self._failures += 1
         self._loop.at(now_s + random.uniform(0, delay_max_s), self._connect)
 
@@ -311,7 +312,7 @@ class Edge:
                 return
             self._tally.setbacks[ack.error.code] += 1
             self._confirmed_s = 0.0  # The bridge is not silent.
-            self._resend_after(min(RETRY_MAX_MS, RETRY_MS * 2 ** min(self._retries, 16)))
+            self._resend_after(RETRY_MS.delay(self._retries))
             return
         now_s = time.monotonic()
         if self._tries == 1:

@@ -1,4 +1,4 @@
-"""Defines the errors between a bridge and the core, and the backoff between retries.
+"""Defines the errors between a bridge and the core.
 
 TidegateError
 +-- CoreUnreachable (UnreachableError)   no connection, or no answer in time; try again later
@@ -10,14 +10,13 @@ TidegateError
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Final
 
 from tidegate_runtime.kafka_client.connection import CoreUnreachable
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.kafka.messages import ErrorCode
 
-__all__ = ["Backoff", "BridgeConfigError", "Chance", "CoreRefused", "CoreTooOld", "CoreUnreachable", "refused"]
+__all__ = ["BridgeConfigError", "Chance", "CoreRefused", "CoreTooOld", "CoreUnreachable", "refused"]
 
 _ACLS: Final = "; a bridge needs ACLs for Write and Create on its topics, and for Read on those named tidegate.*"
 _MISSING_ACLS: Final = {ErrorCode.topic_authorization_failed: _ACLS, ErrorCode.cluster_authorization_failed: _ACLS}
@@ -46,19 +45,3 @@ class BridgeConfigError(ConfigError):
 
 Chance = Callable[[], float]
 """Returns a random number from 0 to less than 1, as `random.random` does."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Backoff:
-    """Exponential backoff with full jitter, so that clients that fail together retry at different times.
-
-    The wait before attempt n + 1 is between 0 and `first_ms * 2**(n - 1)`, and at most `longest_ms`.
-    """
-
-    first_ms: int
-    longest_ms: int
-
-    def delay_ms(self, failures: int, chance: Chance) -> int:
-        """The wait after `failures` failures in a row; at least 1 ms."""
-        ceiling_ms = min(self.longest_ms, self.first_ms << min(max(failures - 1, 0), 30))
-        return 1 + int(chance() * ceiling_ms)

@@ -17,7 +17,7 @@ from pydantic import ValidationError
 
 from tidegate_bridge.kafka.cluster_fence import cluster_file
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_runtime.enrolment.renewal import RETRY_S_MAX, SERVER_INTERVAL_S, asking
+from tidegate_runtime.enrolment.renewal import RETRY_S, SERVER_INTERVAL_S, asking
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import RefusedError, TidegateError
 
@@ -66,7 +66,7 @@ class SharedSettings:
                 answer = await asking(self._own.join, identity)({"ask": "settings"})
         except (TidegateError, OSError) as error:  # the renewal of the certificate logs that the bridge is offline
             is_too_old = isinstance(error, RefusedError)
-            self._pause_s = RETRY_S_MAX if is_too_old else SERVER_INTERVAL_S
+            self._pause_s = RETRY_S.longest if is_too_old else SERVER_INTERVAL_S
         else:
             self._pause_s = SERVER_INTERVAL_S
             await asyncio.to_thread(self.take, answer.get("settings") or {})

@@ -11,10 +11,11 @@ from typing import Final
 from tidegate_broker.storage.journal import Page
 from tidegate_edge.event_log.recovery.duplicates import PossibleDuplicates
 from tidegate_edge.event_log.storage.card import takes_writes
+from tidegate_runtime.backoff import Backoff
 
 PROBE_INTERVAL_S: Final = 2.0
-PAUSE_S_MAX: Final = 3_600.0
-"""Each attempt disconnects the devices. So while attempts keep failing, the pause between them grows up to this."""
+PAUSE_S: Final = Backoff(first=PROBE_INTERVAL_S, longest=3_600.0)
+"""Each attempt disconnects the devices. So while attempts keep failing, the pause between them grows."""
 STEADY_S: Final = 600.0
 """An attempt has succeeded if the event log then works for this long."""
 
@@ -33,7 +34,7 @@ class DiskRecovery:
     def failed(self, now_s: float) -> None:
         """Note that the event log has failed. The first attempt needs no pause."""
         is_repeat = now_s - self._attempted_s < STEADY_S
-        self._pause_s = min(max(PROBE_INTERVAL_S, 2 * self._pause_s), PAUSE_S_MAX) if is_repeat else 0.0
+        self._pause_s = PAUSE_S.after(self._pause_s) if is_repeat else 0.0
         self._due_s = now_s + self._pause_s
 
     async def may_reopen(self, now_s: float) -> bool:

@@ -14,6 +14,7 @@ from random import Random
 from typing import Final, Protocol, cast
 
 from tidegate_runtime.address import MqttUrl
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_runtime.tls.identity import tls_failure
 from tidegate_sim.device import Transmission
@@ -212,7 +213,7 @@ class DeviceLink:
             if connection is not None:
                 await connection.lost.wait()
                 attempts = 0 if connection.was_acknowledged else attempts
-            pause_s = min(self.network.reconnect_s_max, BACKOFF_BASE_S * 2.0 ** min(attempts, 16))
+            pause_s = Backoff(first=BACKOFF_BASE_S, longest=self.network.reconnect_s_max).delay(attempts)
             await asyncio.sleep(self._rng.uniform(0.0, pause_s))
             attempts += 1
 

@@ -27,6 +27,7 @@ from tidegate.gap import Gap
 from tidegate.reading.mapping_follower import MappingUse
 from tidegate.sink_report import CLIENT_ID, MAPPINGS_UNREAD, SinkNotice, SinkReport
 from tidegate_admin.cluster.stream_selection import StreamSelection
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.observability.metric import Histogram, Readiness, Reading
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
@@ -45,8 +46,7 @@ from tidegate_sinks.target import (
     TargetUnavailableError,
 )
 
-RETRY_DELAY_S_MIN: Final = 0.2
-RETRY_DELAY_S_MAX: Final = 5.0
+RETRY_DELAY_S: Final = Backoff(first=0.2, longest=5.0)
 STOP_TIMEOUT_S: Final = 15.0
 """How long a stopping sink may take to write the events that it has read. The next start reads the rest again."""
 
@@ -350,7 +350,7 @@ class Runner:
 
     async def _patiently(self, call: Callable[[], Awaitable[T]]) -> T:
         """Repeat a call to the target until the destination is available. Each new reason is logged once."""
-        delay_s = RETRY_DELAY_S_MIN
+        delay_s = RETRY_DELAY_S.first
         while True:
             try:
                 result = await call()
@@ -361,13 +361,13 @@ class Runner:
                 if self._stopping:
                     raise
             else:
-                if delay_s > RETRY_DELAY_S_MIN:
+                if delay_s > RETRY_DELAY_S.first:
                     _log.info("sink_target_available", to=self._target.name)
                 self._target_problem = None
                 return result
             gc.collect()  # the failed attempt's traceback has cycles, which hold all that it encoded
             await asyncio.sleep(delay_s)
-            delay_s = min(2 * delay_s, RETRY_DELAY_S_MAX)
+            delay_s = RETRY_DELAY_S.after(delay_s)
 
     # --- for `tidegate status` and the monitor
 

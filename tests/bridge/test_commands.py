@@ -19,6 +19,7 @@ from tidegate.errors import ConfigError
 from tidegate_bridge.commands import downlink, ledger
 from tidegate_core.cluster import backup
 from tidegate_edge.event_log.storage.space import Reserve
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, Outcome
 
 
@@ -235,7 +236,7 @@ async def test_core_and_edge_from_backups_give_up_what_must_not_come_twice(site,
 
 @pytest.mark.slow
 async def test_commands_and_answers_need_not_one_free_byte(site, tmp_path, monkeypatch):
-    monkeypatch.setattr("tidegate_edge.event_log.writer.RETRY_MAX_S", 0.1)
+    monkeypatch.setattr("tidegate_edge.event_log.writer.RETRY_S", Backoff(first=0.1, longest=0.1))
     monkeypatch.setattr("tidegate_broker.listeners.endpoint._CLOSE_TIMEOUT_S", 0.5)
     await site.bridge()
     with small_disk(tmp_path, 64 * 2**20) as disk:

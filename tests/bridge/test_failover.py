@@ -1,5 +1,7 @@
 """Tests that edges learn the addresses of all bridges and fail over, with a real edge, bridges and core."""
 
+from dataclasses import replace
+
 import pytest
 from pydantic import ValidationError
 
@@ -57,7 +59,7 @@ async def test_a_connected_edge_learns_of_a_new_bridge_and_uses_it_also_after_a_
 @pytest.mark.slow
 async def test_an_edge_leaves_a_bridge_that_is_connected_but_does_not_answer(site, bridges, monkeypatch):  # noqa: F811
     monkeypatch.setattr(window, "UNANSWERED_MS", 500)
-    monkeypatch.setattr(failover, "SILENCE_S_MIN", 0.5)
+    monkeypatch.setattr(failover, "SILENCE_S", replace(failover.SILENCE_S, first=0.5))
     (_, configured), (_, other) = await bridges(site.port), await bridges(free_port())
     receive = service.UplinkService.receive
 

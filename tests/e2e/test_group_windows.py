@@ -15,6 +15,7 @@ from tests.support.relay import Relay
 from tidegate import Consumer
 from tidegate.watermarks import report_requests
 from tidegate_devtools.local import topology
+from tidegate_runtime.backoff import Backoff
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -57,8 +58,8 @@ async def until(condition):
 
 
 async def test_two_instances_close_every_window_whole_through_an_outage_and_a_rebalance(tmp_path, monkeypatch):
-    for interval in ("FRESH_S", "RETRY_S"):
-        monkeypatch.setattr(report_requests, interval, 1)
+    monkeypatch.setattr(report_requests, "FRESH_S", 1)
+    monkeypatch.setattr(report_requests, "RETRY_S", Backoff(first=1, longest=1))
     core_port, bridge_port, *ports = free_ports(4)
     core, sites, numbers = f"127.0.0.1:{core_port}", dict(zip(("oslo", "lima"), ports, strict=True)), itertools.count()
     (config := tmp_path / "edge.toml").write_text(SETTINGS)

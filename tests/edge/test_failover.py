@@ -2,7 +2,7 @@
 
 import pytest
 
-from tidegate_edge.uplink.failover import SILENCE_S_MAX, SILENCE_S_MIN, Failover
+from tidegate_edge.uplink.failover import SILENCE_S, Failover
 from tidegate_edge.uplink.known_bridges import FILE_NAME, KnownBridges
 from tidegate_runtime.address import Address
 from tidegate_wire.uplink.bridge_list import BRIDGES_MAX, BridgeAddresses, BridgeList
@@ -36,7 +36,7 @@ def test_a_bridge_that_is_no_longer_listed_is_not_tried_again():
 
 def test_the_only_bridge_is_never_left():
     failover = Failover(A, [A])
-    assert not failover.leaves_silent_bridge(10 * SILENCE_S_MAX)
+    assert not failover.leaves_silent_bridge(10 * SILENCE_S.longest)
     assert (failover.failed(), failover.current) == (False, A)
 
 
@@ -45,7 +45,7 @@ def test_silent_bridges_are_left_ever_more_slowly_until_a_batch_gets_through():
     waited = [next(filter(failover.leaves_silent_bridge, range(10_000))) for _ in range(8)]
     assert waited == [15, 30, 60, 120, 240, 480, 900, 900]
     failover.delivered()
-    assert failover.leaves_silent_bridge(SILENCE_S_MIN)
+    assert failover.leaves_silent_bridge(SILENCE_S.first)
 
 
 async def test_the_list_outlives_a_restart_but_not_a_change_of_uplink(tmp_path):

@@ -146,11 +146,11 @@ def test_a_retriable_error_sends_the_chain_again_from_there_in_order() -> None:
     script.welcome(script.connect())
     assert script.ack(batches[1], "not_leader_or_follower", retriable=True) == []
     assert script.ack(batches[2], "out_of_order_sequence_number", retriable=True) == []
-    assert script.wait(RETRY_MS - 1) == []
+    assert script.wait(RETRY_MS.first - 1) == []
     assert script.wait(1) == [SendBatch(number=2), SendBatch(number=3)]
     assert script.ack(batches[1], "not_leader_or_follower", retriable=True) == []
-    assert script.wait(RETRY_MS) == []
-    assert script.wait(RETRY_MS) == [SendBatch(number=2), SendBatch(number=3)]
+    assert script.wait(RETRY_MS.first) == []
+    assert script.wait(RETRY_MS.first) == [SendBatch(number=2), SendBatch(number=3)]
 
 
 def test_a_missing_answer_sends_again_and_silence_leads_to_another_connection() -> None:
@@ -189,7 +189,7 @@ def test_after_a_refusal_the_rest_is_heard_out_before_it_is_cut_again() -> None:
     ]
     assert script.ack(batches[2]) == []  # an earlier copy of it was stored
     script.ack(batches[1], "out_of_order_sequence_number", retriable=True)
-    outputs = script.wait(RETRY_MS)
+    outputs = script.wait(RETRY_MS.first)
     assert outputs == [SendBatch(number=2)]
     assert script.ack(batches[1], "out_of_order_sequence_number", retriable=True) == [
         Settle(cut=3),

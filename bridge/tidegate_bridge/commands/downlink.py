@@ -18,7 +18,7 @@ import structlog
 
 from tidegate_bridge.commands.clock import CommandClock
 from tidegate_bridge.commands.ledger import COMMANDS_KEPT_MS, OUTCOMES_KEPT_MS, CommandLedger, Stage
-from tidegate_bridge.commands.notifications import PAUSE_MAX_MS, Notifications
+from tidegate_bridge.commands.notifications import PAUSE_MS, Notifications
 from tidegate_bridge.commands.outcome_shares import OutcomeShares
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
@@ -338,7 +338,7 @@ class Downlink:
             expected_ms = ledger.expected_by_ms(edge)
             if expected_ms is None:
                 self._notifications.remove(edge)
-            elif edge not in self._deaf and (is_first or expected_ms + PAUSE_MAX_MS < self._clock.now_ms()):
+            elif edge not in self._deaf and (is_first or expected_ms + PAUSE_MS.longest < self._clock.now_ms()):
                 self._send(edge, RING)
 
     async def _catch_up(self, ledger: CommandLedger, cursor: _Cursor) -> None:

@@ -6,8 +6,9 @@ import heapq
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-PAUSE_FIRST_MS: Final = 1_000
-PAUSE_MAX_MS: Final = 60_000
+from tidegate_runtime.backoff import Backoff
+
+PAUSE_MS: Final = Backoff(first=1_000, longest=60_000)
 
 
 class _Turn(NamedTuple):
@@ -44,7 +45,7 @@ class Notifications:
         while self._heap and self._heap[0].due_ms <= now_ms:
             turn = heapq.heappop(self._heap)
             if self._turns.get(turn.edge) is turn:
-                pause_ms = min(PAUSE_MAX_MS, 2 * turn.pause_ms or PAUSE_FIRST_MS)
+                pause_ms = PAUSE_MS.after(turn.pause_ms)
                 self._schedule(_Turn(now_ms + pause_ms, pause_ms, turn.edge))
                 yield turn.edge, not turn.pause_ms
 

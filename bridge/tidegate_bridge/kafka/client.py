@@ -12,12 +12,13 @@ from typing import Any, Final, TypeVar
 
 import structlog
 
-from tidegate_bridge.errors import Backoff, Chance, CoreRefused, CoreUnreachable, refused
+from tidegate_bridge.errors import Chance, CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.limits import ClusterLimits, node_setting, read_node_settings
 from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_runtime.address import Address
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.cluster import OVERDUE_S, ClusterClient
 from tidegate_runtime.kafka_client.connection import ClientOptions
@@ -65,8 +66,8 @@ PRODUCER_IDS_AT_ONCE: Final = 200
 Those use the negative channels, as many as batches do, so that no other request queues up behind them.
 """
 
-RECONNECT: Final = Backoff(first_ms=50, longest_ms=5_000)
-TOPIC_POLL: Final = Backoff(first_ms=20, longest_ms=500)
+RECONNECT_MS: Final = Backoff(first=50, longest=5_000)
+TOPIC_POLL_MS: Final = Backoff(first=20, longest=500)
 
 _RESTORED: Final = "tidegate.restored.ms"
 """A node setting that only the built-in core has."""
@@ -97,7 +98,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
             bootstrap,
             login,
             connect=self._connect,
-            pause_s=lambda failures: RECONNECT.delay_ms(failures, chance) / 1000,
+            pause_s=lambda failures: RECONNECT_MS.jittered(failures, chance) / 1000,
             is_patient=True,
             chance=chance,
         )
@@ -351,7 +352,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
                     ):
                         return found
                     failures += 1
-                    await asyncio.sleep(TOPIC_POLL.delay_ms(failures, self._chance) / 1000)
+                    await asyncio.sleep(TOPIC_POLL_MS.jittered(failures, self._chance) / 1000)
         except TimeoutError as error:
             raise CoreUnreachable(f"topics without a leader: {', '.join(sorted(requested))}") from error
 

@@ -10,9 +10,10 @@ from typing import Final
 
 import structlog
 
-from tidegate_bridge.errors import Backoff, Chance, CoreRefused
+from tidegate_bridge.errors import Chance, CoreRefused
 from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient, Tenure
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
@@ -29,7 +30,7 @@ PROMPT_COMPACTION: Final = {"segment.bytes": str(8 * 1024**2), "min.cleanable.di
 """Compaction leaves the newest segment alone. By default that holds a week or 1 GiB, which each reader has to read."""
 
 TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact"}, configs_if_known=PROMPT_COMPACTION)
-RETRY: Final = Backoff(first_ms=100, longest_ms=5_000)
+RETRY_MS: Final = Backoff(first=100, longest=5_000)
 
 SKIPS_LOGGED_MAX: Final = 20
 SKIPS_INTERVAL_S: Final = 60.0
@@ -97,7 +98,7 @@ class CompactedWriter:
                     _log.warning(
                         "status_not_written", stream=self._stream, keys=len(self._unwritten), reason=str(error)
                     )
-                await asyncio.sleep(RETRY.delay_ms(failures, self._chance) / 1000)
+                await asyncio.sleep(RETRY_MS.jittered(failures, self._chance) / 1000)
 
     async def flush(self) -> None:
         """Write the queued values. They stay queued if the core does not accept them, or if this is cancelled.

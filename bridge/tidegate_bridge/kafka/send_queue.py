@@ -17,8 +17,9 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Final
 
-from tidegate_bridge.errors import Backoff, Chance
+from tidegate_bridge.errors import Chance
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import AckError
@@ -105,8 +106,8 @@ IN_FLIGHT_MAX: Final = 5
 OUT_OF_ORDER_MS: Final = 3_000
 """How long a batch waits for the one before it to come through another bridge, before the edge is asked to rewind."""
 
-RETRY: Final = Backoff(first_ms=50, longest_ms=2_000)
-RETRY_IN_ORDER: Final = Backoff(first_ms=4, longest_ms=200)
+RETRY_MS: Final = Backoff(first=50, longest=2_000)
+RETRY_IN_ORDER_MS: Final = Backoff(first=4, longest=200)
 """The backoff while another bridge has the missing batch, which is a few milliseconds."""
 
 Settled = Callable[[int | None, AckError | None], None]
@@ -216,7 +217,7 @@ class SendQueue:
     def unreachable(self, answer: Answer, now_ms: int) -> None:
         """Handle an unreachable leader: back off, or return all batches to the edge."""
         if self._in_flight:
-            self._hold_until_ms = now_ms + RETRY.delay_ms(1, self._chance)
+            self._hold_until_ms = now_ms + RETRY_MS.jittered(1, self._chance)
         elif self._waiting:
             self._wait_or_give_up(answer, now_ms)
 
@@ -231,8 +232,8 @@ class SendQueue:
             for index, entry in enumerate(given_up):
                 self._finish(entry, None, answer.error if index == 0 else _with_the_first(answer.error))
             return
-        backoff = RETRY_IN_ORDER if in_order else RETRY
-        self._hold_until_ms = now_ms + backoff.delay_ms(self._failures, self._chance)
+        backoff_ms = RETRY_IN_ORDER_MS if in_order else RETRY_MS
+        self._hold_until_ms = now_ms + backoff_ms.jittered(self._failures, self._chance)
 
     def _finish(self, entry: QueuedBatch, offset: int | None, error: AckError | None) -> None:
         del self._known[entry.key]

@@ -15,7 +15,7 @@ from typing import Final
 
 import structlog
 
-from tidegate_bridge.errors import Backoff, Chance, CoreRefused
+from tidegate_bridge.errors import Chance, CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.send_queue import Settled
 from tidegate_bridge.uplink.batch_checks import (
@@ -29,13 +29,14 @@ from tidegate_bridge.uplink.batch_checks import (
 from tidegate_bridge.uplink.births import Births
 from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.stream_finder import StreamFinder
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.uplink.messages import AckError
 
 UNKNOWN_PRODUCER: Final = "unknown_producer_id"
-RETRY: Final = Backoff(first_ms=50, longest_ms=1_000)
+RETRY_MS: Final = Backoff(first=50, longest=1_000)
 
 _log = structlog.get_logger()
 
@@ -148,7 +149,7 @@ class BatchAuthorizer:
                         code = error.code if isinstance(error, CoreRefused) else ErrorCode.network_exception
                         failure = AckError(code=code.name, reason=str(error), retriable=True)
                         failures += 1
-                        await asyncio.sleep(RETRY.delay_ms(failures, self._chance) / 1000)
+                        await asyncio.sleep(RETRY_MS.jittered(failures, self._chance) / 1000)
         return failure
 
     async def _learn(self, batch: CheckedBatch) -> AckError | None:

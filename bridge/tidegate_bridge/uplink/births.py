@@ -16,7 +16,7 @@ import structlog
 
 from tidegate_bridge.errors import Chance, CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import BATCH_BYTES_MAX, RETRY, TOPIC
+from tidegate_bridge.kafka.internal_streams import BATCH_BYTES_MAX, RETRY_MS, TOPIC
 from tidegate_bridge.uplink.allowance import Allowance
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_wire.errors import TidegateError
@@ -118,7 +118,7 @@ class Births:
             if written is not None:
                 written.set()
             if failures:
-                await asyncio.sleep(RETRY.delay_ms(failures, self._chance) / 1000)
+                await asyncio.sleep(RETRY_MS.jittered(failures, self._chance) / 1000)
 
     async def flush(self) -> None:
         """Write the births that wait, in order, into partition 0.

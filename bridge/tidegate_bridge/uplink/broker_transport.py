@@ -31,10 +31,11 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from tidegate_bridge.errors import Backoff, Chance
+from tidegate_bridge.errors import Chance
 from tidegate_bridge.status.edge_roster import EDGES_MAX
 from tidegate_bridge.uplink.service import BridgeStopping, UplinkService
 from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.tls.identity import ClientTls, tls_failure
 from tidegate_wire.errors import ConfigError, UnreachableError
 from tidegate_wire.uplink.topics import FROM_EDGE, PREFIX, ROLL_CALL, UplinkKind, filter_for, parse_topic, topic
@@ -59,7 +60,7 @@ HANDSHAKE_TIMEOUT_S: Final = 5.0
 PROBE_TIMEOUT_S: Final = 2.0
 """How long the test message may take through the broker before the bridge stops using shared subscriptions."""
 
-RECONNECT: Final = Backoff(first_ms=200, longest_ms=30_000)
+RECONNECT_MS: Final = Backoff(first=200, longest=30_000)
 
 _REFUSED: Final = 0x80
 _UNSUPPORTED_PROTOCOL: Final = 0x84
@@ -153,7 +154,7 @@ class BrokerTransport:
                 self._connection = None
                 connection.say_will()
                 await connection.close()
-            await asyncio.sleep(RECONNECT.delay_ms(failures, self._chance) / 1000)
+            await asyncio.sleep(RECONNECT_MS.jittered(failures, self._chance) / 1000)
 
     async def _subscribe(self, connection: _Connection) -> bool:
         """Subscribe to what edges send; returns whether it is shared with other bridges."""

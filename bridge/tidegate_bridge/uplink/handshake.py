@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
-from tidegate_bridge.errors import Backoff, Chance, CoreUnreachable
+from tidegate_bridge.errors import Chance, CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_bridge.uplink.allowance import Allowance
@@ -23,6 +23,7 @@ from tidegate_bridge.uplink.producers import Producers
 from tidegate_bridge.uplink.receipt_checks import ReceiptChecks
 from tidegate_bridge.uplink.rollback_fence import RollbackFence
 from tidegate_bridge.uplink.stream_finder import StreamFinder
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.tasks import cancel_and_wait, spawn_for_client
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.uplink.messages import PARTITION_BATCHES_MAX, Feature, Hello, StreamInfo, Welcome
@@ -50,7 +51,7 @@ PRODUCER_IDS_BURST: Final = 300
 PRODUCER_IDS_PER_S: Final = 0.1
 """One edge's share of new producer ids. An edge needs one at each start, and one after each refused batch."""
 
-RETRY: Final = Backoff(first_ms=100, longest_ms=2_000)
+RETRY_MS: Final = Backoff(first=100, longest=2_000)
 
 _log = structlog.get_logger()
 
@@ -147,7 +148,7 @@ class Handshakes:
             return
         if failures == 1:
             _log.warning("hello_delayed", edge=edge, reason=reason)
-        await asyncio.sleep(RETRY.delay_ms(failures, self._chance) / 1000)
+        await asyncio.sleep(RETRY_MS.jittered(failures, self._chance) / 1000)
 
     async def _take_turn(self, edge: str) -> None:
         async with self._turns, asyncio.timeout(ANSWER_MS / 1000):

@@ -16,6 +16,7 @@ from itertools import islice
 from typing import Final, Self
 
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
 from tidegate_wire.uplink.resumption import OPEN_END, Mark, Reach, read_epochs, read_row
 
@@ -35,9 +36,8 @@ SUCCESSORS_MIN: Final = 5
 Two later ids show that the edge has no batch of it left. The others serve an edge that is restored from a backup.
 """
 
-WRITE_AFTER_S_MIN: Final = 1.0
-WRITE_AFTER_S_MAX: Final = 3_600.0
-"""The interval between writes of a producer's record doubles each time, up to this limit."""
+WRITE_INTERVAL_S: Final = Backoff(first=1.0, longest=3_600.0)
+"""The interval between writes of a producer's record, which doubles each time."""
 
 
 @dataclass(slots=True)
@@ -94,7 +94,7 @@ class _Writing:
     """An edge's producer, whose batches pass this bridge."""
 
     producer_id: int
-    write_after_s: float = WRITE_AFTER_S_MIN
+    write_after_s: float = WRITE_INTERVAL_S.first
     due_s: float | None = None
     """When the producer's record is due to be written, or None if it is up to date."""
     marks: dict[tuple[str, int], Mark] = field(default_factory=dict)
@@ -219,7 +219,7 @@ class ProgressTracker:
         if writing is not None and writing.due_s is not None:
             self._apply_marks(edge)
             self._unwritten.pop(edge, None)
-            writing.due_s, writing.write_after_s = None, min(WRITE_AFTER_S_MAX, 2 * writing.write_after_s)
+            writing.due_s, writing.write_after_s = None, WRITE_INTERVAL_S.after(writing.write_after_s)
             if (value := self._records.get(edge, {}).get(writing.producer_id)) is not None:
                 self._write(str(writing.producer_id), value)
 

@@ -13,9 +13,9 @@ from typing import Final
 
 from tidegate_devtools.local.processes import ComponentFailedError, ComponentProcess, Process, ProcessIdentity, identify
 from tidegate_runtime.address import Address
+from tidegate_runtime.backoff import Backoff
 
-FIRST_S: Final = 0.5
-LONGEST_S: Final = 30.0
+RESTART_S: Final = Backoff(first=0.5, longest=30.0)
 STEADY_S: Final = 60.0
 """A process that has run this long has recovered, so its next exit starts the backoff again."""
 
@@ -26,15 +26,15 @@ class Restarts:
     def __init__(self) -> None:
         self.count = 0
         """How often it was started again."""
-        self._pause_s = FIRST_S
+        self._pause_s = RESTART_S.first
 
     def after(self, ran_s: float) -> float:
         """Return the pause before a restart, for a process that ran for `ran_s`."""
         self.count += 1
         if ran_s >= STEADY_S:
-            self._pause_s = FIRST_S
+            self._pause_s = RESTART_S.first
         pause_s = self._pause_s
-        self._pause_s = min(LONGEST_S, 2 * pause_s)
+        self._pause_s = RESTART_S.after(pause_s)
         return pause_s
 
 

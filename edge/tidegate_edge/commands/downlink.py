@@ -27,6 +27,7 @@ from tidegate_edge.event_log.state import meta_text, stored_meta
 from tidegate_edge.event_log.storage.schema import has_table
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.settings import CommandRule, EdgeSettings
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_wire.errors import RefusedError, TidegateError
@@ -62,8 +63,7 @@ TICK_S: Final = 1.0
 FINISH_TIMEOUT_S: Final = 3.0
 """How long a stopping edge waits for the deliveries that it has begun. That allows a round trip on a slow uplink."""
 CLOSE_TIMEOUT_S: Final = 5.0
-RETRY_FIRST_S: Final = 2.0
-RETRY_MAX_S: Final = 60.0
+RETRY_S: Final = Backoff(first=2.0, longest=60.0)
 """The time from a poll's PUBACK to its retransmission."""
 HANG_UPS_MAX: Final = 3
 """After this many connections in a row have ended during a poll, the edge pauses polling so that events get through.
@@ -182,7 +182,7 @@ class Downlink:
         self._poll: Poll | None = None
         self._poll_due_s = 0.0
         """Infinite until the PUBACK."""
-        self._retry_s = RETRY_FIRST_S
+        self._retry_s = RETRY_S.first
         self._hang_ups = 0
         self._started_s = self._heard_s = self._ticked_s = time.monotonic()
         self._clock = BridgeClock(BootClock())
@@ -276,10 +276,10 @@ class Downlink:
 
     def disconnected(self) -> None:
         """See `CommandReceiver`."""
-        self._send, self._retry_s = None, RETRY_FIRST_S
+        self._send, self._retry_s = None, RETRY_S.first
         if self._poll is not None:
             self._hang_ups += self._poll_due_s == math.inf
-            self._poll_due_s = time.monotonic() + (RETRY_MAX_S if self._hang_ups >= HANG_UPS_MAX else 0)
+            self._poll_due_s = time.monotonic() + (RETRY_S.longest if self._hang_ups >= HANG_UPS_MAX else 0)
             self._hang_ups %= HANG_UPS_MAX
             if self._poll.bytes_max > self._bytes_max:
                 self._poll = None
@@ -290,12 +290,12 @@ class Downlink:
         reply = Reply.decode(payload)
         if reply is None:
             self.mailbox.rung()
-            if self._poll_due_s < math.inf and self._retry_s > 4 * RETRY_FIRST_S:  # the core is back
+            if self._poll_due_s < math.inf and self._retry_s > 4 * RETRY_S.first:  # the core is back
                 self._poll_due_s = min(self._poll_due_s, time.monotonic() + self._retry_s / 8)
         elif any(command.edge != self._edge for command in reply.commands):
             raise UplinkMessageError("reply: it has a command for another edge")
         elif (poll := self._poll) is not None and reply.word == poll.word:
-            self._poll, self._poll_due_s, self._retry_s, self._hang_ups = None, 0.0, RETRY_FIRST_S, 0
+            self._poll, self._poll_due_s, self._retry_s, self._hang_ups = None, 0.0, RETRY_S.first, 0
             self._heard_s = time.monotonic()
             self._clock.set(reply.time_ms)
             self._set_clock()
@@ -333,7 +333,7 @@ class Downlink:
         self._set_clock()
         has_no_clock = not self._clock.is_known
         waits = not mailbox.is_sure and (has_no_clock or self._send is not None or now_s < self._heard_s + ASK_FIRST_S)
-        waits &= has_no_clock or now_s < self._heard_s + RETRY_MAX_S
+        waits &= has_no_clock or now_s < self._heard_s + RETRY_S.longest
         if is_tick := now_s >= self._ticked_s + TICK_S:
             self._ticked_s = now_s
             if not waits:
@@ -354,7 +354,7 @@ class Downlink:
     def _confirmed(self, poll: Poll) -> None:
         if poll is self._poll:
             self._poll_due_s = time.monotonic() + self._retry_s
-            self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+            self._retry_s = RETRY_S.after(self._retry_s)
 
     def _hand(self, endpoint: MqttEndpoint, command: Command) -> None:
         if not command.device:

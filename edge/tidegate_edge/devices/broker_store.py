@@ -28,6 +28,7 @@ from tidegate_edge.event_log.event import Event, Incoming
 from tidegate_edge.event_log.state import LogStats, LossReason
 from tidegate_edge.event_log.transaction import Transaction
 from tidegate_edge.settings import MESSAGE_BYTES_DEFAULT, EdgeSettings
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_wire.errors import TidegateError
@@ -59,8 +60,7 @@ _LOOK_INTERVAL_S: Final = 0.05
 """While a start waits for its fold, it checks this often whether the disk has room for the fold."""
 RELEASE_INTERVAL_S: Final = 1.0
 """Held events that become due within this time share a commit."""
-_LOSS_PAUSE_S_MIN: Final = 5.0
-_LOSS_PAUSE_S_MAX: Final = 600.0
+_LOSS_PAUSE_S: Final = Backoff(first=5.0, longest=600.0)
 _CLOSE_TIMEOUT_S: Final = 5.0
 _OVER_RATE_HINT: Final = "repair the device, or raise the stream's rate limit or its device_burst_s"
 
@@ -242,16 +242,16 @@ class BrokerStore:
         Raises:
             EventLogFailed: the log can't be written.
         """
-        pause_s = _LOSS_PAUSE_S_MIN
+        pause_s = _LOSS_PAUSE_S.first
         while True:
             self.policy_report()
             if self._is_in_use() and not all(self._is_match_saved(*one) for one in self._router.matched):
                 await self._write_withheld()
             if self.screening.withheld.has_losses:
                 await self._write_withheld()
-                pause_s = min(2 * pause_s, _LOSS_PAUSE_S_MAX)
+                pause_s = _LOSS_PAUSE_S.after(pause_s)
             else:
-                pause_s = _LOSS_PAUSE_S_MIN
+                pause_s = _LOSS_PAUSE_S.first
             await asyncio.sleep(pause_s)
 
     async def close(self) -> None:

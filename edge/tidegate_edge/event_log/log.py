@@ -30,6 +30,7 @@ from tidegate_edge.event_log.storage import runs
 from tidegate_edge.event_log.storage.database import Database
 from tidegate_edge.event_log.storage.wear import Wear
 from tidegate_edge.event_log.writer import HUNG_S, Writer
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.private_files import create_private_file
 from tidegate_wire.uplink.event import CLOCK_UNSET, LOSS_STREAM
 
@@ -423,12 +424,13 @@ class EventLog:
             EventLogFailed: the log can't be read or written.
         """
         shortest_s = pause_s = min(max(1.0, age_ms_max / 1000 / 16), EXPIRY_PAUSE_S_MAX / 10)
+        backoff_s = Backoff(first=shortest_s, longest=EXPIRY_PAUSE_S_MAX)
         while True:
             await asyncio.sleep(shortest_s if stream in self.refusing else pause_s)
             lost = self.stats.losses["expired"]
             while not await self.drop_expired(stream):
                 pass
-            pause_s = min(2 * pause_s, EXPIRY_PAUSE_S_MAX) if self.stats.losses["expired"] > lost else shortest_s
+            pause_s = backoff_s.after(pause_s) if self.stats.losses["expired"] > lost else shortest_s
 
     @property
     def commits(self) -> CommitStats:

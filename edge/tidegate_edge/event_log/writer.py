@@ -26,6 +26,7 @@ from tidegate_edge.event_log.state import CommitStats, LogStats
 from tidegate_edge.event_log.storage.database import Database, resolve
 from tidegate_edge.event_log.storage.space import written_bytes
 from tidegate_edge.event_log.storage.wear import WearBudget
+from tidegate_runtime.backoff import Backoff
 
 EVENTS_PER_COMMIT_MAX: Final = 20_000
 """The most events in one transaction, not counting its last group.
@@ -33,8 +34,7 @@ EVENTS_PER_COMMIT_MAX: Final = 20_000
 They take about 100 ms, which bounds the uplink's wait.
 """
 
-RETRY_FIRST_S: Final = 0.1
-RETRY_MAX_S: Final = 5.0
+RETRY_S: Final = Backoff(first=0.1, longest=5.0)
 """How long appends wait, at first and at most, before the log checks again for free space."""
 
 DISK_CHECK_S: Final = 1.0
@@ -130,7 +130,7 @@ class Writer:
         self._is_locked = False
         self._wal_is_pinned = False
         self._disk_checked_s = 0.0
-        self._retry_s = RETRY_FIRST_S
+        self._retry_s = RETRY_S.first
         self.turn = Turn(self._wake_soon)
         self._ended = asyncio.Event()
         self._steps = self._run()
@@ -330,7 +330,7 @@ class Writer:
             return
         timer.cancel()
         if is_retry and self._loop.time() >= timer.when():
-            self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+            self._retry_s = RETRY_S.after(self._retry_s)
         elif not (self._groups or self._changes):
             yield from self._maintain(is_idle=True)
 
@@ -424,7 +424,7 @@ class Writer:
         else:
             self.out_of_space = True
             yield partial(time.sleep, self._retry_s)
-            self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
+            self._retry_s = RETRY_S.after(self._retry_s)
 
     def _maintain(self, *, is_idle: bool) -> Steps:
         wal_bytes = yield partial(self._committer.maintain, is_idle=is_idle)
@@ -447,7 +447,7 @@ class Writer:
             log.error("event_log.appends_wait", cause=blocked, reason=reason, hint=HINTS[blocked])
         else:
             log.info("event_log.appends_resume")
-            self._retry_s = RETRY_FIRST_S
+            self._retry_s = RETRY_S.first
         self._blocked = blocked
 
     def _give_up(self, error: Exception) -> None:

@@ -12,6 +12,7 @@ from typing import Final
 
 from tidegate_edge.upgrade.flow import Baseline, Flow, Readings
 from tidegate_edge.upgrade.installer import Phase, State
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.uplink.upgrade import UpgradeReport, UpgradeRequest, UpgradeState
 
 STEADY_S: Final = 10.0
@@ -28,8 +29,7 @@ ROOM_BYTES: Final = 250_000_000
 """An upgrade with new libraries takes up to this much disk space while it runs."""
 RETRIES_MAX: Final = 100
 """Attempts that fail because the clock is behind don't count. They succeed once it has reached the signature's date."""
-RETRY_FIRST_S: Final = 10.0
-RETRY_MAX_S: Final = 3_600.0
+RETRY_S: Final = Backoff(first=10.0, longest=3_600.0)
 
 _IS_RETRIED: Final = {"logins": True, "readings": False}
 """What an edge may refuse. A device retries its login, so a refusal that does not recur was a mistyped password."""
@@ -242,8 +242,7 @@ class UpgradeProgress:
         if self._retries >= RETRIES_MAX:
             self._end(UpgradeState.FAILED, f"the site gave up after {RETRIES_MAX} attempts: {installer.reason}")
         elif self._retry_at_s == math.inf:
-            doublings = min(self._retries + self._clock_retries, RETRIES_MAX)
-            self._retry_at_s = now_s + min(RETRY_MAX_S, RETRY_FIRST_S * 2**doublings)
+            self._retry_at_s = now_s + RETRY_S.delay(self._retries + self._clock_retries)
             if self.record.asked == "install":  # nothing was installed
                 self.record = replace(self.record, asked="download", installs=self.record.installs - 1)
         elif is_steady and now_s >= self._retry_at_s:

@@ -17,6 +17,7 @@ from typing import Final, Literal
 
 from tidegate_edge.event_log.resend.receipts import NO_OFFSET, NOWHERE, Acknowledgement, Place, Receipts
 from tidegate_edge.uplink.window import Window
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.uplink.messages import Feature, Welcome
 from tidegate_wire.uplink.receipts import (
     NEEDS_SAMPLES,
@@ -31,8 +32,7 @@ from tidegate_wire.uplink.receipts import (
 HELLO_SAMPLES: Final = 1_000
 """A `Hello` takes no further stream once it has this many receipts and samples, which are about 20 kB."""
 
-UNKNOWN_FIRST_MS: Final = 60_000.0
-UNKNOWN_LONGEST_MS: Final = 3_600_000.0
+UNKNOWN_PAUSE_MS: Final = Backoff(first=60_000.0, longest=3_600_000.0)
 """The pause before a check with an unknown result is repeated. It doubles each time."""
 
 REASON_LENGTH_MAX: Final = 500
@@ -84,7 +84,7 @@ class Checks:
         self._window = window
         self._streams = {name: _Stream() for name in sorted(streams, key=window.priority, reverse=True)}
         self._receipts = receipts
-        self._unknown_pause_ms = UNKNOWN_FIRST_MS
+        self._unknown_pause_ms = UNKNOWN_PAUSE_MS.first
 
     def doubt(self) -> bool:
         """Pause all streams until the next check. Return whether one of them was not waiting for that already."""
@@ -145,10 +145,10 @@ class Checks:
         if any(map(_is_waiting, self._streams.values())):
             return now_ms
         if all(stream.stage != "unknown" for stream in self._streams.values()):
-            self._unknown_pause_ms = UNKNOWN_FIRST_MS
+            self._unknown_pause_ms = UNKNOWN_PAUSE_MS.first
             return None
         pause_ms = self._unknown_pause_ms
-        self._unknown_pause_ms = min(UNKNOWN_LONGEST_MS, 2 * pause_ms)
+        self._unknown_pause_ms = UNKNOWN_PAUSE_MS.after(pause_ms)
         return now_ms + pause_ms
 
     def release(self, now_ms: float, name: str) -> None:

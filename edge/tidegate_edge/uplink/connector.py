@@ -22,6 +22,7 @@ from tidegate_edge.uplink.broker_client import (
 )
 from tidegate_edge.uplink.link import FastPings
 from tidegate_runtime.address import Address
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.enrolment.renewal import check_soon
 from tidegate_runtime.proxy import IDLE_S_MIN, ProxyUrl
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, speaks_tls
@@ -29,10 +30,8 @@ from tidegate_wire.errors import ConfigError
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
 from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
 
-PATIENCE_MAX: Final = 16
-"""The limit on the liveness timeout's multiplier, which doubles whenever a connection is abandoned before it has
-settled a batch.
-"""
+PATIENCE: Final = Backoff(first=1, longest=16)
+"""The liveness timeout's multiplier. It doubles whenever a connection is abandoned before it has settled a batch."""
 
 WITHOUT_V5_S: Final = 3_600.0
 """After a broker has ignored an MQTT 5 CONNECT, MQTT 5 is not tried for this long, because the wait would delay every
@@ -88,7 +87,7 @@ class Connector:
         self._make_client = partial(
             BrokerClient, on_message=on_message, on_lost=on_lost, on_look=on_look, fast_pings=fast_pings
         )
-        self._patience = 1
+        self._patience = PATIENCE.first
         self._without_v5_until_s = 0.0
         self._keepalive_s = options.keepalive_s
         self._last: BrokerClient | None = None
@@ -111,11 +110,11 @@ class Connector:
 
     def gave_up_batch(self) -> None:
         """Note that a connection was considered dead while a batch was in flight."""
-        self._patience = min(PATIENCE_MAX, 2 * self._patience)
+        self._patience = PATIENCE.after(self._patience)
 
     def settled_batch(self) -> None:
         """A batch got through."""
-        self._patience = 1
+        self._patience = PATIENCE.first
 
     def _follow_idle_timeout(self) -> None:
         """Ping more often once two tunnels in a row were closed after the same time without traffic."""

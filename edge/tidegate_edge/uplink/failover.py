@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import Final
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.backoff import Backoff
 
-SILENCE_S_MIN: Final = 15.0
-SILENCE_S_MAX: Final = 900.0
+SILENCE_S: Final = Backoff(first=15.0, longest=900.0)
 """How long to stay connected to a bridge that does not answer.
 
 The time doubles whenever the edge leaves such a bridge. If the core is down, all bridges are silent, and every
@@ -22,7 +22,7 @@ class Failover:
     def __init__(self, configured: Address, learned: Iterable[Address]) -> None:
         self.current = self._configured = configured
         self._failed: set[Address] = set()
-        self._silence_s = SILENCE_S_MIN
+        self._silence_s = SILENCE_S.first
         self.learn(learned)
 
     def learn(self, addresses: Iterable[Address]) -> None:
@@ -35,7 +35,7 @@ class Failover:
 
     def delivered(self) -> None:
         """A batch has got its final answer."""
-        self._silence_s = SILENCE_S_MIN
+        self._silence_s = SILENCE_S.first
 
     def failed(self) -> bool:
         """Move on to the next bridge. Return True if that one is untried, and False if it is time to back off."""
@@ -51,5 +51,5 @@ class Failover:
         """Decide whether to give up a connection of this age, on which the bridge does not answer."""
         if self._addresses == [self.current] or connected_s < self._silence_s:
             return False
-        self._silence_s = min(2 * self._silence_s, SILENCE_S_MAX)
+        self._silence_s = SILENCE_S.after(self._silence_s)
         return True

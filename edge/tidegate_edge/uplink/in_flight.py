@@ -10,6 +10,7 @@ from typing import Final, Literal, NamedTuple
 from tidegate_edge.event_log.batches import RecordedBatch
 from tidegate_edge.stream_policy import PRIORITY_DEFAULT
 from tidegate_edge.uplink.outputs import Settle
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 
 
@@ -70,7 +71,7 @@ class Pause:
 
     def extend(self, now_ms: float, worked_ms: float, length_ms_max: float) -> None:
         """Begin the next pause, after a failure on a connection that is known to have worked for `worked_ms`."""
-        self.length_ms = min(length_ms_max, max(PAUSE_FIRST_MS, 2 * self.length_ms))
+        self.length_ms = Backoff(first=PAUSE_FIRST_MS, longest=length_ms_max).after(self.length_ms)
         self.until_ms = now_ms + self.length_ms
         self.steady_ms = max(self.steady_ms, PAUSE_FIRST_MS / 2, 2 * worked_ms)
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from tidegate_edge.stream_policy import PRIORITY_DEFAULT, PRIORITY_MAX
+from tidegate_runtime.backoff import Backoff
 
 FLIGHT_BYTES_MAX: Final = 8 * 1024 * 1024
 """The most bytes of batches in flight.
@@ -104,7 +105,7 @@ class RetransmissionTimeout:
         timeout_ms = START_MS
         if self._smoothed_ms is not None:
             timeout_ms = max(MIN_MS, self._smoothed_ms + 4 * self._variation_ms)
-        return float(min(MAX_MS, timeout_ms * 2 ** min(retries, 16)))
+        return Backoff(first=timeout_ms, longest=MAX_MS).delay(retries) if retries else min(MAX_MS, timeout_ms)
 
 
 class RateCap:

@@ -43,6 +43,7 @@ from tidegate_edge.uplink.in_flight import (
 from tidegate_edge.uplink.link import FlowLimit, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import Notice, Output, Reconnect, SendBatch
 from tidegate_edge.uplink.priorities import Priorities
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 from tidegate_wire.uplink.messages import Ack, AckError, Feature, Welcome
 from tidegate_wire.uplink.receipts import count_near
@@ -56,8 +57,7 @@ PRODUCER_GONE: Final = frozenset({"unknown_producer_id", "invalid_producer_epoch
 SILENT_ROUNDS_MAX: Final = 3
 """After this many rounds of retransmission without any ack, the edge reconnects."""
 
-RETRY_MS: Final = 200.0
-RETRY_MAX_MS: Final = 30_000.0
+RETRY_MS: Final = Backoff(first=200.0, longest=30_000.0)
 """Pause after a retriable error, doubled each time: a partition between two leaders needs seconds."""
 
 STRIKES_MAX: Final = 3
@@ -574,7 +574,7 @@ class Sender:
     def _retry_from(self, now_ms: float, chain: Chain, flight: InFlightBatch) -> None:
         if not flight.is_sent:
             return  # it answers an earlier transmission, and the batch already waits to be resent
-        pause_ms = min(RETRY_MAX_MS, RETRY_MS * 2 ** min(chain.retries, 16))
+        pause_ms = RETRY_MS.delay(chain.retries)
         self._count_round(now_ms, chain)
         chain.not_before_ms = now_ms + pause_ms
         position = chain.flights.index(flight)

@@ -50,6 +50,7 @@ from tidegate_edge.uplink.repairs import Repairs
 from tidegate_edge.uplink.reports import ReportSchedule
 from tidegate_edge.uplink.sender import SizeLimit
 from tidegate_edge.uplink.window import Window
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.enrolment.renewal import check_soon
 from tidegate_runtime.tasks import begin, spawn_awaited
 from tidegate_wire.mqtt.errors import ReasonCode
@@ -195,6 +196,7 @@ class Uplink:
             EventLogFailed, EventLogDamaged: the log can't be read or written.
         """
         failures = unsteady = 0
+        backoff_s = Backoff(first=RECONNECT_FIRST_S, longest=self._options.reconnect_delay_max_s)
         self._work(self._watch_clock())
         try:
             while True:
@@ -218,7 +220,7 @@ class Uplink:
                 if (self._has_left_bridge or not has_answered) and self._failover.failed():
                     await self._pause(random.uniform(0, RECONNECT_FIRST_S))
                     continue
-                delay_max_s = min(self._options.reconnect_delay_max_s, RECONNECT_FIRST_S * 2 ** min(failures, 16))
+                delay_max_s = backoff_s.delay(failures)
                 failures += 1
                 # Full jitter: a thousand edges that lost the same broker do not come back at the same time.
                 await self._pause(random.uniform(0, delay_max_s))

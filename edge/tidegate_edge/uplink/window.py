@@ -198,7 +198,7 @@ class Window:
         granted = {info.name: info.partitions for info in welcome.streams if info.name not in welcome.refused_streams}
         if greeting.pending.wants_producer_id and not self._has_foreign_batches:
             if not self._take_producer(welcome):
-                greeting.answered_in_vain(now_ms + RETRY_MS)
+                greeting.answered_in_vain(now_ms + RETRY_MS.first)
                 return
             self._taking_for = greeting.pending.for_streams.intersection(granted)
         greeting.welcomed()

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.desired.judgement import REPORT_LAG_MS, Correction, Judge, Pages, Site
 from tidegate_runtime.desired.progress import Attempt, Failure, State, Track
 from tidegate_wire.uplink.commands import PAGE_BYTES, UNKNOWN_HANDLER, Outcome, Status, too_old
@@ -20,8 +21,7 @@ EXPIRES_MS: Final = 120_000
 SLOWEST_BYTES_PER_S: Final = 200
 GRACE_MS: Final = 60_000
 """The time that a site has after reconnecting, or after a deadline, to report an outcome."""
-PAUSE_FIRST_MS: Final = 5_000
-PAUSE_MAX_MS: Final = 3_600_000
+PAUSE_MS: Final = Backoff(first=5_000, longest=3_600_000)
 REFUSAL_KEPT_MS: Final = 6 * 3_600_000
 """A refusal costs the site nothing, and its cause may pass. So the gateway asks again, sooner if the edge restarts."""
 _REASON_LENGTH_MAX: Final = 600
@@ -54,7 +54,7 @@ def not_before_ms(request: Correction, site: Site) -> int:
     if last.is_question and last.is_answered and not request.is_question:
         return 0
     repeats = last.repeats if last.session == site.report.session else 0
-    return last.sent_ms + min(PAUSE_MAX_MS, PAUSE_FIRST_MS << min(repeats, 16))
+    return last.sent_ms + PAUSE_MS.delay(repeats)
 
 
 def void_at_ms(attempt: Attempt, connected_ms: int | None) -> float:

@@ -27,6 +27,7 @@ from weakref import WeakKeyDictionary
 import structlog
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.enrolment import ask
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.proxy import ProxyUrl
@@ -35,9 +36,11 @@ from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust, read_certificat
 from tidegate_runtime.tls.rotations import encode_steps, last_number, retired_issuers, steps_file
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
-RETRY_S_MAX: Final = 60.0
+RETRY_S: Final = Backoff(first=1.0, longest=60.0)
 REFUSED_RETRY_S: Final = 3_600.0
 """The retry delay after a refusal or a disk error. It is long because each handshake costs data on a metered link."""
+_WOKEN_S: Final = Backoff(first=0.5, longest=REFUSED_RETRY_S)
+"""The delay of a check that was asked for early."""
 
 SERVER_INTERVAL_S: Final = 5.0
 """How often nodes and bridges ask. They share a network with the bridge, and have to follow a rotation together."""
@@ -112,8 +115,8 @@ async def keep_renewed(
     detects a restored cluster even if it has no copy of the list itself.
     """
     loop, wait = asyncio.get_running_loop(), revoked_in is not None
-    seen, retry_s, said = 0 if wait else None, 0.5, ""
-    pause_s_max, soonest_s = SERVER_INTERVAL_S if is_server else float("inf"), 0.5
+    seen, retry_s, said = 0 if wait else None, 0.0, ""
+    pause_s_max, soonest_s = SERVER_INTERVAL_S if is_server else float("inf"), _WOKEN_S.first
     while True:
         began_s, woken = loop.time(), asyncio.Event()
         try:
@@ -122,19 +125,19 @@ async def keep_renewed(
             if version_file is not None:
                 question["version"] = _read_version(version_file)
             if (answer := await _check_or_follow(identity, ask, question)) is None:
-                soonest_s = 0.5
+                soonest_s = _WOKEN_S.first
                 continue
             if revoked_in is not None and "revoked" in answer:
                 await asyncio.to_thread(REVOKED.save, revoked_in)
             if version_file is not None and "version" in answer:
                 await asyncio.to_thread(replace_file, version_file, str(answer["version"]).encode(), mode=0o644)
-            seen, retry_s, said = answer.get("seen", seen), 0.5, ""
+            seen, retry_s, said = answer.get("seen", seen), 0.0, ""
             if "certificate" in answer and successors_in(identity.certificate):
                 continue  # after years offline, many renewals are due
             pause_s = min(max(answer.get("again_s", REFUSED_RETRY_S), 1.0), pause_s_max)
             if await _is_woken(woken, pause_s * random.uniform(0.5, 1.0)):
                 await asyncio.sleep(soonest_s)
-                soonest_s = min(2 * soonest_s, REFUSED_RETRY_S)  # whatever wakes it may go on doing so
+                soonest_s = _WOKEN_S.after(soonest_s)  # whatever wakes it may go on doing so
         except (TidegateError, OSError) as error:
             if str(error) != said:
                 said = str(error)
@@ -142,7 +145,8 @@ async def keep_renewed(
                 _log.warning(
                     event, reason=said, hint=getattr(error, "hint", "give this component write access to that folder")
                 )
-            retry_s = 1.0 if loop.time() - began_s > RETRY_S_MAX else min(2 * retry_s, RETRY_S_MAX, pause_s_max)
+            has_lasted = loop.time() - began_s > RETRY_S.longest
+            retry_s = RETRY_S.first if has_lasted else min(RETRY_S.after(retry_s), pause_s_max)
             pause_s = retry_s if isinstance(error, UnreachableError | ConfigError) else REFUSED_RETRY_S
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.0))
 

@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 import structlog
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.files import file_stamp
 from tidegate_runtime.tls.certificates import REVOKED, Certificate, Serial, pem_blocks, revoked_serials, subject_and_key
 from tidegate_runtime.tls.rotations import Step, read_steps, retired_issuers, steps_file, trusted_after
@@ -450,10 +451,11 @@ def certificate_expiries() -> tuple[CertificateExpiry, ...]:
 async def watch_certificates() -> None:
     """Log a daily warning for each certificate that expires within a week or has expired, until cancelled."""
     said: dict[Path, int] = {}
-    pause_s = 1.0
+    backoff_s = Backoff(first=1.0, longest=3_600.0)
+    pause_s = backoff_s.first
     while True:
         await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, 3_600)  # often at first, while start-up loads more files
+        pause_s = backoff_s.after(pause_s)  # often at first, while start-up loads more files
         for path, one in certificates_in_use():
             days = (one.ends - datetime.now(UTC)) // timedelta(days=1)
             if days < 7 and said.get(path) != days:

@@ -22,8 +22,9 @@ from tidegate.reading.offset_lookup import OffsetLookup
 from tidegate.reading.stream_discovery import StreamDiscovery
 from tidegate.rollback.commit_record import CommitRecord
 from tidegate.rollback.jump_lookup import JumpLookup
+from tidegate_runtime.backoff import Backoff
 
-_FIRST_ANSWER_S: Final = 0.5
+_ANSWER_S: Final = Backoff(first=0.5, longest=float("inf"))
 """How long to wait for the first answer before checking whether the core has refused the client."""
 
 _log = logging.getLogger("tidegate.consumer")
@@ -82,7 +83,7 @@ class ReaderConnection:
     def connect(self) -> None:
         """Wait until the core answers. librdkafka reports a refused login only to a poll, and keeps retrying."""
         end_s = time.monotonic() + self.options.timeout_s
-        wait_s = _FIRST_ANSWER_S
+        wait_s = _ANSWER_S.first
         with kafka_errors.translated(self.identity):
             while True:
                 try:
@@ -96,7 +97,7 @@ class ReaderConnection:
                         raise KafkaException(self.failure) from error
                     if is_last_try or self.stop.is_set():
                         raise
-                    wait_s *= 2  # a slow link needs one long wait, not several short ones
+                    wait_s = _ANSWER_S.after(wait_s)  # a slow link needs one long wait, not several short ones
                 else:
                     self._has_connected = True
                     return

@@ -10,6 +10,7 @@ from heapq import nsmallest
 from typing import Final
 
 from tidegate.watermarks.complete_times import Times
+from tidegate_runtime.backoff import Backoff
 from tidegate_wire.uplink.status_report import StatusReport, Watch
 
 FRESH_S: Final = 40.0
@@ -20,7 +21,7 @@ DRAINING_S: Final = 5.0
 """The same, if those events are from a backlog."""
 EAGER_PER_S_MAX: Final = 20
 """In a larger fleet, those two intervals grow, so that they never cause more reports than this."""
-RETRY_S: Final = 10.0
+RETRY_S: Final = Backoff(first=10.0, longest=FRESH_S)
 REQUESTS_PER_S_MAX: Final = 400
 """Spreads a large fleet's reports over time. It keeps 16,000 edges fresh."""
 
@@ -65,7 +66,7 @@ class _Asked:
     freed: int
     full_answers: int
     """How many requests in a row got no brief report. An older edge or bridge always answers with a full one."""
-    retry_s: float = RETRY_S
+    retry_s: float = RETRY_S.first
 
 
 class FreshRequests:
@@ -81,7 +82,7 @@ class FreshRequests:
         if report is None or not report.online or report.metered or report.watched is None:
             return
         freed, interval_s = sum(one.freed for one in report.streams), FRESH_S
-        full_answers = 0 if before is None or report.brief else before.full_answers + (before.retry_s > RETRY_S)
+        full_answers = 0 if before is None or report.brief else before.full_answers + (before.retry_s > RETRY_S.first)
         if freed != (before.freed if before else None) and full_answers < _FULL_ANSWERS_MAX:
             age_ms = report.time_ms - (report.oldest_event_time_ms or report.time_ms)
             eager_s = DRAINING_S if age_ms > (report.linger_ms or 0) + _BACKLOG_AGE_MS else ACTIVE_S
@@ -98,5 +99,5 @@ class FreshRequests:
         late = nsmallest(count, ((one.due_s, edge) for edge, one in self._edges.items() if one.due_s <= now_s))
         for _, edge in late:
             one = self._edges[edge]
-            one.due_s, one.retry_s = now_s + one.retry_s, min(2 * one.retry_s, FRESH_S)
+            one.due_s, one.retry_s = now_s + one.retry_s, RETRY_S.after(one.retry_s)
         return [Watch(edges=tuple(edge for _, edge in late), for_ms=_WATCH_MS, brief=True)] if late else []

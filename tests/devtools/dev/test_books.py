@@ -8,17 +8,17 @@ from hypothesis import strategies as st
 
 from tidegate_devtools.dev.data_dir import Stored
 from tidegate_devtools.dev.environment import StatusLine
-from tidegate_devtools.dev.process_supervisor import FIRST_S, LONGEST_S, STEADY_S, Restarts
+from tidegate_devtools.dev.process_supervisor import RESTART_S, STEADY_S, Restarts
 from tidegate_devtools.dev.verifying_consumer import SequenceCheck
 
 
 def test_pauses_double_up_to_a_limit_and_start_over_after_a_steady_run() -> None:
     restarts = Restarts()
     pauses = [restarts.after(0.1) for _ in range(9)]
-    assert pauses[:3] == [FIRST_S, 2 * FIRST_S, 4 * FIRST_S]
+    assert pauses[:3] == [RESTART_S.first, 2 * RESTART_S.first, 4 * RESTART_S.first]
     assert pauses == sorted(pauses)
-    assert pauses[-1] == LONGEST_S
-    assert restarts.after(STEADY_S) == FIRST_S
+    assert pauses[-1] == RESTART_S.longest
+    assert restarts.after(STEADY_S) == RESTART_S.first
     assert restarts.count == 10
 
 
