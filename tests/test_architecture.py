@@ -80,6 +80,7 @@ SANS_IO = (
     "wire/tidegate_wire/kafka/acls.py",
     "admin/tidegate_admin/desired/following.py",
     "runtime/tidegate_runtime/backoff.py",
+    "runtime/tidegate_runtime/token_bucket.py",
     "runtime/tidegate_runtime/desired/*.py",
     "runtime/tidegate_runtime/kafka_client/configs.py",
     "runtime/tidegate_runtime/kafka_client/conversation.py",

@@ -19,6 +19,7 @@ from tidegate_alarms.destination import Destination
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.settings import Notify
 from tidegate_runtime.backoff import Backoff
+from tidegate_runtime.token_bucket import TokenBucket
 
 BURST_MESSAGES: Final = 10
 RETRY_S: Final = Backoff(first=1.0, longest=60.0)
@@ -27,18 +28,9 @@ SENT_KEY: Final = "sent/"
 _log = structlog.get_logger()
 
 
-class RateLimit:
-    """Allows a burst, and then an even rate."""
-
-    def __init__(self, per_hour: int) -> None:
-        self._interval_s = 3600 / per_hour
-        self._burst_s = (min(BURST_MESSAGES, per_hour) - 1) * self._interval_s
-        self._free_s = 0.0
-
-    def count(self, now_s: float) -> float:
-        """Count a message, and return how long the next one must wait."""
-        self._free_s = max(self._free_s, now_s) + self._interval_s
-        return max(0.0, self._free_s - self._burst_s - now_s)
+def rate_limit(per_hour: int) -> TokenBucket:
+    """Return a bucket with a token for each message. Its clock counts seconds."""
+    return TokenBucket(burst=min(BURST_MESSAGES, per_hour), rate=per_hour / 3600)
 
 
 def notifiers_of(tables: Sequence[Notify]) -> list[Notifier]:
@@ -66,8 +58,7 @@ class Notifier:
         self.failure = ""
         self._settings = settings
         self._records_max, per_hour = (100, 3600) if self._destination.is_webhook else (10_000, 60)
-        self._limit = RateLimit(settings.messages_per_hour_max or per_hour)
-        self._next_s = 0.0
+        self._limit = rate_limit(settings.messages_per_hour_max or per_hour)
         self._lock = asyncio.Lock()
 
     async def run(self, cluster: Cluster, journal: Journal, open_alarms: Sequence[Alarm]) -> None:
@@ -85,19 +76,20 @@ class Notifier:
                         alarms.append(Alarm.decode(event.payload))
                 await self.send(alarms)
                 await journal.store({self.key: consumer.checkpoints[partition].encode()})
-                await asyncio.sleep(self._next_s - time.monotonic())  # meanwhile, the next message collects records
+                await asyncio.sleep(self._limit.wait(time.monotonic()))  # meanwhile, the next message collects records
 
     async def send(self, alarms: Sequence[Alarm]) -> None:
         """Send one message about the records that this destination wants, and try until it is confirmed."""
         if not (wanted := [alarm for alarm in alarms if self._settings.wants(alarm.rule)]):
             return
         async with self._lock:
-            await asyncio.sleep(self._next_s - time.monotonic())
+            await asyncio.sleep(self._limit.wait(time.monotonic()))
             delay_s = RETRY_S.first
             while not await self._attempt(wanted):
                 await asyncio.sleep(delay_s)
                 delay_s = RETRY_S.after(delay_s)
-            self._next_s = time.monotonic() + self._limit.count(time.monotonic())
+            self._limit.refill(time.monotonic())
+            self._limit.take(1)
 
     def send_test(self) -> None:
         """Try once to send a test message. Raises `UnreachableError`."""

@@ -11,7 +11,7 @@ from tidegate.errors import UnreachableError
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.findings import Problem, Problems
 from tidegate_alarms.messages import compose
-from tidegate_alarms.notifier import Notifier, RateLimit, notifiers_of
+from tidegate_alarms.notifier import Notifier, notifiers_of, rate_limit
 from tidegate_alarms.settings import AlarmSettings, Notify
 
 
@@ -104,9 +104,15 @@ def test_a_flood_fits_one_message_and_does_not_bury_the_rare_alarm():
 
 
 def test_the_rate_limit_allows_a_burst_and_recovers():
-    limit = RateLimit(60)
-    assert [limit.count(100) for _ in range(10)] == [0] * 9 + [60]
-    assert (limit.count(160), limit.count(5000)) == (60, 0)
+    limit = rate_limit(60)
+
+    def wait_after_message(now_s):
+        limit.refill(now_s)
+        limit.take(1)
+        return limit.wait(now_s)
+
+    assert [wait_after_message(100) for _ in range(10)] == [0] * 9 + [60]
+    assert (wait_after_message(160), wait_after_message(5000)) == (60, 0)
 
 
 def test_a_problem_must_last_and_is_cleared_only_when_it_is_seen_to_be_gone():

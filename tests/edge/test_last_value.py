@@ -255,14 +255,14 @@ def test_after_a_crash_at_any_time_each_last_value_is_stored_or_had_qos_0_and_is
 
 @pytest.mark.parametrize("then", ["crash", "stop", "budget"])
 async def test_a_qos_0_event_beyond_the_budget_is_lost_only_if_the_edge_crashes_first(tmp_path, monkeypatch, then):
-    monkeypatch.setattr(withheld, "HELD_BURST_BYTES", 0)
+    monkeypatch.setattr(withheld, "HELD_BURST_BYTES", 1)
     async with opened(tmp_path, interval_s_min=999) as (store, log):
         for value in (1, 2, 3, 4):
             await store.append([message(value)], [])
         if then == "stop":
             await store.close()
         elif then == "budget":
-            monkeypatch.undo()
+            store.screening.withheld._budget.tokens = 1
             await store.release_held()
     async with opened(tmp_path) as (store, log):
         await store.close()

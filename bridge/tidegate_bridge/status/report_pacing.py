@@ -11,6 +11,8 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from tidegate_runtime.token_bucket import TokenBucket
+
 REPORTS_PER_S: Final = 150
 """Enough for 750 watched edges. The reports of 10,000 edges that connect at once take about a minute."""
 
@@ -45,7 +47,8 @@ class ReportPacing:
         self._handle = handle
         self._waiting: OrderedDict[str, Report] = OrderedDict()
         self._waiting_bytes = 0
-        self._allowed = float(REPORTS_BURST)
+        self._allowed = TokenBucket(burst=REPORTS_BURST, rate=REPORTS_PER_S)
+        self._passed_s = 0.0
 
     def put(self, report: Report) -> None:
         """Take a report. It replaces the edge's waiting one, and keeps that one's place."""
@@ -64,12 +67,13 @@ class ReportPacing:
 
     def passed(self, seconds: float) -> None:
         """Handle the reports that this much time allows."""
-        self._allowed = min(REPORTS_BURST, self._allowed + seconds * REPORTS_PER_S)
+        self._passed_s += seconds
+        self._allowed.refill(self._passed_s)
         self._handle_allowed()
 
     def flush(self) -> None:
         """Handle all waiting reports, because the bridge stops."""
-        self._allowed = len(self._waiting)
+        self._allowed.tokens = len(self._waiting)
         self._handle_allowed()
 
     async def run(self) -> None:
@@ -79,8 +83,8 @@ class ReportPacing:
             self.passed(ROUND_S)
 
     def _handle_allowed(self) -> None:
-        while self._waiting and (self._allowed >= 1 or self._waiting_bytes > WAITING_BYTES_MAX):
+        while self._waiting and (self._allowed.tokens >= 1 or self._waiting_bytes > WAITING_BYTES_MAX):
             _, report = self._waiting.popitem(last=False)
             self._waiting_bytes -= len(report.payload)
-            self._allowed = max(0.0, self._allowed - report.weight)
+            self._allowed.take(report.weight, debt_max=0)
             self._handle(report)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final, NamedTuple
 
+from tidegate_runtime.token_bucket import TokenBucket
+
 BUCKETS_MAX: Final = 20_000
-"""The most buckets, which take about 6 MiB.
+"""The most buckets, which take about 8 MiB.
 
 The device that has been silent longest is forgotten, and so gets a full allowance.
 """
@@ -21,10 +23,10 @@ class RateRule(NamedTuple):
 
 
 class RateLimiter:
-    """For each stream and device, it keeps how many seconds of each rate the device has used in advance."""
+    """For each stream and device, it keeps a bucket for each rate. A token is one second at that rate."""
 
     def __init__(self) -> None:
-        self._buckets: OrderedDict[int, tuple[float, float, float]] = OrderedDict()
+        self._buckets: OrderedDict[int, tuple[TokenBucket, TokenBucket]] = OrderedDict()
 
     def admits(
         self, rule: RateRule, stream: str, device: str, size_bytes: int, now_s: float, *, must: bool = False
@@ -34,13 +36,15 @@ class RateLimiter:
         The last event may overdraw the allowance, so that an event that is larger than the whole burst can pass too.
         """
         key = hash((stream, device))  # a client id can be long
-        events_s, bytes_s, then_s = self._buckets.pop(key, (0.0, 0.0, now_s))
-        events_s, bytes_s = max(0.0, events_s - (now_s - then_s)), max(0.0, bytes_s - (now_s - then_s))
-        is_admitted = must or max(events_s, bytes_s) < rule.burst_s * (1 - 1e-9)
-        if is_admitted:
-            events_s += 1 / rule.events_per_s if rule.events_per_s else 0.0
-            bytes_s += size_bytes / rule.bytes_per_s if rule.bytes_per_s else 0.0
-        self._buckets[key] = (events_s, bytes_s, now_s)
+        if (buckets := self._buckets.pop(key, None)) is None:
+            buckets = TokenBucket(burst=rule.burst_s, rate=1.0), TokenBucket(burst=rule.burst_s, rate=1.0)
+        events_s, bytes_s = self._buckets[key] = buckets
+        events_left_s, bytes_left_s, rounding_s = events_s.refill(now_s), bytes_s.refill(now_s), rule.burst_s * 1e-9
+        is_admitted = must or (events_left_s > rounding_s and bytes_left_s > rounding_s)
+        if is_admitted and rule.events_per_s:
+            events_s.take(1 / rule.events_per_s)
+        if is_admitted and rule.bytes_per_s:
+            bytes_s.take(size_bytes / rule.bytes_per_s)
         if len(self._buckets) > BUCKETS_MAX:
             self._buckets.popitem(last=False)
         return is_admitted

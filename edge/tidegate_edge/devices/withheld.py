@@ -16,6 +16,7 @@ from typing import Final
 
 from tidegate_broker.storage.journal import Loss, Row
 from tidegate_edge.event_log.event import Event
+from tidegate_runtime.token_bucket import TokenBucket
 
 TABLE: Final = "withheld"
 COLUMNS: Final = ("stream, cause, device", "events, size_bytes, topic")
@@ -68,7 +69,7 @@ class Withheld:
         self._unsaved: OrderedDict[tuple[str, bytes], tuple[int, Event]] = OrderedDict()
         self._unsaved_at_commit: dict[tuple[str, bytes], tuple[int, Event] | None] = {}
         """The former values of those that have changed since the last commit."""
-        self._budget_used_until_s = float("-inf")
+        self._budget = TokenBucket(burst=HELD_BURST_BYTES, rate=HELD_BYTES_PER_S)
         for row in rows:
             self._put(row[:3], row[3:])
         for stream, cause, device in [key for key in self._rows if key[1] == _UNSAVED]:
@@ -206,11 +207,11 @@ class Withheld:
         self.commit()
 
     def _can_save(self, now_s: float, overdraft_bytes: int = 0) -> bool:
-        used_bytes = (self._budget_used_until_s - now_s) * HELD_BYTES_PER_S
-        return bool(self._unsaved) and used_bytes < HELD_BURST_BYTES + overdraft_bytes
+        return bool(self._unsaved) and self._budget.tokens_at(now_s) > -overdraft_bytes
 
     def _spend(self, now_s: float, size_bytes: int) -> None:
-        self._budget_used_until_s = max(self._budget_used_until_s, now_s) + size_bytes / HELD_BYTES_PER_S
+        self._budget.refill(now_s)
+        self._budget.take(size_bytes)
 
     def _save_oldest(self) -> int:
         """Returns the size of the saved event."""

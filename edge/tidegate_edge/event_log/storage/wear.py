@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from tidegate_broker.connections.pace import WINDOW_MIN
+from tidegate_runtime.token_bucket import TokenBucket
 
 DAY_S: Final = 86_400
 
@@ -55,7 +56,7 @@ class WearBudget:
         self._bytes_per_day = bytes_per_day
         self._bytes_per_s = bytes_per_day / DAY_S
         self._interval_s_max = interval_ms_max / 1000
-        self._credit_bytes = self._bytes_per_s * BURST_S
+        self._credit = TokenBucket(burst=self._bytes_per_s * BURST_S, rate=self._bytes_per_s)
         self._opened_s = self._written_s = now_s
         self._written_bytes = 0
         self._recent_bytes = 0.0
@@ -68,13 +69,14 @@ class WearBudget:
         """How long `wrote` may wait: no longer than the credit is sure to last."""
         if not self._bytes_per_day:
             return COUNT_INTERVAL_S_MAX
-        return min(COUNT_INTERVAL_S_MAX, max(COUNT_INTERVAL_S_MIN, self._credit_bytes / BURST_BYTES_PER_S_MAX))
+        return min(COUNT_INTERVAL_S_MAX, max(COUNT_INTERVAL_S_MIN, self._credit.tokens / BURST_BYTES_PER_S_MAX))
 
     def wrote(self, now_s: float, size_bytes: int) -> None:
         """Record the bytes that were written to disk since the last call."""
         spent = min(size_bytes, (now_s - self._written_s) * (BURST_BYTES_PER_S_MAX + self._bytes_per_s))
         debt_max = 2 * self._interval_s_max * self._bytes_per_s  # cap the debt that delaying could not avoid
-        self._credit_bytes = max(-debt_max, self._credit(now_s) - spent)
+        self._credit.refill(now_s)
+        self._credit.take(spent, debt_max=debt_max)
         self._recent_bytes = self._recent(now_s) + size_bytes
         self._written_bytes += size_bytes
         self._written_s = now_s
@@ -82,7 +84,7 @@ class WearBudget:
     def stored(self, senders: Iterable[tuple[str, int]]) -> None:
         """Record a stored group. Each part gives its device, and how many of its events await an acknowledgement."""
         self._is_device_behind = False
-        if self._credit_bytes < 0:
+        if self._credit.tokens < 0:
             waiting: dict[str, int] = {}
             for device, count in senders:
                 waiting[device] = waiting.get(device, 0) + count
@@ -90,7 +92,7 @@ class WearBudget:
 
     def gather_s(self, now_s: float, *, is_awaited: bool = True) -> float:
         """How long to batch a group that begins now. A device with a full window is not delayed, so it catches up."""
-        debt = 0.0 if self._credit_bytes >= 0 or self._is_device_behind else -self._credit(now_s)
+        debt = 0.0 if self._credit.tokens >= 0 or self._is_device_behind else -self._credit.tokens_at(now_s)
         self._interval_s = min(self._interval_s_max, debt / self._bytes_per_s) if debt > 0 else 0.0
         if self._interval_s and is_awaited:
             self._delayed_s = now_s
@@ -102,9 +104,6 @@ class WearBudget:
         per_day = round(self._recent(now_s) / seen_s * DAY_S)
         is_delaying = now_s - self._delayed_s < DELAYING_S
         return Wear(self._written_bytes, per_day, self._bytes_per_day, round(1000 * self._interval_s), is_delaying)
-
-    def _credit(self, now_s: float) -> float:
-        return min(self._bytes_per_s * BURST_S, self._credit_bytes + (now_s - self._written_s) * self._bytes_per_s)
 
     def _recent(self, now_s: float) -> float:
         return self._recent_bytes * math.exp((self._written_s - now_s) / AVERAGE_S)

@@ -30,6 +30,7 @@ from tidegate_core.cluster.replication.transport.messages import (
 )
 from tidegate_core.errors import OffsetOutOfRange, PartitionClosed, PartitionError
 from tidegate_core.raft.messages import ReplicaKey
+from tidegate_runtime.token_bucket import TokenBucket
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
@@ -66,23 +67,17 @@ class Throttle:
     """A token bucket that all recovering followers share, so that recovery leaves bandwidth for new records."""
 
     def __init__(self, bytes_per_s: int) -> None:
-        self._bytes_per_s = bytes_per_s
-        self._burst_bytes = max(int(bytes_per_s * BURST_S), 1)
-        self._room = float(self._burst_bytes)
-        self._at_ms = 0
+        self._bucket = TokenBucket(burst=max(int(bytes_per_s * BURST_S), 1), rate=bytes_per_s / 1000)
         self.pause_s = BURST_S / 2
         """How long to wait before asking the throttle again."""
 
     def allowed(self, now_ms: int) -> int:
         """Bytes that may be sent now; not positive if nothing may."""
-        elapsed_ms = max(now_ms - self._at_ms, 0)
-        self._at_ms = now_ms
-        self._room = min(self._room + elapsed_ms * self._bytes_per_s / 1000, self._burst_bytes)
-        return int(self._room)
+        return int(self._bucket.refill(now_ms))
 
     def take(self, size_bytes: int) -> None:
         """Count sent bytes. One batch may exceed the allowance, and the excess is deducted later."""
-        self._room -= size_bytes
+        self._bucket.take(size_bytes)
 
 
 class FollowerSessions:
