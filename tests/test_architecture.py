@@ -63,6 +63,7 @@ SANS_IO = (
     "edge/tidegate_edge/uplink/drain.py",
     "edge/tidegate_edge/uplink/in_flight.py",
     "edge/tidegate_edge/uplink/priorities.py",
+    "edge/tidegate_edge/uplink/reconnects.py",
     "edge/tidegate_edge/uplink/reports.py",
     "edge/tidegate_edge/uplink/sender.py",
     "edge/tidegate_edge/uplink/window.py",

@@ -23,10 +23,10 @@ from tidegate_devtools.local.topology import STREAM
 from tidegate_edge.uplink.broker_client import GREETING_TIMEOUT_S
 from tidegate_edge.uplink.link import RetransmissionTimeout
 from tidegate_edge.uplink.outputs import Reconnect
+from tidegate_edge.uplink.reconnects import RECONNECT_FIRST_S, STEADY_S
 from tidegate_edge.uplink.reports import LOOK_INTERVAL_S, QUIET_INTERVAL_S
 from tidegate_edge.uplink.sender import RETRY_MS, SILENT_ROUNDS_MAX
 from tidegate_edge.uplink.settings import UplinkSettings
-from tidegate_edge.uplink.uplink import RECONNECT_FIRST_S, STEADY_S
 from tidegate_edge.uplink.window import Handshake
 from tidegate_runtime.backoff import Backoff
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId

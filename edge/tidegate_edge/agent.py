@@ -35,8 +35,8 @@ from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import SOFTWARE, EdgeStatus
 from tidegate_edge.uplink import Uplink, UplinkOptions
 from tidegate_edge.uplink.certificate_checks import CertificateChecks
+from tidegate_edge.uplink.reconnects import RECONNECT_FIRST_S
 from tidegate_edge.uplink.repairs import release_resends
-from tidegate_edge.uplink.uplink import RECONNECT_FIRST_S
 from tidegate_runtime.address import Address
 from tidegate_runtime.tasks import first_of, spawn
 from tidegate_runtime.tls.identity import ServerTls
@@ -285,7 +285,7 @@ class Agent:
         }
 
     def _uplink_bytes_max(self) -> int | None:
-        return None if self.running is None else self.running.uplink.batch_bytes_max
+        return None if self.running is None else self.running.uplink.forwarder.batch_bytes_max
 
     def _uplink_options(self) -> UplinkOptions:
         settings = self._settings

@@ -266,8 +266,8 @@ def _of_screening(screening: Screening) -> list[Reading]:
 
 
 def _of_uplink(uplink: Uplink) -> list[Reading]:
-    batches, size_bytes = uplink.in_flight
-    rtt_ms, drain_s = uplink.round_trip_ms, uplink.drain_s
+    batches, size_bytes = uplink.forwarder.in_flight
+    rtt_ms, drain_s = uplink.forwarder.round_trip_ms, uplink.forwarder.drain_s
     condition = uplink.condition
     sent, received = condition.bytes_per_day
     offset_ms = condition.clock_offset_ms

@@ -31,7 +31,7 @@ from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
 from tidegate_broker.password_file import PasswordHash
 from tidegate_devtools.local.amqtt_broker import amqtt_broker
 from tidegate_edge.metrics import uplink_details
-from tidegate_edge.uplink import broker_client, connector, health, link, reports, uplink, window
+from tidegate_edge.uplink import broker_client, connector, health, link, reconnects, reports, uplink, window
 from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.mqtt.packets import ProtocolVersion
@@ -91,7 +91,7 @@ async def test_a_bridges_limit_is_lowered_under_a_batch_on_its_way(site, is_stor
             await site.all_arrive(edge)
             relay.swallow(up=not is_stored, down=True)
             await site.publish(edge, 15)
-            await until(lambda: edge.uplink.in_flight[0])
+            await until(lambda: edge.uplink.forwarder.in_flight[0])
             await site.until_read("events", lambda values: len(values) == (16 if is_stored else 1))
             relay.cut()
             await stop(bridge)
@@ -314,7 +314,7 @@ async def test_an_upgraded_edge_inherits_receipts_and_reports_no_loss_before_the
 
 async def test_the_pause_grows_after_connections_that_end_soon_after_their_welcome(site, monkeypatch):
     longest_s = []
-    monkeypatch.setattr(uplink, "STEADY_S", TIMEOUT_S)
+    monkeypatch.setattr(reconnects, "STEADY_S", TIMEOUT_S)
     monkeypatch.setattr(uplink, "random", SimpleNamespace(uniform=lambda _, most: longest_s.append(most) or 0))
     await site.bridge()
     async with site.edge(reconnect_delay_max_s=3) as edge:

@@ -46,7 +46,7 @@ def _state_of(uplink: Uplink) -> str:
 
 async def _backlog_of(uplink: Uplink, log: EventLog) -> dict[str, object]:
     age_ms = await log.backlog_age_ms()
-    stats, drain_s = log.stats, uplink.drain_s
+    stats, drain_s = log.stats, uplink.forwarder.drain_s
     return {
         "backlog/events": stats.events,
         "backlog/bytes": stats.used_bytes,
