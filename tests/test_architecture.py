@@ -36,6 +36,8 @@ SANS_IO = (
     "bridge/tidegate_bridge/commands/ledger.py",
     "bridge/tidegate_bridge/kafka/api.py",
     "bridge/tidegate_bridge/kafka/send_queue.py",
+    "bridge/tidegate_bridge/status/uplink_stats.py",
+    "bridge/tidegate_bridge/uplink/report_intake.py",
     "bridge/tidegate_bridge/uplink/producer_progress.py",
     "devtools/tidegate_devtools/dev/control.py",
     "devtools/tidegate_devtools/dev/state.py",

@@ -309,7 +309,7 @@ class BridgeMetrics:
         """All of its metrics."""
         service = self._service
         stats = service.stats
-        batches, size_bytes = service.in_flight
+        batches, size_bytes = service.batches.in_flight
         return [
             BATCHES.of(stats.batches),
             STORED_BATCHES.of(stats.stored),
@@ -318,21 +318,21 @@ class BridgeMetrics:
             REFUSED.by(stats.refused),
             UNREADABLE.of(stats.unreadable),
             PASSED_OVER.of(stats.passed_over),
-            PRODUCE_SECONDS.of(service.produce_seconds),
+            PRODUCE_SECONDS.of(service.own_reports.produce_seconds),
             IN_FLIGHT_BATCHES.of(batches),
             IN_FLIGHT_BYTES.of(size_bytes),
             TRANSPORT_UP.of(self._transport.is_up),
             CORE_CONNECTIONS.of(service.core_connections),
             OPEN_COMMANDS.by({stage.name.lower(): count for stage, count in service.downlink.count_open().items()}),
             COMMAND_OUTCOMES.by({status.value: service.downlink.written[status] for status in Status}),
-            ADMITS_EDGES.of(not service.closed_because()),
-            EDGE_REFUSED.by(dict.fromkeys(islice(service.refused_edges(), EDGES_SHOWN_MAX), 1)),
-            EDGE_UNREPORTED.by(dict.fromkeys(service.unreported_sites(), 1)),
+            ADMITS_EDGES.of(not service.sites.closed_because()),
+            EDGE_REFUSED.by(dict.fromkeys(islice(service.sites.refused_edges(), EDGES_SHOWN_MAX), 1)),
+            EDGE_UNREPORTED.by(dict.fromkeys(service.sites.unreported_sites(), 1)),
             MACHINES_WAITING.by(
                 {
-                    "approval": len([*service.waiting()]),
-                    "name": len([*service.contested()]),
-                    "token": len(service.spent_tokens.current(time.monotonic())),
+                    "approval": len([*service.sites.waiting()]),
+                    "name": len([*service.sites.contested()]),
+                    "token": len(service.sites.spent_tokens.current(time.monotonic())),
                 }
             ),
             SITES_DIFFERING.by(service.convergence.count_differences()),
@@ -347,7 +347,7 @@ class BridgeMetrics:
         unreachable = await self._core_failure()
         if unreachable:
             missing.append(f"the core does not answer: {unreachable}")
-        batches, _ = self._service.in_flight
+        batches, _ = self._service.batches.in_flight
         details = {"edges_online": self._service.roster.online, "batches_in_flight": batches}
         return Readiness(missing=tuple(missing), details=details)
 

@@ -82,8 +82,8 @@ async def _listen(
         gate=gate,
     )
     service = UplinkService(settings, transport.publish, chance=chance)
-    service.closed_because = lambda: gate.closed_because
-    service.further_warnings = warnings
+    service.sites.closed_because = lambda: gate.closed_because
+    service.own_reports.further_warnings = warnings
     fence = ClusterFence(service.client, cluster_file(settings))
     async with (
         service,
@@ -114,7 +114,7 @@ async def _listen(
             _log.info("bridge_listens", address=listening, core=settings.core)
             raise await fence.until_closed()
         finally:
-            await service.drain()
+            await service.batches.drain()
             if sites is not None:
                 sites.listener.close()  # the shared port closes only after its connections
             await transport.close()
@@ -134,8 +134,8 @@ async def _subscribe(
 
     service = UplinkService(settings, transport.publish, chance=chance)
     gate = UplinkGate()
-    service.closed_because = lambda: gate.closed_because or ("" if transport.is_up else _NO_BROKER)
-    service.further_warnings = warnings
+    service.sites.closed_because = lambda: gate.closed_because or ("" if transport.is_up else _NO_BROKER)
+    service.own_reports.further_warnings = warnings
     fence = ClusterFence(service.client, cluster_file(settings))
     async with (
         service,
@@ -160,7 +160,7 @@ async def _subscribe(
                 raise closed.result()
         finally:
             closed.cancel()
-            await service.drain()
+            await service.batches.drain()
             running.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await running

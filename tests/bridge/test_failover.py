@@ -11,7 +11,7 @@ from tests.bridge.real_site import site  # noqa: F401 # a fixture
 from tests.support.ports import free_port
 from tests.support.waiting import until  # a fixture
 from tidegate_bridge.settings import BridgeSettings
-from tidegate_bridge.status import bridge_directory
+from tidegate_bridge.status import bridge_directory, own_reports
 from tidegate_bridge.status.bridge_directory import FORGOTTEN_MS, Advertisement, BridgeDirectory, current_bridges
 from tidegate_bridge.status.edge_roster import EdgeRoster
 from tidegate_bridge.uplink import service
@@ -23,7 +23,7 @@ from tidegate_wire.uplink.status_report import StatusReport
 @pytest.fixture
 async def bridges(site, monkeypatch):  # noqa: F811
     """A function that starts a bridge and returns its task and its address."""
-    monkeypatch.setattr(service, "REPORT_INTERVAL_S", 0.2)
+    monkeypatch.setattr(own_reports, "REPORT_INTERVAL_S", 0.2)
     monkeypatch.setattr(bridge_directory, "POLL_S", 0.1)
 
     async def start(port):
@@ -64,7 +64,8 @@ async def test_an_edge_leaves_a_bridge_that_is_connected_but_does_not_answer(sit
     receive = service.UplinkService.receive
 
     def receive_unless_configured(self, edge, kind, payload, done=lambda: None, **more):
-        return done() if self._advertised[0] == configured else receive(self, edge, kind, payload, done, **more)
+        is_configured = self.own_reports._advertised[0] == configured
+        return done() if is_configured else receive(self, edge, kind, payload, done, **more)
 
     async with site.edge() as edge:
         await until(lambda: has_learned(site, configured, other))

@@ -15,8 +15,8 @@ from tests.support.waiting import until
 from tidegate_bridge.kafka import batch_search
 from tidegate_bridge.kafka import client as kafka_client
 from tidegate_bridge.kafka.client import KafkaClient
+from tidegate_bridge.uplink.batch_intake import BatchIntake
 from tidegate_bridge.uplink.producer_progress import ProgressTracker
-from tidegate_bridge.uplink.service import UplinkService
 
 
 async def kafka_forgets(address, stream, partition=1):
@@ -71,7 +71,7 @@ async def check_returning_site(address, stage, monkeypatch, *, bridge_crashes, b
         bridge = await site.bridge(stream_partitions=2)
         with monkeypatch.context() as patched:
             acks = []
-            patched.setattr(UplinkService, "_send_ack", lambda _self, _edge, ack: acks.append(ack))
+            patched.setattr(BatchIntake, "_send_ack", lambda _self, _edge, ack: acks.append(ack))
             if bridge_crashes:
                 patched.setattr(ProgressTracker, "stored", lambda *_: None)
             async with site.edge(default_stream=stream) as edge:

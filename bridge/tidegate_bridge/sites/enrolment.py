@@ -112,14 +112,14 @@ class Sites:
         """The components that have reported another step than the bridge's, with the step that they were told."""
         self._lacks_retirement = False
         service.directory.rotation_step = lambda: self._step
-        service.shut_out = self._list.known.removed
-        service.joined, self._has_reported = self._joined_sites, service.has_reported
-        self._contested, self._spent_tokens = ContestedNames(), service.spent_tokens
+        service.sites.shut_out = self._list.known.removed
+        service.sites.joined, self._has_reported = self._joined_sites, service.sites.has_reported
+        self._contested, self._spent_tokens = ContestedNames(), service.sites.spent_tokens
         self._unlisted: dict[str, Certificate] = {}
         """The sites that have connected with a certificate whose join the list lacks, as after a restore."""
-        service.waiting = lambda: self._list.listed.waiting()  # noqa: PLW0108 # a restore replaces `listed`
+        service.sites.waiting = lambda: self._list.listed.waiting()  # noqa: PLW0108 # a restore replaces `listed`
         service.convergence.site_list = lambda: self._list.listed if self._list.has_read else None
-        service.contested = lambda: self._contested.current(time.monotonic())
+        service.sites.contested = lambda: self._contested.current(time.monotonic())
         self._superseded = SupersededCertificates(service.roster)
         gate.checks.append(self._check_listed)
         self._servers = Servers(settings, service.client, self._list)

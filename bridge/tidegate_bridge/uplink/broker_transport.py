@@ -33,7 +33,8 @@ from paho.mqtt.reasoncodes import ReasonCode
 
 from tidegate_bridge.errors import Chance
 from tidegate_bridge.status.edge_roster import EDGES_MAX
-from tidegate_bridge.uplink.service import BridgeStopping, UplinkService
+from tidegate_bridge.uplink.batch_intake import BridgeStopping
+from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.tls.identity import ClientTls, tls_failure
@@ -339,9 +340,9 @@ class _Connection:
                 if parsed is None or parsed[1] not in FROM_EDGE:
                     self._acknowledge(message)
                     continue
-                if not service.has_room:
+                if not service.batches.has_room:
                     try:
-                        await service.room()
+                        await service.batches.room()
                     except BridgeStopping:
                         await asyncio.Event().wait()  # answers keep going out until the caller cancels this
                 service.receive(

@@ -120,7 +120,7 @@ class EndpointTransport:
 
     def _refused(self, edge: str, reason: str) -> None:
         if self._service is not None:
-            self._service.refusals.refused(edge, CONNECTION, reason, time.monotonic())
+            self._service.sites.refusals.refused(edge, CONNECTION, reason, time.monotonic())
 
     def _offers(self) -> tuple[tuple[str, str], ...]:
         answers_checks = self._service is not None and self._service.certificate_checks is not None
@@ -145,8 +145,8 @@ class EndpointTransport:
             if parsed[1] is UplinkKind.CHECK:
                 service.receive_check(parsed[0], message.payload, self._endpoint.certificate(message.client_id))
                 continue
-            if not service.has_room:
-                await service.room()
+            if not service.batches.has_room:
+                await service.batches.room()
             service.receive(*parsed, message.payload, peer=self._endpoint.peer(message.client_id))
         if strangers:
             raise PublishRefused(strangers.keys(), next(iter(strangers.values())))

@@ -280,7 +280,7 @@ async def test_a_failed_check_and_a_dry_run_change_nothing(clusters, monkeypatch
 
 @pytest.mark.slow
 async def test_a_bridge_blocks_a_move_and_stays_off_the_old_cluster_until_that_is_reopened(clusters, monkeypatch):
-    monkeypatch.setattr("tidegate_bridge.uplink.service.REPORT_INTERVAL_S", 0.05)
+    monkeypatch.setattr("tidegate_bridge.status.own_reports.REPORT_INTERVAL_S", 0.05)
     a, stage, address = clusters.a, Stage(clusters.stages["a"].directory / "bridges"), clusters.addresses["a"]
     stage.directory.mkdir()
     await stage.bridge(address, bridge_id="bridge-1")

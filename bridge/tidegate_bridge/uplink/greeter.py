@@ -1,0 +1,89 @@
+"""Reads an edge's `Hello`, and sends its `Welcome`. Between the two, `handshake` asks the core."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from typing import Final
+
+from tidegate_bridge.commands.downlink import Downlink
+from tidegate_bridge.settings import BridgeSettings
+from tidegate_bridge.status.bridge_directory import BridgeDirectory
+from tidegate_bridge.status.edge_roster import EdgeRoster
+from tidegate_bridge.status.refusals import Refusals
+from tidegate_bridge.status.uplink_stats import RefusalLog
+from tidegate_bridge.uplink.batch_intake import Publish
+from tidegate_wire.uplink.messages import Feature, Hello, UplinkMessageError, Welcome
+from tidegate_wire.uplink.topics import UplinkKind, topic
+
+HELLO_BYTES_MAX: Final = 256 * 1024
+"""The largest `Hello`, which holds a thousand streams with the longest names that Kafka allows."""
+
+NAME_LENGTH_MAX: Final = 128
+"""The longest instance name or address that an edge may report."""
+
+
+def read_hello(edge: str, payload: bytes, peer: str) -> Hello:
+    """Decode an edge's `Hello`, and add the address that it came from. Raises `UplinkMessageError`."""
+    if len(payload) > HELLO_BYTES_MAX:
+        raise UplinkMessageError(f"hello: {len(payload)} bytes; the limit is {HELLO_BYTES_MAX}")
+    hello = Hello.decode(payload)
+    if hello.edge != edge:
+        raise UplinkMessageError("hello: it names another edge than its topic does")
+    own = hello.address[:NAME_LENGTH_MAX]
+    address = f"{peer} ({own})" if peer and own else peer or own
+    return replace(hello, address=address, instance=hello.instance[:NAME_LENGTH_MAX])
+
+
+def _features(settings: BridgeSettings) -> set[Feature]:
+    features = set(Feature) - {Feature.ROLL_CALL, Feature.BRIDGES}
+    if settings.broker is not None:
+        features.add(Feature.ROLL_CALL)
+    if settings.listen and (settings.advertise or settings.site_authority):  # other bridges need no right to read
+        features.add(Feature.BRIDGES)
+    return features
+
+
+class Greeter:
+    """Negotiates the features, detects duplicate edge ids, and announces each welcomed edge within the bridge."""
+
+    def __init__(
+        self,
+        settings: BridgeSettings,
+        publish: Publish,
+        *,
+        roster: EdgeRoster,
+        directory: BridgeDirectory,
+        downlink: Downlink,
+        refusals: Refusals,
+        refusal_log: RefusalLog,
+    ) -> None:
+        self.features = _features(settings)
+        self._publish = publish
+        self._roster = roster
+        self._directory = directory
+        self._downlink = downlink
+        self._refusals = refusals
+        self._refusal_log = refusal_log
+
+    def send_welcome(self, hello: Hello, welcome: Welcome) -> None:
+        """Complete the answer to a `Hello`, and publish it."""
+        twin = self._roster.hello(hello.edge, hello.instance, hello.address, time.monotonic()) if hello.instance else ""
+        if twin:
+            self._refusal_log.once(
+                "edge_twin", hello.edge, "twin", f"another edge has this id: {hello.address} and {twin}"
+            )
+        else:
+            self._refusal_log.resolved(hello.edge, "twin")
+        self._refusals.welcomed(hello.edge, welcome.refused_streams, time.monotonic())
+        welcome = replace(
+            welcome,
+            session=hello.session,
+            features=tuple(sorted(self.features.intersection(hello.features))),
+            time_ms=time.time_ns() // 1_000_000,
+            address=hello.address,
+            twin_address=twin,
+        )
+        self._publish(topic(hello.edge, UplinkKind.WELCOME), welcome.encode())
+        self._directory.greeted(hello.edge, takes_list=Feature.BRIDGES in welcome.features)
+        self._downlink.greeted(hello.edge, knows_commands=Feature.COMMANDS in hello.features)
