@@ -10,7 +10,7 @@ from tidegate_edge.event_log import Refusal, RefuseEvent
 from tidegate_edge.uplink.backlog import Backlog
 from tidegate_edge.uplink.encoder import BatchEncoder
 from tidegate_edge.uplink.outputs import BuildBatchSet
-from tidegate_edge.uplink.sender import SizeLimit
+from tidegate_edge.uplink.oversized import SizeLimit
 from tidegate_wire.records import BatchHeader
 
 LIMIT = SizeLimit(4_000, "a test's")

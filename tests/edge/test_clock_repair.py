@@ -14,7 +14,7 @@ from tidegate_edge.event_log.clock.clock_repair import TrueTime
 from tidegate_edge.uplink import health
 from tidegate_edge.uplink.backlog import Backlog
 from tidegate_edge.uplink.outputs import BuildBatchSet, Settle
-from tidegate_edge.uplink.sender import SizeLimit
+from tidegate_edge.uplink.oversized import SizeLimit
 from tidegate_runtime.address import Address
 from tidegate_runtime.kernel_clock import KernelClock, read_kernel_clock
 from tidegate_wire.records import read_records

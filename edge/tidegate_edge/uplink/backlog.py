@@ -31,7 +31,7 @@ from tidegate_edge.uplink.outputs import (
     Settle,
     TakeProducer,
 )
-from tidegate_edge.uplink.sender import SizeLimit
+from tidegate_edge.uplink.oversized import SizeLimit
 from tidegate_runtime.tasks import spawn_awaited
 from tidegate_wire.identifiers import BatchSequence, EventSequence
 from tidegate_wire.records import SEQUENCE_MAX

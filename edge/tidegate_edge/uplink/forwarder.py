@@ -29,7 +29,7 @@ from tidegate_edge.uplink.outputs import (
     Settle,
     TakeProducer,
 )
-from tidegate_edge.uplink.sender import SizeLimit
+from tidegate_edge.uplink.oversized import SizeLimit
 from tidegate_edge.uplink.window import Window
 from tidegate_wire.mqtt.errors import ReasonCode
 from tidegate_wire.uplink.messages import Batch

@@ -33,7 +33,8 @@ from tidegate_edge.uplink.outputs import (
     StartRepair,
     TakeProducer,
 )
-from tidegate_edge.uplink.sender import RETRY_MS, STREAM_NOT_ALLOWED, Sender, SizeLimit
+from tidegate_edge.uplink.oversized import SizeLimit
+from tidegate_edge.uplink.sender import RETRY_MS, STREAM_NOT_ALLOWED, Sender
 from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.records import SEQUENCE_MAX
 from tidegate_wire.uplink.messages import Ack, Welcome
@@ -159,12 +160,13 @@ class Window:
         self._outputs: list[Output] = []
         self.flow = FlowLimit({stream.priority for stream in self._streams.values()}, bytes_per_s_max)
         self._sender = Sender(self._streams, self._outputs, self.flow)
+        self._chains = self._sender.chains
         self.timeout = self._sender.timeout
         if last_producer_id is not None:
             self._used.append(last_producer_id)
         for batch in in_flight:
             self._used.append(batch.producer_id)
-            self._sender.add(InFlightBatch(batch, TRIES_UNKNOWN, is_inherited=True))
+            self._chains.add(InFlightBatch(batch, TRIES_UNKNOWN, is_inherited=True))
 
     # Inputs ---------------------------------------------------------------------------------------------------------
 
@@ -214,7 +216,7 @@ class Window:
                     reason = welcome.refused_streams.get(
                         stream.name, "the bridge's handshake response does not list the stream"
                     )
-                    self._sender.notice("uplink.stream_not_granted", stream=stream.name, reason=reason)
+                    self._chains.notice("uplink.stream_not_granted", stream=stream.name, reason=reason)
         self._now_ms = now_ms
 
     def hello_by(self, time_ms: float) -> None:
@@ -236,13 +238,13 @@ class Window:
         """
         stream = self._streams[name]
         stream.is_paused, stream.repair = False, "due"
-        self._sender.return_lost(stream, held)
+        self._chains.return_lost(stream, held)
 
     def checked(self, name: str, *, was_deleted: bool) -> None:
         """Note a check's result. A deleted stream explains a forgotten producer id, and has none of its batches."""
         stream = self._streams[name]
         if was_deleted:
-            self._sender.possible_duplicates -= stream.doubted_events
+            self._chains.possible_duplicates -= stream.doubted_events
         stream.doubted_events = 0
 
     def repaired(self, now_ms: float, name: str) -> None:
@@ -294,7 +296,7 @@ class Window:
         state.measured(records, encoded_bytes, size_bytes)
         state.unbatched_since_ms = now_ms
         for batch in batches:
-            self._sender.add(InFlightBatch(batch, 0, encoded_bytes=encoded_bytes * batch.size_bytes // size_bytes))
+            self._chains.add(InFlightBatch(batch, 0, encoded_bytes=encoded_bytes * batch.size_bytes // size_bytes))
             if state.producer is not None and batch.producer_id == state.producer[0]:
                 following = (batch.base_sequence + batch.record_count) % (SEQUENCE_MAX + 1)
                 state.base_sequences[batch.partition] = BatchSequence(following)
@@ -308,7 +310,7 @@ class Window:
 
     def settled(self, now_ms: float, cut: int) -> None:
         """Note that the log has settled a batch set."""
-        self._sender.settled(cut)
+        self._chains.settled(cut)
         self._now_ms = now_ms
 
     def tick(self, now_ms: float) -> None:
@@ -383,7 +385,7 @@ class Window:
     @property
     def possible_duplicates(self) -> int:
         """How many events were sent again although the core may have had them."""
-        return self._sender.possible_duplicates
+        return self._chains.possible_duplicates
 
     @property
     def link_event_bytes(self) -> dict[str, float]:
@@ -397,7 +399,7 @@ class Window:
             self._unanswered_since_ms = now_ms
 
     def _say_hello(self, now_ms: float, greeting: Handshake) -> None:
-        if greeting.pending is not None and self._sender.is_sending_since(greeting.sent_ms):
+        if greeting.pending is not None and self._chains.is_sending_since(greeting.sent_ms):
             # The `Hello` is queued after a batch, which may take minutes. The connection's liveness check applies.
             greeting.deadline_ms, self._unanswered_since_ms = now_ms + HELLO_TIMEOUT_MS, None
         if greeting.pending is None and self.is_welcomed and self._sender.steady_check_ms() <= now_ms:
@@ -442,10 +444,10 @@ class Window:
         before, self._cluster = self._cluster, cluster or self._cluster
         if before in ("", self._cluster):
             return
-        in_doubt = self._sender.unanswered_events()
-        self._sender.possible_duplicates += in_doubt
-        self._sender.notice("uplink.cluster_changed", cluster=cluster, before=before, possible_duplicates=in_doubt)
-        self._sender.return_all()
+        in_doubt = self._chains.unanswered_events()
+        self._chains.possible_duplicates += in_doubt
+        self._chains.notice("uplink.cluster_changed", cluster=cluster, before=before, possible_duplicates=in_doubt)
+        self._chains.return_all()
         self._taking_for = frozenset()
         self._has_foreign_batches = self._cutting is not None or any(one.batch_sets for one in self._streams.values())
 
@@ -454,7 +456,7 @@ class Window:
             return False
         producer_id = ProducerId(welcome.producer_id)
         if producer_id in self._used:
-            self._sender.notice("uplink.producer_id_used_before", producer_id=producer_id, bridge=welcome.bridge)
+            self._chains.notice("uplink.producer_id_used_before", producer_id=producer_id, bridge=welcome.bridge)
             return False
         self._used.append(producer_id)
         self._taking = (producer_id, ProducerEpoch(welcome.producer_epoch))
@@ -507,7 +509,7 @@ class Window:
     def _awaits_producer(self, stream: StreamWindow) -> bool:
         """Whether the stream's events wait only for the next producer id. Its `Hello` can't overtake a batch."""
         is_changing = stream.is_paused or stream.producer is None or stream.has_earlier_batches
-        return is_changing and stream.is_waiting and not self._sender.is_retrying(stream)
+        return is_changing and stream.is_waiting and not self._chains.is_retrying(stream)
 
     def _is_due(self, stream: StreamWindow, welcome: Welcome) -> bool:
         """Whether the stream's next batch is to be built as soon as the link has room."""
