@@ -81,7 +81,7 @@ SANS_IO = (
     "admin/tidegate_admin/state/rates.py",
     "admin/tidegate_admin/state/reports.py",
     "admin/tidegate_admin/state/feed.py",
-    "admin/tidegate_admin/state/model.py",
+    "admin/tidegate_admin/state/model/*.py",
     "wire/tidegate_wire/kafka/acls.py",
     "admin/tidegate_admin/desired/following.py",
     "runtime/tidegate_runtime/backoff.py",
