@@ -49,6 +49,7 @@ SANS_IO = (
     "core/tidegate_core/cluster/metadata/assignments.py",
     "core/tidegate_core/cluster/metadata/image.py",
     "core/tidegate_core/cluster/metadata/topic_settings.py",
+    "core/tidegate_core/cluster/replication/election/own_leaderships.py",
     "core/tidegate_core/cluster/replication/transport/codec.py",
     "core/tidegate_core/cluster/replication/transport/fields.py",
     "core/tidegate_core/cluster/replication/transport/messages.py",

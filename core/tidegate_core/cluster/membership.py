@@ -145,7 +145,7 @@ class Membership:
     async def _reconcile_once(self) -> bool:
         """Reconcile this node with the metadata, and return whether it has all its assigned replicas."""
         image = self.image
-        self._replicas.set_nodes(self._set_addresses())
+        self._replicas.leaderships.set_nodes(self._set_addresses())
         wanted = wanted_replicas(image, self._node_id, self._default_settings)
         is_complete = self._is_complete()
         deleted, self._deleted = self._deleted, set()
@@ -153,7 +153,7 @@ class Membership:
         if is_complete:
             if not self._is_caught_up.is_set():
                 self._is_caught_up.set()
-                self._replicas.set_nodes(self._set_addresses())
+                self._replicas.leaderships.set_nodes(self._set_addresses())
             self._replicas.forget_topics({topic_id for topic_id in deleted if image.is_deleted(topic_id)})
         else:
             self._deleted |= deleted

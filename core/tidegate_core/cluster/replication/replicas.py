@@ -18,13 +18,14 @@ from uuid import UUID
 
 import structlog
 
-from tidegate_core.cluster.replication.election.leader_directory import Announcer, LeaderDirectory
+from tidegate_core.cluster.replication.election.leader_directory import LeaderDirectory
+from tidegate_core.cluster.replication.election.own_leaderships import OwnLeaderships
 from tidegate_core.cluster.replication.election.vote_store import VoteStore
 from tidegate_core.cluster.replication.election.voting import Elections
 from tidegate_core.cluster.replication.fetch.follower import LeaderFetcher
 from tidegate_core.cluster.replication.fetch.leader import FollowerSessions, Snapshots, Throttle
 from tidegate_core.cluster.replication.hosted_replica import NOTHING_COMMITTED, Deadlines, HostedReplica
-from tidegate_core.cluster.replication.placement.node_health import DiskSpace, Followers, HealthMonitor
+from tidegate_core.cluster.replication.placement.node_health import DiskSpace, HealthMonitor
 from tidegate_core.cluster.replication.rollback.detector import RollbackDetector
 from tidegate_core.cluster.replication.rollback.losses import LossJudge
 from tidegate_core.cluster.replication.rollback.marker import RollbackMarker, RollbackMarkerWriter
@@ -138,7 +139,6 @@ class ReplicaManager:
             now_ms=self.now_ms,
             timeout_ms=rules.request_timeout_ms,
         )
-        self.announcer = Announcer(network, self._leaderships, rules.request_timeout_ms, address)
         self._deadlines = Deadlines(self._due)
         self._watch = HealthMonitor(
             node_id,
@@ -150,7 +150,18 @@ class ReplicaManager:
             now_ms=self.now_ms,
             timing=rules.timing,
         )
-        self.followers = Followers(self.sessions, self._watch, self.announcer, self.now_ms)
+        self.leaderships = OwnLeaderships(
+            node_id,
+            self._hosted,
+            self.leaders,
+            network,
+            sessions=self.sessions,
+            watch=self._watch,
+            now_ms=self.now_ms,
+            timeout_ms=rules.request_timeout_ms,
+            address=address,
+        )
+        self.announcer, self.followers = self.leaderships.announcer, self.leaderships.followers
         self._reading: asyncio.Task[None] | None = None
         self._sealer = RollbackMarkerWriter(node_id, seal, self._hosted, votes)
         self.past = RollbackDetector(self._hosted, settle=self.settle, halt=self._mark_failed)
@@ -238,10 +249,6 @@ class ReplicaManager:
         if topic_ids:
             self._votes.forget_topics(topic_ids)
             self.leaders.forget_topics(topic_ids)
-
-    def set_nodes(self, nodes: Iterable[NodeId]) -> None:
-        """Set the nodes that receive leadership announcements."""
-        self.announcer.set_nodes(node for node in nodes if node != self.node_id)
 
     def host(self, partition: Partition, *, is_new: bool, is_lost: bool) -> HostedReplica:
         """Start hosting a replica.
@@ -356,7 +363,7 @@ class ReplicaManager:
                     return
             self._elections.begin_epoch(hosted, partition.voters)
         self.leaders.found_again(hosted.key, replica.epoch)
-        self._announce(hosted)
+        self.leaderships.announce(hosted)
 
     def begin_epoch(self, hosted: HostedReplica) -> None:
         """Write the first record of this leader's epoch if it is missing. Appends wait for that record.
@@ -389,15 +396,6 @@ class ReplicaManager:
 
     # --- who leads
 
-    def _announce(self, hosted: HostedReplica) -> None:
-        self.leaders.heard(self._leadership(hosted))
-        self.announcer.changed(hosted.key)
-
-    def _leadership(self, hosted: HostedReplica) -> Leadership:
-        voters = hosted.partition.voters
-        in_sync = tuple(voter for voter in voters if voter == self.node_id or self.followers.is_in_sync(hosted, voter))
-        return Leadership(hosted.key, hosted.replica.epoch, self.node_id, voters, in_sync)
-
     def is_alive(self, node: NodeId) -> bool:
         """Return whether a node, which may be this one, has answered within the last few seconds."""
         return not self.announcer.is_silent(node)
@@ -421,20 +419,6 @@ class ReplicaManager:
     def leads_any(self) -> bool:
         """Whether this node leads a partition."""
         return any(hosted.replica.is_leader for hosted in self._hosted.values())
-
-    def announce_changes(self) -> None:
-        """Announce the partitions whose in-sync replicas have changed."""
-        for hosted in self._hosted.values():
-            if hosted.replica.is_leader and self.leaders.get(hosted.key) != self._leadership(hosted):
-                self._announce(hosted)
-
-    def _leaderships(self, keys: Iterable[ReplicaKey] | None) -> list[Leadership]:
-        wanted = self._hosted if keys is None else keys
-        return [
-            self._leadership(hosted)
-            for key in wanted
-            if (hosted := self._hosted.get(key)) is not None and hosted.replica.is_leader
-        ]
 
     def _on_leaderships(self, sender: NodeId, message: Leaderships) -> PeerResponse:
         if message.begins:
@@ -597,7 +581,7 @@ class ReplicaManager:
         hosted.replica.on_synced()
         self.settle(hosted)
         self._elections.begin_epoch(hosted, set(voters) - set(before))
-        self._announce(hosted)
+        self.leaderships.announce(hosted)
 
     def resign(self, hosted: HostedReplica, to: NodeId | None) -> None:
         """Resign as leader. `to`, or else the most up-to-date follower, is the first to stand for election."""

@@ -79,7 +79,7 @@ class LeaderBalancer:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(ROUND_S)
-            self._replicas.announce_changes()
+            self._replicas.leaderships.announce_changes()
             for hosted in self._replicas.hosted_replicas:
                 if hosted.partition.log.damage is not None and hosted.key not in self._handing_over:
                     self._repair(hosted, hosted.partition.log.damage)
