@@ -16,14 +16,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from itertools import takewhile
 
-from tidegate_edge.uplink.in_flight import (
-    BatchSet,
-    Chain,
-    ChainKey,
-    Fate,
-    InFlightBatch,
-    StreamWindow,
-)
+from tidegate_edge.uplink.in_flight import BatchSet, Chain, ChainKey, Fate, InFlightBatch, StreamWindow
 from tidegate_edge.uplink.outputs import Notice, Output
 from tidegate_edge.uplink.priorities import Priorities
 from tidegate_wire.uplink.receipts import count_near

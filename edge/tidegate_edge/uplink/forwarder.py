@@ -7,15 +7,9 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Final
 
-from tidegate_edge.event_log import (
-    EventLog,
-    LogStats,
-    Refusal,
-)
+from tidegate_edge.event_log import EventLog, LogStats, Refusal
 from tidegate_edge.uplink.backlog import Backlog
-from tidegate_edge.uplink.broker_client import (
-    BrokerClient,
-)
+from tidegate_edge.uplink.broker_client import BrokerClient
 from tidegate_edge.uplink.checks import Checks
 from tidegate_edge.uplink.connector import Connector
 from tidegate_edge.uplink.drain import DrainEstimate, backlog_bytes
@@ -23,12 +17,7 @@ from tidegate_edge.uplink.failover import Failover
 from tidegate_edge.uplink.health import Condition
 from tidegate_edge.uplink.inbox import Inbox, monotonic_ms
 from tidegate_edge.uplink.link import MIN_MS
-from tidegate_edge.uplink.outputs import (
-    BuildBatchSet,
-    SendBatch,
-    Settle,
-    TakeProducer,
-)
+from tidegate_edge.uplink.outputs import BuildBatchSet, SendBatch, Settle, TakeProducer
 from tidegate_edge.uplink.oversized import SizeLimit
 from tidegate_edge.uplink.window import Window
 from tidegate_wire.mqtt.errors import ReasonCode

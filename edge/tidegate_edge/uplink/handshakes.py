@@ -7,20 +7,14 @@ import socket
 from dataclasses import replace
 from functools import partial
 
-from tidegate_edge.event_log import (
-    EventLog,
-)
+from tidegate_edge.event_log import EventLog
 from tidegate_edge.uplink.backlog import Backlog, Resumption
-from tidegate_edge.uplink.broker_client import (
-    BrokerClient,
-)
+from tidegate_edge.uplink.broker_client import BrokerClient
 from tidegate_edge.uplink.checks import Checks, Finding
 from tidegate_edge.uplink.connector import UplinkOptions
 from tidegate_edge.uplink.health import Condition, Reporter
 from tidegate_edge.uplink.inbox import Inbox, monotonic_ms
-from tidegate_edge.uplink.outputs import (
-    SendHello,
-)
+from tidegate_edge.uplink.outputs import SendHello
 from tidegate_edge.uplink.repairs import Repairs
 from tidegate_edge.uplink.window import Window
 from tidegate_wire.uplink.messages import Feature, Hello, Welcome

@@ -13,12 +13,7 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from tidegate_edge.uplink.chains import Chains
-from tidegate_edge.uplink.in_flight import (
-    Chain,
-    ChainKey,
-    InFlightBatch,
-    StreamWindow,
-)
+from tidegate_edge.uplink.in_flight import Chain, ChainKey, InFlightBatch, StreamWindow
 from tidegate_edge.uplink.link import Ceiling
 
 TOO_LARGE: Final = "message_too_large"

@@ -14,14 +14,7 @@ from operator import itemgetter
 from typing import Final
 
 from tidegate_edge.uplink.chains import Chains
-from tidegate_edge.uplink.in_flight import (
-    COMPRESSION_MAX,
-    Chain,
-    ChainKey,
-    InFlightBatch,
-    Pause,
-    StreamWindow,
-)
+from tidegate_edge.uplink.in_flight import COMPRESSION_MAX, Chain, ChainKey, InFlightBatch, Pause, StreamWindow
 from tidegate_edge.uplink.link import FlowLimit, RetransmissionTimeout
 from tidegate_edge.uplink.outputs import Output, Reconnect, SendBatch
 from tidegate_edge.uplink.oversized import TOO_LARGE, OversizedBatches, SizeLimit

@@ -12,16 +12,10 @@ from typing import Final, Protocol
 
 import structlog
 
-from tidegate_edge.event_log import (
-    EventLog,
-    LogStats,
-)
+from tidegate_edge.event_log import EventLog, LogStats
 from tidegate_edge.event_log.recovery.duplicates import PossibleDuplicates
 from tidegate_edge.uplink.backlog import Backlog
-from tidegate_edge.uplink.broker_client import (
-    BrokerClient,
-    BrokerUnreachable,
-)
+from tidegate_edge.uplink.broker_client import BrokerClient, BrokerUnreachable
 from tidegate_edge.uplink.certificate_checks import CertificateChecks
 from tidegate_edge.uplink.checks import Checks
 from tidegate_edge.uplink.connector import Connector, UplinkOptions

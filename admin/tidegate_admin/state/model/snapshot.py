@@ -5,21 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from tidegate_admin.state.model.cluster import (
-    Election,
-    GroupView,
-    NodeView,
-    StreamView,
-)
+from tidegate_admin.state.model.cluster import Election, GroupView, NodeView, StreamView
 from tidegate_admin.state.model.health import Alert, Health
 from tidegate_admin.state.model.integrity import IntegrityRow, LossView, RepairView
-from tidegate_admin.state.model.sites import (
-    BridgeView,
-    CaFolderView,
-    CommandView,
-    Difference,
-    EdgeView,
-)
+from tidegate_admin.state.model.sites import BridgeView, CaFolderView, CommandView, Difference, EdgeView
 from tidegate_admin.state.model.sources import Freshness, Link, Source
 from tidegate_admin.state.open_alarms import AlarmsView
 from tidegate_wire.uplink.bridge_report import Refusal

@@ -8,9 +8,7 @@ from tidegate_core.cluster.replication.election.leader_directory import Announce
 from tidegate_core.cluster.replication.fetch.leader import FollowerSessions
 from tidegate_core.cluster.replication.hosted_replica import HostedReplica
 from tidegate_core.cluster.replication.placement.node_health import Followers, HealthMonitor
-from tidegate_core.cluster.replication.transport.messages import (
-    Leadership,
-)
+from tidegate_core.cluster.replication.transport.messages import Leadership
 from tidegate_core.cluster.replication.transport.peers import PeerNetwork
 from tidegate_core.raft.messages import ReplicaKey
 from tidegate_runtime.address import Address
