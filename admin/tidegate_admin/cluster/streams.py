@@ -17,6 +17,8 @@ from tidegate_admin.cluster.stream_catalog import read_newest, record_stream
 from tidegate_admin.sites.events import with_side_streams
 from tidegate_admin.sites.sync import some_names
 from tidegate_admin.units import number_of
+from tidegate_runtime.kafka_client.configs import documentation_request
+from tidegate_runtime.kafka_client.topic_settings import NO_EFFECT
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -34,6 +36,14 @@ async def list_streams(admin: KafkaAdmin, *, with_internal: bool) -> list[Stream
 async def describe(admin: KafkaAdmin, name: str) -> StreamReport:
     """Describe a stream, or raise UnknownStreamError."""
     return (await streams.describe_streams(admin, [await streams.find_stream(admin, name)]))[0]
+
+
+async def read_settings_without_effect(admin: KafkaAdmin, name: str) -> dict[str, str]:
+    """Return the explanation for each setting of a stream whose value does not change what the built-in core does."""
+    if not await admin.is_built_in_core():
+        return {}
+    (result,) = (await admin.call_any(documentation_request(name))).results
+    return {one.name: one.documentation for one in result.configs if (one.documentation or "").startswith(NO_EFFECT)}
 
 
 async def read_lags(admin: KafkaAdmin, stream: str) -> dict[str, int | None]:

@@ -159,24 +159,27 @@ def _list(
 
 @with_login
 def _describe(name: Name, *, core: Core, as_json: Json = False, login: LoginOptions) -> None:
-    async def read(admin: KafkaAdmin) -> tuple[StreamReport, dict[str, int | None]]:
+    async def read(admin: KafkaAdmin) -> tuple[StreamReport, dict[str, str], dict[str, int | None]]:
         report = await streams.describe(admin, name)
+        notes = await streams.read_settings_without_effect(admin, name)
         try:
-            return report, await streams.read_lags(admin, name)
+            return report, notes, await streams.read_lags(admin, name)
         except RefusedError as error:
             say(f"warning: no groups are shown: {printable(str(error))}")
-            return report, {}
+            return report, notes, {}
 
     _check_names(name)
     from tidegate_admin.cluster import streams
 
-    report, lags = ask_core(core, login, read, ANSWER_S)
+    report, notes, lags = ask_core(core, login, read, ANSWER_S)
     if as_json:
-        typer.echo(json.dumps(_details(report) | {"groups": [{"name": key, "lag": lags[key]} for key in lags]}))
+        groups = [{"name": key, "lag": lags[key]} for key in lags]
+        typer.echo(json.dumps(_details(report) | {"groups": groups, "settings_without_effect": sorted(notes)}))
         return
     parts = [_table([report]), _partition_table(report)]
     if own := [(key, setting.value) for key, setting in report.settings.items() if not setting.is_default]:
-        parts.append(table(("setting", "value"), own))
+        rows = [(key, f"{value} ({notes[key]})" if key in notes else value) for key, value in own]
+        parts.append(table(("setting", "value"), rows))
     if lags:
         parts.append(table(("group", "lag"), [(key, number(lag)) for key, lag in lags.items()], right={"lag"}))
     typer.echo("\n\n".join(parts))

@@ -7,6 +7,7 @@ from enum import IntEnum
 from typing import Any, Final
 
 from kio.schema.describe_configs.v1 import request as describe_configs
+from kio.schema.describe_configs.v3 import request as document_configs
 from kio.schema.incremental_alter_configs.v1 import request as alter_configs
 
 SET_ON_TOPIC: Final = 1
@@ -40,6 +41,15 @@ def describe_configs_request(
         for name in names
     )
     return describe_configs.DescribeConfigsRequest(resources=resources)
+
+
+def documentation_request(topic: str) -> document_configs.DescribeConfigsRequest:
+    """Ask for a topic's settings with their documentation. This needs a version that not every cluster has."""
+    schema: Any = document_configs
+    resource = schema.DescribeConfigsResource(
+        resource_type=ConfigResource.TOPIC.value, resource_name=topic, configuration_keys=None
+    )
+    return document_configs.DescribeConfigsRequest(resources=(resource,), include_documentation=True)
 
 
 def alter_configs_request(

@@ -149,6 +149,10 @@ def retention_to_record(requested: str | None, node: Mapping[str, str]) -> int |
 # --- reading back
 
 
+NO_EFFECT: Final = "no effect: "
+"""The built-in core begins the documentation of a setting with this if no value changes what it does."""
+
+
 def differences(stream: str, requested: Mapping[str, str], stored: Mapping[str, str]) -> list[str]:
     """Describe each setting that a cluster has accepted, but has not stored. Hidden settings can't be compared."""
     return [

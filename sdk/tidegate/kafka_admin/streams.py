@@ -295,7 +295,10 @@ async def _sizes(admin: KafkaAdmin) -> dict[StreamPartition, int]:
 async def _settings(
     admin: KafkaAdmin, names: Sequence[str], keys: tuple[str, ...] | None = None
 ) -> dict[str, dict[str, Setting]]:
-    response = await admin.call_any(describe_configs_request(ConfigResource.TOPIC, names, keys))
+    return _settings_in(await admin.call_any(describe_configs_request(ConfigResource.TOPIC, names, keys)))
+
+
+def _settings_in(response: Any) -> dict[str, dict[str, Setting]]:
     return {
         result.resource_name: {
             one.name: Setting(one.value, one.config_source != SET_ON_TOPIC)
@@ -431,8 +434,18 @@ async def _store(admin: KafkaAdmin, name: str, changes: Mapping[str, str | None]
 
     if not before or only_check:
         return []
-    await _until(is_visible)
+    if not await _is_ignored(admin, name, before):
+        await _until(is_visible)
     return topic_settings.differences(name, requested, _values(now))
+
+
+async def _is_ignored(admin: KafkaAdmin, name: str, before: Mapping[str, Setting]) -> bool:
+    """Whether a change has left a stream as it was. The built-in core's controller shows a change at once."""
+    with suppress(CoreUnreachable, RequestRefused):
+        if await admin.is_built_in_core():
+            request = describe_configs_request(ConfigResource.TOPIC, [name])
+            return _settings_in(await admin.call_node(await admin.controller(), request)).get(name) == before
+    return False
 
 
 async def delete_stream(admin: KafkaAdmin, name: str) -> None:

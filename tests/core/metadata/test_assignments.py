@@ -10,9 +10,10 @@ from tidegate_core.cluster.metadata.assignments import config_before_metadata, c
 from tidegate_core.cluster.metadata.image import MetadataImage, Topic
 from tidegate_core.cluster.metadata.topic_settings import (
     FIXED_SETTINGS,
-    check_honoured,
     check_min_insync_replicas,
     describe_settings,
+    ignored_settings,
+    kept_settings,
     note_on,
 )
 from tidegate_core.errors import InvalidLogConfig
@@ -73,34 +74,34 @@ def test_nothing_is_deleted_from_a_log_before_the_metadata_is_read() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "allowed", "refused"),
+    ("name", "quiet", "ignored", "refused"),
     [
-        ("file.delete.delay.ms", "0", "60000"),
-        ("index.interval.bytes", "32768", "4096"),
-        ("segment.index.bytes", "52428800", "1000"),
-        ("segment.jitter.ms", "0", "1000"),
-        ("preallocate", "false", "true"),
-        ("message.downconversion.enable", "false", "true"),
-        ("unclean.leader.election.enable", "false", "true"),
-        ("remote.storage.enable", "False", "true"),
-        ("flush.messages", "1", "never"),
-        ("message.format.version", "0.11.0-IV2", "0.10.0.0"),
-        ("leader.replication.throttled.replicas", "", "0:1,1:2"),
+        ("file.delete.delay.ms", "60000", None, "-1"),
+        ("index.interval.bytes", "4096", None, "dense"),
+        ("segment.index.bytes", "52428800", "1000", ""),
+        ("segment.jitter.ms", "0", "1000", "some"),
+        ("preallocate", "true", None, "yes"),
+        ("message.downconversion.enable", "true", None, "1"),
+        ("unclean.leader.election.enable", "false", None, "true"),
+        ("remote.storage.enable", "False", None, "true"),
+        ("flush.messages", "1", None, "never"),
+        ("message.format.version", "0.11.0-IV2", "0.10.0.0", "new"),
+        ("leader.replication.throttled.replicas", "", "0:1,1:2", "all"),
     ],
 )
-def test_a_setting_without_effect_is_taken_where_that_is_what_happens_anyway(
-    name: str, allowed: str, refused: str
-) -> None:
-    check_honoured({name: allowed})
-    assert config_of({name: allowed}, {}) == LogConfig()
+def test_a_value_without_effect_is_kept_ignored_or_refused(name, quiet, ignored, refused) -> None:
+    assert (kept_settings({name: quiet}), ignored_settings({name: quiet})) == ({name: quiet}, {})
+    assert config_of({name: quiet}, {}) == LogConfig()
+    if ignored is not None:
+        assert (kept_settings({name: ignored}), list(ignored_settings({name: ignored}))) == ({}, [name])
     with pytest.raises(InvalidLogConfig, match=name):
-        check_honoured({name: refused})
-    assert note_on(name)
+        kept_settings({name: refused})
+    assert note_on(name).startswith("no effect")
 
 
 def test_every_setting_without_effect_is_described_with_a_value_that_is_taken() -> None:
     described = describe_settings(LogConfig(), {}, 3)
-    check_honoured(described)
+    assert not ignored_settings(described)
     assert config_of({name: described[name] for name in (*FIXED_SETTINGS, "min.insync.replicas")}, {}) == LogConfig()
     assert described["min.insync.replicas"] == "2"
     assert describe_settings(LogConfig(), {"min.insync.replicas": "1"}, 3)["min.insync.replicas"] == "1"

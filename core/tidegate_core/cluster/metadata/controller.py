@@ -43,10 +43,10 @@ from tidegate_core.cluster.metadata.image import (
 from tidegate_core.cluster.metadata.metadata_log import MetadataLog
 from tidegate_core.cluster.metadata.restored import access_changes, later_topics
 from tidegate_core.cluster.metadata.topic_settings import (
-    check_honoured,
     check_min_insync_replicas,
     check_topic_name,
-    settings_in_effect,
+    ignored_settings,
+    kept_settings,
 )
 from tidegate_core.errors import NotLeader
 from tidegate_core.log.leaps import first_producer_id
@@ -154,15 +154,16 @@ class Controller:
             topic = self._plan_topic(wanted)
             await self._write(topic.to_record())
         _log.info("topic_created", topic=topic.name, topic_id=str(topic.topic_id), partitions=topic.partition_count)
+        _warn_of_ignored(topic.name, wanted.settings)
         return topic
 
     def _plan_topic(self, wanted: NewTopic) -> Topic:
         check_topic_name(wanted.name)
         if wanted.name in self.image.topics:
             raise KafkaError(ErrorCode.topic_already_exists, f"topic {wanted.name!r} exists")
-        check_honoured(wanted.settings)
-        config_of(wanted.settings, self.rules.default_settings)
-        topic = Topic(name=wanted.name, topic_id=self._new_id(), replicas=(), settings=dict(wanted.settings))
+        settings = kept_settings(wanted.settings)
+        config_of(settings, self.rules.default_settings)
+        topic = Topic(name=wanted.name, topic_id=self._new_id(), replicas=(), settings=settings)
         factor = wanted.replication_factor
         if factor is None:
             factor = min(self.rules.default_replication_factor, len(self.nodes))
@@ -257,7 +258,7 @@ class Controller:
     async def check_settings(self, name: str, settings_of: Callable[[Mapping[str, str]], Mapping[str, str]]) -> Topic:
         """Validate like `configure_topic`, and return the resulting topic without changing it."""
         async with self._turn():
-            return self._plan_settings(name, settings_of)
+            return self._plan_settings(name, settings_of(self._known(name).settings))
 
     async def configure_topic(self, name: str, settings_of: Callable[[Mapping[str, str]], Mapping[str, str]]) -> None:
         """Replace a topic's settings with `settings_of(current settings)`.
@@ -266,15 +267,15 @@ class Controller:
         failed.
         """
         async with self._turn():
-            topic = self._plan_settings(name, settings_of)
+            wanted = settings_of(self._known(name).settings)
+            topic = self._plan_settings(name, wanted)
             if topic != self.image.topics[name]:
                 await self._write(topic.to_record())
         _log.info("topic_configured", topic=name, settings=dict(topic.settings))
+        _warn_of_ignored(name, wanted)
 
-    def _plan_settings(self, name: str, settings_of: Callable[[Mapping[str, str]], Mapping[str, str]]) -> Topic:
-        topic = self._known(name)
-        topic = replace(topic, settings=dict(settings_of(settings_in_effect(topic.settings))))
-        check_honoured(topic.settings)
+    def _plan_settings(self, name: str, wanted: Mapping[str, str]) -> Topic:
+        topic = replace(self._known(name), settings=kept_settings(wanted))
         config_of(topic.settings, self.rules.default_settings)
         check_min_insync_replicas(topic.settings, min(map(len, topic.replicas)))
         return topic
@@ -506,3 +507,8 @@ class Controller:
         async with asyncio.timeout(COMMIT_TIMEOUT_S):
             await metadata.partition.committed(offset)
             await metadata.applied(offset)
+
+
+def _warn_of_ignored(topic: str, settings: Mapping[str, str]) -> None:
+    for name, reason in ignored_settings(settings).items():
+        _log.warning("topic_setting_ignored", topic=topic, setting=name, value=settings[name], reason=reason)

@@ -1,8 +1,9 @@
 """Validates topic names and Kafka's topic settings, and selects the settings that affect a log.
 
-The behaviour behind some Kafka settings is fixed here. Such a setting is accepted only with a value that the core
-honours. Any other value is refused with the reason, so that nobody relies on a setting that does nothing. Earlier
-releases stored such values. Those topics still open, and are described with the value that is in effect.
+The behaviour behind some Kafka settings is fixed here. If no client can tell a value from what the core does, the topic
+keeps that value, because tools such as Terraform compare it with the one that they have set. Any other value is ignored
+with a warning, and the topic is described with the value in effect. A value is refused if it is malformed, or if
+ignoring it could cost data or availability.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from tidegate_core.log.config import LogConfig
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.segment import INDEX_INTERVAL_BYTES
 from tidegate_core.protocol.error_codes import KafkaError
+from tidegate_runtime.kafka_client.topic_settings import NO_EFFECT
 from tidegate_wire.kafka.messages import ErrorCode
 
 TOPIC_NAME_BYTES_MAX: Final = 249
@@ -45,6 +47,11 @@ def check_not_internal(name: str) -> None:
 MIN_INSYNC_REPLICAS: Final = "min.insync.replicas"
 
 
+def _matches(pattern: str) -> Callable[[str], bool]:
+    compiled = re.compile(pattern)
+    return lambda text: compiled.fullmatch(text) is not None
+
+
 class FixedSetting(NamedTuple):
     """A Kafka setting whose behaviour is fixed in the core."""
 
@@ -52,60 +59,66 @@ class FixedSetting(NamedTuple):
     value: str
     """The value that describes what the core does."""
     note: str
-    """What the core does, and which values agree with that."""
+    """What the core does."""
+    is_equivalent: Callable[[str], bool] = _matches(".*")
+    """Whether an allowed value gives a client all that it would get from Apache Kafka."""
+    is_stored: bool = True
+    """Otherwise nodes of earlier releases don't know the name, and could not open a topic that has it."""
 
 
-def _matches(pattern: str) -> Callable[[str], bool]:
-    compiled = re.compile(pattern)
-    return lambda text: compiled.fullmatch(text) is not None
+def _unstored(is_allowed: Callable[[str], bool], default: str, note: str) -> FixedSetting:
+    return FixedSetting(is_allowed, default, note, lambda text: text.lower() == default, is_stored=False)
 
 
 _NUMBER: Final = _matches(r"[0-9]{1,19}")
+_INTEGER: Final = _matches(r"-?[0-9]{1,19}")
+_BOOLEAN: Final = _matches("(?i:true|false)")
 _FALSE: Final = _matches("(?i:false)")
 _LONG_MAX: Final = str(2**63 - 1)
 _INDEX_BYTES_MAX: Final = 2 * 1024 * 1024
 """The largest segment has 2 GiB, and its index has 24 bytes for each `INDEX_INTERVAL_BYTES`."""
+_ANY_AGE: Final = f"old events are accepted however late they arrive; only {_LONG_MAX} is possible"
+_OWN_DISKS: Final = "logs are kept on the nodes' own disks"
+_FIXED_LEVEL: Final = "each codec has a fixed level"
 _THROTTLED_REPLICAS: Final = FixedSetting(
-    _matches(""), "", "single replicas can't be throttled; set recovery_bytes_per_s on the nodes instead"
+    _matches(r"[0-9:,*]*"),
+    "",
+    "single replicas can't be throttled; set recovery_bytes_per_s on the nodes instead",
+    _matches(""),
 )
 
 FIXED_SETTINGS: Final[Mapping[str, FixedSetting]] = {
     "unclean.leader.election.enable": FixedSetting(
         _FALSE, "false", "a leader has every acknowledged record; only 'false' is possible"
     ),
-    "message.timestamp.before.max.ms": FixedSetting(
-        _matches(_LONG_MAX),
-        _LONG_MAX,
-        f"old events are accepted however late they arrive; only {_LONG_MAX} is possible",
-    ),
-    "remote.storage.enable": FixedSetting(
-        _FALSE, "false", "logs are kept on the nodes' own disks; only 'false' is possible"
-    ),
+    "message.timestamp.before.max.ms": FixedSetting(_matches(_LONG_MAX), _LONG_MAX, _ANY_AGE),
+    "remote.storage.enable": FixedSetting(_FALSE, "false", f"{_OWN_DISKS}; only 'false' is possible"),
     "flush.messages": FixedSetting(_NUMBER, "1", "every acknowledged record is synced, which meets any number"),
     "flush.ms": FixedSetting(_NUMBER, "0", "every acknowledged record is synced, which meets any number"),
-    "file.delete.delay.ms": FixedSetting(_matches("0"), "0", "files are removed at once; only 0 is possible"),
-    "index.interval.bytes": FixedSetting(
-        _matches(str(INDEX_INTERVAL_BYTES)),
-        str(INDEX_INTERVAL_BYTES),
-        f"the index has a fixed density; only {INDEX_INTERVAL_BYTES} is possible",
-    ),
+    "file.delete.delay.ms": FixedSetting(_NUMBER, "0", "files are removed at once"),
+    "index.interval.bytes": FixedSetting(_NUMBER, str(INDEX_INTERVAL_BYTES), "the index has a fixed density"),
     "segment.index.bytes": FixedSetting(
-        lambda text: _NUMBER(text) and int(text) >= _INDEX_BYTES_MAX,
-        "10485760",
-        f"the index grows with its segment; only a limit of {_INDEX_BYTES_MAX} or more is possible",
+        _NUMBER, "10485760", "the index grows with its segment", lambda text: int(text) >= _INDEX_BYTES_MAX
     ),
-    "segment.jitter.ms": FixedSetting(_matches("0"), "0", "segments are rolled without jitter; only 0 is possible"),
-    "preallocate": FixedSetting(_FALSE, "false", "segments grow as they are written; only 'false' is possible"),
-    "message.downconversion.enable": FixedSetting(
-        _FALSE, "false", "older record formats are not served; only 'false' is possible"
-    ),
+    "segment.jitter.ms": FixedSetting(_NUMBER, "0", "segments are rolled without jitter", _matches("0+")),
+    "preallocate": FixedSetting(_BOOLEAN, "false", "segments grow as they are written"),
+    "message.downconversion.enable": FixedSetting(_BOOLEAN, "false", "older record formats are not served"),
     "message.format.version": FixedSetting(
-        _matches(r"(0\.11|[1-9][0-9]*)(\.[0-9]+)*(-IV[0-9]+)?"),
+        _matches(r"[0-9][0-9.]*(-IV[0-9]+)?"),
         "3.0-IV1",
-        "older record formats are not stored; only 0.11.0 or later is possible",
+        "older record formats are not stored",
+        _matches(r"(0\.11|[1-9]).*"),
     ),
     "leader.replication.throttled.replicas": _THROTTLED_REPLICAS,
     "follower.replication.throttled.replicas": _THROTTLED_REPLICAS,
+    "message.timestamp.difference.max.ms": _unstored(_matches(_LONG_MAX), _LONG_MAX, _ANY_AGE),
+    "compression.gzip.level": _unstored(_INTEGER, "-1", _FIXED_LEVEL),
+    "compression.lz4.level": _unstored(_INTEGER, "9", _FIXED_LEVEL),
+    "compression.zstd.level": _unstored(_INTEGER, "3", _FIXED_LEVEL),
+    "local.retention.bytes": _unstored(_INTEGER, "-2", _OWN_DISKS),
+    "local.retention.ms": _unstored(_INTEGER, "-2", _OWN_DISKS),
+    "remote.log.copy.disable": _unstored(_BOOLEAN, "false", _OWN_DISKS),
+    "remote.log.delete.on.disable": _unstored(_BOOLEAN, "false", _OWN_DISKS),
 }
 
 
@@ -114,21 +127,22 @@ def majority(replication_factor: int) -> int:
     return replication_factor // 2 + 1
 
 
-def _is_honoured(name: str, text: str) -> bool:
-    """Return False if this is a fixed setting with a value that the core does not implement."""
-    return name not in FIXED_SETTINGS or FIXED_SETTINGS[name].is_allowed(text)
-
-
-def check_honoured(settings: Mapping[str, str]) -> None:
-    """Raise InvalidLogConfig for a value that the core does not implement."""
+def ignored_settings(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the reason for each value that deserves a warning. Raise InvalidLogConfig for one that is refused."""
+    ignored = {}
     for name, text in settings.items():
-        if not _is_honoured(name, text):
-            raise InvalidLogConfig(f"{name} = {text!r}: {FIXED_SETTINGS[name].note}")
+        if (fixed := FIXED_SETTINGS.get(name)) is not None:
+            if not fixed.is_allowed(text):
+                raise InvalidLogConfig(f"{name} = {text!r} is not valid: {fixed.note}")
+            if not fixed.is_equivalent(text):
+                ignored[name] = fixed.note
+    return ignored
 
 
-def settings_in_effect(stored: Mapping[str, str]) -> dict[str, str]:
-    """Return a topic's settings without the values that an earlier release accepted and ignored."""
-    return {name: text for name, text in stored.items() if _is_honoured(name, text)}
+def kept_settings(settings: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings that a topic stores and reports. Raise InvalidLogConfig for a value that is refused."""
+    left_out = {*ignored_settings(settings), *(name for name, fixed in FIXED_SETTINGS.items() if not fixed.is_stored)}
+    return {name: text for name, text in settings.items() if name not in left_out}
 
 
 def log_settings(settings: Mapping[str, str]) -> dict[str, str]:
@@ -164,6 +178,6 @@ def describe_settings(config: LogConfig, settings: Mapping[str, str], replicatio
 def note_on(name: str) -> str | None:
     """Return the explanation for a setting whose behaviour is fixed."""
     if name == MIN_INSYNC_REPLICAS:
-        return "an acknowledged record is always on the disks of a majority of the replicas"
+        return f"{NO_EFFECT}an acknowledged record is always on the disks of a majority of the replicas"
     fixed = FIXED_SETTINGS.get(name)
-    return None if fixed is None else fixed.note
+    return None if fixed is None else NO_EFFECT + fixed.note

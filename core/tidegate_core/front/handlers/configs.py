@@ -13,8 +13,8 @@ from tidegate_core.cluster.metadata.assignments import config_of
 from tidegate_core.cluster.metadata.topic_settings import (
     check_not_internal,
     describe_settings,
+    kept_settings,
     note_on,
-    settings_in_effect,
 )
 from tidegate_core.front.node import Client, Node
 from tidegate_core.log.config import LogConfig
@@ -131,7 +131,7 @@ def _topic_configs(node: Node, resource: Any, request: DescribeConfigsRequest) -
     topic = node.image.topics.get(name)
     if topic is None:
         raise KafkaError(ErrorCode.unknown_topic_or_partition, f"there is no topic {name!r}")
-    node_defaults, own = node.settings.topic_defaults, settings_in_effect(topic.settings)
+    node_defaults, own = node.settings.topic_defaults, kept_settings(topic.settings)
     config = config_of(own, node_defaults)
     defaults = describe_settings(LogConfig(), {}, len(topic.replicas[0]))
     configs = []
