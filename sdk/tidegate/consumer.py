@@ -228,14 +228,14 @@ class Consumer:
         reader, buffer = self._open_reader(), self._buffer
         buffer.record(buffer.handled)
         positions = buffer.progress.uncommitted() if self._auto_commit else {}
-        handled, notes = buffer.progress.last_events, buffer.notes.due(self.next_offsets, buffer.progress.positions)
+        handled, notes = buffer.progress.last_events, buffer.notes.due(buffer.next_offsets(), buffer.progress.positions)
 
         def commit() -> None:
             if positions:
                 reader.commit(positions, handled)
             if notes:
                 with suppress(TidegateError):  # at worst, the next start delivers some events again
-                    reader.note_delivered(notes)
+                    reader.note_delivered(notes, are_kept=buffer.notes.are_offsets_kept)
 
         return commit
 
@@ -366,8 +366,9 @@ class Consumer:
             return True
         buffer.record(buffer.yielded)
         reader, due = self._open_reader(), buffer.notes.due(buffer.read_up_to, buffer.progress.positions)
+        are_kept = buffer.notes.are_offsets_kept
         try:
-            stored = await self._call(lambda: reader.note_delivered(due)) if due else {}
+            stored = await self._call(lambda: reader.note_delivered(due, are_kept=are_kept)) if due else {}
         except (CommitRefusedError, UnreachableError) as error:
             _log.debug("events are held back until the group has stored its position: %s", error)
             stored = {}
@@ -510,6 +511,7 @@ class Consumer:
     def positions(self) -> dict[StreamPartition, int]:
         """For each partition that has delivered events, the offset after the last one that the application received."""
         self._buffer.record(self._buffer.yielded)
+        self._buffer.notes.hand_out_offsets()
         return self._buffer.progress.positions
 
     @property
@@ -518,6 +520,7 @@ class Consumer:
 
         Unlike `positions`, it includes idle partitions, and it advances past offsets that hold no event.
         """
+        self._buffer.notes.hand_out_offsets()
         return self._buffer.next_offsets()
 
     @property

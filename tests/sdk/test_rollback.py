@@ -13,7 +13,7 @@ from tests.sdk.snapshots import BuiltInSnapshots, KafkaSnapshots
 from tests.sdk.streams import numbers
 from tests.sinks.rig import DEADLINE_S, create_stream
 from tests.support.apache_kafka import ApacheKafka
-from tidegate import Consumer, Table
+from tidegate import Consumer, ConsumerLimits, Table
 from tidegate.errors import CommitRefusedError
 from tidegate.reading import recovery
 from tidegate.reading.reader_connection import ReaderConnection
@@ -102,6 +102,53 @@ async def test_stopped_programs_go_back_to_where_the_histories_agree(cluster):
     counts = [len(one.numbers) for one in programs]
     await asyncio.gather(*(one.run() for one in programs))
     assert [len(one.numbers) for one in programs] == counts
+
+
+async def test_programs_that_skip_a_backlog_are_not_rewound(cluster):
+    core, start = create_stream(cluster.core, "events"), {0: 0}
+
+    def skip(partitions):
+        return dict.fromkeys(partitions, start[0])
+
+    programs = [
+        Program(core, start=start),
+        Program(core, on_assign=skip),
+        Program(core, on_assign=skip, group="never-commits"),
+        Program(core, on_assign=skip, group="commits", auto_commit=True),
+        Program(core, stores="checkpoints", group="stores"),
+        Program(core, on_assign=skip, group="kept-bare-offsets-before"),
+    ]
+
+    async def check(position, first):
+        start[0] = position
+        produce(core, first, first + 9)
+        for one in programs:
+            one.numbers, one.stored = [], skip([("events", 0)])
+        await asyncio.gather(*(one.run() for one in programs))
+        assert [(one.numbers, one.rewinds) for one in programs] == [([*range(first, first + 10)], [])] * len(programs)
+
+    produce(core, 1, 5)
+    await Program(core, stores="next_offsets", group="kept-bare-offsets-before").run()
+    await check(5, 6)
+    produce(core, 16, 100)
+    await check(100, 101)
+    produce(core, 111, 200)
+    await (scout := Program(core, stores="checkpoints")).run()
+    await check(scout.stored["events", 0], 201)
+    cluster.restart()
+    produce(core, 211, 300)
+    await check(300, 301)
+
+    async with Consumer(
+        "events",
+        core=core.address,
+        group="seeks",
+        on_assign=lambda new: {new[0]: 0},
+        limits=ConsumerLimits(batch_events_max=5),
+    ) as consumer:
+        await anext(consumer)
+        await consumer.seek(("events", 0), consumer.next_offsets["events", 0] + 304)
+        assert (await anext(consumer)).sequence == 306
 
 
 @pytest.mark.long

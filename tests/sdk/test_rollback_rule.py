@@ -62,6 +62,17 @@ def test_the_group_shows_exactly_where_the_histories_agree():
     assert agreed(log, Claim(READ, "reading", CommitRecord(300)), record=CommitRecord(90)) == 90
 
 
+@pytest.mark.parametrize("is_commit", [False, True])
+@pytest.mark.parametrize("claim", [Claim(Checkpoint(300), "on_assign", is_plain=True), Claim(READ, "on_assign")])
+def test_a_position_beyond_the_group_is_a_skip_unless_there_is_a_sign_of_a_rollback(claim, is_commit):
+    record = CommitRecord(100, is_commit=is_commit)
+    assert agreed(OLD, claim, record=record) is None
+    assert agreed(OLD, claim, record=record, jumps=[OffsetJump(300, 10**15, 2, backup_ms=1)]) is None
+    assert agreed(OLD, claim, record=record, jumps=[OffsetJump(300, 10**15, 2)]) == 100
+    assert agreed(OLD[:150], claim, record=record) == 100
+    assert agreed(OLD, claim, record=record._replace(delivered=100)) == 100
+
+
 def test_a_commit_that_arrived_after_the_rollback_is_not_trusted():
     stale = CommitRecord.decode(300, CommitRecord(300, READ.fingerprints, 300).encode(None))
     log = [*OLD[:100], *["new"] * 250]

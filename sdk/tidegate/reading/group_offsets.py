@@ -115,23 +115,34 @@ class GroupOffsets:
             )
         self._commit(records)
 
-    def note_delivered(self, positions: Mapping[StreamPartition, Checkpoint]) -> None:
-        """Store how far a program that keeps its own offsets may read. An offset that it has committed stays."""
+    def note_delivered(self, positions: Mapping[StreamPartition, Checkpoint], *, are_kept: bool | None) -> None:
+        """Store how far a program with `on_assign` may read. An offset that it has committed stays.
+
+        Only a program that keeps bare offsets gets `CommitRecord.delivered`. If that is unknown, its last run counts.
+        """
         unknown = [partition for partition in positions if partition not in self.stored]
         self.stored |= self._records(unknown, self._options.timeout_s)
         records = {}
         for partition, (offset, _, fingerprints) in positions.items():
             old = self.stored.get(partition, CommitRecord(offset, is_commit=False))
-            delivered = max(offset, old.delivered or 0)
-            records[partition] = CommitRecord(
-                old.offset if old.is_commit else offset, fingerprints, delivered, old.is_commit
-            )
+            if are_kept or (are_kept is None and old.delivered is not None):
+                delivered = max(offset, old.delivered or 0)
+                records[partition] = CommitRecord(
+                    old.offset if old.is_commit else offset, fingerprints, delivered, old.is_commit
+                )
+            elif old.is_commit:
+                records[partition] = CommitRecord(
+                    old.offset, Checkpoint(0).at(old.offset, old.fingerprints).fingerprints
+                )
+            else:
+                records[partition] = CommitRecord(offset, fingerprints, is_commit=False)
         self._commit(records)
 
     def rewind(self, partition: StreamPartition, offset: int) -> None:
         """Make sure that the next commit vouches for nothing after `offset`."""
         if (old := self.stored.get(partition)) is not None:
-            self.stored[partition] = CommitRecord(min(old.offset, offset), (), offset, old.is_commit)
+            delivered = None if old.delivered is None else offset
+            self.stored[partition] = CommitRecord(min(old.offset, offset), (), delivered, old.is_commit)
 
     def _store(self, records: Mapping[StreamPartition, CommitRecord]) -> None:
         offsets = [TopicPartition(*key, one.offset, one.encode(self.annotation)) for key, one in records.items()]

@@ -387,9 +387,13 @@ class KafkaReader:
             lambda ours: self._connection.group_offsets.commit_positions(ours, self._assignment.noted),
         )
 
-    def note_delivered(self, positions: Mapping[StreamPartition, int]) -> Mapping[StreamPartition, int]:
+    def note_delivered(
+        self, positions: Mapping[StreamPartition, int], *, are_kept: bool | None
+    ) -> Mapping[StreamPartition, int]:
         """Like `commit`, but only store how far the application may read. See `CommitRecord.delivered`."""
-        return self._recovery.store(positions, (), self._connection.group_offsets.note_delivered)
+        return self._recovery.store(
+            positions, (), lambda ours: self._connection.group_offsets.note_delivered(ours, are_kept=are_kept)
+        )
 
     def annotate(self, metadata: str, starts: Mapping[StreamPartition, int]) -> bool:
         """Store metadata with the offsets of the partitions that this reader owns. Return whether there was any."""

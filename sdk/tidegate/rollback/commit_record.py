@@ -23,9 +23,9 @@ class CommitRecord(NamedTuple):
     fingerprints: tuple[Fingerprint, ...] = ()
     """They reveal a commit that was in flight during a rollback, or that was backed up later than the events."""
     delivered: int | None = None
-    """For a program that keeps its own offsets: it has received nothing from this offset on.
+    """For a program that keeps bare offsets: it has received nothing from this offset on.
 
-    This is stored before the program gets the events. So only a rollback can leave the program's offset ahead of it.
+    This is stored before the program gets the events. So only a rollback can leave a kept offset ahead of it.
     """
     is_commit: bool = True
     """Otherwise the program has never committed, and the offset is only there to carry the metadata."""

@@ -15,6 +15,8 @@ class DeliveryNotes:
     """Tracks the partitions whose start came from `on_assign`."""
 
     def __init__(self) -> None:
+        self.are_offsets_kept: bool | None = None
+        """Whether the program has asked for bare offsets. It is None until the program asks, or handles an event."""
         self._noted: dict[StreamPartition, int] = {}
         self._rewound: dict[StreamPartition, int] = {}
 
@@ -24,6 +26,15 @@ class DeliveryNotes:
     def track(self, partitions: Iterable[StreamPartition]) -> None:
         """Begin with partitions for which the program has given the start."""
         self._noted |= dict.fromkeys(partitions, -1)
+
+    def hand_out_offsets(self) -> None:
+        """Record that the program has asked for bare offsets, which it may store and return from `on_assign`."""
+        if not self.are_offsets_kept:
+            self._renew(are_offsets_kept=True)
+
+    def _renew(self, *, are_offsets_kept: bool) -> None:
+        self.are_offsets_kept = are_offsets_kept
+        self._noted = dict.fromkeys(self._noted, -1)
 
     def release(self, partitions: Iterable[StreamPartition]) -> None:
         """Forget partitions that this consumer no longer owns."""
@@ -37,13 +48,15 @@ class DeliveryNotes:
             self._noted[rewind.partition], self._rewound[rewind.partition] = -1, rewind.to_offset
 
     def can_rise(self, handled: Container[StreamPartition]) -> bool:
-        """Whether a note that was kept low is due, even if no further event comes."""
-        return any(partition in handled for partition in self._rewound)
+        """Whether a note that was kept low or was reset is due, even if no further event comes."""
+        return any(one in handled and (one in self._rewound or noted < 0) for one, noted in self._noted.items())
 
     def due(
         self, positions: Mapping[StreamPartition, int], handled: Container[StreamPartition]
     ) -> dict[StreamPartition, int]:
         """Return the notes to store before the program may learn of `positions`."""
+        if self.are_offsets_kept is None and any(partition in handled for partition in self._noted):
+            self._renew(are_offsets_kept=False)
         self._rewound = {partition: offset for partition, offset in self._rewound.items() if partition not in handled}
         wanted = {partition: self._rewound.get(partition, offset) for partition, offset in positions.items()}
         return {

@@ -186,7 +186,8 @@ class RollbackGuard:
         if found is None and not all(self._is_recreated(partition, claim.checkpoint) for claim in claims):
             return []
         record, stream_id = self._records[partition], self._stream_ids.get(partition.stream, "")
-        jumps = self._jumps.fetch(partition) if partition in self._probe.leaps else ()
+        is_ahead = record is not None and any(claim.is_ahead_of(record) for claim in claims)
+        jumps = self._jumps.fetch(partition) if partition in self._probe.leaps or is_ahead else ()
         self._open(partition, [])
         if (checkpoint := self.evidence.get(partition)) is not None and found:  # a bare offset gets its evidence here
             last = found.get(checkpoint.offset - 1)

@@ -27,6 +27,10 @@ class Claim(NamedTuple):
     is_plain: bool = False
     """The program gave a bare number. If nothing else explains why it is beyond the end, it may be a mistake."""
 
+    def is_ahead_of(self, record: CommitRecord) -> bool:
+        """Whether `on_assign` has given a position beyond the group's, as after a rollback or to skip a backlog."""
+        return self.origin == "on_assign" and record.reach < self.checkpoint.offset
+
 
 class Divergence(NamedTuple):
     """The history has changed after `agreed`."""
@@ -63,11 +67,21 @@ def find_divergence(
         agreed = _agreed(record.fingerprints, found, in_record, jumps)
         return Divergence(agreed, _describe(in_record, found)) if agreed < position else None
     reach = record.reach if record else 0
-    if claim.origin == "on_assign" and record is not None and record.delivered is not None and reach < position:
+    if record is not None and claim.is_ahead_of(record) and not _is_skip(position, record, found, jumps):
         return Divergence(reach, f"the core has a record of deliveries to this group only up to offset {reach}")
     if claim.stored is not None and reach < min(claim.stored.reach, position):
         return Divergence(reach, f"the group's offset has gone back from {claim.stored.reach} to {reach}")
     return None
+
+
+def _is_skip(position: int, record: CommitRecord, found: Mapping[int, Found], jumps: Sequence[OffsetJump]) -> bool:
+    """Whether a position beyond the group's is the program's choice, and not a remnant of a lost history."""
+    if record.delivered is not None:
+        return False
+    # The core jumps once a site reveals a rollback. Until then, it has given used offsets to other events.
+    if any(jump.backup_ms is None and position <= jump.from_offset for jump in jumps):
+        return False
+    return found.get(position - 1) != "lost" or any(jump.to_offset == position for jump in jumps)
 
 
 def _jump_at(offset: int, jumps: Sequence[OffsetJump]) -> OffsetJump | None:
