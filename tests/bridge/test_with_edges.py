@@ -284,7 +284,7 @@ async def test_edges_go_on_when_the_core_is_put_back_to_an_older_state(site, tmp
         await site.start_core()
         await site.publish(edge, 300)
         await site.all_arrive(edge)
-    assert len(site.said("uplink.core_lost_events")) == 1
+    assert len(site.said("uplink.core_lost_events")) == len(site.said("uplink.sequence_lost")) == 1
 
 
 @pytest.mark.slow

@@ -124,6 +124,10 @@ class Repairs:
             last_sequence=missing.last,
             **({"withheld": reason, "hint": "`tidegate site resend` sends them"} if reason else {}),
         )
+        # Operators' alerts may match this released name of the same event.
+        log.warning(
+            "uplink.sequence_lost", stream=name, producer_id=receipts.trails[-1].producer_id, reason=finding.cause
+        )
         loss = Loss(finding.cause, missing, remaining, regained)
         await self._log.change(Withhold(name, loss, kept, reason) if reason else Resend(name, loss, rewinds=kept > 0))
 
