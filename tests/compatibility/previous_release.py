@@ -1,0 +1,60 @@
+"""Runs a release's public SDK tests and the programs of its manual on the code of this checkout.
+
+    python -m tests.compatibility.previous_release [RELEASE] [-- PYTEST_OPTIONS]
+
+The tests and the manual come from git. The release's own packages are deleted from that copy, and
+`new_code_plugin.py` checks where the code has come from. `public_tests.py` has the rule that chooses the tests.
+"""
+
+# ruff: noqa: T201 # it is a command
+
+import argparse
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+from tests.compatibility.public_tests import public_tests
+from tests.support.commits import CHECKOUT, RELEASES, V0_3_0, packages, unpack
+
+_FOLDER = Path(__file__).resolve().parent
+
+
+def run_on_new_code(tree, arguments):
+    """Run pytest in a tree that has a release's tests, and return its exit code."""
+    for package in packages(tree):
+        shutil.rmtree(package)
+    (tree / "new_code_plugin.py").symlink_to(_FOLDER / "new_code_plugin.py")
+    path = os.pathsep.join(str(package.parent) for package in packages(CHECKOUT))
+    command = [sys.executable, "-m", "pytest", "-p", "new_code_plugin", *arguments]
+    return subprocess.run(command, cwd=tree, env=os.environ | {"PYTHONPATH": path}, check=False).returncode
+
+
+def main(words):
+    # The tests of earlier releases start services with modules that have since moved.
+    releases = {one.name: one for one in RELEASES if one >= V0_3_0}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("release", nargs="?", choices=releases, default=RELEASES[-1].name)
+    end = words.index("--") if "--" in words else len(words)
+    release = releases[parser.parse_args(words[:end]).release]
+    listed = tomllib.loads((_FOLDER / "exceptions.toml").read_text("utf-8"))
+    exceptions = listed["all"] | listed.get(release.name, {})
+    with tempfile.TemporaryDirectory(prefix="tidegate-release-") as folder:
+        unpack(release.commit, tree := Path(folder))
+        (CHECKOUT / "build").mkdir(exist_ok=True)
+        (tree / "build").symlink_to(CHECKOUT / "build")  # it has other projects' programs
+        tests = list(public_tests(tree))
+        for test, reason in exceptions.items():
+            if not any(one.startswith(test.partition("[")[0]) for one in tests):
+                sys.exit(f"exceptions.toml names {test}, which is not a public test of {release.name}")
+            print(f"Left out: {test}\n    {reason}")
+        tests = [test for test in tests if not test.startswith(tuple(exceptions))]
+        print(f"Running {len(tests)} test functions of {release.name} on the code in {CHECKOUT}.", flush=True)
+        return run_on_new_code(tree, [*tests, *(f"--deselect={test}" for test in exceptions), *words[end + 1 :]])
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -1,0 +1,43 @@
+"""The released import paths of modules that have moved into subpackages still work."""
+
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import PurePosixPath
+
+import pytest
+
+from tests.support.commits import CHECKOUT, RELEASES, V0_4_0
+
+
+@pytest.mark.peer("git")
+@pytest.mark.parametrize("release", [one for one in RELEASES if one >= V0_4_0], ids=lambda one: one.name)
+@pytest.mark.parametrize("folder", ["sdk/tidegate", "sinks/tidegate_sinks/postgres", "edge/tidegate_edge/event_log"])
+def test_every_released_path_gives_the_module_itself(release, folder):
+    command = ["git", "-C", CHECKOUT, "ls-tree", "-r", "--name-only", release.commit, folder]
+    files = [PurePosixPath(line) for line in subprocess.check_output(command, text=True).splitlines()]
+    sources = [file for file in files if file.suffix == ".py" and file.stem != "__main__"]
+    assert sources
+    for file in sources:
+        module = import_module(".".join(file.with_suffix("").parts[1:]).removesuffix(".__init__"))
+        source = CHECKOUT.joinpath(module.__file__).relative_to(CHECKOUT / file.parts[0])
+        assert module is import_module(".".join(source.with_suffix("").parts).removesuffix(".__init__"))
+        assert source.name == file.name, "a new package hides the released module"
+
+
+def test_each_form_of_import_works_before_the_new_path_is_loaded():
+    program = """
+import tidegate.next_offsets
+from tidegate import sigterm
+from tidegate.batching import BatchLimits
+from tidegate.reading import batching, next_offsets
+assert tidegate.next_offsets is next_offsets and BatchLimits is batching.BatchLimits
+assert sigterm.__spec__.name == "tidegate.reading.sigterm"
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("name", ["tidegate.no_such_module", "tidegate.values.batching"])
+def test_a_path_that_never_existed_is_not_found(name):
+    with pytest.raises(ModuleNotFoundError, match=name):
+        import_module(name)
