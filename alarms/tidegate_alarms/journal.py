@@ -25,14 +25,9 @@ from tidegate_admin.settings.reader_settings import ReaderSettings
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.messages import describe
 from tidegate_runtime.desired.records import split
+from tidegate_wire.internal_streams import INTERNAL_STREAMS, streams_of
 from tidegate_wire.kafka.messages import ErrorCode
 
-_COMPACTED: Final = {"cleanup.policy": "compact", "segment.bytes": str(64 * 2**20), "segment.ms": str(86_400_000)}
-_STREAMS: Final = {
-    ALARMS_STATE_STREAM: _COMPACTED,
-    OPEN_ALARMS_STREAM: _COMPACTED,
-    ALARMS_STREAM: {"retention.ms": str(90 * 86_400_000), "retention.bytes": str(2**30)},
-}
 _SNAPSHOT: Final = "snapshot"
 """The key of the record that lists the parts of the current snapshot. It is written after them."""
 _RECORDS_AT_ONCE: Final = 1000
@@ -46,9 +41,9 @@ _log = structlog.get_logger()
 async def create_streams(admin: KafkaAdmin) -> None:
     """Create the service's streams, unless they exist."""
     topics = (await admin.describe_cluster()).topics
-    for name in _STREAMS.keys() - topics.keys():
+    for name in set(streams_of("alarms", "create")) - topics.keys():
         try:
-            await create_stream(admin, name, partitions=1, replicas=None, settings=_STREAMS[name])
+            await create_stream(admin, name, partitions=1, replicas=None, settings=INTERNAL_STREAMS[name].settings)
         except RequestRefused as error:
             if error.code is not ErrorCode.topic_already_exists:
                 raise

@@ -89,7 +89,7 @@ class Site:
         builder = RecordBatchBuilder()
         builder.append(time.time_ns() // 1_000_000, key.encode(), value)
         try:
-            await client.ensure_topics({WATCHES_STREAM: edge_reports.WATCHES_TOPIC})
+            await client.ensure_internal(WATCHES_STREAM)
             await client.produce(stream, 0, builder.build())
         finally:
             await client.close()

@@ -11,7 +11,7 @@ from tidegate.kafka_admin.streams import delete_stream
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.cluster_fence import ClusterFence
-from tidegate_bridge.kafka.internal_streams import TOPIC, CompactedWriter
+from tidegate_bridge.kafka.internal_streams import CompactedWriter
 from tidegate_runtime.cluster_file import RememberedCluster
 from tidegate_wire.moves import MOVES_STREAM, MoveRecord, Step
 from tidegate_wire.uplink.event import BRIDGES_STREAM
@@ -33,7 +33,7 @@ async def test_another_cluster_is_refused_before_anything_is_written(client, tmp
     RememberedCluster("earlier").write(file := tmp_path / "cluster.json")
     fence = ClusterFence(client, file)
     with pytest.raises(CoreUnreachable, match="belongs to cluster earlier"):
-        await client.ensure_topics({BRIDGES_STREAM: TOPIC})
+        await client.ensure_internal(BRIDGES_STREAM)
     assert not (await client.describe(None)).topics
     assert "--new-cluster" in (await fence.until_closed()).hint
     assert "wiped or replaced" in RememberedCluster.read(file).refusal
@@ -46,19 +46,16 @@ async def test_only_a_move_of_this_gateway_leads_to_another_cluster(client, tmp_
     await CompactedWriter(client, MOVES_STREAM, chance=Random(1).random).write({"move": move.encode()})
     RememberedCluster(remembered, refusal="of an earlier start").write(file := tmp_path / "cluster.json")
     ClusterFence(client, file)
-    (found,) = await asyncio.gather(client.ensure_topics({BRIDGES_STREAM: TOPIC}), return_exceptions=True)
-    assert (found == {BRIDGES_STREAM: 1}, RememberedCluster.read(file) == RememberedCluster(cluster)) == (
-        passes,
-        passes,
-    )
+    (found,) = await asyncio.gather(client.ensure_internal(BRIDGES_STREAM), return_exceptions=True)
+    assert (found == 1, RememberedCluster.read(file) == RememberedCluster(cluster)) == (passes, passes)
 
 
 async def test_a_kafka_that_was_wiped_under_the_same_id_is_refused(core, client, tmp_path, monkeypatch):
-    await client.ensure_topics({BRIDGES_STREAM: TOPIC})
+    await client.ensure_internal(BRIDGES_STREAM)
     monkeypatch.setattr(client, "is_built_in_core", lambda: asyncio.sleep(0, False))
     ClusterFence(client, tmp_path / "cluster.json")
-    await client.ensure_topics({BRIDGES_STREAM: TOPIC})
+    await client.ensure_internal(BRIDGES_STREAM)
     async with KafkaAdmin(str(core)) as admin:
         await delete_stream(admin, BRIDGES_STREAM)
     with pytest.raises(CoreUnreachable, match="has lost the gateway's own topics"):
-        await client.ensure_topics({BRIDGES_STREAM: TOPIC})
+        await client.ensure_internal(BRIDGES_STREAM)

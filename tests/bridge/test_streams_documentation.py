@@ -14,12 +14,7 @@ import pytest
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
 from tests.support.markdown import manual
-from tidegate_bridge.commands import downlink
-from tidegate_bridge.kafka import internal_streams
-from tidegate_bridge.status import batch_traces, edge_reports
 from tidegate_bridge.status.batch_traces import BatchTrace
-from tidegate_bridge.uplink import batch_checks as streams
-from tidegate_bridge.uplink import producers
 from tidegate_edge.event_log import EventLog, LogLimits, Rows
 from tidegate_edge.event_log.event import Event
 from tidegate_wire.uplink.bridge_report import BridgeReport
@@ -37,7 +32,6 @@ from tidegate_wire.uplink.upgrade import UpgradeReport
 TEXT = manual("development/stream-formats")
 
 _FIELD = re.compile(r"^\| `(\w+)` \| ([\w ]+) \| .+ \|$", re.MULTILINE)
-_STREAM = re.compile(r"^\| `(tidegate\.\w+)` \| .+? \| .+? \| (.+) \|$", re.MULTILINE)
 
 KINDS: dict[Any, str] = {
     str: "text",
@@ -107,23 +101,3 @@ async def test_the_table_of_producers_has_the_fields_that_a_bridge_writes(stage:
     (record,) = await stage.read(core, PRODUCERS_STREAM)
     assert record.value is not None
     assert [of_json(json.loads(record.value))] == tables(PRODUCERS_STREAM)
-
-
-def test_the_topic_settings_are_those_that_topics_are_created_with() -> None:
-    created = {
-        EDGES_STREAM: internal_streams.TOPIC,
-        BRIDGES_STREAM: internal_streams.TOPIC,
-        BATCHES_STREAM: batch_traces.TOPIC,
-        "tidegate.births": internal_streams.TOPIC,
-        LOSS_STREAM: streams.StreamPolicy((), partitions=7).spec(LOSS_STREAM),
-        "tidegate.commands": downlink.COMMANDS_TOPIC,
-        "tidegate.outcomes": downlink.OUTCOMES_TOPIC,
-        WATCHES_STREAM: edge_reports.WATCHES_TOPIC,
-        PRODUCERS_STREAM: producers.TOPIC,
-    }
-    written = {
-        stream: dict(pair.split("=") for pair in re.findall(r"`(.+?)`", settings))
-        for stream, settings in _STREAM.findall(TEXT)
-    }
-    assert written == {stream: dict(spec.configs) for stream, spec in created.items()}
-    assert {spec.partitions for spec in created.values()} == {1}

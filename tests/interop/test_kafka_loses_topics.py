@@ -13,7 +13,6 @@ from tidegate_admin.cluster.stream_catalog import read_returned
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.cluster_fence import ClusterFence
-from tidegate_bridge.kafka.internal_streams import TOPIC
 from tidegate_bridge.kafka.retention_store import RetentionStore
 from tidegate_bridge.uplink.batch_checks import StreamPolicy
 from tidegate_bridge.uplink.stream_finder import StreamFinder
@@ -42,7 +41,7 @@ async def test_a_deleted_stream_comes_back_and_a_wiped_cluster_is_refused(kafka,
     async with KafkaAdmin(kafka) as admin, asyncio.timeout(RECOVERY_TIMEOUT_S):
         client.after_creation = RetentionStore(client).record_created
         finder = StreamFinder(client, StreamPolicy(["*"], partitions=4), edge_streams_max=10)
-        await client.ensure_topics({BRIDGES_STREAM: TOPIC})
+        await client.ensure_internal(BRIDGES_STREAM)
         ClusterFence(client, tmp_path / "cluster.json")
         await create_stream(admin, "kilns", partitions=2, replicas=None, settings=YEAR)
         await finder.find("plant-1", ["kilns"])

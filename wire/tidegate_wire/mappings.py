@@ -5,4 +5,3 @@ from __future__ import annotations
 from typing import Final
 
 MAPPINGS_STREAM: Final = "tidegate.mappings"
-MAPPINGS_SETTINGS: Final = {"cleanup.policy": "compact"}

@@ -15,7 +15,6 @@ from typing import Final, Self
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, strings, to_json
 
 MOVES_STREAM: Final = "tidegate.moves"
-MOVES_SETTINGS: Final = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
 MOVES_POLL_S: Final = 1.0
 """How often a bridge reads the stream."""
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.internal_streams import Client, rights_of, streams_of
 from tidegate_wire.kafka.acls import (
     CLUSTER,
     OPERATIONS,
@@ -18,54 +19,30 @@ from tidegate_wire.kafka.acls import (
     parse_pattern,
 )
 
-ALARMS_WRITES: Final = ("tidegate.alarms", "tidegate.alarms.open", "tidegate.alarms.state")
-ALARMS_READS: Final = (
-    *("tidegate.mappings", "tidegate.births", "tidegate.desired", "tidegate.sites"),  # for values and labels
-    *("tidegate.edges", "tidegate.losses", "tidegate.bridges"),  # for each site's progress
-    *("tidegate.convergence", "tidegate.streams", "tidegate.retention"),  # for the rest of what `status` finds
-)
-"""The alarm service also needs the users' streams, which its role leaves to the operator."""
+ALARMS_WRITES: Final = streams_of("alarms", "create")
+"""The alarm service's own streams. It also needs the users' streams, which its role leaves to the operator."""
 
-ROLES: Final = {
+_SEE_CLUSTER: Final = (("describe", "GROUP", "*"), ("describe,describe-configs", "CLUSTER", ""))
+_BESIDES_INTERNAL_STREAMS: Final[Mapping[Client, Sequence[tuple[str, str, str]]]] = {
     "bridge": (
         ("write,create,describe-configs", "TOPIC", "*"),
         ("read", "TOPIC", "tidegate.*"),
         ("describe-configs", "CLUSTER", ""),
     ),
-    "monitor": (
-        ("read,describe-configs", "TOPIC", "*"),
-        ("write", "TOPIC", "tidegate.watches"),
-        ("describe", "GROUP", "*"),
-        ("describe,describe-configs", "CLUSTER", ""),
-    ),
-    "commander": (
-        ("read,write", "TOPIC", "tidegate.commands"),
-        ("read", "TOPIC", "tidegate.outcomes"),
-        ("read", "TOPIC", "tidegate.edges"),
-        ("read", "TOPIC", "tidegate.bridges"),
-    ),
-    "fleet": (
-        ("read,write", "TOPIC", "tidegate.commands*"),
-        ("read,write", "TOPIC", "tidegate.desired*"),
-        ("read", "TOPIC", "tidegate.convergence"),
-        ("read", "TOPIC", "tidegate.outcomes"),
-        ("read", "TOPIC", "tidegate.edges"),
-        ("read", "TOPIC", "tidegate.bridges"),
-    ),
-    "alarms": (
-        *(("read,write,create", "TOPIC", stream) for stream in ALARMS_WRITES),
-        *(("read", "TOPIC", stream) for stream in ALARMS_READS),
-        ("write", "TOPIC", "tidegate.watches"),
-        ("read", "GROUP", "tidegate-alarms"),
-        ("describe,describe-configs", "TOPIC", "*"),
-        ("describe", "GROUP", "*"),
-        ("describe,describe-configs", "CLUSTER", ""),
-    ),
+    "monitor": (("read,describe-configs", "TOPIC", "*"), *_SEE_CLUSTER),
+    "commander": (),
+    "fleet": (),
+    "alarms": (("read", "GROUP", "tidegate-alarms"), ("describe,describe-configs", "TOPIC", "*"), *_SEE_CLUSTER),
 }
-"""The operations, resource type and name pattern of the ACLs that each kind of client needs."""
-
-_DENIED: Final = {"bridge": (("write,create", "TOPIC", "tidegate.alarms*"),)}
-"""What the wildcards of a role must leave out."""
+ROLES: Final[Mapping[str, Sequence[tuple[str, str, str, str]]]] = {
+    role: (
+        *(("ALLOW", *rule) for rule in rules),
+        *(("ALLOW", operation, "TOPIC", stream) for operation, stream in rights_of(role)),
+        *(("DENY", operation, "TOPIC", stream) for operation, stream in rights_of(role, denied=True)),
+    )
+    for role, rules in _BESIDES_INTERNAL_STREAMS.items()
+}
+"""The permission, operations, resource type and name pattern of the ACLs that each kind of client needs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,8 +69,7 @@ class Rules:
         if bool(verdicts) != bool(resources) or not (verdicts or self.role):
             hint = "for example --allow read --stream events, or --role bridge"
             raise ConfigError("give --allow or --deny, with --stream, --group or --cluster", hint=hint)
-        rules = [("ALLOW", *rule) for rule in ROLES.get(self.role or "", ())]
-        rules += [("DENY", *rule) for rule in _DENIED.get(self.role or "", ())]
+        rules = list(ROLES.get(self.role or "", ()))
         rules += [verdict + resource for verdict in verdicts for resource in resources]
         return [acl for rule in rules for acl in _acls(principal(name), self.host, rule)]
 

@@ -16,10 +16,10 @@ from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import Alert
 from tidegate_admin.units import age, number_of
 from tidegate_runtime.causes import STREAM_RETURNED
+from tidegate_wire.internal_streams import INTERNAL_STREAMS
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.stream_records import (
     STREAMS_STREAM,
-    STREAMS_STREAM_SETTINGS,
     StreamRecord,
     kept_settings,
     newest_records,
@@ -74,7 +74,7 @@ async def record_stream(admin: KafkaAdmin, name: str, *, is_chosen: bool) -> str
 async def _write(admin: KafkaAdmin, name: str, record: StreamRecord) -> None:
     try:
         if STREAMS_STREAM not in (await admin.describe_cluster()).topics:
-            settings = STREAMS_STREAM_SETTINGS
+            settings = INTERNAL_STREAMS[STREAMS_STREAM].settings
             await streams.create_stream(admin, STREAMS_STREAM, partitions=1, replicas=None, settings=settings)
         if (topic := (await admin.describe_cluster()).topics.get(STREAMS_STREAM)) is None:
             raise CoreUnreachable(f"the cluster does not list {STREAMS_STREAM}")

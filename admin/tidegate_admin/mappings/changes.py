@@ -18,8 +18,9 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.readers.grants import share_mappings
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import RefusedError
+from tidegate_wire.internal_streams import INTERNAL_STREAMS
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.mappings import MAPPINGS_SETTINGS, MAPPINGS_STREAM
+from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.records import RecordBatchBuilder
 
 
@@ -80,8 +81,9 @@ class MappingRegistry:
         if MAPPINGS_STREAM in (await self.admin.describe_cluster()).topics:
             return
         try:
+            settings = INTERNAL_STREAMS[MAPPINGS_STREAM].settings
             differences = await create_stream(
-                self.admin, MAPPINGS_STREAM, partitions=1, replicas=None, settings=MAPPINGS_SETTINGS
+                self.admin, MAPPINGS_STREAM, partitions=1, replicas=None, settings=settings
             )
         except RequestRefused as error:
             if error.code is not ErrorCode.topic_already_exists:

@@ -12,18 +12,16 @@ from typing import Final
 
 from tidegate.alarms import ALARMS_GROUP
 from tidegate_admin.readers.properties import group_prefix
-from tidegate_admin.readers.rights import OWN_PREFIXES, Reader, is_own_wildcard, own_groups, principal, readers_in
+from tidegate_admin.readers.rights import Reader, is_own_wildcard, own_groups, principal, readers_in
+from tidegate_wire.internal_streams import INTERNAL_STREAMS, OWN_PREFIXES
 from tidegate_wire.kafka.acls import CLUSTER, Acl, Operation, Permission, ResourceType, parse_pattern
 from tidegate_wire.uplink.latest import LATEST_PREFIX, STREAM_LENGTH_MAX, latest_stream
 
 REPAIR_HINT: Final = "run `tidegate reader repair`"
 
-_OWN_STREAMS: Final = {
-    "tidegate.": "alarms alarms.open alarms.state arrivals batches births bridges commands convergence desired "
-    "desired.accounts edges losses mappings moves outcomes producers retention sites streams watches",
-    "__": "cluster_metadata consumer_offsets share_group_state transaction_state",
-}
-"""The known names after each prefix. They are needed only to tell apart streams that begin with the same letter."""
+_KAFKA_STREAMS: Final = ("__cluster_metadata", "__consumer_offsets", "__share_group_state", "__transaction_state")
+_OWN_STREAMS: Final = (*INTERNAL_STREAMS, *_KAFKA_STREAMS)
+"""The known names. They are needed only to tell apart streams that begin with the same letter."""
 _SINK_GROUPS: Final = "tidegate-sink-*"
 """The default groups of sinks that run without a reader's file. The MQTT sink keeps its only offsets there."""
 _NAME_CHARACTERS: Final = string.ascii_letters + string.digits + "._-"
@@ -126,7 +124,7 @@ def _excluded_streams(streams: Collection[str]) -> Iterator[str]:
             yield f"{prefix}*"
             continue
         yield from (f"{prefix}{letter}*" for letter in string.ascii_lowercase if letter not in initials)
-        known = (prefix + name for name in _OWN_STREAMS[prefix].split() if name[0] in initials)
+        known = (name for name in _OWN_STREAMS if name.startswith(prefix) and name[len(prefix)] in initials)
         yield from (stream for stream in known if stream not in kept)
         if LATEST_PREFIX.startswith(prefix):
             yield from _all_but(LATEST_PREFIX, kept)

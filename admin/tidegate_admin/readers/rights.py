@@ -8,23 +8,17 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tidegate_admin.cluster.access import ALARMS_WRITES
 from tidegate_admin.readers.properties import group_prefix
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.internal_streams import OWN_PREFIXES, rights_of, streams_of
 from tidegate_wire.kafka.acls import Acl, Operation, PatternType, Permission, ResourceType, parse_pattern
-from tidegate_wire.mappings import MAPPINGS_STREAM
-from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX, STREAM_LENGTH_MAX, latest_stream
-from tidegate_wire.uplink.status_report import WATCHES_STREAM
-
-OWN_PREFIXES: Final = ("tidegate.", "__")
-"""Tidegate's and Kafka's own streams begin with these. They hold password hashes, and every group's offsets."""
 
 ALARMS_READER: Final = "alarm-service"
 """The login of the alarm service on the server. On another machine, a dot and the host name follow."""
 
-_WRITABLE: Final = (WATCHES_STREAM, *ALARMS_WRITES)
+_WRITABLE: Final = {*streams_of("completeness", "write"), *streams_of("alarms", "write")}
 _STREAM_PATTERN: Final = re.compile(r"[A-Za-z0-9._-]{1,249}\*?|\*")
 _READING: Final = frozenset({Operation.READ, Operation.DESCRIBE, Operation.DESCRIBE_CONFIGS})
 
@@ -77,15 +71,11 @@ def reader_acls(name: str, streams: Sequence[str], groups: Sequence[str], *, com
             raise ConfigError(f"--group: {group!r} is not a group's name, or a prefix with * at the end")
     of_events = (stream for stream in streams if not stream.startswith(("tidegate.", "*")))
     latest = [latest_stream(stream) for stream in of_events if len(stream) <= STREAM_LENGTH_MAX]
-    mappings = [MAPPINGS_STREAM] if any(map(has_device_events, streams)) else []
+    mappings = streams_of("values", "read") if any(map(has_device_events, streams)) else []
     rules = [(ResourceType.TOPIC, stream, Operation.READ) for stream in (*streams, *latest, *mappings)]
     rules += [(ResourceType.GROUP, group, Operation.READ) for group in (*own_groups(name), *groups)]
     if completeness:
-        rules += [
-            (ResourceType.TOPIC, EDGES_STREAM, Operation.READ),
-            (ResourceType.TOPIC, LOSS_STREAM, Operation.READ),
-            (ResourceType.TOPIC, WATCHES_STREAM, Operation.WRITE),
-        ]
+        rules += [(ResourceType.TOPIC, stream, Operation[word.upper()]) for word, stream in rights_of("completeness")]
     return [
         Acl(resource, *parse_pattern(pattern), principal(name), "*", operation, Permission.ALLOW)
         for resource, pattern, operation in dict.fromkeys(rules)

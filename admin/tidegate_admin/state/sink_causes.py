@@ -9,13 +9,13 @@ from typing import Final
 
 from tidegate import sink_report
 from tidegate.alarms import ALARMS_GROUP
-from tidegate.kafka_admin.user_streams import OWN_PREFIXES
 from tidegate.sink_report import SinkNotice
 from tidegate_admin.service_names import INSTANCE, ServiceName
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import GroupView, Health, Snapshot
 from tidegate_admin.units import number_of
 from tidegate_runtime import causes
+from tidegate_wire.internal_streams import OWN_PREFIXES
 
 _KINDS: Final = ("postgres", "parquet", "mqtt")
 """The kinds of sink, in the order in which they are proposed for a stream."""

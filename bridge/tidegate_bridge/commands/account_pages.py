@@ -6,7 +6,7 @@ A fleet's accounts can have gigabytes, so the bridge remembers only where each p
 from __future__ import annotations
 
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import TOPIC, StreamReader
+from tidegate_bridge.kafka.internal_streams import StreamReader
 from tidegate_runtime.desired.judgement import Pages
 from tidegate_runtime.desired.records import ACCOUNT_PAGES_STREAM, page_keys, unstamped
 from tidegate_wire.identifiers import Offset
@@ -19,7 +19,7 @@ class AccountPages:
     def __init__(self, client: KafkaClient) -> None:
         self._client = client
         self._offsets: dict[bytes | None, int] = {}
-        self._reader = StreamReader(client, ACCOUNT_PAGES_STREAM, TOPIC, self._offsets.clear)
+        self._reader = StreamReader(client, ACCOUNT_PAGES_STREAM, self._offsets.clear)
 
     async def read(self, site: str, pages: Pages) -> list[bytes] | None:
         """Return the payloads, or None if the stream does not have them all. Raises `TidegateError`."""

@@ -17,8 +17,9 @@ import structlog
 
 from tidegate_bridge.commands.account_pages import AccountPages
 from tidegate_bridge.errors import Chance, CoreRefused
+from tidegate_bridge.kafka.api import internal_spec
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import TOPIC, CompactedWriter, StreamReader
+from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.desired.judgement import Pages
 from tidegate_runtime.desired.lease import Claim, Lease
@@ -59,8 +60,8 @@ class Convergence:
         self._client, self._channels, self._has_reports = client, {"", *channels}, has_reports
         self._identity = name, _now_ms()
         self._lease = Lease(*self._identity)
-        self._desired = StreamReader(client, DESIRED_STREAM, TOPIC, self._forget_desired)
-        self._progress = StreamReader(client, PROGRESS_STREAM, TOPIC, self._forget_progress)
+        self._desired = StreamReader(client, DESIRED_STREAM, self._forget_desired)
+        self._progress = StreamReader(client, PROGRESS_STREAM, self._forget_progress)
         self._writer = CompactedWriter(client, PROGRESS_STREAM, chance=chance)
         self._pages = AccountPages(client)
         self._stored: dict[str, bytes] = {}
@@ -109,7 +110,7 @@ class Convergence:
 
     async def _create_streams(self) -> None:
         """By these streams, a command can tell that a bridge keeps the desired state."""
-        for found in (await self._client.ensure_topics(dict.fromkeys(STREAMS, TOPIC))).values():
+        for found in (await self._client.ensure_topics({name: internal_spec(name) for name in STREAMS})).values():
             if isinstance(found, CoreRefused):
                 raise found
 

@@ -17,11 +17,10 @@ from typing import Final
 import structlog
 
 from tidegate_bridge.commands.clock import CommandClock
-from tidegate_bridge.commands.ledger import COMMANDS_KEPT_MS, OUTCOMES_KEPT_MS, CommandLedger, Stage
+from tidegate_bridge.commands.ledger import CommandLedger, Stage
 from tidegate_bridge.commands.notifications import PAUSE_MS, Notifications
 from tidegate_bridge.commands.outcome_shares import OutcomeShares
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
-from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import SkipLog
 from tidegate_bridge.status.edge_roster import EDGES_MAX
@@ -29,17 +28,11 @@ from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
+from tidegate_wire.internal_streams import COMMANDS_KEPT_MS
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import Record, RecordBatchBuilder, read_fetched_records, read_records
 from tidegate_wire.uplink.commands import OUTCOMES_STREAM, RING, Outcome, Poll, Status, commands_stream
 from tidegate_wire.uplink.json_fields import UplinkMessageError
-
-COMMANDS_TOPIC: Final = api.TopicSpec(
-    partitions=1,
-    configs={"retention.ms": str(COMMANDS_KEPT_MS)},
-    configs_if_known={"message.timestamp.type": "LogAppendTime"},
-)
-OUTCOMES_TOPIC: Final = api.TopicSpec(partitions=1, configs={"retention.ms": str(OUTCOMES_KEPT_MS)})
 
 REQUEST_TIMEOUT_MS: Final = 8_000
 FETCH_WAIT_MS: Final = 3_000
@@ -227,26 +220,22 @@ class Downlink:
                 return client
 
             async def follow(stream: str) -> None:
-                for partition in range(await self._find(stream, COMMANDS_TOPIC)):
+                for partition in range(await self._find(stream)):
                     tasks.create_task(self._follow(ledger, _Cursor(connect(), stream, partition)))
 
             async with asyncio.TaskGroup() as tasks:
-                await self._find(OUTCOMES_STREAM, OUTCOMES_TOPIC)
+                await self._find(OUTCOMES_STREAM)
                 for stream in self._streams:
                     tasks.create_task(follow(stream))
                 await self._serve(ledger, connect())
 
-    async def _find(self, stream: str, spec: api.TopicSpec) -> int:
+    async def _find(self, stream: str) -> int:
         """Wait until the stream exists, and return its partitions."""
         while True:
-            found: int | TidegateError
             try:
-                found = (await self._client.ensure_topics({stream: spec}))[stream]
+                return await self._client.ensure_internal(stream)
             except TidegateError as error:
-                found = error
-            if isinstance(found, int):
-                return found
-            await self._pause(stream, found)
+                await self._pause(stream, error)
 
     async def _pause(self, stream: str, error: TidegateError) -> None:
         """Wait before a retry. An unreachable core is not logged here, because the uplink logs it."""

@@ -18,13 +18,10 @@ from dataclasses import replace
 from enum import IntEnum
 from typing import Any, Final
 
+from tidegate_wire.internal_streams import COMMANDS_KEPT_MS, OUTCOMES_KEPT_MS
 from tidegate_wire.records import Record
-from tidegate_wire.uplink.commands import EXPIRES_S_MAX, PAGE_BYTES, Command, Outcome, Poll, Reply, Status
+from tidegate_wire.uplink.commands import PAGE_BYTES, Command, Outcome, Poll, Reply, Status
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
-
-COMMANDS_KEPT_MS: Final = (EXPIRES_S_MAX + 86_400) * 1000
-OUTCOMES_KEPT_MS: Final = COMMANDS_KEPT_MS + 4 * 86_400_000
-"""Outcomes are kept longer than commands. Otherwise a finished command would look new."""
 
 SKEW_MS: Final = 2_000
 """The clock skew allowed between bridges, so that none expires a command that another still sends."""

@@ -20,8 +20,9 @@ from tidegate_runtime.kafka_client.fetch import fetch_request
 from tidegate_runtime.kafka_client.metadata import metadata_request
 from tidegate_runtime.kafka_client.offsets import offsets_request
 from tidegate_runtime.kafka_client.stream_creation import create_topic_request
-from tidegate_runtime.kafka_client.topic_settings import StreamOptions
+from tidegate_runtime.kafka_client.topic_settings import ANY_CLIENT, ANY_EVENT_TIME, StreamOptions, has_event_times
 from tidegate_wire.identifiers import Offset, ProducerEpoch, ProducerId
+from tidegate_wire.internal_streams import find_internal
 from tidegate_wire.kafka.messages import ErrorCode, milliseconds, only_result
 
 _SAMPLES: Final[tuple[Any, ...]] = (
@@ -46,6 +47,14 @@ class TopicSpec:
     configs: Mapping[str, str]
     configs_if_known: Mapping[str, str] = field(default_factory=dict)
     """Optional topic settings. They are left out if the core refuses them, because not every Kafka version has them."""
+
+
+def internal_spec(stream: str) -> TopicSpec:
+    """Return the settings with which one of Tidegate's internal streams is created."""
+    row = find_internal(stream)
+    assert row is not None, stream
+    for_events = ANY_EVENT_TIME | ANY_CLIENT if has_event_times(stream) else {}
+    return TopicSpec(partitions=1, configs=row.settings, configs_if_known={**for_events, **row.optional_settings})
 
 
 def missing_versions(offered: Mapping[int, VersionRange]) -> dict[int, int]:

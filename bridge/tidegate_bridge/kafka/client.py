@@ -267,6 +267,17 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         await self._look_at_limits({name: topics[name].replicas for name in found if isinstance(found[name], int)})
         return found | not_made
 
+    async def ensure_internal(self, stream: str) -> int:
+        """Look up an internal stream, create it if it is missing, and return its number of partitions.
+
+        Raises:
+            CoreUnreachable, CoreRefused: the stream is not available.
+        """
+        found = (await self.ensure_topics({stream: api.internal_spec(stream)}))[stream]
+        if isinstance(found, CoreRefused):
+            raise found
+        return found
+
     async def describe_ids(self, topics: Iterable[str]) -> ClusterInfo:
         """Describe at least these topics, with their ids. Concurrent calls share a request.
 

@@ -17,7 +17,7 @@ import structlog
 
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import TOPIC, StreamReader
+from tidegate_bridge.kafka.internal_streams import StreamReader
 from tidegate_bridge.settings import BridgeSettings
 from tidegate_runtime.cluster_file import CLUSTER_FILE_NAME, RememberedCluster, in_state_directory
 from tidegate_runtime.kafka_client.metadata import ClusterInfo
@@ -156,7 +156,7 @@ class ClusterFence:
             return cluster.cluster_id
         if not self._client.partition_count(MOVES_STREAM):
             raise CoreUnreachable(f"topic {MOVES_STREAM}: {code.name}")
-        reader = StreamReader(self._client, MOVES_STREAM, TOPIC)
+        reader = StreamReader(self._client, MOVES_STREAM)
         try:
             read = [MoveRecord.last_of([record.value]) async for records in reader.read_on() for record in records]
             self._moves = [one for one in read if one is not None]

@@ -10,8 +10,7 @@ from typing import Final
 
 import structlog
 
-from tidegate_bridge.errors import Chance, CoreRefused
-from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_bridge.errors import Chance
 from tidegate_bridge.kafka.client import KafkaClient, Tenure
 from tidegate_runtime.backoff import Backoff
 from tidegate_wire.errors import TidegateError
@@ -26,10 +25,6 @@ KEYS_MAX: Final = 25_000
 BATCH_BYTES_MAX: Final = 512 * 1024
 """Half of what a Kafka topic takes in one batch by default."""
 
-PROMPT_COMPACTION: Final = {"segment.bytes": str(8 * 1024**2), "min.cleanable.dirty.ratio": "0.2"}
-"""Compaction leaves the newest segment alone. By default that holds a week or 1 GiB, which each reader has to read."""
-
-TOPIC: Final = TopicSpec(partitions=1, configs={"cleanup.policy": "compact"}, configs_if_known=PROMPT_COMPACTION)
 RETRY_MS: Final = Backoff(first=100, longest=5_000)
 
 SKIPS_LOGGED_MAX: Final = 20
@@ -48,11 +43,9 @@ class CompactedWriter:
         stream: str,
         *,
         chance: Chance,
-        spec: TopicSpec = TOPIC,
         headers: Callable[[str], Sequence[tuple[bytes, bytes]]] = lambda _key: (),
     ) -> None:
         self._headers = headers
-        self._spec = spec
         self._client = client
         self._stream = stream
         self._chance = chance
@@ -125,14 +118,12 @@ class CompactedWriter:
         Raises:
             TidegateError: the core did not take them all.
         """
-        found = (await self._client.ensure_topics({self._stream: self._spec}))[self._stream]
-        if isinstance(found, CoreRefused):
-            raise found
+        partitions = await self._client.ensure_internal(self._stream)
         now_ms = time.time_ns() // 1_000_000
         builders: dict[int, RecordBatchBuilder] = {}
         bytes_max = min(BATCH_BYTES_MAX, self._client.limits.batch_bytes_max // 2)
         for key, value in values.items():
-            partition = partition_for(key, found)
+            partition = partition_for(key, partitions)
             builder = builders.setdefault(partition, RecordBatchBuilder())
             builder.append(now_ms, key.encode(), value, self._headers(key))
             if builder.size_bytes > bytes_max:
@@ -177,12 +168,9 @@ class StreamReader:
     been rolled back, so it calls `on_restart` and reads the stream from its beginning again.
     """
 
-    def __init__(
-        self, client: KafkaClient, stream: str, spec: TopicSpec, on_restart: Callable[[], None] = lambda: None
-    ) -> None:
+    def __init__(self, client: KafkaClient, stream: str, on_restart: Callable[[], None] = lambda: None) -> None:
         self._client = client
         self._stream = stream
-        self._spec = spec
         self.skips = SkipLog(stream)
         self._on_restart = on_restart
         self._positions: dict[int, Offset] = {}
@@ -202,27 +190,13 @@ class StreamReader:
         """Make the next `read_on` start from the beginning."""
         self._must_restart = True
 
-    async def partitions(self) -> int:
-        """Return the stream's number of partitions.
-
-        Raises:
-            CoreUnreachable, CoreRefused: the core does not say.
-        """
-        known = self._client.partition_count(self._stream)
-        if known is not None:
-            return known
-        found = (await self._client.ensure_topics({self._stream: self._spec}))[self._stream]
-        if isinstance(found, CoreRefused):
-            raise found
-        return found
-
     async def read_on(self) -> AsyncIterator[list[Record]]:
         """Yield the unread records up to the end of the stream, one Fetch at a time.
 
         Raises:
             CoreUnreachable, CoreRefused: the core does not give them.
         """
-        partitions = await self.partitions()
+        partitions = self._client.partition_count(self._stream) or await self._client.ensure_internal(self._stream)
         if self._must_restart or not all([await self._is_intact(one) for one in range(partitions)]):
             self._positions, self._last, self._must_restart = {}, {}, False
             self._on_restart()

@@ -30,11 +30,6 @@ from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 ARRIVALS_STREAM: Final = "tidegate.arrivals"
-TOPIC: Final = api.TopicSpec(
-    partitions=1,
-    configs={"cleanup.policy": "compact", topic_settings.TIMESTAMP_TYPE: "LogAppendTime"},
-    configs_if_known={"segment.bytes": str(1024**2)},  # compaction leaves the newest segment alone
-)
 
 ROUND_S_MIN: Final = 1.0
 ROUND_S_MAX: Final = 5.0
@@ -61,7 +56,7 @@ class Retention:
         """Deleting uses a client of its own from `connect`, so that it delays no Produce request of `client`."""
         self._client = client
         self._connect = connect
-        self._reader = StreamReader(client, ARRIVALS_STREAM, TOPIC)
+        self._reader = StreamReader(client, ARRIVALS_STREAM)
         self._arrivals = Arrivals()
         self._reading = ""
         """The topic id of the stream that `_reader` reads."""
@@ -172,10 +167,8 @@ class Retention:
         If the stream of checkpoints was deleted, replaced or truncated, start again.
         """
         if topic is None or topic.topic_id != self._reading:
-            found = (await self._client.ensure_topics({ARRIVALS_STREAM: TOPIC}))[ARRIVALS_STREAM]
-            if not isinstance(found, int):
-                raise found
-            self._reader, self._arrivals = StreamReader(self._client, ARRIVALS_STREAM, TOPIC), Arrivals()
+            await self._client.ensure_internal(ARRIVALS_STREAM)
+            self._reader, self._arrivals = StreamReader(self._client, ARRIVALS_STREAM), Arrivals()
             self._reading, self._clock_offset = "" if topic is None else topic.topic_id, -1
             await self._read_on()
         offset = await self._write({CLOCK_KEY: self._arrivals.clock_record(_monotonic_ms())})

@@ -14,9 +14,8 @@ from typing import Final
 import structlog
 
 from tidegate_bridge.errors import CoreRefused
-from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import PROMPT_COMPACTION, StreamReader
+from tidegate_bridge.kafka.internal_streams import StreamReader
 from tidegate_bridge.kafka.limits import change_topic_setting
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.conversation import ApiMissing
@@ -31,14 +30,11 @@ from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.messages import ErrorCode, MessageError
 from tidegate_wire.kafka.retention_records import (
     RETENTION_STREAM,
-    RETENTION_STREAM_SETTINGS,
     RetentionKey,
     encode_retention,
 )
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.json_fields import UplinkMessageError
-
-TOPIC: Final = api.TopicSpec(partitions=1, configs=RETENTION_STREAM_SETTINGS, configs_if_known=PROMPT_COMPACTION)
 
 SETTLE_S: Final = 30.0
 """A record and its topic may disagree for this long, because a change takes two steps and nodes learn of it late."""
@@ -55,7 +51,7 @@ class RetentionStore:
     def __init__(self, client: KafkaClient) -> None:
         self.records = RetentionRecords()
         self._client = client
-        self._reader = StreamReader(client, RETENTION_STREAM, TOPIC)
+        self._reader = StreamReader(client, RETENTION_STREAM)
         self._reading = ""
         """The topic id of the stream that `_reader` reads."""
         self._is_recording = False
@@ -73,7 +69,7 @@ class RetentionStore:
         await self._record_created()
         own = topics.get(RETENTION_STREAM)
         if own is None or own.topic_id != self._reading:
-            self._reader, self.records = StreamReader(self._client, RETENTION_STREAM, TOPIC), RetentionRecords()
+            self._reader, self.records = StreamReader(self._client, RETENTION_STREAM), RetentionRecords()
             self._reading = "" if own is None else own.topic_id
         if own is not None:
             await self.read()
@@ -176,9 +172,7 @@ class RetentionStore:
                 )
 
     async def _write(self, retentions_ms: Mapping[RetentionKey, int | None]) -> None:
-        found = (await self._client.ensure_topics({RETENTION_STREAM: TOPIC}))[RETENTION_STREAM]
-        if not isinstance(found, int):
-            raise found
+        await self._client.ensure_internal(RETENTION_STREAM)
         for key, retention_ms in retentions_ms.items():
             builder = RecordBatchBuilder()
             value = None if retention_ms is None else encode_retention(retention_ms)

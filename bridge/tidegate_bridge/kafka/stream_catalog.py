@@ -16,7 +16,7 @@ import structlog
 
 from tidegate_bridge.errors import CoreRefused, CoreUnreachable, refused
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import TOPIC, CompactedWriter, StreamReader
+from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_bridge.kafka.limits import change_topic_setting
 from tidegate_bridge.kafka.retention import TOPICS_ASKED_MAX
 from tidegate_bridge.kafka.retention_store import RetentionStore
@@ -116,7 +116,7 @@ class StreamCatalog:
         if not self._client.partition_count(STREAMS_STREAM):
             what = f"topic {STREAMS_STREAM}"
             raise CoreUnreachable(f"{what}: {code.name}") if code.retriable else refused(what, code)
-        reader = StreamReader(self._client, STREAMS_STREAM, TOPIC)
+        reader = StreamReader(self._client, STREAMS_STREAM)
         return newest_records([record async for records in reader.read_on() for record in records])
 
     async def _update(self, streams: list[str]) -> None:

@@ -28,10 +28,7 @@ from typing import Final
 import structlog
 from cryptography import x509
 
-from tidegate_bridge.errors import CoreRefused
-from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import TOPIC as COMPACTED
 from tidegate_bridge.uplink.admission import UplinkGate
 from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, LOST_ROTATION, SITES_STREAM, SYNC_HINT
 from tidegate_runtime.enrolment.register import Register
@@ -56,9 +53,6 @@ FIRST_READ_FAILURES_MAX: Final = 3
 
 _BATCH_RECORDS_MAX: Final = 50
 """Every reader fetches the last batch once a second, so batches stay small."""
-_TOPIC: Final = TopicSpec(
-    partitions=1, configs={"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
-)
 
 _log = structlog.get_logger()
 
@@ -184,7 +178,7 @@ class SiteListFollower:
         """Delete a removed site's status report, so that the monitor and the alerts forget the site."""
         builder = RecordBatchBuilder()
         builder.append(time.time_ns() // 1_000_000, site.encode(), None)
-        partition = partition_for(site, await self._partitions(EDGES_STREAM, COMPACTED))
+        partition = partition_for(site, await self._partitions(EDGES_STREAM))
         await self._client.produce(EDGES_STREAM, partition, builder.build())
 
     async def note_version(self, signed: object) -> None:
@@ -226,7 +220,7 @@ class SiteListFollower:
         return max(joined_s, self.listed.version_s) >= certificate.starts.timestamp()
 
     async def _read_to_end(self) -> None:
-        await self._partitions(SITES_STREAM, _TOPIC)
+        await self._partitions(SITES_STREAM)
         while True:
             fetched = await self._client.fetch(SITES_STREAM, 0, self._register.fetch_offset)
             if fetched.error_code is ErrorCode.offset_out_of_range:
@@ -234,11 +228,8 @@ class SiteListFollower:
             elif self._register.read(fetched.records, fetched.high_watermark):
                 return
 
-    async def _partitions(self, stream: str, spec: TopicSpec) -> int:
-        found = self._client.partition_count(stream) or (await self._client.ensure_topics({stream: spec}))[stream]
-        if isinstance(found, CoreRefused):
-            raise found
-        return found
+    async def _partitions(self, stream: str) -> int:
+        return self._client.partition_count(stream) or await self._client.ensure_internal(stream)
 
     def _take(self, record: SiteRecord) -> None:
         revocations, name = self.known.revoked.version, record.statement.name

@@ -10,8 +10,6 @@ from typing import Final
 
 import structlog
 
-from tidegate_bridge.errors import CoreRefused
-from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_runtime.observability.metric import Distribution
@@ -26,15 +24,6 @@ INTERVAL_S: Final = 1.0
 
 JOURNEYS_MAX: Final = 100
 """The most traces in an interval. A busy bridge records only the first ones, and marks them as `sampled`."""
-
-_MIB: Final = 1024 * 1024
-
-TOPIC: Final = TopicSpec(
-    partitions=1,
-    configs={"retention.ms": "3600000", "retention.bytes": str(64 * _MIB)},
-    configs_if_known={"segment.bytes": str(16 * _MIB)},
-)
-"""The settings of the traces' stream. It keeps an hour, and at most 64 MiB at any rate."""
 
 _log = structlog.get_logger()
 
@@ -110,9 +99,7 @@ class BatchTraces:
                 failed = True
 
     async def _write(self, traces: list[BatchTrace], *, sampled: bool) -> None:
-        found = (await self._client.ensure_topics({BATCHES_STREAM: TOPIC}))[BATCHES_STREAM]
-        if isinstance(found, CoreRefused):
-            raise found
+        await self._client.ensure_internal(BATCHES_STREAM)
         now_ms = time.time_ns() // 1_000_000
         builder = RecordBatchBuilder()
         for trace in traces:

@@ -9,7 +9,6 @@ from typing import Final, NamedTuple
 import structlog
 
 from tidegate_bridge.errors import CoreRefused
-from tidegate_bridge.kafka import internal_streams
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import StreamReader
 from tidegate_bridge.status.edge_roster import EDGES_MAX
@@ -51,7 +50,7 @@ class BridgeDirectory:
     """Follows the bridges' reports. `send(edge, payload)` publishes the list to an edge."""
 
     def __init__(self, client: KafkaClient, send: Callable[[str, bytes], None]) -> None:
-        self._reader = StreamReader(client, BRIDGES_STREAM, internal_streams.TOPIC)
+        self._reader = StreamReader(client, BRIDGES_STREAM)
         self._send = send
         self.rotation_step: Callable[[], int] = lambda: 0
         self._advertised: dict[str, Advertisement] = {}

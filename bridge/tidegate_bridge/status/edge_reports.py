@@ -17,8 +17,6 @@ from typing import Final
 import structlog
 
 from tidegate_bridge.errors import Chance, CoreRefused
-from tidegate_bridge.kafka import internal_streams
-from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_bridge.status.brief_requests import BriefRequests
@@ -40,8 +38,6 @@ from tidegate_wire.uplink.status_report import (
     check_devices,
 )
 from tidegate_wire.uplink.topics import is_edge_id
-
-WATCHES_TOPIC: Final = TopicSpec(partitions=1, configs={"retention.ms": "3600000"})
 
 POLL_S: Final = 1.0
 """The streams are polled, because a waiting Fetch would delay later Produce requests on its connection."""
@@ -79,8 +75,8 @@ class EdgeReports:
         self.roster = EdgeRoster()
         self._limits = client.limits
         self.writer = CompactedWriter(client, EDGES_STREAM, chance=chance, headers=self._headers)
-        self._edges = StreamReader(client, EDGES_STREAM, internal_streams.TOPIC)
-        self._watches = StreamReader(client, WATCHES_STREAM, WATCHES_TOPIC)
+        self._edges = StreamReader(client, EDGES_STREAM)
+        self._watches = StreamReader(client, WATCHES_STREAM)
         self._call = call
         self._process = process
         self.has_read = False

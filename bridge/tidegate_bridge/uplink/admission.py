@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from fnmatch import fnmatchcase
 
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import TOPIC, StreamReader
+from tidegate_bridge.kafka.internal_streams import StreamReader
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.errors import RefusedError, UnreachableError
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -54,7 +54,7 @@ class EdgeRoles:
 
     def __init__(self, client: KafkaClient, *, uses_roles: bool, edges_without_role: Sequence[str]) -> None:
         self._patterns = edges_without_role if uses_roles else ("*",)
-        self._reports = StreamReader(client, EDGES_STREAM, TOPIC)
+        self._reports = StreamReader(client, EDGES_STREAM)
         self._reading = asyncio.Lock()
         self._reported: set[bytes | None] = set()
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from typing import Final
 
-from tidegate_bridge.kafka.api import TopicSpec
+from tidegate_bridge.kafka.api import TopicSpec, internal_spec
 from tidegate_runtime.kafka_client.topic_settings import ANY_CLIENT, ANY_EVENT_TIME
 from tidegate_wire.records import HEADER_BYTES, BatchError, BatchHeader, Compression, CorruptBatch, check_batch
 from tidegate_wire.records.compression import portable_zstd_bytes
@@ -55,12 +55,10 @@ class StreamPolicy:
         return None
 
     def spec(self, stream: str) -> TopicSpec:
-        """Return the settings with which a missing stream is created.
-
-        The loss stream has one partition, which keeps its few records in order.
-        """
-        partitions = 1 if stream == LOSS_STREAM else self._partitions
-        return TopicSpec(partitions=partitions, configs={}, configs_if_known=ANY_EVENT_TIME | ANY_CLIENT)
+        """Return the settings with which a missing stream is created."""
+        if stream in _FROM_EDGES:
+            return internal_spec(stream)
+        return TopicSpec(partitions=self._partitions, configs={}, configs_if_known=ANY_EVENT_TIME | ANY_CLIENT)
 
 
 MALFORMED: Final = "malformed_batch"

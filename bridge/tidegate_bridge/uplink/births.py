@@ -16,7 +16,7 @@ import structlog
 
 from tidegate_bridge.errors import Chance, CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import BATCH_BYTES_MAX, RETRY_MS, TOPIC
+from tidegate_bridge.kafka.internal_streams import BATCH_BYTES_MAX, RETRY_MS
 from tidegate_bridge.uplink.allowance import Allowance
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_wire.errors import TidegateError
@@ -128,9 +128,7 @@ class Births:
         """
         if not self._unwritten:
             return
-        found = (await self._client.ensure_topics({BIRTHS_STREAM: TOPIC}))[BIRTHS_STREAM]
-        if isinstance(found, CoreRefused):
-            raise found
+        await self._client.ensure_internal(BIRTHS_STREAM)
         while self._unwritten:
             builder, keys = RecordBatchBuilder(compression=Compression.ZSTD), list[bytes]()
             for key, (payload, headers) in self._unwritten.items():

@@ -6,10 +6,10 @@ Copies are written once, without a producer id. If that fails, the edge sends wh
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
 from typing import Final
 
 from tidegate_bridge.errors import CoreRefused
+from tidegate_bridge.kafka.api import internal_spec
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.send_queue import Settled
 from tidegate_bridge.uplink.batch_checks import INTERNAL_ERROR, STREAM_NOT_ALLOWED, TOO_LARGE, CheckedBatch, refuse
@@ -23,14 +23,6 @@ from tidegate_wire.uplink.event import HEADER_TOPIC, partition_for
 from tidegate_wire.uplink.latest import BATCH_BYTES_MAX, LATEST_PREFIX, STREAM_LENGTH_MAX, latest_key
 from tidegate_wire.uplink.messages import AckError
 
-TOPIC_SETTINGS: Final = {
-    "cleanup.policy": "compact,delete",
-    "retention.ms": str(7 * 86_400_000),
-    "retention.bytes": str(1024**3),
-}
-"""A copy is only needed until the backlog has drained. Retention removes the keys that are no longer used."""
-
-_SMALL_SEGMENTS: Final = {"segment.bytes": str(16 * 1024**2)}
 _RECORDS_A_STEP: Final = 128
 
 
@@ -66,13 +58,7 @@ class LatestValues:
             return refuse(TOO_LARGE, f"the copies have {batch.records_bytes} bytes; the limit is {BATCH_BYTES_MAX}")
         if (refusal := await self._refusal(batch.edge, batch.stream.removeprefix(LATEST_PREFIX))) is not None:
             return refuse(STREAM_NOT_ALLOWED, refusal)
-        usual = self._streams.policy.spec(batch.stream)
-        optional = {**usual.configs_if_known, **_SMALL_SEGMENTS}
-        specs = {batch.stream: replace(usual, partitions=1, configs=TOPIC_SETTINGS, configs_if_known=optional)}
-        partitions = self._client.partition_count(batch.stream)
-        found = partitions or (await self._client.ensure_topics(specs))[batch.stream]
-        if isinstance(found, CoreRefused):
-            raise found
+        found = self._client.partition_count(batch.stream) or await self._client.ensure_internal(batch.stream)
         builder = RecordBatchBuilder(compression=Compression.ZSTD)
         for number, record in enumerate(read_records(batch.record_batch), start=1):
             topic = next(value for name, value in record.headers if name == HEADER_TOPIC.encode())
@@ -83,7 +69,7 @@ class LatestValues:
         try:
             await self._client.produce(batch.stream, partition_for(batch.edge, found), for_any_client(builder.build()))
         except TidegateError:
-            await self._client.ensure_topics(specs)  # in case it was deleted
+            await self._client.ensure_topics({batch.stream: internal_spec(batch.stream)})  # in case it was deleted
             raise
         return None
 

@@ -21,17 +21,17 @@ from typing import Final
 import structlog
 
 from tidegate_bridge.errors import CoreRefused
-from tidegate_bridge.kafka.api import TopicSpec
 from tidegate_bridge.kafka.batch_lookup import BatchLookup
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import PROMPT_COMPACTION, CompactedWriter, StreamReader
+from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_bridge.kafka.limits import change_topic_setting, read_topic_settings
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_bridge.uplink.batch_checks import CheckedBatch
 from tidegate_bridge.uplink.producer_progress import RECORDS_OF_EDGE_MAX, ProducerRecord, ProgressTracker
-from tidegate_runtime.kafka_client.topic_settings import RETENTION, SITE_OFFLINE_MS_MAX
+from tidegate_runtime.kafka_client.topic_settings import RETENTION
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import ProducerId
+from tidegate_wire.internal_streams import SITE_OFFLINE_MS_MAX
 from tidegate_wire.kafka.batch_lookup import Location, Place, Probe
 from tidegate_wire.kafka.messages import MessageError
 from tidegate_wire.uplink.event import PRODUCERS_STREAM
@@ -50,12 +50,6 @@ EARLIER_RETENTION: Final = str(180 * 86_400_000)
 
 RAISE_AGAIN_S: Final = 3_600.0
 """The pause after the core has refused that. A node of an earlier version does, until it is upgraded."""
-
-TOPIC: Final = TopicSpec(
-    partitions=1,
-    configs={"cleanup.policy": "compact,delete", RETENTION: str(SITE_OFFLINE_MS_MAX)},
-    configs_if_known=PROMPT_COMPACTION,
-)
 
 LOOK_S: Final = 0.5
 """How often a bridge looks for progress that is to be written."""
@@ -146,8 +140,8 @@ class Producers:
         self._table = ProducerTable(forgotten=self._forgotten)
         self._next_table: ProducerTable | None = None
         """While the topic is read again, the table that will replace `_table`."""
-        self._reader = StreamReader(client, PRODUCERS_STREAM, TOPIC, self._start_again)
-        self._writer = CompactedWriter(client, PRODUCERS_STREAM, chance=random.random, spec=TOPIC)
+        self._reader = StreamReader(client, PRODUCERS_STREAM, self._start_again)
+        self._writer = CompactedWriter(client, PRODUCERS_STREAM, chance=random.random)
         self.progress = ProgressTracker(self._writer.put)
         self._reads: SharedRequest[None, None] = SharedRequest(lambda _: self._read())
         self._issues: SharedRequest[tuple[str, bytes], None] = SharedRequest(lambda new: self._writer.write(dict(new)))

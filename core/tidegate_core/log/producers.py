@@ -31,8 +31,8 @@ from tidegate_core.errors import (
     OutOfOrderSequence,
     UnknownProducer,
 )
-from tidegate_runtime.kafka_client.topic_settings import SITE_OFFLINE_MS_MAX
 from tidegate_wire.identifiers import BatchSequence, Offset, ProducerEpoch, ProducerId
+from tidegate_wire.internal_streams import SITE_OFFLINE_MS_MAX
 from tidegate_wire.records import SEQUENCE_MAX, BatchHeader
 
 BATCHES_KEPT: Final = 5

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from decimal import Decimal, InvalidOperation
 from typing import Final
 
+from tidegate_wire.internal_streams import OWN_PREFIXES, SITE_OFFLINE_MS_MAX
 from tidegate_wire.uplink.event import LOSS_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.latest import LATEST_PREFIX
 
@@ -35,12 +36,6 @@ PRODUCER_EXPIRATION_MS_MAX: Final = 2**31 - 1
 """The largest value that Apache Kafka accepts: 24 days."""
 PRODUCER_EXPIRATION_MS_MIN: Final = 7 * 24 * 3_600_000
 """One week, because edges can be offline for a weekend or longer."""
-
-SITE_OFFLINE_MS_MAX: Final = (3_650 + 365) * 86_400_000
-"""How long a site can be offline and still come back: the longest lifetime of its certificate, and one more year.
-
-The built-in core and `tidegate.producers` remember an idle producer for this long.
-"""
 
 _SEGMENT_BYTES_FALLBACKS: Final = (50 * 1024**2, 128 * 1024**2)
 """The first is the minimum on Confluent Cloud. Kafka's default of 1 GiB would delay compaction much longer."""
@@ -83,7 +78,7 @@ def is_built_in_core(api_keys: Container[int]) -> bool:
 
 def has_device_events(stream: str) -> bool:
     """Whether this is one of the users' streams, or holds copies of their latest values."""
-    return stream.startswith(LATEST_PREFIX) or not stream.startswith(("tidegate.", "__"))
+    return stream.startswith(LATEST_PREFIX) or not stream.startswith(OWN_PREFIXES)
 
 
 def has_event_times(stream: str) -> bool:

@@ -52,10 +52,11 @@ from tidegate_runtime.kafka_client.topic_settings import (
     Problem,
     StreamOptions,
 )
+from tidegate_wire.internal_streams import INTERNAL_STREAMS
 from tidegate_wire.kafka.acls import Operation
 from tidegate_wire.kafka.messages import ErrorCode, milliseconds
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
-from tidegate_wire.kafka.retention_records import RETENTION_STREAM, RETENTION_STREAM_SETTINGS
+from tidegate_wire.kafka.retention_records import RETENTION_STREAM
 
 VISIBLE_S: Final = 10.0
 """How long to wait until the cluster shows a change that its controller has accepted."""
@@ -361,9 +362,8 @@ async def _prepare_records(admin: KafkaAdmin, *, only_check: bool = False) -> No
         check(ErrorCode.topic_authorization_failed, "the retention can't be recorded", needs=retention.NEEDS)
     if not exists and not only_check:
         try:
-            await create_stream(
-                admin, RETENTION_STREAM, partitions=1, replicas=None, settings=RETENTION_STREAM_SETTINGS
-            )
+            settings = INTERNAL_STREAMS[RETENTION_STREAM].settings
+            await create_stream(admin, RETENTION_STREAM, partitions=1, replicas=None, settings=settings)
         except RequestRefused as error:
             if error.code is ErrorCode.topic_authorization_failed:
                 check(error.code, "the retention can't be recorded", needs=retention.NEEDS)

@@ -11,6 +11,7 @@ from tidegate.kafka_admin.client import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.values import TopicInfo
 from tidegate_wire.identifiers import Offset
+from tidegate_wire.internal_streams import OWN_PREFIXES
 from tidegate_wire.kafka.offset_jumps import offset_before
 from tidegate_wire.records import read_fetched_records
 from tidegate_wire.uplink.event import EDGES_STREAM
@@ -19,9 +20,6 @@ from tidegate_wire.uplink.status_report import StatusReport
 
 DEFAULT_STREAM: Final = "events"
 """The default of an edge's `default_stream`."""
-
-OWN_PREFIXES: Final = ("tidegate.", "__")
-"""Tidegate's and Kafka's own streams begin with these."""
 
 REPORTS_READ_MAX: Final = 20_000
 """How many of the newest status reports are searched for the names of streams."""

@@ -12,7 +12,7 @@ import pytest
 from tidegate_bridge.errors import CoreUnreachable
 from tidegate_bridge.kafka import api
 from tidegate_bridge.kafka.client import KafkaClient
-from tidegate_bridge.kafka.internal_streams import TOPIC, StreamReader
+from tidegate_bridge.kafka.internal_streams import StreamReader
 from tidegate_runtime.address import Address
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder
@@ -52,7 +52,7 @@ async def test_a_stream_is_not_empty_only_because_its_leader_is_new(monkeypatch,
     client = KafkaClient([Address("127.0.0.1", 1)], request_timeout_ms=1000, chance=Random(1).random)
     monkeypatch.setattr(client, "leader", leader)
     monkeypatch.setattr(client, "partition_count", lambda _topic: 1)
-    reader = StreamReader(client, "tidegate.producers", TOPIC)
+    reader = StreamReader(client, "tidegate.producers")
     with pytest.raises(CoreUnreachable, match=error.name):
         await anext(reader.read_on(), None)
     node.error = ErrorCode.none

@@ -11,7 +11,6 @@ from typing import Final, Literal, NamedTuple
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, to_json
 
 RETENTION_STREAM: Final = "tidegate.retention"
-RETENTION_STREAM_SETTINGS: Final = {"cleanup.policy": "compact"}
 
 Author = Literal["operator", "bridge"]
 AUTHORS: Final[tuple[Author, ...]] = ("operator", "bridge")

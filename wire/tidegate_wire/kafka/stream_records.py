@@ -15,7 +15,6 @@ from tidegate_wire.records import Record
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, strings, to_json
 
 STREAMS_STREAM: Final = "tidegate.streams"
-STREAMS_STREAM_SETTINGS: Final = {"cleanup.policy": "compact"}
 
 RETENTION_SETTINGS: Final = ("cleanup.policy", "retention.ms", "retention.bytes")
 """These are recorded even if they are the cluster's defaults, which may change."""

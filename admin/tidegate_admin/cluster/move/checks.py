@@ -9,9 +9,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from tidegate_admin.cluster.move.cluster import Cluster
-from tidegate_admin.cluster.move.comparison import FIXED_STREAMS, PREFIXES, Comparison, Kind, kind_of
+from tidegate_admin.cluster.move.comparison import Comparison, kind_of
 from tidegate_admin.sites.sync import some_names
 from tidegate_runtime.kafka_client.rights import Right
+from tidegate_wire.internal_streams import FAMILIES, INTERNAL_STREAMS, Kind
 from tidegate_wire.moves import MOVES_STREAM
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.event import BRIDGES_STREAM
@@ -49,8 +50,8 @@ async def missing_right(cluster: Cluster, operation: str, streams: Iterable[str]
 
 async def missing_read_rights(cluster: Cluster) -> list[Obstacle]:
     """A cluster hides the streams that a login may not read, so the move would take them for empty."""
-    streams = [*FIXED_STREAMS, *(f"{prefix}*" for prefix in PREFIXES), BRIDGES_STREAM, MOVES_STREAM]
-    return await missing_right(cluster, "read", streams)
+    carried = filter(kind_of, [*INTERNAL_STREAMS, *(f"{prefix}*" for prefix in FAMILIES)])
+    return await missing_right(cluster, "read", [*carried, BRIDGES_STREAM, MOVES_STREAM])
 
 
 async def find_bridges(cluster: Cluster) -> Bridges:

@@ -13,64 +13,20 @@ import pickle
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from enum import Enum, IntEnum
+from enum import IntEnum
 from typing import Final
 
-from tidegate.alarms import ALARMS_STATE_STREAM, ALARMS_STREAM, OPEN_ALARMS_STREAM
-from tidegate_runtime.desired.records import STREAMS as DESIRED_STREAMS
-from tidegate_runtime.enrolment import SITES_STREAM
-from tidegate_wire.kafka.stream_records import STREAMS_STREAM
-from tidegate_wire.mappings import MAPPINGS_STREAM
+from tidegate.alarms import ALARMS_STATE_STREAM
+from tidegate_wire.internal_streams import Kind, find_internal
 from tidegate_wire.records import Record
-from tidegate_wire.sparkplug.births import BIRTHS_STREAM
-from tidegate_wire.uplink.commands import COMMANDS_STREAM, OUTCOMES_STREAM, implied_id
-from tidegate_wire.uplink.event import EDGES_STREAM, LOSS_STREAM
+from tidegate_wire.uplink.commands import implied_id
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json
-from tidegate_wire.uplink.latest import LATEST_PREFIX
-
-
-class Kind(Enum):
-    """The streams whose records a move carries, in the order in which it copies them."""
-
-    SITES = "the site list"
-    OUTCOMES = "outcomes of commands"
-    COMMANDS = "commands and desired configuration"
-    EDGES = "last status reports"
-    LOSSES = "loss records"
-    BIRTHS = "Sparkplug births"
-    LATEST = "latest values"
-    MAPPINGS = "mappings"
-    DESIRED = "the desired state of sites"
-    STREAMS = "recorded settings of streams"
-    ALARMS = "raised and cleared alarms"
-    ALARM_STATE = "the alarm service's state"
-
-    @property
-    def is_table(self) -> bool:
-        """Whether only the last record of each key counts. In the other streams, every record does."""
-        return self not in (Kind.SITES, Kind.OUTCOMES, Kind.COMMANDS, Kind.LOSSES, Kind.ALARMS)
-
-
-FIXED_STREAMS: Final = {
-    SITES_STREAM: Kind.SITES,
-    OUTCOMES_STREAM: Kind.OUTCOMES,
-    COMMANDS_STREAM: Kind.COMMANDS,
-    EDGES_STREAM: Kind.EDGES,
-    LOSS_STREAM: Kind.LOSSES,
-    BIRTHS_STREAM: Kind.BIRTHS,
-    MAPPINGS_STREAM: Kind.MAPPINGS,
-    **dict.fromkeys(DESIRED_STREAMS, Kind.DESIRED),
-    STREAMS_STREAM: Kind.STREAMS,
-    ALARMS_STREAM: Kind.ALARMS,
-    **dict.fromkeys((OPEN_ALARMS_STREAM, ALARMS_STATE_STREAM), Kind.ALARM_STATE),
-}
-PREFIXES: Final = {f"{COMMANDS_STREAM}.": Kind.COMMANDS, LATEST_PREFIX: Kind.LATEST}
 
 
 def kind_of(stream: str) -> Kind | None:
     """Return what a stream holds, or None if its records are not carried."""
-    by_prefix = (kind for prefix, kind in PREFIXES.items() if stream.startswith(prefix))
-    return FIXED_STREAMS.get(stream) or next(by_prefix, None)
+    row = find_internal(stream)
+    return None if row is None else row.moved_as
 
 
 class Side(IntEnum):

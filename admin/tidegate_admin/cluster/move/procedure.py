@@ -19,13 +19,14 @@ from tidegate.kafka_admin.groups import GroupReport
 from tidegate_admin.cluster.move import checks, consumers, streams
 from tidegate_admin.cluster.move.checks import Obstacle
 from tidegate_admin.cluster.move.cluster import Cluster
-from tidegate_admin.cluster.move.comparison import Comparison, Kind, Side, kind_of
+from tidegate_admin.cluster.move.comparison import Comparison, Side, kind_of
 from tidegate_admin.cluster.move.history import Destination, gateway_of, judge
 from tidegate_admin.readers.grants import share_mappings
 from tidegate_admin.sites.sync import some_names
 from tidegate_runtime.enrolment.site_list import SiteList
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError
-from tidegate_wire.moves import MOVES_POLL_S, MOVES_SETTINGS, MOVES_STREAM, MoveRecord, Step
+from tidegate_wire.internal_streams import INTERNAL_STREAMS, Kind
+from tidegate_wire.moves import MOVES_POLL_S, MOVES_STREAM, MoveRecord, Step
 from tidegate_wire.records import Record
 from tidegate_wire.uplink.commands import EXPIRES_S_MAX, OUTCOMES_STREAM, Command, Outcome
 from tidegate_wire.uplink.json_fields import UplinkMessageError
@@ -115,7 +116,7 @@ class Move:
             earlier_clusters=self._old_last.former_clusters if self._old_last else (),
         )
         for cluster in (new, old):
-            await streams.create_if_missing(cluster, MOVES_STREAM, 1, MOVES_SETTINGS)
+            await streams.create_if_missing(cluster, MOVES_STREAM, 1, INTERNAL_STREAMS[MOVES_STREAM].settings)
             await cluster.record_move(record)
         await asyncio.gather(self._plan.apply(new, self._note), asyncio.sleep(FENCE_S))
         await self._copy()

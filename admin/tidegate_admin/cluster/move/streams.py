@@ -15,14 +15,15 @@ from tidegate.kafka_admin.streams import StreamReport, add_partitions, alter_set
 from tidegate.kafka_admin.values import TopicInfo
 from tidegate_admin.cluster.move.checks import Obstacle, missing_right
 from tidegate_admin.cluster.move.cluster import Cluster
-from tidegate_admin.cluster.move.comparison import Kind, kind_of
+from tidegate_admin.cluster.move.comparison import kind_of
 from tidegate_admin.sites.sync import some_names
 from tidegate_runtime.kafka_client.rights import Right
 from tidegate_runtime.kafka_client.stream_creation import OPTION_REFUSED, create_topic_request, read_created
 from tidegate_runtime.kafka_client.topic_settings import RETENTION, TIMESTAMP_TYPE, StreamOptions, optional_setting
+from tidegate_wire.internal_streams import INTERNAL_STREAMS, Kind
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.retention_records import RETENTION_STREAM
-from tidegate_wire.moves import MOVES_SETTINGS, MOVES_STREAM
+from tidegate_wire.moves import MOVES_STREAM
 
 SETTLE_S: Final = 2.0
 """How long a changed setting may take from the node that shows it to the partition's leader."""
@@ -172,7 +173,7 @@ async def obstacles_to_recording(cluster: Cluster) -> list[Obstacle]:
     obstacles = await missing_right(cluster, "write", [MOVES_STREAM])
     if MOVES_STREAM not in await cluster.streams():
         try:
-            await cluster.call(_validate, MOVES_STREAM, 1, MOVES_SETTINGS)
+            await cluster.call(_validate, MOVES_STREAM, 1, INTERNAL_STREAMS[MOVES_STREAM].settings)
         except RequestRefused as error:
             obstacles.append(Obstacle(str(error), error.hint or f"create {MOVES_STREAM} there yourself"))
     return obstacles

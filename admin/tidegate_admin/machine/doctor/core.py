@@ -18,7 +18,6 @@ from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable
 from tidegate.kafka_admin.streams import read_defaults, read_spans
 from tidegate.sink_report import CLIENT_ID
-from tidegate_admin.cluster.access import ALARMS_READS, ALARMS_WRITES
 from tidegate_admin.cluster.stream_fix import expiration_remedy
 from tidegate_admin.machine.doctor.findings import (
     EXIT_REFUSED,
@@ -36,6 +35,7 @@ from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
 from tidegate_runtime.kafka_client.topic_settings import PRODUCER_EXPIRATION, expiration_problem, number
 from tidegate_wire.errors import IntegrityError, TidegateError
+from tidegate_wire.internal_streams import rights_of, streams_of
 from tidegate_wire.kafka.acls import AclFilter
 from tidegate_wire.kafka.offset_jumps import count_offsets
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
@@ -46,8 +46,8 @@ _READ, _WRITE, _DESCRIBE = 3, 4, 8
 _BRIDGE_STREAMS: Final = (PRODUCERS_STREAM, EDGES_STREAM, BRIDGES_STREAM, BATCHES_STREAM, LOSS_STREAM)
 _OWN_STREAMS: Final[Mapping[str | None, tuple[str, ...]]] = {
     "bridge": _BRIDGE_STREAMS,
-    "sink-postgres": (EDGES_STREAM, LOSS_STREAM, WATCHES_STREAM),
-    "alarms": (*ALARMS_READS, *ALARMS_WRITES, WATCHES_STREAM),
+    "sink-postgres": tuple(stream for _, stream in rights_of("completeness")),
+    "alarms": tuple(dict.fromkeys(stream for _, stream in rights_of("alarms"))),
 }
 
 
@@ -297,7 +297,7 @@ def _judge_access(reach: CoreReach) -> list[Finding]:
             if operation not in allowed.topics.get(stream, {operation})
         ]
     if reach.component == "alarms":
-        needed = (("read", _READ, (*ALARMS_READS, *ALARMS_WRITES)), ("write", _WRITE, (*ALARMS_WRITES, WATCHES_STREAM)))
+        needed = (("read", _READ, streams_of("alarms", "read")), ("write", _WRITE, streams_of("alarms", "write")))
         lacking = [] if _DESCRIBE in allowed.cluster else ["describe the cluster"]
         lacking += [
             f"{verb} {some(denied)}"

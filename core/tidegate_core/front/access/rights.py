@@ -7,6 +7,7 @@ topic, a group or the cluster, and `NEEDS` supplies the operation.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from fnmatch import fnmatchcase
 from typing import Final, NamedTuple
 
 import structlog
@@ -14,12 +15,11 @@ import structlog
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.versions import Api
-from tidegate_runtime.desired.records import ACCOUNT_PAGES_STREAM, DESIRED_STREAM
 from tidegate_runtime.tls.certificates import Certificate
 from tidegate_wire.errors import ConfigError
+from tidegate_wire.internal_streams import streams_of
 from tidegate_wire.kafka.acls import CLUSTER, NAME_CHARS_MAX, OPERATIONS, AclBook, Operation, ResourceType
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.uplink.event import PRODUCERS_STREAM
 
 READ, WRITE, CREATE, DELETE = Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DELETE
 ALTER, DESCRIBE = Operation.ALTER, Operation.DESCRIBE
@@ -145,12 +145,10 @@ def _bridges_may(operation: Operation, resource: ResourceType, name: str | None)
         return (operation, resource) == (Operation.DESCRIBE_CONFIGS, ResourceType.CLUSTER)
     if operation is READ:
         return name is None or name.startswith("tidegate.")
-    if operation is Operation.ALTER_CONFIGS:  # to raise the retention that an earlier version has chosen
-        return name == PRODUCERS_STREAM
-    if operation is WRITE and name in (DESIRED_STREAM, ACCOUNT_PAGES_STREAM):  # it would outlast the bridge
-        return False
-    if operation in (WRITE, CREATE) and name is not None and name.startswith("tidegate.alarms"):
-        return False
+    word = operation.name.lower().replace("_", "-")
+    for denied in (True, False):
+        if any(fnmatchcase(name or "", one) for one in streams_of("bridge-certificate", word, denied=denied)):
+            return not denied
     return operation in (WRITE, CREATE, DESCRIBE, Operation.DESCRIBE_CONFIGS)
 
 

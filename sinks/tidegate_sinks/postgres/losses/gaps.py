@@ -15,7 +15,6 @@ from tidegate.errors import RefusedError, UnreachableError
 from tidegate.gap import Gap
 from tidegate.kafka_admin import LATEST, KafkaAdmin
 from tidegate.kafka_admin.jumps import Jumps, read_jumps
-from tidegate.kafka_admin.user_streams import OWN_PREFIXES
 from tidegate.rollback.jump_lookup import used_ranges
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_admin.state.model import LossView
@@ -29,6 +28,7 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Batch
 from tidegate_sinks.values import SEQUENCE_MAX, storable_time_ms
+from tidegate_wire.internal_streams import OWN_PREFIXES
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN
 from tidegate_wire.uplink.event import LOSS_STREAM
 
