@@ -93,6 +93,7 @@ SANS_IO = (
     "runtime/tidegate_runtime/kafka_client/fetch.py",
     "runtime/tidegate_runtime/kafka_client/metadata.py",
     "runtime/tidegate_runtime/kafka_client/offsets.py",
+    "runtime/tidegate_runtime/kafka_client/position.py",
     "runtime/tidegate_runtime/kafka_client/produce.py",
     "wire/tidegate_wire/kafka/scram.py",
     "broker/tidegate_broker/access.py",

@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Final, NamedTuple
 
 from tidegate import StreamPartition
-from tidegate.kafka_admin.streams import read_spans
+from tidegate.kafka_admin.jumps import read_spans
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.engine import Engine

@@ -10,8 +10,8 @@ from typing import Final
 from tidegate import Event
 from tidegate.alarms import Alarm
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate.watches import write_watch
-from tidegate_admin.cluster.stream_tail import StreamTail
 from tidegate_admin.desired.label_reader import LabelReader
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.series import Change

@@ -10,6 +10,7 @@ from contextlib import suppress
 import pytest
 from cryptography import x509
 
+from tests.runtime.model_stream import ModelStream
 from tests.support.certificates import Authority
 from tidegate_admin.ca.authority import read_authority
 from tidegate_admin.sites.registry import SiteRegistry
@@ -18,7 +19,6 @@ from tidegate_runtime.enrolment.signing import Signer, Statement, new_key, pem, 
 from tidegate_runtime.enrolment.site_list import SiteRecord, StoredSiteList
 from tidegate_runtime.tls.certificates import Revocations
 from tidegate_wire.errors import ConfigError
-from tidegate_wire.records import RecordBatchBuilder
 
 
 @pytest.fixture
@@ -31,10 +31,11 @@ def revocation(authority, name):
     return SiteRecord(statement, read_authority(authority.directory).state(statement))
 
 
-def batch(offset, value):
-    builder = RecordBatchBuilder()
-    builder.append(0, b"", value)
-    return offset.to_bytes(8) + bytes(builder.build())[8:]
+def stream_of(authority, names):
+    stream = ModelStream(random.Random(1))
+    for name in names:
+        stream.append(revocation(authority, name).encode().encode())
+    return stream
 
 
 def test_the_file_is_private_and_a_torn_line_costs_only_itself(authority, tmp_path):
@@ -51,28 +52,45 @@ def test_the_file_is_private_and_a_torn_line_costs_only_itself(authority, tmp_pa
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_the_reader_skips_what_it_cannot_read_and_takes_the_next_revocation(authority, tmp_path, seed):
+async def test_the_reader_skips_what_it_cannot_read_and_takes_the_next_revocation(authority, tmp_path, seed):
     chance, revoked = random.Random(seed), Revocations()
     good, foreign = (revocation(one, name) for one, name in ((authority, "a"), (Authority(tmp_path / "other"), "b")))
     values = [None, b"[" * 9_000, b"x" * 99_999, b"[]", b'{"statement": 7}', foreign.encode().encode()]
     values += [chance.randbytes(chance.randrange(200)) for _ in range(20)]
     chance.shuffle(values)
-    log = [batch(offset, value) for offset, value in enumerate([*values, b"damaged", good.encode().encode()])]
-    log[-2] = log[-2].replace(b"damaged", b"DAMAGED")
+    stream = ModelStream(chance)
+    for value in [*values, b"damaged", good.encode().encode()]:
+        stream.append(value, is_damaged=value == b"damaged")
     register = Register(authority.certificate, revoked)
-    while not register.read(b"".join(log[register.fetch_offset :]), len(log)):
-        pass
+    await register.read_to_end(stream)
     assert (set(revoked.until_s), register.unreadable) == ({"a"}, 1)
 
 
-def test_the_reader_notices_a_stream_that_was_replaced_and_has_grown(authority):
+async def test_the_reader_notices_a_stream_that_was_replaced_and_has_grown(authority):
     revoked = Revocations()
     register = Register(authority.certificate, revoked)
     for names in ("ab", "acd"):
-        log = [batch(at, revocation(authority, name).encode().encode()) for at, name in enumerate(names)]
-        while not register.read(b"".join(log[register.fetch_offset :]), len(log)):
-            pass
+        await register.read_to_end(stream_of(authority, names))
     assert (set(register.listed.revoked.until_s), set(revoked.until_s)) == (set("acd"), set("abcd"))
+
+
+async def test_revocations_that_have_expired_are_no_longer_listed_but_still_apply(authority):
+    revoked, stream = Revocations(), stream_of(authority, "ab")
+    register = Register(authority.certificate, revoked)
+    await register.read_to_end(stream)
+    stream.expire(0, 2)
+    await register.read_to_end(stream)
+    assert (set(register.listed.revoked.until_s), set(revoked.until_s)) == (set(), set("ab"))
+
+
+async def test_no_revocation_is_skipped_while_the_ca_file_is_unreadable(authority, tmp_path):
+    revoked, stream, file = Revocations(), stream_of(authority, "a"), tmp_path / "late.pem"
+    register = Register(file, revoked)
+    with pytest.raises(ConfigError):
+        await register.read_to_end(stream)
+    file.write_bytes(authority.certificate.read_bytes())
+    await register.read_to_end(stream)
+    assert set(revoked.until_s) == {"a"}
 
 
 def test_a_certificate_for_an_address_has_it_as_a_dns_name_too(authority):

@@ -12,7 +12,8 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, groups
 from tidegate.kafka_admin.groups import GroupReport
-from tidegate.kafka_admin.streams import find_stream, read_spans
+from tidegate.kafka_admin.jumps import read_spans
+from tidegate.kafka_admin.streams import find_stream
 from tidegate_admin.units import parse_time
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, UnreachableError

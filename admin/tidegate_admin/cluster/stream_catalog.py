@@ -10,8 +10,8 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, streams
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate_admin.cluster import stream_changes
-from tidegate_admin.cluster.stream_tail import StreamTail
 from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import Alert
 from tidegate_admin.units import age, number_of

@@ -8,7 +8,7 @@ from typing import Final
 
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.errors import CoreUnreachable
-from tidegate_admin.cluster.stream_tail import StreamTail
+from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate_runtime.desired.records import DESIRED_STREAM
 from tidegate_runtime.desired.scope import Labels
 from tidegate_runtime.desired.state import LABELS_KEY, DesiredState

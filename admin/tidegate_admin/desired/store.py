@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.client import try_again
+from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate_admin.cluster.stream_append import append_records
-from tidegate_admin.cluster.stream_tail import StreamTail
 from tidegate_runtime.desired.progress import LEASE_KEY, SiteProgress
 from tidegate_runtime.desired.records import DESIRED_STREAM, PROGRESS_STREAM, STREAMS, decode
 from tidegate_runtime.desired.state import DesiredState

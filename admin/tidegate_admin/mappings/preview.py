@@ -11,8 +11,9 @@ from typing import Final, NamedTuple
 from tidegate.consumer import Consumer
 from tidegate.event import Event, StreamPartition, has_protobuf
 from tidegate.kafka_admin import KafkaAdmin
+from tidegate.kafka_admin.jumps import read_spans
 from tidegate.kafka_admin.stream_safety import gateway_streams
-from tidegate.kafka_admin.streams import find_stream, read_spans
+from tidegate.kafka_admin.streams import find_stream
 from tidegate.latest import Arrival
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sources import SourceTracker

@@ -7,10 +7,11 @@ stored the outcomes that the reply depends on. Waiting polls are answered togeth
 from __future__ import annotations
 
 import asyncio
+import math
 import sqlite3
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
 from typing import Final
 
@@ -25,12 +26,15 @@ from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import SkipLog
 from tidegate_bridge.status.edge_roster import EDGES_MAX
 from tidegate_runtime.boot_clock import BootClock
-from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
+from tidegate_runtime.kafka_client.fetch import Fetched, fetch_request, read_fetched
+from tidegate_runtime.kafka_client.follower import StreamFollower
+from tidegate_runtime.kafka_client.position import Position, RolledBackError
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.identifiers import Offset
 from tidegate_wire.internal_streams import COMMANDS_KEPT_MS
 from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import Record, RecordBatchBuilder, read_fetched_records, read_records
+from tidegate_wire.records import Record, RecordBatchBuilder
+from tidegate_wire.records.fetched import FetchedRecords
 from tidegate_wire.uplink.commands import OUTCOMES_STREAM, RING, Outcome, Poll, Status, commands_stream
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
@@ -52,79 +56,48 @@ _STEADY: Final = BootClock()
 _log = structlog.get_logger()
 
 
-class _RewoundError(Exception):
-    """A stream no longer has records that were read from it, because it was restored or recreated."""
-
-
 class _Cursor:
-    """A read position in a partition. On each new connection it checks that the last record read is unchanged."""
+    """Follows a partition with small Fetches that may wait. A rollback raises, because it voids the whole ledger."""
 
-    def __init__(self, client: KafkaClient, stream: str, partition: int) -> None:
+    def __init__(self, client: KafkaClient, stream: str, partition: int, wait_ms: int = 0) -> None:
         self.stream = stream
-        self.position = Offset(0)
-        self.is_at_end = False
+        self.follower = StreamFollower(stream, self._rolled_back)
         self.restored_ms = 0
         """The latest time of a restore from backup that a leader has reported."""
-        self.appended_ms: int | None = None
-        """The core's timestamp of the last read's records, if the core has appended them just now."""
         self.skips = SkipLog(stream)
-        self._at_end_ms: int | None = None
-        self._client = client
-        self._partition = partition
-        self._last: Record | None = None
-        self._checked_on: object = None
+        self.earliest_offset = client.earliest_offset
+        self._client, self._partition, self._wait_ms = client, partition, wait_ms
 
-    async def read(self, wait_ms: int = 0) -> list[Record]:
+    @property
+    def position(self) -> Position:
+        return self.follower.positions[self._partition]
+
+    async def read_on(self) -> AsyncIterator[FetchedRecords]:
         try:
-            return await self._read(wait_ms)
+            async for read in self.follower.read_on(self, [self._partition]):
+                self.skips.batches(read.skipped)
+                yield read
         except TidegateError:
-            self._checked_on = self._at_end_ms = None
             self._client.forget_leader(self.stream, self._partition)
             raise
 
-    def pass_over(self, batch: bytes, offset: Offset) -> list[Record]:
-        """Advance past a batch that this bridge has just written, if it is the next one, and return its records.
+    async def reach_leader(self, stream: str, partition: int) -> object:
+        await self._client.check_readable(stream, partition)
+        self._connection = await self._client.leader(stream, partition)
+        tenure = self._connection, self._client.tenure(stream, partition)
+        if stream == OUTCOMES_STREAM and tenure != self.position.tenure:
+            self.restored_ms = max(self.restored_ms, await self._client.restored_ms(self._connection))
+        return tenure
 
-        That saves a Fetch.
-        """
-        if offset != self.position:
-            return []
-        records = list(read_records(offset.to_bytes(8) + batch[8:]))  # a batch begins with its offset
-        self._last, self.position = records[-1], Offset(offset + len(records))
-        return records
+    async def fetch(self, stream: str, partition: int, offset: Offset) -> Fetched:
+        request = fetch_request(stream, partition, offset, BATCH_BYTES, wait_ms=self._wait_ms)
+        fetched = read_fetched(await self._connection.call(request))
+        if fetched.error_code not in (ErrorCode.none, ErrorCode.offset_out_of_range):
+            raise refused(f"topic {stream}", fetched.error_code)
+        return fetched
 
-    async def _read(self, wait_ms: int) -> list[Record]:
-        was_at_end_ms, self._at_end_ms, self.appended_ms = self._at_end_ms, None, None
-        await self._client.check_readable(self.stream, self._partition)
-        connection = await self._client.leader(self.stream, self._partition)
-        last = None
-        if connection is not self._checked_on:
-            last = self._last
-            if self.stream == OUTCOMES_STREAM:
-                self.restored_ms = max(self.restored_ms, await self._client.restored_ms(connection))
-        start = self.position if last is None else Offset(last.offset)
-        request = fetch_request(self.stream, self._partition, start, BATCH_BYTES, wait_ms=wait_ms)
-        fetched = read_fetched(await connection.call(request))
-        if fetched.error_code is ErrorCode.offset_out_of_range:
-            earliest = await self._client.earliest_offset(self.stream, self._partition)
-            if earliest <= start:
-                raise _RewoundError(self.stream)
-            self.position, self._last, self.is_at_end = earliest, None, False
-            return []
-        if fetched.error_code is not ErrorCode.none:
-            raise refused(f"topic {self.stream}", fetched.error_code)
-        read = read_fetched_records(fetched.records, start)
-        if last is not None and last not in read.records:
-            raise _RewoundError(self.stream)
-        self.skips.batches(one for one in read.skipped if one.last_offset >= self.position)
-        records = [record for record in read.records if record.offset >= self.position]
-        self._checked_on, self._last = connection, records[-1] if records else self._last
-        self.position = max(self.position, read.next_offset)
-        self.is_at_end = read.next_offset == start or self.position >= fetched.high_watermark
-        self._at_end_ms = _STEADY.now_ms() if self.is_at_end else None
-        if records and was_at_end_ms is not None and _STEADY.now_ms() - was_at_end_ms < FRESH_MS:
-            self.appended_ms = read.append_time_ms
-        return records
+    def _rolled_back(self) -> None:
+        raise RolledBackError(self.stream)
 
 
 class Downlink:
@@ -198,7 +171,7 @@ class Downlink:
         while True:
             try:
                 await self._run_with_new_ledger()
-            except* _RewoundError as errors:
+            except* RolledBackError as errors:
                 _log.warning("commands_read_anew", reason=f"{errors.exceptions[0]} was restored or recreated")
                 await asyncio.sleep(TICK_S)
             except* sqlite3.Error as errors:
@@ -221,7 +194,7 @@ class Downlink:
 
             async def follow(stream: str) -> None:
                 for partition in range(await self._find(stream)):
-                    tasks.create_task(self._follow(ledger, _Cursor(connect(), stream, partition)))
+                    tasks.create_task(self._follow(ledger, _Cursor(connect(), stream, partition, FETCH_WAIT_MS)))
 
             async with asyncio.TaskGroup() as tasks:
                 await self._find(OUTCOMES_STREAM)
@@ -247,22 +220,25 @@ class Downlink:
 
     async def _failed(self, stream: str, error: TidegateError) -> None:
         if isinstance(error, CoreRefused) and error.code is ErrorCode.unknown_topic_or_partition:
-            raise _RewoundError(stream) from error
+            raise RolledBackError(stream) from error
         await self._pause(stream, error)
 
     async def _follow(self, ledger: CommandLedger, cursor: _Cursor) -> None:
+        fresh_until_ms = -math.inf
         while True:
             try:
-                records = await cursor.read(FETCH_WAIT_MS)
+                async for read in cursor.read_on():
+                    if read.records and read.append_time_ms is not None and _STEADY.now_ms() < fresh_until_ms:
+                        self._clock.appended(read.append_time_ms, FRESH_MS)
+                    fresh_until_ms = -math.inf
+                    for record in read.records:
+                        if record.value is not None and record.timestamp_ms > self._clock.now_ms() - COMMANDS_KEPT_MS:
+                            self._notifications.add(ledger.add_command(cursor.stream, record))
+                            self._wake.set()
+                fresh_until_ms = _STEADY.now_ms() + FRESH_MS
             except TidegateError as error:
+                fresh_until_ms = -math.inf
                 await self._failed(cursor.stream, error)
-                continue
-            if cursor.appended_ms is not None:
-                self._clock.appended(cursor.appended_ms, FRESH_MS)
-            for record in records:
-                if record.value is not None and record.timestamp_ms > self._clock.now_ms() - COMMANDS_KEPT_MS:
-                    self._notifications.add(ledger.add_command(cursor.stream, record))
-                    self._wake.set()
 
     async def _serve(self, ledger: CommandLedger, client: KafkaClient) -> None:
         cursor = _Cursor(client, OUTCOMES_STREAM, 0)
@@ -283,10 +259,10 @@ class Downlink:
                 self._over_share.clear()
 
     async def _round(self, ledger: CommandLedger, client: KafkaClient, cursor: _Cursor) -> None:
-        if cursor.is_at_end:  # a needless notification costs little
+        if cursor.position.is_at_end:  # a needless notification costs little
             self._ring(ledger)
         now_ms = self._clock.now_ms()  # before the read: what was sent by this time is known after it
-        if cursor.is_at_end and not self._polls and time.monotonic() < self._read_s + TICK_S:
+        if cursor.position.is_at_end and not self._polls and time.monotonic() < self._read_s + TICK_S:
             return  # stay free for the poll that follows the notification
         await self._catch_up(ledger, cursor)
         self._read_s = time.monotonic()
@@ -297,11 +273,11 @@ class Downlink:
         if outcomes:
             for batch in _batches(outcomes, now_ms):
                 offset = await client.produce(OUTCOMES_STREAM, 0, batch)
-                self._note(ledger, cursor, cursor.pass_over(batch, offset))
+                self._note(ledger, cursor, cursor.follower.pass_over(0, batch, offset))
             self.written.update(outcome.status for outcome in outcomes)
-            if cursor.position <= offset:
+            if cursor.position.next_offset <= offset:
                 await self._catch_up(ledger, cursor)
-            if cursor.position <= offset:
+            if cursor.position.next_offset <= offset:
                 raise CoreUnreachable(f"{OUTCOMES_STREAM} does not show yet what was written")
         for edge, (_, commands) in prepared.items():
             self._send(edge, ledger.reply(edge, polls[edge], commands, self._clock.now_ms()).encode())
@@ -331,11 +307,9 @@ class Downlink:
                 self._send(edge, RING)
 
     async def _catch_up(self, ledger: CommandLedger, cursor: _Cursor) -> None:
-        while True:
-            self._note(ledger, cursor, await cursor.read())
+        async for read in cursor.read_on():
+            self._note(ledger, cursor, read.records)
             ledger.restored_ms = cursor.restored_ms
-            if cursor.is_at_end:
-                return
 
     def _note(self, ledger: CommandLedger, cursor: _Cursor, records: Sequence[Record]) -> None:
         for record in records:

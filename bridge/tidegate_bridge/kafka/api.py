@@ -12,7 +12,6 @@ from typing import Any, Final
 from kio.schema.delete_records.v1 import request as delete_records
 from kio.schema.init_producer_id.v1 import request as init_producer_id
 from kio.schema.init_producer_id.v1.response import InitProducerIdResponse
-from kio.schema.list_offsets.v5.response import ListOffsetsResponse
 
 from tidegate_runtime.kafka_client import produce
 from tidegate_runtime.kafka_client.conversation import VersionRange
@@ -21,9 +20,9 @@ from tidegate_runtime.kafka_client.metadata import metadata_request
 from tidegate_runtime.kafka_client.offsets import offsets_request
 from tidegate_runtime.kafka_client.stream_creation import create_topic_request
 from tidegate_runtime.kafka_client.topic_settings import ANY_CLIENT, ANY_EVENT_TIME, StreamOptions, has_event_times
-from tidegate_wire.identifiers import Offset, ProducerEpoch, ProducerId
+from tidegate_wire.identifiers import ProducerEpoch, ProducerId
 from tidegate_wire.internal_streams import find_internal
-from tidegate_wire.kafka.messages import ErrorCode, milliseconds, only_result
+from tidegate_wire.kafka.messages import ErrorCode, milliseconds
 
 _SAMPLES: Final[tuple[Any, ...]] = (
     metadata_request(()),
@@ -89,9 +88,3 @@ def delete_request(offsets: Mapping[str, Mapping[int, int]], timeout_ms: int) ->
         for name, some in offsets.items()
     ]
     return delete_records.DeleteRecordsRequest(topics=tuple(topics), timeout=milliseconds(timeout_ms))
-
-
-def read_offset(response: ListOffsetsResponse) -> tuple[ErrorCode, Offset]:
-    """Return the error code and offset of the one requested partition."""
-    answer = only_result(only_result(response.topics).partitions)
-    return answer.error_code, Offset(answer.offset)

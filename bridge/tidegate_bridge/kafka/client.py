@@ -26,7 +26,7 @@ from tidegate_runtime.kafka_client.conversation import LoginRefused
 from tidegate_runtime.kafka_client.fetch import Fetched, fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.metadata import ClusterInfo, TopicInfo
-from tidegate_runtime.kafka_client.offsets import EARLIEST, LATEST, offsets_request
+from tidegate_runtime.kafka_client.offsets import EARLIEST, LATEST, offsets_request, read_offset
 from tidegate_runtime.kafka_client.stream_creation import (
     Answer,
     create_topic_request,
@@ -159,6 +159,11 @@ class KafkaClient(ClusterClient[ProducerConnection]):
         if address is None:
             return None
         return address, self._connection_changes[address], self._leader_changes[topic, partition]
+
+    async def reach_leader(self, topic: str, partition: int) -> Tenure | None:
+        """Connect to the partition's leader if need be, and return its tenure. Raises like `leader`."""
+        await self.leader(topic, partition)
+        return self.tenure(topic, partition)
 
     def forget_leader(self, topic: str, partition: int) -> None:
         """Forget a leader, and end its tenure."""
@@ -388,9 +393,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
             CoreUnreachable: no leader, or no answer.
             CoreRefused: the core does not say.
         """
-        return await self._ask_leader(
-            topic, partition, offsets_request({topic: {partition: EARLIEST}}), api.read_offset
-        )
+        return await self._ask_leader(topic, partition, offsets_request({topic: {partition: EARLIEST}}), read_offset)
 
     async def end_offset(self, topic: str, partition: int) -> Offset:
         """Return the offset after the partition's last acknowledged record.
@@ -400,7 +403,7 @@ class KafkaClient(ClusterClient[ProducerConnection]):
             CoreRefused: the core does not say.
         """
         request = offsets_request({topic: {partition: LATEST}})
-        return await self._ask_leader(topic, partition, request, api.read_offset)
+        return await self._ask_leader(topic, partition, request, read_offset)
 
     async def check_readable(self, topic: str, partition: int) -> None:
         """Raise like `end_offset`, unless a Fetch from the partition's leader gets all acknowledged records.

@@ -11,12 +11,11 @@ from typing import Final
 import structlog
 
 from tidegate_bridge.errors import Chance
-from tidegate_bridge.kafka.client import KafkaClient, Tenure
+from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_runtime.backoff import Backoff
+from tidegate_runtime.kafka_client.follower import StreamFollower
 from tidegate_wire.errors import TidegateError
-from tidegate_wire.identifiers import Offset
-from tidegate_wire.kafka.messages import ErrorCode
-from tidegate_wire.records import Record, RecordBatchBuilder, Skipped, read_fetched_records
+from tidegate_wire.records import Record, RecordBatchBuilder, Skipped
 from tidegate_wire.uplink.event import partition_for
 
 KEYS_MAX: Final = 25_000
@@ -162,33 +161,12 @@ class SkipLog:
 
 
 class StreamReader:
-    """Reads a stream from its beginning, and creates it where it is missing. It skips and logs unreadable batches.
-
-    After a new connection or leader, it checks that the last record read is still there. If not, the stream may have
-    been rolled back, so it calls `on_restart` and reads the stream from its beginning again.
-    """
+    """Follows all partitions of a stream, and creates it where it is missing. It skips and logs unreadable batches."""
 
     def __init__(self, client: KafkaClient, stream: str, on_restart: Callable[[], None] = lambda: None) -> None:
         self._client = client
-        self._stream = stream
+        self.follower = StreamFollower(stream, on_restart)
         self.skips = SkipLog(stream)
-        self._on_restart = on_restart
-        self._positions: dict[int, Offset] = {}
-        self._last: dict[int, tuple[Record, Tenure | None]] = {}
-        """The last record that was read from each partition, and the tenure in which it was last seen."""
-        self._must_restart = False
-
-    @property
-    def is_trusted(self) -> bool:
-        """Whether what was read can't have been rolled back since. It may lack the newest records."""
-        return not self._must_restart and all(
-            seen_in is not None and seen_in == self._client.tenure(self._stream, partition)
-            for partition, (_, seen_in) in self._last.items()
-        )
-
-    def restart(self) -> None:
-        """Make the next `read_on` start from the beginning."""
-        self._must_restart = True
 
     async def read_on(self) -> AsyncIterator[list[Record]]:
         """Yield the unread records up to the end of the stream, one Fetch at a time.
@@ -196,42 +174,9 @@ class StreamReader:
         Raises:
             CoreUnreachable, CoreRefused: the core does not give them.
         """
-        partitions = self._client.partition_count(self._stream) or await self._client.ensure_internal(self._stream)
-        if self._must_restart or not all([await self._is_intact(one) for one in range(partitions)]):
-            self._positions, self._last, self._must_restart = {}, {}, False
-            self._on_restart()
-        for partition in range(partitions):
-            offset = self._positions.get(partition, Offset(0))
-            while True:
-                tenure = self._client.tenure(self._stream, partition)
-                fetched = await self._client.fetch(self._stream, partition, offset)
-                if fetched.error_code is ErrorCode.offset_out_of_range:
-                    self._positions[partition] = offset = await self._client.earliest_offset(self._stream, partition)
-                    continue
-                read = read_fetched_records(fetched.records, offset)
-                if read.next_offset <= offset:
-                    break
-                self.skips.batches(read.skipped)
-                self._positions[partition] = offset = read.next_offset
-                if read.records:
-                    self._last[partition] = read.records[-1], tenure
+        client, stream = self._client, self.follower.stream
+        partitions = client.partition_count(stream) or await client.ensure_internal(stream)
+        async for read in self.follower.read_on(client, range(partitions)):
+            self.skips.batches(read.skipped)
+            if read.records:
                 yield read.records
-                if offset >= fetched.high_watermark:
-                    break
-
-    async def _is_intact(self, partition: int) -> bool:
-        """Whether the last record that was read is still there, or has expired."""
-        if partition not in self._last:
-            return True
-        await self._client.leader(self._stream, partition)
-        (last, seen_in), tenure = self._last[partition], self._client.tenure(self._stream, partition)
-        if tenure is not None and tenure == seen_in:
-            return True
-        fetched = await self._client.fetch(self._stream, partition, Offset(last.offset))
-        if fetched.error_code is ErrorCode.offset_out_of_range:
-            is_intact = last.offset < await self._client.earliest_offset(self._stream, partition)
-        else:
-            is_intact = last in read_fetched_records(fetched.records, Offset(last.offset)).records[:1]
-        if is_intact:
-            self._last[partition] = last, tenure
-        return is_intact

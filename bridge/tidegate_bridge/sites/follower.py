@@ -38,7 +38,6 @@ from tidegate_runtime.tls.certificates import REVOKED, Certificate
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_runtime.tls.rotations import retired_issuers
 from tidegate_wire.errors import RefusedError, TidegateError
-from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.event import EDGES_STREAM, partition_for
 from tidegate_wire.uplink.topics import is_edge_id
@@ -135,7 +134,7 @@ class SiteListFollower:
         A bridge that listened earlier would do each edge's TLS handshake only to refuse the edge.
         """
         offset = None
-        while not self._ends_first_wait.is_set() and offset != (offset := self._register.fetch_offset):
+        while not self._ends_first_wait.is_set() and offset != (offset := self._register.next_offset):
             with suppress(TimeoutError):
                 async with asyncio.timeout(FIRST_READ_STALL_S):
                     await self._ends_first_wait.wait()
@@ -221,12 +220,7 @@ class SiteListFollower:
 
     async def _read_to_end(self) -> None:
         await self._partitions(SITES_STREAM)
-        while True:
-            fetched = await self._client.fetch(SITES_STREAM, 0, self._register.fetch_offset)
-            if fetched.error_code is ErrorCode.offset_out_of_range:
-                self._register.restart(await self._client.earliest_offset(SITES_STREAM, 0))
-            elif self._register.read(fetched.records, fetched.high_watermark):
-                return
+        await self._register.read_to_end(self._client)
 
     async def _partitions(self, stream: str) -> int:
         return self._client.partition_count(stream) or await self._client.ensure_internal(stream)

@@ -152,7 +152,7 @@ class Producers:
 
     def forget_history(self, *, is_rolled_back: bool) -> None:
         """Read the topic again before the next decision, because the cluster may have lost records of it."""
-        self._reader.restart()
+        self._reader.follower.restart()
         self._writer.discard()
         if is_rolled_back:
             self.progress.forget_unwritten()
@@ -353,7 +353,7 @@ class Producers:
 
     async def learn_owners(self, producer_ids: Iterable[int]) -> None:
         """Make `owner` right for these ids. Usually that needs no request."""
-        is_trusted = self._reader.is_trusted and self._next_table is None
+        is_trusted = self._reader.follower.is_trusted(self._client.tenure) and self._next_table is None
         if not is_trusted or None in map(self.owner, producer_ids):
             await self.read_if_allowed()
 

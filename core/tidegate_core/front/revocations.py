@@ -11,7 +11,7 @@ import importlib
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import structlog
 
@@ -21,12 +21,14 @@ from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import FOLLOW_INTERVAL_S, SITES_STREAM
 from tidegate_runtime.enrolment.renewal import asking, keep_renewed
 from tidegate_runtime.kafka_client.connection import ClientOptions, KafkaConnection
-from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
+from tidegate_runtime.kafka_client.fetch import Fetched, fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login
+from tidegate_runtime.kafka_client.offsets import EARLIEST, offsets_request, read_offset
 from tidegate_runtime.tasks import spawn
 from tidegate_runtime.tls.certificates import REVOKED
 from tidegate_runtime.tls.identity import TlsIdentity
 from tidegate_wire.errors import TidegateError, UnreachableError
+from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 
 _FETCH_BYTES_MAX: Final = 64 * 1024
@@ -70,7 +72,7 @@ async def _follow(node: Callable[[], Node | None], identity: TlsIdentity, data_d
                 register = module.Register(identity.authorities, REVOKED, steps=identity.steps)
             with closing(await KafkaConnection.open(leader, options)) as connection:
                 while _leader(node()) == leader:
-                    await _read_to_end(connection, register)
+                    await register.read_to_end(_Leader(connection))
                     if (version := REVOKED.version) != saved:
                         await asyncio.to_thread(REVOKED.save, data_dir)
                         saved = version
@@ -91,13 +93,26 @@ def _leader(node: Node | None) -> Address | None:
     return None if leader is None else leader.peer_address
 
 
-async def _read_to_end(connection: KafkaConnection, register: Any) -> None:
-    while True:
-        request = fetch_request(SITES_STREAM, 0, register.fetch_offset, _FETCH_BYTES_MAX)
-        answer = read_fetched(await connection.call(request))
-        if answer.error_code is ErrorCode.offset_out_of_range:
-            register.restart(max(answer.log_start_offset, 0))
-        if answer.error_code is not ErrorCode.none:
-            raise UnreachableError(f"{SITES_STREAM} can't be read at {connection.address}: {answer.error_code.name}")
-        if register.read(answer.records, answer.high_watermark):
-            return
+class _Leader:
+    """The follower's `Source`: one connection to the node that leads the stream."""
+
+    def __init__(self, connection: KafkaConnection) -> None:
+        self._connection = connection
+
+    async def reach_leader(self, _stream: str, _partition: int) -> object:
+        return self._connection
+
+    async def fetch(self, stream: str, partition: int, offset: Offset) -> Fetched:
+        fetched = read_fetched(await self._connection.call(fetch_request(stream, partition, offset, _FETCH_BYTES_MAX)))
+        if fetched.error_code is not ErrorCode.offset_out_of_range:
+            self._check(fetched.error_code)
+        return fetched
+
+    async def earliest_offset(self, stream: str, partition: int) -> Offset:
+        code, offset = read_offset(await self._connection.call(offsets_request({stream: {partition: EARLIEST}})))
+        self._check(code)
+        return offset
+
+    def _check(self, code: ErrorCode) -> None:
+        if code is not ErrorCode.none:
+            raise UnreachableError(f"{SITES_STREAM} can't be read at {self._connection.address}: {code.name}")

@@ -2,6 +2,7 @@
 
 cluster.py           `ClusterClient`: connections to all nodes, and which node leads each partition
 connection.py        one connection and a pool of them, around the sans-IO `conversation.py`
+follower.py          follows an internal stream, around the sans-IO `position.py`, which detects rollbacks
 retries.py           repeats a call while its error is transient
 metadata.py, produce.py, fetch.py, offsets.py, configs.py, stream_creation.py
                      one kind of request each, in a version that Apache Kafka 2.4 to 4.x and the core support

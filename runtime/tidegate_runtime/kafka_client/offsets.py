@@ -1,4 +1,4 @@
-"""Builds ListOffsets requests, without I/O."""
+"""Builds ListOffsets requests, and reads the response for one partition, without I/O."""
 
 from __future__ import annotations
 
@@ -6,8 +6,12 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kio.schema.list_offsets.v5 import request as list_offsets
+from kio.schema.list_offsets.v5.response import ListOffsetsResponse
 from kio.schema.types import BrokerId
 from kio.static.primitive import i8
+
+from tidegate_wire.identifiers import Offset
+from tidegate_wire.kafka.messages import ErrorCode, only_result
 
 EARLIEST: Final = -2
 """The timestamp that asks for the log's start."""
@@ -28,3 +32,9 @@ def offsets_request(asked: Mapping[str, Mapping[int, int]]) -> list_offsets.List
         for name, some in asked.items()
     ]
     return list_offsets.ListOffsetsRequest(replica_id=BrokerId(-1), isolation_level=i8(0), topics=tuple(topics))
+
+
+def read_offset(response: ListOffsetsResponse) -> tuple[ErrorCode, Offset]:
+    """Return the error code and offset of the one requested partition."""
+    answer = only_result(only_result(response.topics).partitions)
+    return answer.error_code, Offset(answer.offset)

@@ -8,7 +8,8 @@ that a cluster does not support raises `ApiMissing`, so that the caller can do w
     client.py        `KafkaAdmin`: asks the right node, or all of them
     changes.py       a group's offsets, a partition's leader
     streams.py       describes, creates, changes and deletes streams
-    jumps.py         the offsets that a restore has skipped
+    jumps.py         where partitions start and end, and the offsets that a restore has skipped
+    stream_tail.py   follows an internal stream
     user_streams.py  tells the users' streams from internal and foreign topics
     groups.py        describes groups with their lag, sets their offsets, and deletes them
     access.py        users and ACLs

@@ -18,8 +18,9 @@ from kio.schema.types import GroupId
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import RequestRefused
+from tidegate.kafka_admin.jumps import read_spans
 from tidegate.kafka_admin.requests import check, commit_request, read_commit
-from tidegate.kafka_admin.streams import read_spans, total
+from tidegate.kafka_admin.streams import total
 from tidegate.kafka_admin.values import GroupInfo, MemberInfo
 from tidegate_runtime.kafka_client.retries import retrying
 from tidegate_runtime.kafka_client.rights import Right

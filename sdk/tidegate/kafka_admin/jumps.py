@@ -1,15 +1,17 @@
-"""Reads which offsets the partitions of the built-in core have skipped after a restore. Other clusters skip none."""
+"""Reads where partitions start and end, and which offsets the built-in core has skipped after a restore."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, leader_of
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.values import EARLIEST, LATEST
 from tidegate_runtime.kafka_client.configs import ConfigResource, describe_configs_request
+from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import JUMPED_MIN, JUMPS_SETTING, OffsetJump, decode_jumps
 
 Jumps = dict[StreamPartition, tuple[OffsetJump, ...]]
@@ -44,6 +46,29 @@ async def read_jumps_below(admin: KafkaAdmin, ends: Mapping[StreamPartition, int
     """Return the jumps that counting up to these end offsets needs. It sends no request unless a partition jumped."""
     jumped = [partition for partition, end in ends.items() if end >= JUMPED_MIN]
     return {partition: () for partition, end in ends.items() if end < JUMPED_MIN} | await read_jumps(admin, jumped)
+
+
+async def read_bounds(
+    admin: KafkaAdmin, partitions: Sequence[StreamPartition]
+) -> tuple[dict[StreamPartition, int], dict[StreamPartition, int]]:
+    """Fetch the start offsets and the end offsets. Partitions whose leader does not answer are left out."""
+
+    async def read(which: int) -> dict[StreamPartition, int]:
+        with suppress(CoreUnreachable):
+            found = await admin.list_offsets(partitions, which)
+            return {partition: one.offset for partition, one in found.items() if one.error_code is ErrorCode.none}
+        return {}
+
+    return await asyncio.gather(read(EARLIEST), read(LATEST))
+
+
+async def read_spans(
+    admin: KafkaAdmin, partitions: Sequence[StreamPartition]
+) -> tuple[dict[StreamPartition, int], dict[StreamPartition, int], Jumps]:
+    """As `read_bounds`, with the jumps that counting between offsets needs. Without them, a partition is left out."""
+    starts, ends = await read_bounds(admin, partitions)
+    jumps = await read_jumps_below(admin, ends)
+    return {one: starts[one] for one in jumps if one in starts}, {one: ends[one] for one in jumps}, jumps
 
 
 async def _ask(admin: KafkaAdmin, node: int, partitions: set[StreamPartition]) -> tuple[Jumps, set[StreamPartition]]:

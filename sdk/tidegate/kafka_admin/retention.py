@@ -10,21 +10,19 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
 from tidegate.kafka_admin.requests import check
-from tidegate.kafka_admin.values import EARLIEST, LATEST
+from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate_runtime.kafka_client.metadata import read_metadata, topic_ids_request
 from tidegate_runtime.kafka_client.retention import RetentionRecords
 from tidegate_runtime.kafka_client.rights import Right
-from tidegate_wire.identifiers import Offset
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.retention_records import RETENTION_STREAM, RetentionKey, encode_retention
-from tidegate_wire.records import RecordBatchBuilder, read_fetched_records
+from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 
 NEEDS: Final = Right("read,write,create", (RETENTION_STREAM,))
 """What a client needs to set a retention, besides its permission on the stream."""
 
 _PARTITION: Final = StreamPartition(RETENTION_STREAM, 0)
-_FETCH_BYTES_MAX: Final = 1024 * 1024
 
 
 async def has_topic_ids(admin: KafkaAdmin) -> bool:
@@ -45,25 +43,13 @@ async def read_records(admin: KafkaAdmin) -> RetentionRecords:
     """
     records, needs = RetentionRecords(), Right("read", (RETENTION_STREAM,))
     what = "the retention of streams can't be read"
-    if RETENTION_STREAM not in (await admin.describe_cluster()).topics:
+    if (topic := (await admin.describe_cluster()).topics.get(RETENTION_STREAM)) is None:
         if (await admin.allowed([RETENTION_STREAM])).topics.get(RETENTION_STREAM) == frozenset():
             check(ErrorCode.topic_authorization_failed, what, needs=needs)
         return records
-    bounds = []
-    for which in (EARLIEST, LATEST):
-        if (found := (await admin.list_offsets([_PARTITION], which)).get(_PARTITION)) is None:
-            raise CoreUnreachable(f"{what}: {RETENTION_STREAM} has no leader")
-        check(found.error_code, what, needs=needs)
-        bounds.append(Offset(found.offset))
-    offset, end = bounds
-    while offset < end:
-        read = read_fetched_records(await admin.fetch_batches(_PARTITION, offset, _FETCH_BYTES_MAX), offset)
-        if read.next_offset <= offset:
-            raise CoreUnreachable(f"{what}: {RETENTION_STREAM} has a new leader")
-        for record in read.records:
-            with suppress(UplinkMessageError):  # the bridges log it
-                records.learn(record)
-        offset = read.next_offset
+    async for record in StreamTail(admin, RETENTION_STREAM).read_on(topic):
+        with suppress(UplinkMessageError):  # the bridges log it
+            records.learn(record)
     return records
 
 

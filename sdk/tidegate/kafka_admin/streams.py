@@ -23,9 +23,9 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin import retention
 from tidegate.kafka_admin.client import KafkaAdmin, try_again
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, RequestRefused
-from tidegate.kafka_admin.jumps import Jumps, read_jumps_below
+from tidegate.kafka_admin.jumps import read_bounds, read_spans
 from tidegate.kafka_admin.requests import check
-from tidegate.kafka_admin.values import EARLIEST, LATEST, TopicInfo
+from tidegate.kafka_admin.values import TopicInfo
 from tidegate.stream_hint import streams_hint
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.configs import (
@@ -256,29 +256,6 @@ async def read_defaults(admin: KafkaAdmin) -> dict[str, str]:
         except CoreUnreachable as error:
             failure = error
     raise failure or CoreUnreachable("the cluster has no nodes at the moment")
-
-
-async def read_bounds(
-    admin: KafkaAdmin, partitions: Sequence[StreamPartition]
-) -> tuple[dict[StreamPartition, int], dict[StreamPartition, int]]:
-    """Fetch the start offsets and the end offsets. Partitions whose leader does not answer are left out."""
-
-    async def read(which: int) -> dict[StreamPartition, int]:
-        with suppress(CoreUnreachable):
-            found = await admin.list_offsets(partitions, which)
-            return {partition: one.offset for partition, one in found.items() if one.error_code is ErrorCode.none}
-        return {}
-
-    return await asyncio.gather(read(EARLIEST), read(LATEST))
-
-
-async def read_spans(
-    admin: KafkaAdmin, partitions: Sequence[StreamPartition]
-) -> tuple[dict[StreamPartition, int], dict[StreamPartition, int], Jumps]:
-    """As `read_bounds`, with the jumps that counting between offsets needs. Without them, a partition is left out."""
-    starts, ends = await read_bounds(admin, partitions)
-    jumps = await read_jumps_below(admin, ends)
-    return {one: starts[one] for one in jumps if one in starts}, {one: ends[one] for one in jumps}, jumps
 
 
 async def _sizes(admin: KafkaAdmin) -> dict[StreamPartition, int]:

@@ -5,15 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final
 
-from tidegate.event import StreamPartition
 from tidegate.kafka_admin import streams
 from tidegate.kafka_admin.client import KafkaAdmin
-from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
+from tidegate.kafka_admin.errors import RequestRefused
+from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate.kafka_admin.values import TopicInfo
-from tidegate_wire.identifiers import Offset
 from tidegate_wire.internal_streams import OWN_PREFIXES
-from tidegate_wire.kafka.offset_jumps import offset_before
-from tidegate_wire.records import read_fetched_records
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError
 from tidegate_wire.uplink.status_report import StatusReport
@@ -24,8 +21,6 @@ DEFAULT_STREAM: Final = "events"
 REPORTS_READ_MAX: Final = 20_000
 """How many of the newest status reports are searched for the names of streams."""
 
-_FETCH_BYTES_MAX: Final = 4 * 1024 * 1024
-
 
 class UserStreams:
     """Finds the users' streams in one cluster. It remembers the status reports that it has read."""
@@ -33,7 +28,7 @@ class UserStreams:
     def __init__(self, admin: KafkaAdmin) -> None:
         self._admin = admin
         self._reported: set[str] = set()
-        self._next_offsets: dict[StreamPartition, int] = {}
+        self._reports = StreamTail(admin, EDGES_STREAM, newest_max=REPORTS_READ_MAX)
 
     async def find(self) -> set[str]:
         """Return the users' streams that exist, and that this client may see.
@@ -63,25 +58,14 @@ class UserStreams:
             CoreUnreachable: the reports have no leader.
             RequestRefused: this client may not read them.
         """
-        partitions = [StreamPartition(reports.name, one.partition) for one in reports.partitions]
-        starts, ends, jumps = await streams.read_spans(self._admin, partitions)
-        for partition in partitions:
-            if partition not in starts or partition not in ends:
-                raise CoreUnreachable(f"{reports.name} has no leader")
-            first = max(starts[partition], offset_before(jumps[partition], ends[partition], REPORTS_READ_MAX))
-            known = self._next_offsets.get(partition)
-            offset = Offset(known if known is not None and first <= known <= ends[partition] else first)
-            newest: dict[bytes | None, bytes] = {}
-            while offset < ends[partition]:
-                fetched = await self._admin.fetch_batches(partition, offset, _FETCH_BYTES_MAX)
-                read = read_fetched_records(fetched, offset)
+        newest: dict[bytes | None, bytes] = {}
+        try:
+            async for record in self._reports.read_on(reports):
                 # An edge's last will names no streams, so it must not replace the report before it.
-                newest |= {one.key: one.value for one in read.records if one.value and b'"stored"' in one.value}
-                if read.next_offset <= offset:
-                    break
-                offset = read.next_offset
+                if record.value and b'"stored"' in record.value:
+                    newest[record.key] = record.value
+        finally:  # the next read continues after these records
             for value in newest.values():
                 with suppress(UplinkMessageError):
                     self._reported |= {stream.name for stream in StatusReport.decode(value, with_devices=False).streams}
-            self._next_offsets[partition] = offset
         return set(self._reported)

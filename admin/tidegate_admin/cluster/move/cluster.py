@@ -11,7 +11,8 @@ from typing import Concatenate, Final, ParamSpec, TypeVar
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, requests
 from tidegate.kafka_admin.errors import CoreUnreachable, RequestRefused
-from tidegate.kafka_admin.streams import alter_settings, read_bounds
+from tidegate.kafka_admin.jumps import read_bounds
+from tidegate.kafka_admin.streams import alter_settings
 from tidegate.kafka_admin.values import TopicInfo
 from tidegate_runtime.kafka_client.fetch import fetch_request, read_fetched
 from tidegate_runtime.kafka_client.login import Login

@@ -8,7 +8,7 @@ from collections.abc import Container, Iterator, Sequence
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.groups import GroupReport, commit_offsets, describe_all_groups, describe_group
-from tidegate.kafka_admin.streams import read_bounds
+from tidegate.kafka_admin.jumps import read_bounds
 from tidegate_admin.cluster.move.cluster import Cluster
 from tidegate_admin.readers.rights import ALARMS_READER, readers_in
 from tidegate_admin.sites.sync import some_names

@@ -16,7 +16,8 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_admin import Allowed, ClusterInfo, KafkaAdmin
 from tidegate.kafka_admin.access import list_acls
 from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable
-from tidegate.kafka_admin.streams import read_defaults, read_spans
+from tidegate.kafka_admin.jumps import read_spans
+from tidegate.kafka_admin.streams import read_defaults
 from tidegate.sink_report import CLIENT_ID
 from tidegate_admin.cluster.stream_fix import expiration_remedy
 from tidegate_admin.machine.doctor.findings import (
