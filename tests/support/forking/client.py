@@ -9,6 +9,7 @@ import select
 import signal
 import socket
 import sys
+import weakref
 
 VARIABLE = "FORK_SERVER"
 """The path of the server's socket. Without it, as in the benchmarks, every start is a real one."""
@@ -25,6 +26,7 @@ class Forked:
 
     def __init__(self, pid, connection):
         self.pid, self._connection, self._code = pid, connection, None
+        weakref.finalize(self, connection.close)
 
     def poll(self, timeout_s=0):
         exited = select.poll()
@@ -50,9 +52,6 @@ class Forked:
 
     def kill(self):
         self.send_signal(signal.SIGKILL)
-
-    def __del__(self):
-        self._connection.close()
 
 
 def fork(command, environment, streams, *, outlives_caller=False):
