@@ -104,7 +104,7 @@ async def test_stopped_programs_go_back_to_where_the_histories_agree(cluster):
     assert [len(one.numbers) for one in programs] == counts
 
 
-async def test_programs_that_skip_a_backlog_are_not_rewound(cluster):
+async def test_programs_that_skip_a_backlog_are_not_rewound(cluster, caplog):
     core, start = create_stream(cluster.core, "events"), {0: 0}
 
     def skip(partitions):
@@ -130,8 +130,10 @@ async def test_programs_that_skip_a_backlog_are_not_rewound(cluster):
     produce(core, 1, 5)
     await Program(core, stores="next_offsets", group="kept-bare-offsets-before").run()
     await check(5, 6)
+    assert "on_assign skips" not in caplog.text
     produce(core, 16, 100)
     await check(100, 101)
+    assert caplog.text.count("on_assign skips from the group's offset 15 to 100") == 4, "once for each group"
     produce(core, 111, 200)
     await (scout := Program(core, stores="checkpoints")).run()
     await check(scout.stored["events", 0], 201)

@@ -154,9 +154,18 @@ class Recovery:
         self._guard.rest()
 
     def _continue(self, partition: StreamPartition, claim: Claim, divergence: Divergence | None) -> None:
+        record = self._connection.group_offsets.stored.get(partition)
         if divergence is not None:
             self._go_back(self._rewind_of(partition, claim, divergence))
             self._guard.rewind(partition, self._assignment.positions[partition])
+        elif claim.is_plain and record is not None and claim.is_ahead_of(record):
+            _log.warning(
+                "%s[%d]: on_assign skips from the group's offset %d to %d. If that is not meant, the core may have "
+                "been rolled back, and the events in between may be unread",
+                *partition,
+                record.reach,
+                claim.checkpoint.offset,
+            )
         self._passed[partition] = self._assignment.positions[partition]
         self._assignment.reposition(partition, self._assignment.positions[partition])
         if claim.origin == "reading":
