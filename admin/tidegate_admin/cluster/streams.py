@@ -65,7 +65,16 @@ async def create(
     given = {key: value for key, value in settings.items() if value is not None}
     differences = await streams.create_stream(admin, name, partitions=count, replicas=replicas, settings=given)
     await record_stream(admin, name, is_chosen=True)  # after a failure, a bridge records it
-    return differences
+    return await _explained(admin, name, differences)
+
+
+async def _explained(admin: KafkaAdmin, name: str, differences: list[str]) -> list[str]:
+    """Add the built-in core's reason to each warning about a value that it has ignored."""
+    notes = await read_settings_without_effect(admin, name) if differences else {}
+    return [
+        next((f"{text} (the value has {note})" for key, note in notes.items() if f" {key} " in text), text)
+        for text in differences
+    ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +97,7 @@ class Alteration:
             differences = await streams.alter_settings(admin, self.name, self.settings, only_check=only_check)
         if not only_check:
             await record_stream(admin, self.name, is_chosen=True)  # as in `create`
-        return differences
+        return await _explained(admin, self.name, differences)
 
 
 async def plan_alteration(

@@ -80,6 +80,7 @@ def test_kafkas_defaults_are_accepted_quietly_and_other_values_with_a_warning(tm
         printed, described = set_in_every_way("jitter", {"segment.jitter.ms": "500"})
         assert described["segment.jitter.ms"] == "0"
         assert printed.count("segment.jitter.ms was set to 500, but the cluster reports 0") == 2
+        assert printed.count("the value has no effect: segments are rolled without jitter") == 2
         assert gateway.part("core").output().count("topic_setting_ignored") == 5
         for command in ("create new", "alter jitter"):
             assert "only 'false'" in operator.run(f"stream {command} --set remote.storage.enable=true", 4).output
