@@ -32,7 +32,7 @@ FAULTS = {
     "it hung": ("tidegate_edge/service.py", "import time\ntime.sleep(3600)\n"),
     "it could not be installed": ("tidegate_edge/settings.py", "this is not Python\n"),
     "failed on a device's reading": ACCEPTS_NOTHING,
-    "writes its event log in format 99": ("tidegate_edge/event_log/schema.py", "SCHEMA_VERSION = 99\n"),
+    "writes its event log in format 99": ("tidegate_edge/event_log/storage/schema.py", "SCHEMA_VERSION = 99\n"),
 }
 HOLD_DPKG_LOCK = (
     "import fcntl, time; lock = open('/var/lib/dpkg/lock-frontend', 'a'); fcntl.lockf(lock, fcntl.LOCK_EX);"

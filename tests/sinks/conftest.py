@@ -12,9 +12,8 @@ def core(tmp_path_factory):
         yield core
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def postgres():
-    """Each test has a database of its own, but the names of roles are shared."""
     with Postgres() as server:
         yield server
 

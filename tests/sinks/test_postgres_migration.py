@@ -50,7 +50,7 @@ WRITE_AS_RELEASED = """
 import asyncio, pickle, sys
 from tidegate import Event, StreamPartition
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.writing.target import PostgresTarget
+from tidegate_sinks.postgres.target import PostgresTarget
 from tidegate_sinks.target import Batch, Source
 
 async def main():
