@@ -160,8 +160,8 @@ class Recovery:
             self._guard.rewind(partition, self._assignment.positions[partition])
         elif claim.is_plain and record is not None and claim.is_ahead_of(record):
             _log.warning(
-                "%s[%d]: on_assign skips from the group's offset %d to %d. If that is not meant, the core may have "
-                "been rolled back, and the events in between may be unread",
+                "%s[%d]: on_assign skips from the group's offset %d to %d. That is right if it is meant, or if the "
+                "program stopped before a commit. After a rollback of the core, the events in between are unread",
                 *partition,
                 record.reach,
                 claim.checkpoint.offset,
