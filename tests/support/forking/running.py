@@ -24,7 +24,7 @@ def fork_server():
         script.write_text(f'#!/bin/sh\nexec {shlex.join(COMMAND)} "$@"\n')
         script.chmod(0o755)
         patch.setenv(VARIABLE, f"{folder}/socket")
-        command = [sys.executable, "-um", "tests.support.forking.server", _ROOM_FOR_COMMAND_LINES]
+        command = [sys.executable, "-um", "tests.support.forking.server", str(os.getpid()), _ROOM_FOR_COMMAND_LINES]
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
             listener.bind(os.environ[VARIABLE])
             listener.listen()

@@ -48,8 +48,8 @@ def preload():
     gc.enable()
 
 
-def serve(listener):
-    die_with(os.getppid())
+def serve(listener, parent):
+    die_with(parent)
     select.select([listener], [], [])
     preload()
     signal.signal(signal.SIGCHLD, _reap)
@@ -155,4 +155,4 @@ def _show_command_line(words):
 
 
 if __name__ == "__main__":
-    serve(socket.socket(fileno=os.dup(0)))
+    serve(socket.socket(fileno=os.dup(0)), int(sys.argv[1]))
