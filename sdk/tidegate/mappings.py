@@ -5,8 +5,8 @@ from __future__ import annotations
 import difflib
 import fnmatch
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from functools import lru_cache
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, Self
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 EVENT_TIME: Final = "$event"
 """As the setting `time`, it makes the values take the event's time, whatever the payload says."""
+NO_PLACE: Final = "$none"
+"""As the setting `source`, it says that no field of the payload tells sensors apart."""
 
 _REMEMBERED_TOPICS_MAX: Final = 100_000
 _REMEMBERED_TOPIC_CHARS_MAX: Final = 256
@@ -81,6 +83,18 @@ def name_pattern(patterns: tuple[str, ...]) -> re.Pattern[str]:
     return re.compile("|".join(fnmatch.translate(one + end) for one in literal for end in ("", "[./]*")) or "(?!)")
 
 
+class NamedSensor(BaseModel):
+    """Gives a sensor a name at one site. A second entry with the same name is the sensor's replacement."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    name: str = Field(min_length=1, max_length=256, description="The name, which becomes the sensor's device.")
+    site: _Text = Field(description="The site's name.")
+    topic: _Text | None = Field(default=None, description="The sensor's topic. Unset: any of the mapping's.")
+    device: _Text | None = Field(default=None, description="Its client id, or the device that is mapped. Unset: any.")
+    source: _Text | None = Field(default=None, description="The source that its payloads state. Unset: any.")
+
+
 class TopicMapping(BaseModel):
     """How to read the payloads of the topics that match one filter. The built-in rules decide what is unset."""
 
@@ -106,6 +120,14 @@ class TopicMapping(BaseModel):
         default=(),
         examples=[["$topic[1]"]],
         description="Where a record's device is: a path, $topic[N] or $key. Several are joined with '/'.",
+    )
+    source: _Texts = Field(
+        default=(),
+        examples=[["id"]],
+        description="Where the fields are that tell the sensors of a topic apart. $none: no field does.",
+    )
+    per_client: bool | None = Field(
+        default=None, description="Whether each MQTT client on a topic is a sensor. Unset: if they keep taking turns."
     )
     name: _Texts = Field(
         default=(),
@@ -154,6 +176,22 @@ class TopicMapping(BaseModel):
     ignore: _Texts = Field(
         default=(), examples=[["rssi"]], description="Leave out the fields with these names. * matches any text."
     )
+    guess: bool = Field(default=True, description="Whether the built-in rules guess what the mapping leaves unset.")
+    sensors: tuple[NamedSensor, ...] = Field(default=(), description="The names of sensors.")
+
+    @cached_property
+    def names_the_sensor(self) -> bool:
+        """Whether nothing is left to guess about a payload's source."""
+        is_in_payload = any(reference(text).origin in {"record", "payload"} for text in self.device)
+        return is_in_payload or bool(self.source) or not self.guess
+
+    def sensor_name(self, site: str, topic: str, device: str, sources: Collection[str]) -> str | None:
+        """Return the name that the operator has given a sensor. `sources` has its source with and without words."""
+        for one in self.sensors:
+            if one.site == site and one.topic in (None, topic) and one.device in (None, device):
+                if one.source is None or one.source in sources:
+                    return one.name
+        return None
 
     @classmethod
     def parse(cls, settings: Mapping[str, Any]) -> Self:
@@ -179,7 +217,7 @@ class TopicMapping(BaseModel):
         settings = self.model_dump(mode="json", exclude_defaults=True)
         return {name: one[0] if isinstance(one, list) and len(one) == 1 else one for name, one in settings.items()}
 
-    @field_validator("columns", "device", "name", "keep", "ignore", mode="before")
+    @field_validator("columns", "device", "source", "name", "keep", "ignore", mode="before")
     @classmethod
     def _allow_one(cls, given: object) -> object:
         return (given,) if isinstance(given, str) else given

@@ -4,7 +4,8 @@ decoding, line_protocol   bytes become a document
 standards                 SenML and Sparkplug B
 mapped                    the operator's mapping
 documents, tables         the built-in rules for objects and lists
-identity, descriptions    which sensor an object is from; its time, unit and quality
+identity, source          which sensor a record, or a whole payload, is from
+descriptions              an object's time, unit and quality
 collector                 limits, and plausible times and numbers
 keys, scalars             the usual spellings of keys, and of single fields
 """
@@ -101,8 +102,8 @@ def _read(found: Reader, document: Any) -> None:
             read_senml(found, document, scope)
         else:
             found.read_payload(document, scope)
-        if mapping is not None and mapped.names_the_sensor(mapping):
-            found.source = found.doubt = ""
+    if mapping is not None and document is not NOTHING:
+        mapped.finish(found, mapping, document)
 
 
 def _within_limits(first: Reader, document: Any) -> PayloadValues:

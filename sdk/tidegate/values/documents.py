@@ -20,16 +20,14 @@ from tidegate.values.collector import Collector, Scope, new, quoted
 from tidegate.values.descriptions import rated, timed, unit_in, with_field_units
 from tidegate.values.identity import (
     Label,
-    doubt_of,
-    enveloped_source,
     free_texts,
     label_of,
     possible_names,
-    source_and_doubt,
 )
 from tidegate.values.keys import LAYOUTS, Layout, cleaned
 from tidegate.values.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
 from tidegate.values.scalars import NUMBER_END, NUMBER_START, NUMBER_TINY, is_local_time, number_of
+from tidegate.values.source import doubt_of, enveloped_source, source_and_doubt
 
 WAVEFORM_ITEMS_MIN: Final = 128
 """A shorter array may be the cells of a battery, or the 125 registers of a Modbus request."""
@@ -80,12 +78,12 @@ class Reader(Collector):
             if not layout.is_clean:
                 layout = LAYOUTS[tuple(document := cleaned(document))]
             if layout.has_names:
-                self.source, self.doubt = source_and_doubt(document, layout)
+                self.source_fields, self.doubt = source_and_doubt(document, layout)
             self._read_object(document, layout, "", 1, scope)
         if layout.bare_value and not layout.has_names and len(document) > 1:
             self.doubt = doubt_of(free_texts(document, layout))
         if self._has_objects and not self.source:
-            self.source = enveloped_source(document)
+            self.source_fields = enveloped_source(document)
 
     def read(self, name: str, raw: Any, level: int, scope: Scope) -> None:
         """Add one value, or all values in a container. `level` is that of the container around it."""

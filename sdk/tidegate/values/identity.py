@@ -8,11 +8,9 @@ from typing import Any, Final, NamedTuple
 from tidegate.values.keys import LAYOUTS, Layout, spelling_of
 from tidegate.values.scalars import number_of, time_ms_of
 
-_PART_CHARS_MAX: Final = 200
+PART_CHARS_MAX: Final = 200
 _DEPTH_MAX: Final = 2
-_REMEMBERED_SOURCES_MAX: Final = 20_000
-_REMEMBERED_KEYS_MAX: Final = 64
-_SERIAL_TEXT: Final = re.compile(
+SERIAL_TEXT: Final = re.compile(
     r"[0-9]*|[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f-]{12,}|[0-9a-z]{20,}|(?:msg|message|evt|event|req|request)[-_:].*",
     re.IGNORECASE,
 )
@@ -21,13 +19,6 @@ _DATA_TYPE: Final = re.compile(
     r"u?(?:int|float|real|double|long|short|word|dword|dint|lreal|bool|boolean|string|number|integer|byte)[0-9]*",
     re.IGNORECASE,
 )
-_HARDWARE_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(?:[:-][0-9a-f]{2}){5,7}", re.IGNORECASE)
-_PERIOD_MS_MAX: Final = 400 * 86_400_000
-_KINDS_OF_MESSAGE: Final = ("type", "kind", "source", "topic", "group", "model")
-_LOOSE_DEVICES: Final = frozenset({"device", "dev", "devicename", "devname", "thing"})
-"""Such a key may also name the hub or the receiver."""
-_CIRCUMSTANCES: Final = frozenset({"gateway", "gw", "receiver", "cell", "wifi", "network", "ap", "scene", "effect"})
-"""Their ids keep returning, although the sensor stays the same."""
 
 
 class Label(NamedTuple):
@@ -40,94 +31,21 @@ class Label(NamedTuple):
 def label_of(members: dict[str, Any], layout: Layout) -> Label:
     """Name an object in a list. There, every field that can tell two objects apart counts."""
     has_value = bool(layout.values)
-    parts = _sensor_parts(members, layout, 0, has_value=has_value)
-    names = {key: text for key in layout.names if (text := _name(members, key, has_value=has_value))}
+    parts = sensor_parts(members, layout, 0, has_value=has_value)
+    names = {key: text for key in layout.names if (text := name_in(members, key, has_value=has_value))}
     for key in layout.places:
         is_text = isinstance(members[key], str)
         is_redundant = bool(names) and spelling_of(key) in {"address", "addr", "register", "reg"}
         is_remark = not has_value and spelling_of(key) in {"type", "kind", "source"} and not (parts or names)
         is_remark |= spelling_of(key) in {"index", "idx"} and bool(layout.times) and not is_text
-        if not (is_redundant or is_remark) and (text := _place(members[key])):
+        if not (is_redundant or is_remark) and (text := place_of(members[key])):
             parts[key] = text
     if parts or len(names) > 1:  # beside a real name, a long id is that of the row
         names = {key: text for key, text in names.items() if not _is_row_id(key, text)}
     parts |= names
     if not parts and layout.bare_value and len(texts := free_texts(members, layout)) == 1:
         parts = {key: _part(text) for key, text in texts.items()}
-    return Label(_joined(parts, layout), tuple(parts))
-
-
-_sources: Final[dict[tuple[Layout, object], tuple[str, str]]] = {}
-
-
-def source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]:
-    """Return the sensor that a whole payload names, and the fields that only may name one.
-
-    A sensor repeats its names in every message, so the answer is remembered.
-    """
-    assert layout.naming_fields is not None, "the caller has checked `has_names`"
-    key = (layout, layout.naming_fields(members))
-    try:
-        return _sources[key]
-    except TypeError:  # tags or a header
-        return _source_and_doubt(members, layout)
-    except KeyError:
-        found = _source_and_doubt(members, layout)
-    if found[0] and len(members) <= _REMEMBERED_KEYS_MAX and len(repr(key[1])) <= _PART_CHARS_MAX:
-        if len(_sources) >= _REMEMBERED_SOURCES_MAX:
-            _sources.clear()
-        _sources[key] = found
-    return found
-
-
-def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[str, str]:
-    """Beside one `value`, every name counts. Beside named fields, a name that may change is only a doubt."""
-    has_value = layout.bare_value is not None
-    parts = _sensor_parts(members, layout, 0, has_value=has_value)
-    doubts = {} if has_value else _take_guesses(parts, layout)
-    is_settled = not has_value and any(
-        key in parts and spelling_of(key) not in _LOOSE_DEVICES for key in layout.devices
-    )
-    if layout.has_sender and (sender := _sender(members)):
-        parts["from"] = sender
-    for key in layout.places:
-        if text := _place(members[key]):
-            is_radio_id = not is_settled and (key == "model" or (key == "channel" and "model" in parts))
-            if has_value or is_radio_id or _HARDWARE_ADDRESS.fullmatch(text):
-                parts[key] = text
-            elif not spelling_of(key).endswith(_KINDS_OF_MESSAGE):
-                doubts[key] = text
-    for key in layout.names:
-        if text := _name(members, key, has_value=has_value):
-            may_count = key.lower() == "id" and "model" not in parts and _SERIAL_TEXT.fullmatch(text)
-            (doubts if is_settled or may_count else parts)[key] = text
-    if has_value and not parts:
-        doubts |= free_texts(members, layout)
-    return _joined(parts, layout), doubt_of(doubts)
-
-
-def _take_guesses(parts: dict[str, str], layout: Layout) -> dict[str, str]:
-    """Remove the parts that need not name the sensor, and return those that may."""
-    taken = {key: parts.pop(key) for key in list(parts) if key in layout.guessed or _is_gateways(key)}
-    return {
-        key: text
-        for key, text in taken.items()
-        if key.lower().endswith("id") and layout.guessed.get(key, "gateway") not in _CIRCUMSTANCES
-    }
-
-
-def doubt_of(fields: dict[str, str]) -> str:
-    """Write the fields that may name a sensor as `PayloadValues.doubt` has them."""
-    return ",".join(f"{key}={_part(text)}" for key, text in fields.items())[:_PART_CHARS_MAX]
-
-
-def enveloped_source(members: dict[str, Any]) -> str:
-    """Return the sensor that is named inside the only object of a payload, as in `{"data": {"sensor": "a", ...}}`."""
-    inner = [one for one in members.values() if one.__class__ is dict]
-    if len(inner) != 1 or not (layout := LAYOUTS[tuple(inner[0])]).has_names:
-        return ""
-    parts = _sensor_parts(inner[0], layout, 0, has_value=False)
-    return ",".join(text for key, text in parts.items() if key in layout.devices or _is_sensor_key(key))
+    return Label(joined(parts, layout), tuple(parts))
 
 
 def free_texts(members: dict[str, Any], layout: Layout) -> dict[str, str]:
@@ -136,7 +54,7 @@ def free_texts(members: dict[str, Any], layout: Layout) -> dict[str, str]:
         key: text
         for key in layout.unknown_in(members)
         if isinstance(text := members[key], str)
-        and 0 < len(text) <= _PART_CHARS_MAX
+        and 0 < len(text) <= PART_CHARS_MAX
         and not text[0].isdigit()
         and number_of(text) is None
         and text.lower() not in {"nan", "null", "none", "n/a"}
@@ -160,7 +78,7 @@ def text_of(raw: object) -> str:
     return str(raw) if raw.__class__ is int and raw.bit_length() <= 128 else ""
 
 
-def _sensor_parts(members: dict[str, Any], layout: Layout, depth: int, *, has_value: bool) -> dict[str, str]:
+def sensor_parts(members: dict[str, Any], layout: Layout, depth: int, *, has_value: bool) -> dict[str, str]:
     """The fields that name a sensor beyond doubt. Of a device's several ids, only the most stable one counts."""
     parts: dict[str, str] = {}
     for key in layout.devices:
@@ -169,11 +87,9 @@ def _sensor_parts(members: dict[str, Any], layout: Layout, depth: int, *, has_va
             break
     for key in layout.headers if depth < _DEPTH_MAX else ():
         if (header := members[key]).__class__ is dict and (inner := LAYOUTS[tuple(header)]).has_names:
-            found = [*_sensor_parts(header, inner, depth + 1, has_value=False).items()]
+            found = [*sensor_parts(header, inner, depth + 1, has_value=False).items()]
             found = [
-                (name, text)
-                for name, text in found
-                if name in inner.devices or _is_sensor_key(name) or _is_gateways(key)
+                (name, text) for name, text in found if name in inner.devices or is_sensor_key(name) or is_gateways(key)
             ]
             if not found and spelling_of(key) not in {"header", "meta", "metadata", "topic"}:
                 found = [(name, text) for name in inner.names[:1] if (text := text_of(header[name]))]
@@ -203,31 +119,22 @@ def _is_key_of_name(key: str) -> bool:
     return LAYOUTS[(key,)].has_names
 
 
-def _sender(members: dict[str, Any]) -> str:
-    """Return the field `from`, if it stands beside `to`, and the two are not a period, a range or two states."""
-    first, last = members["from"], members.get("to")
-    first_ms, last_ms = time_ms_of(first), time_ms_of(last)
-    is_period = first_ms is not None and last_ms is not None and 0 <= last_ms - first_ms <= _PERIOD_MS_MAX
-    is_address = first.__class__ is last.__class__ is int and max(first, last) >= 2**24
-    return text_of(first) if is_address and not is_period else ""
-
-
-def _is_gateways(header: str) -> bool:
+def is_gateways(header: str) -> bool:
     return spelling_of(header).startswith("gateway")
 
 
-def _is_sensor_key(key: str) -> bool:
+def is_sensor_key(key: str) -> bool:
     return spelling_of(key).startswith(("sensor", "node", "meter", "asset", "machine", "station"))
 
 
-def _name(members: dict[str, Any], key: str, *, has_value: bool) -> str:
+def name_in(members: dict[str, Any], key: str, *, has_value: bool) -> str:
     raw = members[key]
     if key.lower() == "n" and not (has_value and isinstance(raw, str)):
         return ""
     return text_of(raw)
 
 
-def _place(raw: object) -> str:
+def place_of(raw: object) -> str:
     text = text_of(raw) if not isinstance(raw, float) else ""
     return "" if _DATA_TYPE.fullmatch(text) else text
 
@@ -235,10 +142,10 @@ def _place(raw: object) -> str:
 def _is_row_id(key: str, text: str) -> bool:
     if key.lower() != "id":
         return False
-    return time_ms_of(text) is not None if text.isdecimal() else _SERIAL_TEXT.fullmatch(text) is not None
+    return time_ms_of(text) is not None if text.isdecimal() else SERIAL_TEXT.fullmatch(text) is not None
 
 
-def _joined(parts: dict[str, str], layout: Layout) -> str:
+def joined(parts: dict[str, str], layout: Layout) -> str:
     if not layout.tags:
         return ",".join(parts.values())
     return ",".join(parts[key] for key in sorted(parts, key=layout.tags.__contains__))  # as in line protocol

@@ -6,12 +6,13 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from tidegate.mappings import EVENT_TIME, Reference, TopicMapping, reference
+from tidegate.mappings import EVENT_TIME, NO_PLACE, Reference, TopicMapping, reference
 from tidegate.values.collector import Scope
 from tidegate.values.descriptions import rated, timed, unit_in
 from tidegate.values.documents import Reader
 from tidegate.values.identity import label_of, text_of
 from tidegate.values.scalars import is_local_time, number_of, quality_of, unit_of
+from tidegate.values.source import declared_part
 
 _MS_PER_UNIT: Final = {"s": 1000.0, "ms": 1.0, "us": 0.001}
 _NAMES_MAX: Final = 1_000
@@ -41,9 +42,19 @@ def has_records(mapping: TopicMapping, document: Any) -> bool:
     return is_relative and isinstance(document, list)
 
 
-def names_the_sensor(mapping: TopicMapping) -> bool:
-    """Whether the mapping takes the device from the payload, which leaves nothing to guess about its source."""
-    return any(reference(text).origin in {"record", "payload"} for text in mapping.device)
+def finish(found: Reader, mapping: TopicMapping, document: Any) -> None:
+    """Apply what the mapping declares about the values that were read."""
+    if mapping.source:
+        found.source, found.doubt = _declared_source(mapping, document), ""
+    elif mapping.names_the_sensor:
+        found.source = found.doubt = ""
+
+
+def _declared_source(mapping: TopicMapping, document: Any) -> str:
+    """A part may be missing, because one receiver hears models with a channel and models without."""
+    queries = (reference(text).query for text in mapping.source if text != NO_PLACE)
+    selected = (one for query in queries for one in islice(_select(query, document), 1))
+    return ",".join(filter(None, (declared_part(keys[-1] if keys else "", raw) for keys, raw in selected)))
 
 
 def read_records(found: Reader, mapping: TopicMapping, document: Any) -> None:

@@ -62,17 +62,38 @@ class Problem(NamedTuple):
         return self.kind in _NEEDS_ATTENTION
 
 
+class Source(NamedTuple):
+    """The fields with which a whole payload names its sensor."""
+
+    text: str
+    id: str
+    """The text without the words that may be a setting, a state or an optional name."""
+    paths: tuple[tuple[tuple[str, ...], bool], ...] = ()
+    """The keys that lead to each part of the text, and whether that part is in the id."""
+
+
+NO_SOURCE: Final = Source("", "")
+
+
 class PayloadValues:
     """The values of one event, and what else was learned from its payload."""
 
     values: list[Value]
     problems: tuple[Problem, ...] = ()
     """At most one of each kind."""
-    source: str = ""
-    """The sensor that the payload as a whole names. If it varies within a topic, the topic carries several sensors."""
+    source_fields: Source = NO_SOURCE
     doubt: str = ""
     """Fields that may either name a sensor or count messages, as `id=41`. Only a sensor's name keeps returning."""
     is_mapped: bool = False
 
     def __init__(self, values: list[Value]) -> None:
         self.values = values
+
+    @property
+    def source(self) -> str:
+        """The sensor that the payload as a whole names. `tidegate.sensors` says whether a change makes a new one."""
+        return self.source_fields.text
+
+    @source.setter
+    def source(self, text: str) -> None:
+        self.source_fields = Source(text, text)
