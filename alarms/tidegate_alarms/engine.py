@@ -3,69 +3,27 @@
 from __future__ import annotations
 
 import heapq
-import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from tidegate import Event
-from tidegate.values import Value, read_values
+from tidegate.mappings import TopicMappings
+from tidegate.sensors import Doubt, Sensor
+from tidegate.sensors.sender import Sender
+from tidegate.sensors.tracker import Memory
+from tidegate.values import PayloadValues, Value, read_values
 from tidegate_admin.sites.labels import Labels
+from tidegate_alarms.rule_set import RuleSet
 from tidegate_alarms.rules import Rule
-from tidegate_alarms.series import Change, Plan, Series
+from tidegate_alarms.series import CLIENT_SEPARATOR, Change, Series
+from tidegate_alarms.site_series import SiteSeries, data_topic
 from tidegate_alarms.topic_index import TopicIndex
 from tidegate_alarms.uptime import Uptime
 
-_BIRTH: Final = re.compile(r"^(spBv1\.0/[^/]+/[ND])BIRTH/")
-_CACHED_MAX: Final = 100_000
 _NAMES_CHARS_MAX: Final = 2048
-_CLIENTS_KEPT: Final = 8
 _EXAMPLES_MAX: Final = 8
-
-
-@dataclass(slots=True)
-class Clients:
-    """Tells a topic that several sensors share from one whose sensor has a new client id at each connection."""
-
-    seen: list[str] = field(default_factory=list)
-    """The first and the latest client ids."""
-    returned: str | None = None
-    take_turns: bool = False
-
-    def note(self, client: str) -> None:
-        """Take a client id other than the last. One that returns proves little: a technician may have sent a test."""
-        if client in self.seen:
-            self.take_turns = self.returned not in (None, client)
-            self.returned = client
-        self.seen = [*self.seen[:_CLIENTS_KEPT], *self.seen[_CLIENTS_KEPT:][-_CLIENTS_KEPT:], client]
-
-
-class _RuleSet(dict[str, Plan]):
-    """The rules of some topics, and the plan for each name that their payloads have had."""
-
-    def __init__(self, rules: tuple[Rule, ...]) -> None:
-        self.rules = rules
-        self.per_client = max((rule.per_client for rule in rules if rule.per_client is not None), default=None)
-        self.watches_messages = bool(self[""].rules)
-
-    def __missing__(self, name: str) -> Plan:
-        if len(self) > _CACHED_MAX:
-            self.clear()
-        plan = self[name] = Plan.of(tuple(rule for rule in self.rules if rule.has_field(name)))
-        return plan
-
-
-@dataclass(slots=True)
-class _Topic:
-    name: str
-    rules: _RuleSet
-    clients: Clients = field(default_factory=Clients)
-    series: dict[tuple[str, str, str, str], Series] = field(default_factory=dict)
-    """By client, device, source and name."""
-
-    def is_per_client(self) -> bool:
-        return self.clients.take_turns if self.rules.per_client is None else self.rules.per_client
 
 
 @dataclass(slots=True)
@@ -75,8 +33,9 @@ class _Site:
     """A bit for each rule that applies here."""
     uptime: Uptime = field(default_factory=Uptime)
     complete_ms: int = 0
-    series_count: int = 0
-    topics: dict[str, _Topic] = field(default_factory=dict)
+    series: SiteSeries = field(default_factory=SiteSeries)
+    topics: dict[str, RuleSet] = field(default_factory=dict)
+    """A cache for the topics that have series."""
     timers: list[tuple[int, int, Series]] = field(default_factory=list)
     """A heap. A timer may be too early, and is then set again, so that most events need not touch it."""
 
@@ -86,8 +45,10 @@ class SiteState:
     """What is saved of a site."""
 
     uptime: Uptime
-    clients: dict[str, Clients]
+    clients: dict[str, dict[str, Any]]
+    """Whether the clients of each topic take turns. It is only written, for a standby of version 0.4.0."""
     series: list[Series]
+    sensors: Memory = field(default_factory=Memory)
 
 
 class Engine:
@@ -103,7 +64,8 @@ class Engine:
         self._pause_ms_min = min((one.silent_ms / 4 for one in rules if one.silent_ms), default=inf)
         self._sites: dict[str, _Site] = {}
         self._labels: Mapping[str, Labels] = {}
-        self._rule_sets: dict[int, _RuleSet] = {}
+        self._rule_sets: dict[int, RuleSet] = {}
+        self._mappings: TopicMappings | None = None
         self._included, self._excluded = TopicIndex(), TopicIndex()
         for index, rule in enumerate(rules):
             self._included.add(rule.topic, index)
@@ -120,12 +82,21 @@ class Engine:
             # A time before the site's progress is from a clock that was not set.
             heard_ms = received_ms if received_ms > site.complete_ms else site.complete_ms
             site.uptime.note_alive(heard_ms if heard_ms < now_ms else now_ms, self._pause_ms_min)
-            if topic := site.topics.get(event.topic) or self._topic(site, event.topic):
+            if event.mappings is not self._mappings:
+                self.use(event.mappings)
+            if rules := site.topics.get(event.topic) or self._rules_of(site, data_topic(event.topic)):
                 position, is_will = (received_ms, event.sequence or 0), event.is_will
-                for series, values in self._values_by_series(site, topic, event, is_will=is_will).items():
+                for series, values in self._values_by_series(site, rules, event, is_will=is_will).items():
                     if (changes := series.take(values, position, heard_ms, is_will=is_will)) is not None:
                         self.changes += changes
                         self._set_timer(site, series)
+
+    def use(self, mappings: TopicMappings | None) -> None:
+        """Take the gateway's mappings. A sensor that has got a name keeps its alarms, also if it sends no more."""
+        before, self._mappings = self._mappings, mappings
+        for site in self._sites.values() if before != mappings else ():
+            site.series.sensors.use(mappings)
+            self._follow(site, site.series.moved())
 
     def advance(self, name: str, complete_ms: int) -> None:
         """Take a site's progress: `take` has had every event that the site received before this time."""
@@ -163,31 +134,38 @@ class Engine:
     def remove(self, name: str) -> None:
         """Forget a site."""
         if site := self._sites.pop(name, None):
-            self.series_count -= site.series_count
+            self.series_count -= len(site.series.by_key)
             self.full_sites.discard(name)
 
     def state(self) -> dict[str, SiteState]:
         """Return what `load` takes. It is not a copy."""
-        return {name: _state_of(site) for name, site in self._sites.items() if site.topics}
+        return {name: _state_of(site) for name, site in self._sites.items() if site.series.by_key}
 
     def load(self, states: Mapping[str, SiteState]) -> None:
         """Add the series that are not here yet, and apply today's rules to their last values."""
         for name, state in states.items():
             site = self._site(name)
-            site.uptime = site.uptime if site.topics else state.uptime
+            site.uptime = site.uptime if site.series.by_key else state.uptime
+            site.series.sensors.recall(state.sensors)
+            unclaimed = set(site.series.unclaimed)
             for series in state.series:
-                topic = self._topic(site, series.topic)
-                if topic is not None and not topic.series:
-                    topic.clients = state.clients[series.topic]
-                if topic is None or topic.is_per_client() != bool(series.client):
+                rules = self._rules_of(site, series.topic)
+                if rules is None or not _fits(series, rules):
                     continue
-                if _key(series) not in topic.series and self._add(site, topic, series):
+                if series.sender and series.topic in unclaimed and series.topic in site.series.unclaimed:
+                    self._follow(site, site.series.claim(series.sender))
+                if site.series.key_of(series) not in site.series.by_key and self._add(site, series):
                     self.changes += series.resume()
                     self._set_timer(site, series)
 
     def series(self) -> Iterator[Series]:
         """All series."""
-        return (one for site in self._sites.values() for topic in site.topics.values() for one in topic.series.values())
+        return (one for site in self._sites.values() for one in site.series.by_key.values())
+
+    def doubts(self, *, recent_only: bool) -> Iterator[tuple[str, str, Doubt]]:
+        """Yield the site and topic of each doubt about the sensors that the rules cover."""
+        for site in self._sites.values():
+            yield from site.series.sensors.doubts(site.complete_ms if recent_only else None)
 
     def unmatched(self) -> dict[str, str]:
         """Return why each rule that has nothing to judge has nothing, by the rule's name."""
@@ -216,55 +194,119 @@ class Engine:
             labels = self._labels.get(name, {})
             rules = sum(1 << index for index, rule in enumerate(self._rules) if rule.has_site(name, labels))
             self._sites[name] = _Site(name, rules)
+            self._sites[name].series.sensors.use(self._mappings)
         return self._sites[name]
 
-    def _topic(self, site: _Site, name: str) -> _Topic | None:
-        """A topic is kept only once it has a series. A Sparkplug B birth has the same metrics as the data after it."""
-        name = _BIRTH.sub(r"\1DATA/", name)
-        if not (bits := self._included.find(name) & site.rules & ~self._excluded.find(name)):
+    def _rules_of(self, site: _Site, topic: str) -> RuleSet | None:
+        if not (bits := self._included.find(topic) & site.rules & ~self._excluded.find(topic)):
             return None
         if bits not in self._rule_sets:
-            self._rule_sets[bits] = _RuleSet(tuple(rule for index, rule in enumerate(self._rules) if bits >> index & 1))
-        return site.topics.get(name) or _Topic(name, self._rule_sets[bits])
+            self._rule_sets[bits] = RuleSet(tuple(rule for index, rule in enumerate(self._rules) if bits >> index & 1))
+        return self._rule_sets[bits]
 
     def _values_by_series(
-        self, site: _Site, topic: _Topic, event: Event, *, is_will: bool
+        self, site: _Site, rules: RuleSet, event: Event, *, is_will: bool
     ) -> dict[Series, list[Value]]:
-        found, rules, clients, client = read_values(event), topic.rules, topic.clients, event.client_id
-        device = "" if client == event.device else event.device
-        if rules.per_client is None and not (clients.take_turns or (clients.seen and clients.seen[-1] == client)):
-            _note_client(topic, client)
-        if not topic.is_per_client():
-            client = ""
-        if rules.watches_messages and not is_will:
-            found.values.append(Value("", 0.0, event.receive_time_ms or 0, "good", 0))
+        found, by_key = read_values(event), site.series.by_key
         grouped: dict[Series, list[Value]] = {}
-        for value in found.values:
-            if rules[value.name].rules and value.quality == "good" and value.raw is not None:
-                key = client, value.device or device, found.source if value.name else "", value.name
-                series = topic.series.get(key) or self._add(site, topic, Series(site.name, topic.name, *key))
+        message = (
+            Value("", 0.0, event.receive_time_ms or 0, "good", 0) if rules.watches_messages and not is_will else None
+        )
+        for device, values in _by_device(found) if found.is_mapped else [(None, found.values)]:
+            wanted = [
+                one
+                for one in values
+                if (rules[one.name].rules or rules.prefixes) and one.quality == "good" and one.raw is not None
+            ]
+            if message:
+                wanted.append(message)
+            if not wanted:
+                continue
+            sensor = self._identify(site, rules, event, found, device)
+            for value in wanted:
+                series = by_key.get((sensor.topic, sensor.label, value.name))
+                if series is None or series.sensor is not sensor:
+                    series = self._meet(site, rules, event, sensor, value.name)
                 if series is not None:
                     grouped.setdefault(series, []).append(value)
+            # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
+            if message and sensor.label and (whole := by_key.get((sensor.topic, "", ""))):
+                grouped[whole] = [message]
         return grouped
 
-    def _add(self, site: _Site, topic: _Topic, series: Series) -> Series | None:
-        series.plan, series.wake_ms = topic.rules[series.name], inf
-        if not series.plan.rules:
+    def _identify(self, site: _Site, rules: RuleSet, event: Event, found: PayloadValues, device: str | None) -> Sensor:
+        sender, held = Sender.of(event, found, device), site.series
+        if sender.topic not in site.topics:
+            sender = sender._replace(topic=data_topic(sender.topic))
+        if rules.per_client is not None and sender.is_own is None:
+            sender = sender._replace(is_own=rules.per_client)
+        elif rules.per_client:
+            sender = sender._replace(device=sender.device + CLIENT_SEPARATOR + event.client_id)
+        claimed = held.claim(sender) if sender.topic in held.unclaimed else None
+        sensor = held.sensors.note(sender, event, found)
+        if held.revision != held.sensors.revision:
+            self._follow(site, held.moved(sender.topic))
+        elif claimed:
+            self._follow(site, claimed)
+        return sensor
+
+    def _meet(self, site: _Site, rules: RuleSet, event: Event, sensor: Sensor, name: str) -> Series | None:
+        """Return the series for a value whose sender is new to it."""
+        series = site.series.by_key.get((sensor.topic, sensor.label, name))
+        if series is None and not rules.plan(name, sensor).rules:
             return None
-        is_full = max(self.series_count, 2 * site.series_count) >= self._series_max
-        if is_full or len("".join([topic.name, *_key(series)])) > _NAMES_CHARS_MAX:
-            self.full_sites.add(site.name)
-            return None
-        site.topics[topic.name], topic.series[_key(series)] = topic, series
-        site.series_count += 1
-        self.series_count += 1
+        mapping = event.mappings.find(event.topic) if event.mappings else None
+        is_declared = mapping is not None and (mapping.names_the_sensor or bool(mapping.device))
+        if is_declared and (earlier := site.series.undeclared(event, sensor, name)) and earlier is not series:
+            earlier.sender = sensor.sender
+            self._follow(site, [earlier])
+        elif series is None:
+            self._add(site, Series(site.name, sensor.sender.topic, "", "", "", name, sender=sensor.sender))
+        elif series.topic != sensor.sender.topic:  # a replacement has taken over the name
+            series.sender = sensor.sender
+            self._follow(site, [series])
+        if series := site.series.by_key.get((sensor.topic, sensor.label, name)):
+            series.belong_to(sensor, per_client=rules.per_client)
+            series.is_declared, site.topics[series.topic] = is_declared, rules
         return series
 
+    def _follow(self, site: _Site, moved: Sequence[Series]) -> None:
+        """Put series under their new keys. Where two turn out to be one, the newer goes on with the alarms of both."""
+        for series in moved:
+            self._forget(site, series)
+        for one in moved:
+            series = one
+            if other := site.series.by_key.get(site.series.key_of(one)):
+                self._forget(site, other)
+                older, series = sorted([one, other], key=lambda series: series.position)
+                self.changes += series.inherit(older)
+            if self._add(site, series):
+                self.changes += series.resume()
+                self._set_timer(site, series)
+
+    def _add(self, site: _Site, series: Series) -> bool:
+        sensor = series.sender and site.series.sensors.sensor_of(series.sender)
+        if (rules := self._rules_of(site, sensor.sender.topic if sensor else series.topic)) is None:
+            return False
+        if sensor:
+            series.belong_to(sensor, per_client=rules.per_client)
+        series.plan, series.wake_ms = rules.plan(series.name, sensor), inf
+        if not series.plan.rules:
+            return False
+        is_full = max(self.series_count, 2 * len(site.series.by_key)) >= self._series_max
+        names = series.topic, sensor.sender.device if sensor else "", series.source, series.name
+        if is_full or sum(map(len, names)) > _NAMES_CHARS_MAX:
+            self.full_sites.add(site.name)
+            return False
+        site.series.add(series)
+        site.topics[series.topic] = rules
+        self.series_count += 1
+        return True
+
     def _forget(self, site: _Site, series: Series) -> None:
-        del site.topics[series.topic].series[_key(series)]
-        if not site.topics[series.topic].series:
-            del site.topics[series.topic]
-        site.series_count -= 1
+        site.series.remove(series)
+        site.topics.pop(series.topic, None)
+        series.wake_ms = inf
         self.series_count -= 1
         self.full_sites.discard(site.name)
 
@@ -273,7 +315,7 @@ class Engine:
         if wake_ms < series.wake_ms:
             series.wake_ms = wake_ms
             heapq.heappush(site.timers, (wake_ms, id(series), series))
-            if len(site.timers) > 4 * site.series_count:  # most have been replaced by earlier ones
+            if len(site.timers) > 4 * len(site.series.by_key):  # most have been replaced by earlier ones
                 site.timers = sorted({timer for timer in site.timers if timer[0] == timer[2].wake_ms})
 
 
@@ -285,19 +327,23 @@ def _pop_timers(site: _Site, time_ms: int) -> Iterator[Series]:
             yield series
 
 
-def _key(series: Series) -> tuple[str, str, str, str]:
-    return series.client, series.device, series.source, series.name
+def _by_device(found: PayloadValues) -> Iterable[tuple[str | None, list[Value]]]:
+    by_device: dict[str | None, list[Value]] = {} if found.values else {None: []}
+    for value in found.values:
+        by_device.setdefault(value.device, []).append(value)
+    return by_device.items()
 
 
-def _note_client(topic: _Topic, client: str) -> None:
-    """Once clients take turns, the series so far belong to the one that has published last."""
-    topic.clients.note(client)
-    if topic.clients.take_turns:
-        for series in topic.series.values():
-            series.client = topic.clients.seen[-2]
-        topic.series = {_key(series): series for series in topic.series.values()}
+def _fits(series: Series, rules: RuleSet) -> bool:
+    """Give a saved series today's `per_client`, which may have changed. Return whether it can continue."""
+    if series.sender is None:
+        return rules.per_client in (None, bool(series.client))
+    if not series.device:
+        series.sender = series.sender._replace(is_own=rules.per_client)
+    return True
 
 
 def _state_of(site: _Site) -> SiteState:
-    clients = {name: topic.clients for name, topic in site.topics.items()}
-    return SiteState(site.uptime, clients, [one for topic in site.topics.values() for one in topic.series.values()])
+    series = list(site.series.by_key.values())
+    clients = {one.topic: {"take_turns": True} if one.client else {} for one in series}
+    return SiteState(site.uptime, clients, series, site.series.sensors.memory(one.sender for one in series))

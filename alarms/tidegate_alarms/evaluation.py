@@ -6,7 +6,7 @@ import asyncio
 import time
 import zlib
 from collections.abc import Iterator, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final, Literal
@@ -16,13 +16,16 @@ from pydantic import TypeAdapter, ValidationError
 
 from tidegate import Consumer, ConsumerLimits, StreamPartition
 from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate.errors import RefusedError
+from tidegate.mapping_store import read_mappings
+from tidegate.sensors import Doubt
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.engine import SiteState
 from tidegate_alarms.findings import Problem
 from tidegate_alarms.history import new_engine, replay
 from tidegate_alarms.journal import Journal
-from tidegate_alarms.series import Change, alarm_id
+from tidegate_alarms.series import TEXT_CHARS_MAX, Change, alarm_id
 from tidegate_alarms.settings import AlarmSettings
 
 TICK_S: Final = 1.0
@@ -30,6 +33,7 @@ SNAPSHOT_S_MIN: Final = 10.0
 SNAPSHOT_BYTES_PER_S: Final = 5_000
 """A large snapshot is saved less often, and a new active instance then reads more events again."""
 LIMITS: Final = ConsumerLimits(partition_fetch_bytes_max=1024 * 1024)
+_DOUBTS_MAX: Final = 100
 
 _log = structlog.get_logger()
 
@@ -94,6 +98,11 @@ class Evaluation:
         for site in self.engine.full_sites:
             text = f"Some sensors of {site} are not watched. Raise series_max, or narrow the rules' topics and fields."
             yield Problem(f"alarms:{site} too many series", text, site)
+        doubted: dict[tuple[str, str], tuple[str, Doubt]] = {}
+        for site, topic, doubt in self.engine.doubts(recent_only=True):  # one mapping settles a topic at all sites
+            doubted.setdefault((topic, doubt.kind), (site, doubt))
+        for (topic, kind), (site, doubt) in sorted(doubted.items())[:_DOUBTS_MAX]:
+            yield Problem(f"alarms:{topic[:TEXT_CHARS_MAX]} {kind}", doubt.about(site, topic), site)
         if problem := self._consumer.mappings_problem:
             yield Problem("alarms: mappings", f"The alarm service does not have all mappings: {problem}")
         if missed := self._consumer.expired_events + self._consumer.skipped_events:
@@ -103,6 +112,8 @@ class Evaluation:
     async def _resume(self, streams: tuple[str, ...]) -> None:
         """Load the snapshot. New rules learn their sensors from recent events, and raise only what is still wrong."""
         await self._sites.read_labels()
+        with suppress(RefusedError):  # the consumer reports that
+            self.engine.use(await read_mappings(self._cluster.core, self._cluster.login) or None)
         if saved := await asyncio.to_thread(_decode, self._journal.snapshot()):
             await asyncio.to_thread(self.engine.load, saved.sites)  # it takes seconds, and must delay no request
             self._offsets = {partition: offset for partition, offset, _ in saved.positions}

@@ -53,7 +53,8 @@ class Rule(BaseModel):
         default=None,
         min_length=1,
         examples=["celsius"],
-        description="The value's name. * matches any text. Unset: a bare payload, or for silent_for any message.",
+        description="The value's name, or SOURCE/NAME for one sensor's. * matches any text. "
+        "Unset: a bare payload, or for silent_for any message.",
     )
     above: float | None = Field(default=None, strict=True, examples=[-15], description="A greater value is alarming.")
     below: float | None = Field(default=None, strict=True, examples=[-30], description="A smaller value is alarming.")
@@ -79,7 +80,7 @@ class Rule(BaseModel):
     per_client: bool | None = Field(
         default=None,
         examples=[True],
-        description="Each MQTT client on a topic is a sensor of its own. Unset: only once clients have taken turns.",
+        description="Each MQTT client on a topic is a sensor of its own. Unset: as in the sinks and the monitor.",
     )
 
     @cached_property
@@ -118,11 +119,12 @@ class Rule(BaseModel):
         """Whether the rule applies at this site."""
         return self._sites.has(site, labels)
 
-    def has_field(self, name: str) -> bool:
-        """Whether the rule applies to the value with this name."""
+    def has_field(self, name: str, prefix: str = "") -> bool:
+        """Whether the rule applies to the value with this name. A prefix such as `SOURCE/` must be spelled out."""
         if not name or not self.field_pattern:
             return name == self.field_pattern
-        return fnmatchcase(name, self.field_pattern.replace("[", "[[]").replace("?", "[?]"))
+        pattern = self.field_pattern.removeprefix(prefix)
+        return fnmatchcase(name, pattern.replace("[", "[[]").replace("?", "[?]"))
 
     def is_alarming(self, raw: Raw, number: float | None, *, is_raised: bool) -> bool | None:
         """Judge a value. Return None if the rule needs a number, and the value has none."""

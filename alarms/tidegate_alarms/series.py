@@ -16,11 +16,14 @@ from typing import Annotated, Final, NamedTuple
 from pydantic import Field
 
 from tidegate.alarms import Alarm
+from tidegate.sensors.sender import Sender, Sensor, path_of
 from tidegate.values import Value
 from tidegate_alarms.rules import Raw, Rule
 from tidegate_alarms.uptime import Uptime
 
 TEXT_CHARS_MAX: Final = 256
+CLIENT_SEPARATOR: Final = "\0"
+"""With `per_client` in a rule, it joins a declared device and its client id."""
 _BACKFILL_MS: Final = 300_000
 _SILENCES_MAX: Final = 10_000
 
@@ -79,7 +82,7 @@ class Series:
     client: str
     device: str
     source: str
-    """These three are empty unless they tell the sensors of a topic apart."""
+    """The names in its alarms. The client and the device are empty unless they tell the topic's sensors apart."""
     name: str
     raw: Raw = None
     number: float | None = None
@@ -94,9 +97,24 @@ class Series:
     episodes: dict[str, Episode] = field(default_factory=dict)
     silences: tuple[tuple[str, int, int], ...] = ()
     """A rule, and a silence that has ended. It is judged once the edge's restarts up to then are known."""
+    sender: Sender | None = None
+    """That of the last value."""
+    is_declared: bool = False
+    """Whether a mapping has said where the sender's device or source is."""
+    sensor: Annotated[Sensor | None, Field(exclude=True)] = None
+    key: Annotated[tuple[str, str, str], Field(exclude=True)] = ("", "", "")
     plan: Annotated[Plan, Field(exclude=True)] = field(default=Plan())
     wake_ms: Annotated[float, Field(exclude=True)] = inf
     """The time of its timer."""
+
+    def belong_to(self, sensor: Sensor, *, per_client: bool | None) -> None:
+        """Take the names of the sensor. `per_client` is the rules' setting."""
+        self.sensor, self.sender, self.topic = sensor, sensor.sender, sensor.sender.topic
+        name, self.source = sensor.stated
+        name, has_both, _ = name.partition(CLIENT_SEPARATOR)
+        is_client = not (sensor.is_named or has_both) and (per_client or not sensor.sender.is_own)
+        is_telling = sensor.label not in (sensor.sender.source, sensor.sender.source_id)
+        self.client, self.device = (name if is_telling else "", "") if is_client else ("", name)
 
     def take(
         self, values: list[Value], position: tuple[int, int], heard_ms: int, *, is_will: bool
@@ -126,6 +144,14 @@ class Series:
             self.raw, self.number = _storable(value.raw), value.number
             changes += self._judge(heard_ms - self.lag_ms)
         return changes
+
+    def inherit(self, older: Series) -> Iterator[Change]:
+        """Take over the alarms of a series that has turned out to be the same sensor, and has been silent since."""
+        yield from older._hear(self.heard_ms)
+        self.episodes |= {
+            name: one for name, one in older.episodes.items() if name not in self.episodes or one.raised_ms
+        }
+        yield from self._judge(self.time_ms)
 
     def resume(self) -> Iterator[Change]:
         """Continue after a restart, under rules that may have changed."""
@@ -212,7 +238,7 @@ class Series:
             text=rule.describe(self.name),
             site=self.site,
             topic=self.topic[:TEXT_CHARS_MAX],
-            device="/".join(filter(None, [self.device or self.client, self.source]))[:TEXT_CHARS_MAX],
+            device=path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX],
             field=self.name,
             value=None if rule.silent_ms else self.raw,
             peak=episode.peak,

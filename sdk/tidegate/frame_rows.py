@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 from tidegate.errors import ConfigError
 from tidegate.event import Event
-from tidegate.sources import SourceTracker
+from tidegate.sensors import Sensor, Sensors
+from tidegate.sensors.sender import Sender
 from tidegate.values import PayloadValues, Value, read_values
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
@@ -21,6 +24,7 @@ _TIMES_MS: Final = range(-62_135_596_800_000, 253_402_300_800_000)
 """The range of times in the years 1 to 9999."""
 _EXAMPLES_MAX: Final = 10
 _SEQUENCES: Final = range(2**63)
+_device_of: Final = attrgetter("device")
 
 _log = logging.getLogger("tidegate.frames")
 
@@ -52,25 +56,32 @@ class _Rows:
     def __init__(self, selection: Selection) -> None:
         self._period_ms = selection.period_ms
         self._wanted = frozenset(selection.fields)
-        self._sources = SourceTracker()
+        self._has_prefixes = any("/" in name for name in self._wanted)
+        self._sensors = Sensors()
         self._problems: Counter[str] = Counter()
         self._examples: dict[str, tuple[str, str, str]] = {}
         """The edge, topic and description of the first problem of each kind."""
         self._unseen = set(self._wanted)
         self._other_names: set[str] = set()
 
-    def _note(self, event: Event, found: PayloadValues) -> None:
-        self._sources.note(event, found)
+    def _note(self, event: Event, found: PayloadValues, sensors: Mapping[str | None, Sensor]) -> None:
         for value in found.values if self._unseen else ():
-            self._unseen.difference_update(_choices(value, found.source))
+            self._unseen.difference_update(self._choices(value, sensors[value.device]))
             if len(self._other_names) < _EXAMPLES_MAX:
                 self._other_names.add(value.name)
         for problem in found.problems:
             self._problems[problem.kind] += 1
             self._examples.setdefault(problem.kind, (event.edge, event.topic, problem.detail))
 
+    def _choices(self, value: Value, sensor: Sensor) -> frozenset[str]:
+        """Return the names by which `fields` asks for a value."""
+        longer = [prefix + value.name for prefix in sensor.prefixes()] if self._has_prefixes else ()
+        return self._wanted.intersection((value.name, *longer))
+
     def warn(self) -> None:
         """Log what the rows do not show, once for each cause."""
+        for edge, topic, doubt in self._sensors.doubts()[:_EXAMPLES_MAX]:
+            _log.warning("%s", doubt.about(edge, topic))
         if self._unseen and self._other_names:
             _log.warning(
                 "no event has the fields %r; they have fields such as %r",
@@ -95,7 +106,10 @@ class ValueRows(_Rows):
             **dict.fromkeys(("edge", "device", "field"), "string"),
             "value": "float64",
             **dict.fromkeys(("text", "unit", "quality", "source", "topic", "stream", "id"), "string"),
+            "sender": "int32",
         }
+        """The last one stands for the sensor, which is known for certain only after the last event."""
+        self._senders: dict[Sender, int] = {}
 
     def rows_of(self, event: Event) -> list[Row]:
         """Return the rows of the selected samples, in the order of `columns`."""
@@ -103,21 +117,33 @@ class ValueRows(_Rows):
         values = [value for value in found.values if value.time_ms in period_ms]
         if not values and event.event_time_ms not in period_ms:
             return []
-        self._note(event, found)
-        edge, origin = event.edge, (found.source or None, event.topic, event.stream, event.id)
-        return [
-            (one.time_ms, edge, one.device or event.device, one.name, one.number, _text(one), one.unit, one.quality)  # noqa: RUF005 # faster than unpacking
-            + origin
-            for one in values
-            if not wanted or not wanted.isdisjoint(_choices(one, found.source))
-        ]
+        sensors = self._sensors.by_device(event, found)
+        self._note(event, found, sensors)
+        numbers = {key: self._senders.setdefault(one.sender, len(self._senders)) for key, one in sensors.items()}
+        if wanted:
+            values = [one for one in values if self._choices(one, sensors[one.device])]
+        rows: list[Row] = []
+        for mapped, some in groupby(values, _device_of):
+            sensor = sensors[mapped]
+            edge, (device, source) = sensor.edge, sensor.stated
+            origin = source or None, sensor.sender.topic, event.stream, event.id, numbers[mapped]
+            rows += [
+                (one.time_ms, edge, device, one.name, one.number, _text(one), one.unit, one.quality) + origin  # noqa: RUF005 # faster than unpacking
+                for one in some
+            ]
+        return rows
 
-    def series_name(self, field: str, source: str | None, *origin: str) -> str:
-        """Return a field's name as the PostgreSQL sink has it: `SOURCE/FIELD` if its topic carries several sensors.
+    def labels_and_prefixes(self) -> tuple[list[str], list[str]]:
+        """Return for each number in the column `sender` the sensor's label, and what its fields begin with.
 
-        The origin is the edge, stream, device and topic.
+        A program that groups by `field` must never mix sources. So a field is `SOURCE/FIELD` if its topic has others.
         """
-        return f"{source}/{field}" if source and self._sources.is_shared(*origin) else field
+        sensors = list(map(self._sensors.sensor_of, self._senders))
+        sources = Counter(one[:3] for one in self._senders if one.source)
+        return [one.label for one in sensors], [
+            f"{sender.source}/" if sender.source and sources[sender[:3]] > 1 and not sensor.is_named else ""
+            for sender, sensor in zip(self._senders, sensors, strict=True)
+        ]
 
 
 class EventRows(_Rows):
@@ -145,6 +171,8 @@ class EventRows(_Rows):
         """The fields that fit several sensors, each with a hint."""
         self._mixed: dict[str, str] = {}
         """The fields whose rows come from several sources of one device, each with the field of one source."""
+        self._sources: dict[tuple[str, str, str], str] = {}
+        """The first source in those rows, by edge, topic and device."""
         self._left_out: Counter[str] = Counter()
         self._without_number: Counter[str] = Counter()
 
@@ -178,30 +206,33 @@ class EventRows(_Rows):
         if not self._fields and (event.mappings is None or event.mappings.find(event.topic) is None):
             return event.device, {}
         found = read_values(event)
+        sensors = self._sensors.by_device(event, found)
         if self._fields:
-            self._note(event, found)
+            self._note(event, found, sensors)
             for value in found.values:
                 if value.number is None and value.raw is not None:
-                    self._without_number.update(self._wanted.intersection(_choices(value, found.source)))
+                    self._without_number.update(self._choices(value, sensors[value.device]))
         numbers = {value.name: value.number for value in found.values}
-        if not found.is_mapped and not found.source and len(numbers) == len(found.values):
+        if not (found.is_mapped or found.source or self._has_prefixes) and len(numbers) == len(found.values):
             return event.device, numbers
-        devices = {value.device or event.device for value in found.values}
+        devices = {sensor.stated[0] for sensor in sensors.values()}
         device = devices.pop() if len(devices) == 1 else event.device
-        return device, self._kept_apart(event, found, device)
+        return device, self._kept_apart(found, sensors, device)
 
-    def _kept_apart(self, event: Event, found: PayloadValues, row_device: str) -> dict[str, float | None]:
+    def _kept_apart(
+        self, found: PayloadValues, sensors: Mapping[str | None, Sensor], row_device: str
+    ) -> dict[str, float | None]:
         by_name: dict[str, list[Value]] = {}
         for value in found.values:
-            device, name = value.device or event.device, value.name
-            choices = _choices(value, found.source, needs_device=device != row_device)
-            if name in self._wanted and self._sources.is_shared(event.edge, event.stream, device, event.topic):
-                self._mixed.setdefault(name, choices[-1])
-            if device != row_device:
-                for plain in self._wanted.intersection(_choices(value, found.source)).difference(choices):
-                    self._unclear.setdefault(plain, f"ask for a field such as {f'{device}/{plain}'!r}")
-            for choice in self._wanted.intersection(choices):
+            sensor = sensors[value.device]
+            device, source = sensor.stated
+            for choice in self._choices(value, sensor):
+                if device != row_device and (choice == value.name or not choice.startswith(f"{device}/")):
+                    self._unclear.setdefault(choice, f"ask for a field such as {f'{device}/{choice}'!r}")
+                    continue
                 by_name.setdefault(choice, []).append(value)
+                if source and choice == value.name and self._sources.setdefault(sensor.sender[:3], source) != source:
+                    self._mixed.setdefault(choice, f"{source}/{choice}")
         return {name: self._newest(name, values) for name, values in by_name.items()}
 
     def _newest(self, name: str, values: Sequence[Value]) -> float | None:
@@ -213,13 +244,6 @@ class EventRows(_Rows):
         if len(values) > 1:
             self._left_out[name] += len(values) - 1
         return numbers.pop()
-
-
-def _choices(value: Value, source: str, *, needs_device: bool = False) -> list[str]:
-    """Return the names by which `fields` can ask for a value."""
-    names = [value.name, f"{source}/{value.name}"] if source else [value.name]
-    with_device = [f"{value.device}/{name}" for name in names] if value.device else []
-    return with_device if needs_device else with_device + names
 
 
 def _text(value: Value) -> str | None:

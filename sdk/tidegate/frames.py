@@ -77,7 +77,8 @@ def to_arrow(
         for chunk in _chunks(filter(selection.has_topic, events), layout)
     ]
     if isinstance(layout, ValueRows):
-        _name_sources(batches, layout)
+        batches = _with_sensors(batches or [pa.RecordBatch.from_pylist([], schema)], layout)
+        schema = batches[0].schema
     layout.warn()
     return pa.Table.from_batches(batches, schema)
 
@@ -134,13 +135,19 @@ def _chunks(events: Iterable[Event], layout: EventRows | ValueRows) -> Iterator[
         yield chunk
 
 
-def _name_sources(batches: list[Any], layout: ValueRows) -> None:
-    """Rename the fields of topics that carry several sensors. The second sensor may first appear in the last chunk."""
+def _with_sensors(batches: list[Any], layout: ValueRows) -> list[Any]:
+    """Name each row's sensor. Only the last chunk may show that two client ids take turns."""
+    pa, compute = _library("pyarrow"), _library("pyarrow.compute")
+    labels, prefixes = layout.labels_and_prefixes()
+    has_prefixes, labels, prefixes = any(prefixes), pa.array(labels, pa.string()), pa.array(prefixes, pa.string())
     for number, batch in enumerate(batches):
-        if batch["source"].null_count < batch.num_rows:
-            columns = (batch[name].to_pylist() for name in ("field", "source", "edge", "stream", "device", "topic"))
-            names = _library("pyarrow").array(list(map(layout.series_name, *columns)), batch["field"].type)
-            batches[number] = batch.set_column(batch.schema.get_field_index("field"), "field", names)
+        columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+        senders = columns.pop("sender")
+        columns |= {"plain_field": columns["field"], "sensor": labels.take(senders)}
+        if has_prefixes:
+            columns["field"] = compute.binary_join_element_wise(prefixes.take(senders), columns["field"], "")
+        batches[number] = pa.RecordBatch.from_pydict(columns)
+    return batches
 
 
 def _library(name: str) -> Any:

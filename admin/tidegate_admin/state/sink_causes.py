@@ -24,7 +24,9 @@ _KIND_IN_GROUP: Final = re.compile(rf"{sink_report.CLIENT_ID}-({'|'.join(_KINDS)
 _REMAP: Final = "`sudo tidegate sink postgres remap --config /etc/tidegate/{service}.toml`"
 _HEADLINES: Final = {
     "series": "has reached a limit on series",
-    "client_ids": "gets new series from changing client ids",
+    "client_ids": "can't tell whether client ids are one sensor",
+    "source": "can't tell whether a text names a sensor",
+    "clock": "gets values from a wrong clock",
     "mixed": "has series from an earlier version that may mix sensors",
     "unfinished": "has an unfinished remap",
     "upgrade": "has an unfinished upgrade",
@@ -129,6 +131,8 @@ def _headline(notice: SinkNotice) -> str:
 
 
 def _next_step(notice: SinkNotice, service: ServiceName) -> str:
+    if "`tidegate mapping set " in notice.detail and not notice.detail.endswith("..."):
+        return f"To correct the values that PostgreSQL has, then run {_REMAP.format(service=service)}."
     is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic
     option = f"--topic{'=' if notice.topic.startswith('-') else ' '}{quote(notice.topic)}"
     command = f"`tidegate mapping try {option if is_typable else '--topic TOPIC'}`"

@@ -88,6 +88,8 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
     say(f"Read {number_of(events, 'events')}.")
     for rule in settings.alarm:
         say(f"{rule.name}: {number_of(raised[rule.name], 'alarms')} from {number_of(watched[rule.name], 'sensors')}")
+    for site, topic, doubt in engine.doubts(recent_only=False):
+        say(f"warning: {doubt.about(site, topic)}")
     problems = [f"the rule {name!r} matches nothing: {reason}" for name, reason in engine.unmatched().items()]
     problems += [f"some sensors of {site} are left out: raise series_max" for site in sorted(engine.full_sites)]
     if problems:

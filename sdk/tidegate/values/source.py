@@ -60,6 +60,8 @@ def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[Source, 
     has_value = layout.bare_value is not None
     parts = sensor_parts(members, layout, 0, has_value=has_value)
     doubts = {} if has_value else _take_guesses(parts, layout)
+    if not layout.values:  # beside named fields, a signal is weak or good, and flaps as sensors take turns
+        parts = {key: text for key, text in parts.items() if spelling_of(key) != "signal" or _DIGIT.search(text)}
     is_settled = not has_value and any(
         key in parts and spelling_of(key) not in _LOOSE_DEVICES for key in layout.devices
     )

@@ -9,6 +9,8 @@ from typing import Final
 import pyarrow as pa
 
 from tidegate import Event
+from tidegate.sensors import Sensors
+from tidegate.sensors.sender import Sender
 from tidegate.sink_report import SinkNotice
 from tidegate.values import read_values
 
@@ -21,11 +23,13 @@ _VALUE: Final = pa.struct(
         ("value", pa.float64()),
         ("unit", pa.string()),
         ("quality", pa.string()),
+        ("sensor", pa.string()),
     ]
 )
 FIELD: Final = pa.field("values", pa.list_(_VALUE))
 
-ValueRow = tuple[str, str | None, str, int, float | None, str | None, str]
+ValueRow = tuple[str, str | None, str, int, float | None, str | None, str, Sender]
+"""It ends in the sender, because later events of the file may change the verdict on the sensor."""
 
 NOTICES_MAX: Final = 1_000
 NOTICE_S: Final = 86_400.0
@@ -37,6 +41,8 @@ class ValueColumn:
 
     def __init__(self) -> None:
         self._problems: dict[tuple[str, str], tuple[float, SinkNotice]] = {}  # by edge and topic, the oldest first
+        self._sensors = Sensors()
+        self._received_ms = 0
 
     def of(self, event: Event) -> list[ValueRow]:
         """Return the values of one event."""
@@ -49,24 +55,35 @@ class ValueColumn:
             self._problems[key] = time.monotonic(), notice
             if len(self._problems) > NOTICES_MAX:
                 del self._problems[next(iter(self._problems))]
-        source = _text(found.source) or None
+        sensors = self._sensors.by_device(event, found)
+        self._received_ms = event.receive_time_ms or self._received_ms
+        names = {key: (_text(one.stated[0]), _text(one.stated[1]) or None) for key, one in sensors.items()}
         return [
             (
-                _text(one.device or event.device),
-                source,
+                *names[one.device],
                 _text(one.name),
                 one.time_ms,
                 one.number,
                 one.unit and _text(one.unit),
                 one.quality,
+                sensors[one.device].sender,
             )
             for one in found.values
         ]
 
+    def array(self, cells: Sequence[Sequence[ValueRow]]) -> pa.Array:
+        """Return the column of a row group."""
+        senders = {row[-1] for cell in cells for row in cell}
+        labels = {one: _text(self._sensors.sensor_of(one).label) for one in senders}
+        return pa.array([[(*row[:-1], labels[row[-1]]) for row in cell] for cell in cells], FIELD.type)
+
     def notices(self) -> Sequence[SinkNotice]:
         """Return the current problems, in an order that does not change with each event."""
         problems = sorted(self._problems.copy().items())
-        return [notice for _, (seen_s, notice) in problems if time.monotonic() - seen_s < NOTICE_S]
+        return [notice for _, (seen_s, notice) in problems if time.monotonic() - seen_s < NOTICE_S] + [
+            SinkNotice(doubt.kind, edge, topic, doubt.detail)
+            for edge, topic, doubt in self._sensors.doubts(self._received_ms)
+        ]
 
 
 def _text(text: str) -> str:

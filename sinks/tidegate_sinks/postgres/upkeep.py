@@ -24,13 +24,12 @@ from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
 from tidegate_sinks.postgres.tables.definitions import TRIGGER, TRIGGER_NAME, VIEWS
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
-from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, Schema
-from tidegate_sinks.postgres.values.client_ids import find_churn, report_churn
-from tidegate_sinks.postgres.values.doubts import DELETE_OLD_DOUBTS
+from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, VERSION, Schema
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
+from tidegate_sinks.postgres.values.histories import DELETE_UNUSED_HISTORIES
 from tidegate_sinks.postgres.values.problems import expire_problems
 from tidegate_sinks.postgres.values.spans import IS_SUMMARIZED, READ_ACTIVITY, catch_up, copy_gaps
-from tidegate_sinks.postgres.values.summaries import forget
+from tidegate_sinks.postgres.values.summaries import delete_empty_series
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 
 INTERVAL_S: Final = 2.0
@@ -113,11 +112,6 @@ _DELETE_SPANS: Final = _DELETE_BY_SERIES.replace("TABLE", "{spans}").replace(
     f"RANGE AND hour < {_CUTOFF} - interval '25 hours'"  # its last value is carried into the hours that are kept
     " AND NOT EXISTS (SELECT FROM {hours} AS h WHERE (h.series, h.hour) = ({spans}.series, {spans}.hour))",
 )
-_DELETE_SERIES: Final = """
-    DELETE FROM {series} AS s WHERE id = ANY($1::bigint[])
-    AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
-    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL RETURNING id
-"""
 _DELETE_LOSSES: Final = f"DELETE FROM {{losses}} WHERE to_time < {_CUTOFF}"
 _NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer"
 
@@ -210,14 +204,14 @@ class Upkeep:
     # --- the upgrade
 
     async def _upgrade(self, connection: Connection) -> None:
-        """Try again to upgrade tables 2, which may have been in use when the sink started."""
+        """Try again to upgrade earlier tables, which may have been in use when the sink started."""
         schema = self._schema
-        if schema.version > 2 or isinstance(schema.upgrade_error, errors.InsufficientPrivilege):
+        if schema.version == VERSION or isinstance(schema.upgrade_error, errors.InsufficientPrivilege):
             return
         async with self._turn(connection):
             await schema.create(connection)
             await schema.is_current(connection)
-        if schema.version > 2:
+        if schema.version == VERSION:
             _log.info("sink_tables_upgraded")
         elif self._logged_reasons.get("tables") != schema.upgrade_advice:
             self._logged_reasons["tables"] = schema.upgrade_advice
@@ -333,14 +327,9 @@ class Upkeep:
             return
         async with self._turn(connection):
             await expire_problems(connection, self._schema, self._settings)
-            for template in (DELETE_OLD_DOUBTS, DELETE_OLD_MAPPINGS):
-                await connection.execute(self._statement(template))
-        async with transaction(connection):
-            found = await find_churn(connection, self._schema, self._settings.edge_series_max)
-        if found:
-            await self._refresh_mappings()
-        async with self._turn(connection):
-            await report_churn(connection, self._schema, found, self._mappings)
+            await connection.execute(self._statement(DELETE_OLD_MAPPINGS))
+            if self._schema.version > 3:
+                await connection.execute(self._statement(DELETE_UNUSED_HISTORIES))
 
     # --- retention
 
@@ -388,5 +377,4 @@ class Upkeep:
             if await fetch(connection, self._statement(f"SELECT pg_try_advisory_xact_lock({SERIES_LOCK})")) == [
                 (True,)
             ]:
-                deleted = await fetch(connection, self._statement(_DELETE_SERIES), page)
-                await forget(connection, self._schema, [row[0] for row in deleted])
+                await delete_empty_series(connection, self._schema, page)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from typing import Final
 
 from tidegate import Event
-from tidegate.values import Problem, Value, read_values
+from tidegate.sensors.sender import Sender
+from tidegate.values import PayloadValues, Problem, Value, read_values
+from tidegate.values.model import Source
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
 
@@ -22,7 +23,11 @@ VALUE_COLUMNS: Final = {
     "bad_quality": "text",
     "text": "text",
 }
+SENT_COLUMNS: Final = VALUE_COLUMNS | {"sent_by": "text", "sent_as": "text"}
+"""With the client id and the source under which a value was published, where its series has others."""
 TEXT_CHARS_MAX: Final = 1_000
+NAMES_CHARS_MAX: Final = 2_600
+"""No series has a longer name."""
 ANY_UNIT: Final = "\0"
 """Stands for the unit of values that have neither a number nor a unit. Any series of their field may hold them."""
 REPEATS_END: Final = 2**16
@@ -46,9 +51,23 @@ Origin = tuple[str, str, str, str]
 class Series:
     """The values that were encoded for one field of one source, in one unit."""
 
-    __slots__ = ("event", "id", "key", "name", "origin", "other_units", "points", "repeats", "rows", "source", "unit")
+    __slots__ = (
+        "event",
+        "id",
+        "key",
+        "name",
+        "origin",
+        "other_units",
+        "points",
+        "repeats",
+        "rows",
+        "sender",
+        "source",
+        "unit",
+    )
 
-    def __init__(self, origin: Origin, source: str, name: str, unit: str | None) -> None:
+    def __init__(self, origin: Origin, source: str, name: str, unit: str | None, sender: Sender) -> None:
+        self.sender = sender
         self.origin = origin
         self.source = source
         self.name = name
@@ -80,6 +99,39 @@ class Series:
             self.id, start = series_id, _start_of_row(len(VALUE_COLUMNS), 8, series_id)
             self.rows = [start + row[len(start) :] for row in self.rows]
 
+    def rows_with_sender(self) -> list[bytes]:
+        """Return the rows with `SENT_COLUMNS`."""
+        sender, start = self.sender, len(SENT_COLUMNS).to_bytes(2)
+        is_own = (sender.device, sender.source) == (self.origin[2], self.source)
+        end = (
+            NULL + NULL
+            if is_own
+            else text_field(sender.device[:NAMES_CHARS_MAX]) + text_field(sender.source[:NAMES_CHARS_MAX])
+        )
+        return [start + row[len(start) :] + end for row in self.rows]
+
+
+class Sent:
+    """The events and series of one sender in one stream."""
+
+    __slots__ = ("doubts", "events", "fields", "origin", "sender", "source")
+
+    def __init__(self, origin: Origin, sender: Sender, source: Source) -> None:
+        self.origin = origin
+        self.sender = sender
+        self.source = source
+        self.events: list[Event] = []
+        self.doubts: dict[int, str] = {}
+        """By the `id()` of the event."""
+        self.fields: dict[str, Series] = {}
+
+    def give_to(self, device: str, source: str) -> None:
+        """Name the series after the sensor that the sender is."""
+        origin = self.origin[0], self.origin[1], device, self.origin[3]
+        for first in self.fields.values() if (origin, source) != (self.origin, self.sender.source) else ():
+            for one in (first, *(first.other_units or {}).values()):
+                one.origin, one.source, one.key = origin, source, hash((origin, source, one.name, one.unit))
+
 
 class ValueEncoder:
     """Encodes the values of one statement.
@@ -96,12 +148,11 @@ class ValueEncoder:
         """A row with the time and id of each Sparkplug B event."""
         self.remarkable: list[tuple[Event, tuple[Problem, ...], bool]] = []
         """The events with problems or a mapping, each with its problems and whether it is mapped."""
-        self.doubts: defaultdict[tuple[Origin, str], list[tuple[Event, str]]] = defaultdict(list)
-        """The events with a doubt, by origin and source."""
+        self.sent: dict[tuple[Origin, Sender], Sent] = {}
         self.count = 0
         self._known = known
+        self._by_event: dict[tuple[object, ...], Sent] = {}
         self._separates_sources = separates_sources
-        self._fields: defaultdict[tuple[Origin, str], dict[str, Series]] = defaultdict(dict)
 
     def add(self, events: Iterable[Event], count_min: int) -> bool:  # noqa: C901, PLR0912 # hot loop
         """Take events from an iterator until there are `count_min` more values. Return False if it ended before."""
@@ -109,13 +160,17 @@ class ValueEncoder:
         for event in events:
             self.events.append(event)
             read, receive_ms = read_values(event), event.receive_time_ms
-            origin, is_mapped = (event.edge, event.stream, event.device, event.topic), read.is_mapped
-            source = read.source if self._separates_sources else ""
-            fields, receive_field = self._fields[origin, source], time_field(receive_ms)
+            edge, topic, is_mapped, device = event.edge, event.topic, read.is_mapped, None
+            if is_mapped and read.values:
+                device = read.values[0].device
+            key = edge, event.stream, event.device, topic, read.source_fields[0], device, id(event.mappings)
+            sent = self._by_event.get(key) or self._add_sender(key, event, read, device)
+            sent.events.append(event)
+            fields, receive_field = sent.fields, time_field(receive_ms)
             good_end = receive_field + NULL + NULL
             receive_ms = _clamped(event.event_time_ms if receive_ms is None else receive_ms)
-            event_id = _key(event, origin[0], receive_ms)
-            if origin[3].startswith("spBv1.0/"):
+            event_id = _key(event, edge, receive_ms)
+            if topic.startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
             for value in read.values:
                 name, number, time_ms, quality, raw, unit, metric = value
@@ -123,12 +178,17 @@ class ValueEncoder:
                     metric is not None and metric.is_transient
                 ):
                     continue
-                if is_mapped and (device := value.device or event.device) != origin[2]:
-                    origin = (origin[0], origin[1], device, origin[3])
-                    fields = self._fields[origin, source]
+                if is_mapped and value.device != device:
+                    device = value.device
+                    key = (*key[:5], device, key[6])
+                    sent = self._by_event.get(key) or self._add_sender(key, event, read, device)
+                    sent.events.append(event)
+                    fields = sent.fields
                 unit = unit or (ANY_UNIT if number is None else None)
                 if (series := fields.get(name)) is None:
-                    series = fields[name] = self._add_series(Series(origin, source, name, unit))
+                    series = fields[name] = self._add_series(
+                        Series(sent.origin, sent.sender.source, name, unit, sent.sender)
+                    )
                 if series.event is event:
                     series.repeats += 1
                     value_id = (event_id + series.repeats) & _ID_MASK
@@ -149,15 +209,26 @@ class ValueEncoder:
             if is_mapped or read.problems:
                 self.remarkable.append((event, read.problems, is_mapped))
             if read.doubt:
-                self.doubts[origin, source].append((event, read.doubt))
+                sent.doubts[id(event)] = read.doubt
             if self.count >= count_end:
                 return True
         return False
 
+    def _add_sender(self, key: tuple[object, ...], event: Event, read: PayloadValues, device: str | None) -> Sent:
+        """Several keys may lead to one sender, such as a named sensor and its replacement."""
+        sender = Sender.of(event, read, device)
+        origin = sender.edge, event.stream, (declared := sender.under(event.mappings)).device, sender.topic
+        if not self._separates_sources:
+            declared = declared._replace(source="", source_id="")
+        sent = self._by_event[key] = self.sent.setdefault(
+            (origin, declared), Sent(origin, declared, read.source_fields)
+        )
+        return sent
+
     def _with_unit(self, first: Series, unit: str | None, event: Event) -> Series:
         others = first.other_units = first.other_units or {}
         if unit not in others:
-            others[unit] = self._add_series(Series(first.origin, first.source, first.name, unit))
+            others[unit] = self._add_series(Series(first.origin, first.source, first.name, unit, first.sender))
         others[unit].event = event
         return others[unit]
 

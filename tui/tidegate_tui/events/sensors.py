@@ -1,8 +1,6 @@
 """Keeps the last values of every sensor that appears in the events.
 
-A sensor is one field of the payloads that one device at one site publishes on one topic. The site belongs to the
-identity because device names repeat across sites. The topic belongs to it because one MQTT client, such as
-zigbee2mqtt, often publishes for many sensors. So do the unit, and the sensor that a payload itself names.
+A row is one field, in one unit, of a sensor as `tidegate.sensors` identifies it.
 """
 
 from __future__ import annotations
@@ -11,9 +9,10 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
+from tidegate import sensors as sdk
 from tidegate.event import Event
 from tidegate.latest import Arrival, original_of
-from tidegate.sources import SourceTracker
+from tidegate.sensors.sender import ANY_TOPIC, Sender
 from tidegate.values import WHOLE_PAYLOAD, PayloadValues, Value
 from tidegate_tui.events import sparkplug
 from tidegate_tui.events.fields import TEXT_CHARS_MAX, Scalar, is_withheld, labelled, measurements, read_payload, shown
@@ -41,10 +40,15 @@ class SensorKey(NamedTuple):
     """The sensor that the payload names, if it does."""
 
     @classmethod
-    def of(cls, event: Event, found: PayloadValues, value: Value) -> SensorKey:
-        """Return the key of one of an event's numbers."""
-        device, topic = value.device or event.device, sparkplug.sensor_topic(event)
-        return cls(event.edge, device, topic, value.name, value.unit or "", found.source)
+    def of(cls, sensors: sdk.Sensors, event: Event, found: PayloadValues, value: Value) -> SensorKey:
+        """Return the key of one of an event's numbers, by what `sensors` has learned so far."""
+        sensor = sensors.sensor_of(Sender.of(event, found, value.device))
+        return cls.of_field(sensor, sparkplug.sensor_topic(event), value.name, value.unit or "")
+
+    @classmethod
+    def of_field(cls, sensor: sdk.Sensor, topic: str, field: str, unit: str = "") -> SensorKey:
+        """Return the key of a sensor's field."""
+        return cls(sensor.edge, sensor.device, ANY_TOPIC if sensor.is_named else topic, field, unit, sensor.source)
 
     @property
     def field_label(self) -> str:
@@ -74,14 +78,19 @@ class Sensor(NamedTuple):
     """Oldest first, ending with `value` if that is a number."""
     arrival: Arrival | None = None
     publisher: str = ""
-    """The device of its last event. A mapping may give the sensor another one."""
-    has_siblings: bool = False
-    """Whether its topic has shown other sources too."""
+    """The device of its last event, which may not be the sensor's."""
+    sender: Sender | None = None
+    """That of the last value."""
+    other: Sender | None = None
+    """The sender before that one. If it turns out to be another sensor, the history is mixed."""
 
     @property
     def shown_key(self) -> SensorKey:
-        """The key with the field's name as the sinks have it: `SOURCE/FIELD` if the topic has several sources."""
-        return self.key._replace(field=f"{self.key.source}/{self.key.field}") if self.has_siblings else self.key
+        """The key with the field as `SOURCE/FIELD`, unless the device or the topic already shows the source."""
+        key = self.key
+        topic = self.sender.topic if self.sender and key.topic == ANY_TOPIC else key.topic
+        is_shown = not key.source or set(key.source.split(",")) <= {key.device, *topic.split("/")}
+        return key._replace(topic=topic, field=key.field if is_shown else f"{key.source}/{key.field}")
 
 
 def reading_time_ms(event: Event) -> int:
@@ -98,7 +107,8 @@ class SensorIndex:
     def __init__(self, sensors_max: int = SENSORS_MAX) -> None:
         self._sensors_max = sensors_max
         self._sensors: OrderedDict[SensorKey, Sensor] = OrderedDict()
-        self._sources = SourceTracker()
+        self.identities = sdk.Sensors()
+        self._revision = 0
         self._units: OrderedDict[SensorKey, str] = OrderedDict()
         """The last unit of each field, by the key without a unit."""
         self.events = 0
@@ -108,13 +118,28 @@ class SensorIndex:
 
     def sensors(self) -> list[Sensor]:
         """Return the sensors as they are now."""
-        is_shared = self._sources.is_shared
-        return [
-            one._replace(has_siblings=True)
-            if key.source and is_shared(key.edge, one.stream, key.device, key.topic)
-            else one
-            for key, one in self._sensors.items()
-        ]
+        self._follow_verdicts()
+        return list(self._sensors.values())
+
+    def _follow_verdicts(self) -> None:
+        """Give each last value to the sensor that its sender has turned out to be."""
+        if self._revision == self.identities.revision:
+            return
+        self._revision, rows = self.identities.revision, list(self._sensors.values())
+        self._sensors.clear()
+        for row in rows:
+            key = row.key
+            if row.sender is not None:
+                key = SensorKey.of_field(
+                    self.identities.sensor_of(row.sender), row.shown_key.topic, key.field, key.unit
+                )
+            is_mixed = row.other is not None and not self._is_same(row.other, row.sender)
+            self._sensors[key] = (
+                row._replace(key=key, history=row.history[-1:], other=None) if is_mixed else row._replace(key=key)
+            )
+
+    def _is_same(self, one: Sender, other: Sender | None) -> bool:
+        return other is not None and self.identities.sensor_of(one).label == self.identities.sensor_of(other).label
 
     def add(self, events: Iterable[Event]) -> None:
         """Record the readings in these events. A copy of a latest value outranks the backlog that it has overtaken."""
@@ -126,16 +151,17 @@ class SensorIndex:
 
     def _add(self, event: Event, found: PayloadValues) -> None:
         edge, topic, arrival = event.edge, sparkplug.sensor_topic(event), Arrival.of(event)
-        self._sources.note(event, found)
+        sensors = self.identities.by_device(event, found)
         self._note_withheld(SensorKey(edge, event.device, topic, WITHHELD_FIELD), event, found, arrival)
         fields = labelled(found)
         for value in (measurements(fields) if event.sparkplug_context is None else fields).values():
-            key = SensorKey(edge, value.device or event.device, topic, value.name, "", found.source)
+            sensor = sensors[value.device]
+            key = SensorKey.of_field(sensor, topic, value.name)
             if value.unit and sum(map(len, key)) <= NAME_CHARS_MAX:
                 self._units[key] = value.unit
             if unit := value.unit or (value.number is None and self._units.get(key)):  # a failure states no unit
                 key = key._replace(unit=unit)
-            self._put(key, event, shown(value), value.number, arrival)
+            self._put(key, event, shown(value), value.number, arrival, sender=sensor.sender)
         while len(self._sensors) > self._sensors_max:
             self._sensors.popitem(last=False)
             self.is_incomplete = True
@@ -150,7 +176,16 @@ class SensorIndex:
         elif found.is_mapped:
             self._sensors.pop(key, None)
 
-    def _put(self, key: SensorKey, event: Event, value: Scalar, number: float | None, arrival: Arrival) -> None:
+    def _put(
+        self,
+        key: SensorKey,
+        event: Event,
+        value: Scalar,
+        number: float | None,
+        arrival: Arrival,
+        *,
+        sender: Sender | None = None,
+    ) -> None:
         if sum(map(len, key)) > NAME_CHARS_MAX:
             self.is_incomplete = True
             return
@@ -162,5 +197,8 @@ class SensorIndex:
         if number is not None:
             history = (*history[1 - HISTORY_VALUES :], number)
         kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
+        other = before and (before.other if before.sender == sender else before.sender)
         publisher = event.device[:NAME_CHARS_MAX]
-        self._sensors[key] = Sensor(key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher)
+        self._sensors[key] = Sensor(
+            key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, other
+        )

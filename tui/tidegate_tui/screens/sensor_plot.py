@@ -13,6 +13,7 @@ from textual.events import Resize
 from textual.widgets import Static
 
 from tidegate.event import Event
+from tidegate.sensors import Sensors
 from tidegate_admin import units
 from tidegate_admin.state.model import Snapshot, Source
 from tidegate_tui.context import MonitorContext
@@ -59,12 +60,12 @@ class SensorPlotScreen(MonitorScreen):
         Binding("c", "copy", "Copy", show=False),
     ]
 
-    def __init__(self, context: MonitorContext, sensors: Sequence[Sensor]) -> None:
+    def __init__(self, context: MonitorContext, sensors: Sequence[Sensor], identities: Sensors) -> None:
         super().__init__(context)
-        self._sensors = sensors
+        self._sensors, self._identities = sensors, identities
         self._own_scales = False
         self._error = ""
-        self._range = RangeSeries([sensor.key for sensor in sensors], 1000 * FIRST_RANGE_S)
+        self._range = RangeSeries([sensor.key for sensor in sensors], 1000 * FIRST_RANGE_S, identities)
         self._end_ms = context.now_ms()
         self._points: list[list[Point]] = [[] for _ in sensors]
 
@@ -115,7 +116,8 @@ class SensorPlotScreen(MonitorScreen):
 
     def _read_range(self, range_s: int) -> None:
         self.workers.cancel_group(self, "plot")
-        self._range, self._error = RangeSeries([sensor.key for sensor in self._sensors], 1000 * range_s), ""
+        self._range = RangeSeries([sensor.key for sensor in self._sensors], 1000 * range_s, self._identities)
+        self._error = ""
         for stream in {sensor.stream for sensor in self._sensors}:
             self.run_worker(self._read(stream, self._range), name=f"plot of {stream}", group="plot")
         self._tick()

@@ -13,6 +13,7 @@ from textual.timer import Timer
 from tidegate_admin import units
 from tidegate_admin.state.model import Freshness, Snapshot, Source
 from tidegate_tui.context import MonitorContext
+from tidegate_tui.dialogs import HelpDialog
 from tidegate_tui.events.fields import number, value_text
 from tidegate_tui.events.plot import LINE_ROLES
 from tidegate_tui.events.sensors import WITHHELD_FIELD, Sensor, SensorIndex, SensorKey
@@ -32,6 +33,8 @@ REDRAW_S: Final = 1.0
 SENSORS_A_REDRAW: Final = 10_000
 """A longer list is redrawn less often, in proportion to its length."""
 
+_DOUBTS_SHOWN: Final = 20
+_DOUBT_CHARS_MAX: Final = 1_000
 _TREND_WIDTH: Final = 10
 _COLUMNS: Final = (
     Column(name="edge", title="Site", width=10, grows=1),
@@ -50,7 +53,7 @@ class SensorsScreen(TableScreen):
     title_word: ClassVar[str] = "Sensors"
     sources: ClassVar[tuple[Source, ...]] = (Source.STREAMS,)
     help_text: ClassVar[str] = (
-        "Each row is one field that one device at one site publishes on one topic. Age is the time since the edge "
+        "Each row is one field of one sensor, as SQL and the alarms know it too. Age is the time since the edge "
         "received the value. Trend shows the last values, from the lowest to the highest. The list starts with the "
         f"last 100,000 events of each of the {STREAMS_MAX} busiest streams, so a sensor that has been silent for "
         "longer is missing. Timestamps, sequence numbers and ids are left out. The filter searches site, device, topic "
@@ -65,6 +68,7 @@ class SensorsScreen(TableScreen):
         Binding("x", "mark", "Mark", tooltip="Mark or unmark the sensor for a plot"),
         Binding("X", "unmark_all", "Unmark all", show=False),
         Binding("p", "plot", "Plot", tooltip="Plot the marked sensors, or else the selected one"),
+        Binding("d", "doubts", "Doubts", show=False, tooltip="Show where it is in doubt which sensor sends"),
         Binding("c", "copy", "Copy", show=False, tooltip="Copy the selection to the clipboard"),
     ]
 
@@ -147,6 +151,8 @@ class SensorsScreen(TableScreen):
         warnings = [safe_text(self._error)] if self._error else []
         if withheld := sum(sensor.key.field == WITHHELD_FIELD for sensor in self._listed.values()):
             warnings.append(f"numbers withheld on {units.number_of(withheld, 'topics')} (press ?)")
+        if doubts := self.index.identities.doubts(self._listed_ms):
+            warnings.append(f"{units.number_of(len(doubts), 'topics')} in doubt (press d)")
         if self.index.is_incomplete:
             warnings.append("some sensors are left out (too many, or names too long)")
         if self._unread_streams:
@@ -164,6 +170,12 @@ class SensorsScreen(TableScreen):
             return sensor
         self.refuse("Select a sensor that has numeric values.")
         return None
+
+    def action_doubts(self) -> None:
+        """Show the first doubts, each with the mapping that settles it."""
+        doubts = self.index.identities.doubts(self._listed_ms)[:_DOUBTS_SHOWN]
+        texts = [safe_text(doubt.about(edge, topic), _DOUBT_CHARS_MAX) for edge, topic, doubt in doubts]
+        self.app.push_screen(HelpDialog("Doubts", "\n\n".join(texts) or "No topic is in doubt.", ()))
 
     def action_mark(self) -> None:
         """Mark or unmark the selected sensor."""
@@ -188,7 +200,7 @@ class SensorsScreen(TableScreen):
         if not sensors and (selected := self._selected_with_numbers()) is not None:
             sensors = [selected]
         if sensors:
-            self.app.push_screen(SensorPlotScreen(self.context, sensors))
+            self.app.push_screen(SensorPlotScreen(self.context, sensors, self.index.identities))
 
     def on_live_table_opened(self) -> None:
         """Enter plots too."""
@@ -251,7 +263,7 @@ def _trend(seen: _RowData) -> Cell:
 _CELLS: Final[tuple[Callable[[_RowData], Cell], ...]] = (
     lambda seen: _name(seen[0].key.edge),
     lambda seen: _name(seen[0].key.device, Tone.STRONG),
-    lambda seen: _name(seen[0].key.topic, Tone.MUTED),
+    lambda seen: _name(seen[0].shown_key.topic, Tone.MUTED),
     _field,
     _value,
     _age,

@@ -12,8 +12,7 @@ is in the table of values, or can be read again.
 from __future__ import annotations
 
 import sqlite3
-from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
 from typing import Final
@@ -23,6 +22,7 @@ from psycopg import errors
 from tidegate import Event
 from tidegate.errors import RefusedError
 from tidegate.mappings import TopicMappings
+from tidegate.sensors import Sensors
 from tidegate.values import read_values
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.lease import NOTE_FINISHED, NOTE_UNFINISHED, Lease
@@ -36,12 +36,11 @@ from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, R
 from tidegate_sinks.postgres.remapping.remap_scans import Scans, Selection, chunks, decode_value, value_arrays
 from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.schema import VERSION, Schema
 from tidegate_sinks.postgres.upkeep import SERIES_LOCK, UPKEEP_LOCK
-from tidegate_sinks.postgres.value_rows import VALUE_COLUMNS, ValueEncoder
+from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
 from tidegate_sinks.postgres.values import summaries
-from tidegate_sinks.postgres.values.problems import SERIES, Findings, clear_problems, mixed_topics
-from tidegate_sinks.postgres.values.series import SeriesCatalog
+from tidegate_sinks.postgres.values.problems import SERIES, clear_problems, mixed_topics
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 
 PAGE_EVENTS: Final = 2_000
@@ -59,13 +58,8 @@ _DELETE_VALUES: Final = """
     WHERE (v.series, v.event_time, v.id) = (s, t, i)
 """
 _INSERT_VALUES: Final = f"""
-    INSERT INTO {{values}} ({", ".join(VALUE_COLUMNS)}) SELECT * FROM {unnest_of(VALUE_COLUMNS)} ON CONFLICT DO NOTHING
+    INSERT INTO {{values}} ({", ".join(SENT_COLUMNS)}) SELECT * FROM {unnest_of(SENT_COLUMNS)} ON CONFLICT DO NOTHING
 """
-# As text, because 0.3.0 stored values in years that Python can't represent.
-_NAME_HOURS: Final = """
-    SELECT hour, to_json('epoch'::timestamptz + hour * interval '1 hour') #>> '{{}}' FROM unnest($1::bigint[]) AS hour
-"""
-_FORGET_DOUBTS: Final = "DELETE FROM {doubts} WHERE key = ANY($1::bigint[])"
 _FIND_EMPTY: Final = """
     SELECT id FROM {series} AS s WHERE id = ANY($1::bigint[])
     AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
@@ -155,7 +149,7 @@ async def _note_finished(connection: Connection, schema: Schema, selection: Sele
 
 async def _check_tables(connection: Connection, schema: Schema) -> None:
     async with transaction(connection):
-        if not await schema.is_current(connection) or schema.version < 3:
+        if not await schema.is_current(connection) or schema.version < VERSION:
             raise RefusedError(
                 f"the tables of {schema.table} are missing, are those of an earlier version, or may not be written",
                 hint="check --table, and start this version's sink first, which upgrades them or logs why it can't",
@@ -191,7 +185,9 @@ class _Round:
         self._lease = lease
         self._show = show
         self._scans = Scans(connection, schema, selection)
-        self._writer = ValueWriter(schema, settings)
+        self._sensors = Sensors()
+        """It sees all events before the first one is written, so their verdicts are final."""
+        self._writer = ValueWriter(schema, settings, self._sensors)
         self._counts = RemapCounts()
         self._unfinished: dict[int, tuple[str, str]] = {}  # the edge and topic of the last event, by its place
 
@@ -205,7 +201,7 @@ class _Round:
             await clear_problems(self._connection, self._schema, self._unfinished.values(), of_history=True)
         for hours in chunks(index.restorable_hours(), _PAGE_HOURS):  # no value has come back to some of them
             async with self._turn():
-                await self._rebuild(hours)
+                await summaries.rebuild_hours(self._connection, self._schema, hours)
         if index.count_unsettled():  # some may belong to events that the sink has stored meanwhile
             done = 0
             async for entries in self._scans.events():
@@ -227,8 +223,9 @@ class _Round:
             for number, event in (await self._read(page.entries)).items():
                 read = read_values(event)
                 has_numbers = any(value.number is not None for value in read.values)
+                sensors = self._sensors.by_device(event, read).values() if has_numbers else ()
                 if has_numbers or not is_only_cbor(event):
-                    index.add_readable(page.entries[number], read.source if has_numbers else "")
+                    index.add_readable(page.entries[number], next((one.source for one in sensors), ""))
             self._show("Finding sensors", done := done + len(page.entries), total)
         await self._scans.index_series(index)
         done = 0
@@ -283,18 +280,24 @@ class _Round:
         keys = [key for origin in {entry.origin for entry in page.entries} for key in index.two_sources(origin)]
         examples = await self._scans.read(keys, self._mappings)
         async with self._turn():
-            await self._forget_problems({key: names for key, names in places.items() if key not in self._unfinished})
-            await self._separate_sources(examples.values())
+            # Reading the events records again the problems that remain.
+            await clear_problems(
+                connection, self._schema, (one for key, one in places.items() if key not in self._unfinished)
+            )
+            # The catalog first sees two sources of each shared topic, so the first events leave a mixed series too.
+            await self._writer.introduce(connection, examples.values())
             all_series = await self._writer.resolve(connection, events)
             await summaries.mark_parallel(connection, self._schema, all_series)
             wanted = {decode_value(row): row for series in all_series for row in series.rows}
             missing = {key: row for (key, content), row in wanted.items() if stored.get(key) != content}
             wrong = [key for key, content in stored.items() if (key, content) not in wanted]
             removed = (await connection.execute(statement(_DELETE_VALUES), value_arrays(wrong))).rowcount
-            arrays = as_arrays(list(missing.values()), VALUE_COLUMNS)
+            arrays = as_arrays(list(missing.values()), SENT_COLUMNS)
             added = (await connection.execute(statement(_INSERT_VALUES), arrays)).rowcount
             hours = {(series, (time_us + POSTGRES_EPOCH_US) // _HOUR_US) for series, time_us, _ in (*wrong, *missing)}
-            await self._rebuild([hour for hour in hours if not index.is_kept(*hour)])
+            await summaries.rebuild_hours(
+                self._connection, self._schema, [hour for hour in hours if not index.is_kept(*hour)]
+            )
             finished = self._unfinished | places
             unfinished = {last: finished.pop(last)} if (last := page.entries[-1].place) in finished else {}
             await clear_problems(connection, self._schema, finished.values(), of_history=True)
@@ -318,36 +321,6 @@ class _Round:
             if isinstance(content, float)
         }
         return with_content_type(event, values)
-
-    async def _forget_problems(self, places: dict[int, tuple[str, str]]) -> None:
-        """Reading the events of these topics records again the problems that remain."""
-        await clear_problems(self._connection, self._schema, places.values())
-        keys = [key for place in places for key in self._index.doubt_keys(place)]
-        await self._connection.execute(self._schema.statement(_FORGET_DOUBTS), [keys])
-
-    async def _separate_sources(self, examples: Iterable[Event]) -> None:
-        """Show the catalog two sources of each shared topic, so that the first events leave a mixed series too."""
-        encoder, findings = ValueEncoder({}, separates_sources=True), Findings()
-        for event in examples:
-            encoder.add([event], 1)
-        await SeriesCatalog(self._schema, self._settings).admit(self._connection, encoder.series, findings)
-        await findings.store(self._connection, self._schema, self._settings, may_repeat=True)
-
-    async def _rebuild(self, hours: Iterable[tuple[int, int]]) -> None:
-        """Compute summaries again, given as series and hours since 1970. Series with the same hours share a call."""
-        runs: list[list[int]] = []  # a series, and its first and last hour
-        for series, hour in sorted(hours):
-            if runs and runs[-1][0] == series and runs[-1][2] == hour - 1:
-                runs[-1][2] = hour
-            else:
-                runs.append([series, hour, hour])
-        by_range: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
-        for series, first, last in runs:
-            by_range[first, last].append(series)
-        ends = list({hour for pair in by_range for hour in pair})
-        names = {row[0]: row[1] for row in await fetch(self._connection, self._schema.statement(_NAME_HOURS), ends)}
-        for (first, last), ids in by_range.items():
-            await summaries.rebuild(self._connection, self._schema, ids, names[first], names[last])
 
     async def _delete_series(self, ids: list[int]) -> int:
         async with self._turn():

@@ -20,7 +20,7 @@ _TABLES: Final = """
     ) WITHOUT ROWID;
     CREATE TABLE readable (topic, receive_ms, PRIMARY KEY (topic, receive_ms)) WITHOUT ROWID;
     CREATE TABLE sources (origin, source, time_us, id, PRIMARY KEY (origin, source)) WITHOUT ROWID;
-    CREATE TABLE series (id INTEGER PRIMARY KEY, topic, place, field, doubt_key, is_needed DEFAULT false);
+    CREATE TABLE series (id INTEGER PRIMARY KEY, topic, place, field, is_needed DEFAULT false);
     CREATE INDEX series_by_place ON series (place);
     CREATE TABLE stored (
         topic, receive_ms, id, series, time_us, content, PRIMARY KEY (topic, receive_ms, id, series, time_us)
@@ -87,9 +87,9 @@ class RemapIndex:
         rows = self._file.execute("SELECT time_us, id FROM sources WHERE origin = ? LIMIT 2", (origin,)).fetchall()
         return rows if len(rows) == 2 else []
 
-    def add_series(self, rows: Iterable[tuple[int, int, int, str, int]]) -> None:
-        """Add stored series: id, topic, place, field, and the key of their doubts."""
-        self._file.executemany("INSERT INTO series VALUES (?, ?, ?, ?, ?, false)", rows)
+    def add_series(self, rows: Iterable[tuple[int, int, int, str]]) -> None:
+        """Add stored series: id, topic, place and field."""
+        self._file.executemany("INSERT INTO series VALUES (?, ?, ?, ?, false)", rows)
 
     def series(self) -> Iterator[tuple[int, int]]:
         """The id and topic of each series."""
@@ -98,10 +98,6 @@ class RemapIndex:
     def field(self, series: int) -> str:
         """The name of a stored series."""
         return str(self._file.execute("SELECT field FROM series WHERE id = ?", (series,)).fetchone()[0])
-
-    def doubt_keys(self, place: int) -> list[int]:
-        """The rows of the table of doubts that may belong to an edge's topic."""
-        return [row[0] for row in self._file.execute("SELECT DISTINCT doubt_key FROM series WHERE place = ?", (place,))]
 
     def need_series(self, ids: Iterable[int]) -> int:
         """Note that the series hold values after the remap. Return how many of them are new."""

@@ -42,7 +42,7 @@ _GIVEN_EVENTS: Final = f"""
     LATERAL (SELECT {STORED_COLUMNS} FROM {{events}} WHERE event_time = t AND id = i LIMIT 1) AS e ORDER BY number
 """
 _NEXT_SERIES: Final = """
-    SELECT id, edge, stream, device, topic, field, source FROM {series}
+    SELECT id, edge, stream, topic, field FROM {series}
     WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer
 """
 _GIVEN_POSITIONS: Final = "unnest($1::bigint[], $2::timestamptz[], $3::bigint[]) AS given (s, t, i)"
@@ -127,8 +127,8 @@ class Scans:
         while rows := await self._fetch(_NEXT_SERIES, last_id, SCAN_ROWS):
             last_id = rows[-1][0]
             index.add_series(
-                (one, digest(edge, stream, topic), digest(edge, topic), field, digest(edge, stream, device, topic, by))
-                for one, edge, stream, device, topic, field, by in rows
+                (one, digest(edge, stream, topic), digest(edge, topic), field)
+                for one, edge, stream, topic, field in rows
                 if self._selection.has(edge, topic)
             )
 
@@ -189,7 +189,10 @@ def decode_value(row: bytes) -> tuple[ValueKey, Content]:
     rest = row[_value_key.size :]
     if not rest.startswith(NULL):
         return (series, time_us, value_id), _number_at(rest, 4)[0]
-    return (series, time_us, value_id), rest[8 if rest.startswith(NULL, 4) else 16 :]  # after the receive time
+    start = end = 8 if rest.startswith(NULL, 4) else 16  # after the receive time
+    for _ in ("quality", "text"):
+        end += 4 + max(int.from_bytes(rest[end : end + 4], signed=True), 0)
+    return (series, time_us, value_id), rest[start:end]
 
 
 def _event_arrays(keys: Iterable[tuple[int, str]]) -> list[EncodedArray]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_LITERALS, SUMMARY_TABLES, SUMMARY_VIEWS
 
 EVENT_COLUMNS: Final = """
@@ -110,11 +111,17 @@ CREATE TABLE IF NOT EXISTS {findings} (
     is_open boolean NOT NULL, mapping bigint NOT NULL, limits text NOT NULL, noticed_time timestamptz NOT NULL,
     PRIMARY KEY (edge, key)
 ) WITH (fillfactor = 50)""",
-    # The checksums of the recent values of a field that may name sensors, and the position of the last event.
+    # Only a sink of 0.4.0 uses this table.
     "doubts": """
 CREATE TABLE IF NOT EXISTS {doubts} (
     key bigint PRIMARY KEY, recent bytea NOT NULL, receive_ms bigint NOT NULL, sequence bigint NOT NULL,
     noticed_time timestamptz NOT NULL
+) WITH (fillfactor = 50)""",
+    # What tells the sensors of a topic apart, as JSON. The row is kept for as long as `series` exists.
+    "histories": """
+CREATE TABLE IF NOT EXISTS {histories} (
+    site bigint, key bigint, earlier_ms bigint NOT NULL, series bigint NOT NULL, history text NOT NULL,
+    PRIMARY KEY (site, key)
 ) WITH (fillfactor = 50)""",
     # The mappings under which values were written, so that those values are found after a mapping has changed.
     "mappings": """
@@ -134,6 +141,16 @@ ALTER TABLE {series} ADD COLUMN IF NOT EXISTS source text NOT NULL DEFAULT '',
     ADD COLUMN IF NOT EXISTS is_unit_open boolean NOT NULL DEFAULT true,
     ADD COLUMN IF NOT EXISTS may_be_mixed boolean NOT NULL DEFAULT true;
 ALTER TABLE {state} ADD COLUMN IF NOT EXISTS copies_all_streams boolean NOT NULL DEFAULT false"""
+_PREFIX: Final = f"coalesce(nullif(source, ''), '{WITHOUT_SOURCE}') || '/'"
+# `plain_field` is generated, so it is also right in a series that an earlier sink adds.
+ADD_SENDERS: Final = f"""
+ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS source_id text,
+    ADD COLUMN IF NOT EXISTS is_named boolean NOT NULL DEFAULT false,
+    ADD COLUMN IF NOT EXISTS plain_field text GENERATED ALWAYS AS (
+        CASE WHEN is_shared AND starts_with(field, {_PREFIX})
+        THEN substr(field, length({_PREFIX}) + 1) ELSE field END
+    ) STORED;
+ALTER TABLE {{values}} ADD COLUMN IF NOT EXISTS sent_by text, ADD COLUMN IF NOT EXISTS sent_as text"""
 ADD_HAS_GAPS: Final = "\nALTER TABLE {complete} ADD COLUMN IF NOT EXISTS has_gaps boolean"
 
 NEEDS_ATTENTION: Final = "(is_open AND (kind = 'mixed' OR noticed_time > now() - interval '1 day'))"
@@ -167,7 +184,8 @@ FROM {times} JOIN {events} AS e USING (event_time, id),
 CREATE OR REPLACE VIEW {fields} AS
 SELECT event_time, edge, device, topic, field, CASE WHEN abs(value) < 1e38 THEN value END AS value, stream,
     CASE WHEN receive_time >= 'epoch' AND receive_time < '2100-01-01 00:00+00' THEN receive_time END AS receive_time,
-    coalesce(bad_quality, CASE WHEN abs(value) >= 1e38 THEN 'bad' ELSE 'good' END) AS quality, unit
+    coalesce(bad_quality, CASE WHEN abs(value) >= 1e38 THEN 'bad' ELSE 'good' END) AS quality, unit,
+    source, plain_field, coalesce(sent_by, device) AS sent_by
 FROM {series} AS s JOIN {values} AS v ON v.series = s.id
 WHERE text IS NULL AND event_time >= 'epoch' AND event_time < '2100-01-01 00:00+00'""",
     "problems": f"""

@@ -14,6 +14,7 @@ from tidegate_sinks.postgres.rows import COLUMNS, unnest_of
 from tidegate_sinks.postgres.tables.definitions import (
     ADD_COLUMNS,
     ADD_HAS_GAPS,
+    ADD_SENDERS,
     ADDED_TABLES,
     CONDITIONS,
     EVENT_COLUMNS,
@@ -27,6 +28,7 @@ from tidegate_sinks.postgres.tables.definitions import (
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
 
+VERSION: Final = 4
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_hypertable}"
 _RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
@@ -34,7 +36,9 @@ _READ_BY_USERS: Final = ("events", "last", "rejected", "complete", "series", "va
 
 _HAS_COLUMNS: Final = """
     SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({complete_name}) AND attname = 'has_gaps'),
-        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed')
+        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed'),
+        EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'plain_field')
+        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by')
 """
 _UNUSABLE: Final = """
     ARRAY(
@@ -49,6 +53,11 @@ _READS_TABLE: Final = """
 """
 # Queries queue behind a waiting ALTER. Giving up within `deadlock_timeout` also keeps them from being cancelled.
 _WAIT_BRIEFLY: Final = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', '500ms', true)"
+_LACKS: Final = {
+    1: "they get no values or gaps",
+    2: "problems and sources are not recorded",
+    3: "each new client id becomes a new sensor",
+}
 _RUN_THE_SCRIPT: Final = "Have their owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints."
 
 
@@ -57,7 +66,7 @@ class Schema:
 
     def __init__(self, table: str) -> None:
         self.table = table
-        self.version = 3
+        self.version = VERSION
         """The version of the tables that the role could write to, when `is_current` last checked."""
         self.upgrade_error: psycopg.Error | None = None
         """Why `create` last left earlier tables as they were."""
@@ -96,7 +105,7 @@ class Schema:
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
         templates = [*EVENT_TABLES.values(), _MAKE_HYPERTABLE, *ADDED_TABLES.values(), ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += [*SUMMARY_UPGRADE, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
+        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
         lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
         if writer is not None:
@@ -148,11 +157,11 @@ class Schema:
         raise error
 
     async def _additions(self, connection: Connection, missing: list[str]) -> list[str]:
-        ((has_gaps, has_sources),) = await fetch(connection, self.statement(_HAS_COLUMNS))
+        ((has_gaps, _, has_senders),) = await fetch(connection, self.statement(_HAS_COLUMNS))
         tables = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
         views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
-        if tables or not has_sources:
-            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE]
+        if tables or not has_senders:
+            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS]
             views |= {*SUMMARY_VIEWS, "problems"}
             # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
             if await fetch(connection, self.statement(_READS_TABLE), self.quoted("fields"), self.quoted("values")):
@@ -177,17 +186,19 @@ class Schema:
         needed = ("complete", *ADDED_TABLES)
         statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
-        ((has_gaps, has_sources, unusable),) = await fetch(connection, statement, names, privileges)
+        ((has_gaps, has_sources, has_senders, unusable),) = await fetch(connection, statement, names, privileges)
         if not has_gaps or any(self.quoted(relation) in unusable for relation in ("complete", *TABLES_2)):
             self.version = 1
+        elif not has_sources or set(unusable) - {self.quoted("histories")}:
+            self.version = 2
         else:
-            self.version = 3 if has_sources and not unusable else 2
+            self.version = VERSION if has_senders and not unusable else 3
         return self.version > 1
 
     @property
     def upgrade_advice(self) -> str:
         """What earlier tables lack, and what to do about it, in whole sentences."""
-        lack = "they get no values or gaps" if self.version < 2 else "problems and sources are not recorded"
+        lack = _LACKS[min(self.version, 3)]
         start, error = f"The sink's tables are not upgraded, so {lack}.", self.upgrade_error
         if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
             return f"{start} A long query or transaction is using them. The sink tries again every minute."

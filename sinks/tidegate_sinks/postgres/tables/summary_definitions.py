@@ -143,6 +143,14 @@ _NEWEST: Final = f"""
                 AND event_time BETWEEN 'epoch' AND now() + {_CLOCK_AHEAD_MAX}),
             (SELECT max(event_time) FROM {{values}} WHERE series = sibling.id AND {is_plausible_time("event_time")})
         ) ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC LIMIT 1"""
+_REPLACED: Final = """
+    SELECT FROM {series} AS other
+    WHERE (other.edge, other.device, other.field) = (s.edge, s.device, s.field)
+    AND other.is_named AND other.topic <> s.topic AND other.topic NOT LIKE 'spBv1.0/%'
+    AND ((SELECT receive_time FROM {values} WHERE series = other.id ORDER BY event_time DESC LIMIT 1), other.id)
+        > (newest.receive_time, s.id)
+"""
+"""Whether a sensor on another topic has taken over the name."""
 _HELD_UNTIL: Final = f"""
     SELECT to_timestamp({held_until("s", ms("v.event_time"), "next_ms")} / 1000) FROM (
         SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(sensor.ids) AS wanted, LATERAL (
@@ -164,15 +172,16 @@ SELECT hour, edge, device, topic, field, count,
     coalesce(hour <= complete_up_to - interval '1 hour', false)
         AND NOT EXISTS (SELECT FROM {{state}} WHERE scan_time IS NOT NULL) AND NOT EXISTS (SELECT FROM {{pending}})
         AND set_aside.edge IS NULL AS final,
-    stream, unit, first_value, last_value, time_weighted_mean, covered_s, held_until
+    stream, unit, first_value, last_value, time_weighted_mean, covered_s, held_until, source, plain_field
 FROM (
-    SELECT hour, edge, device, topic, field, stream, unit, is_parallel, count, minimum, maximum, sum
+    SELECT hour, edge, device, topic, field, stream, unit, source, plain_field, is_parallel,
+        count, minimum, maximum, sum
     FROM {{series}} AS s JOIN {{hours}} AS h ON h.series = s.id WHERE topic NOT LIKE 'spBv1.0/%'
     UNION ALL
     SELECT hour, edge, device, {data_topic("s")}, field, stream,
-        unit, bool_or(is_parallel), sum(count)::bigint, min(minimum), max(maximum), sum(sum)
+        unit, source, plain_field, bool_or(is_parallel), sum(count)::bigint, min(minimum), max(maximum), sum(sum)
     FROM {{series}} AS s JOIN {{hours}} AS h ON h.series = s.id WHERE topic LIKE 'spBv1.0/%'
-    GROUP BY 1, 2, 3, 4, 5, 6, 7
+    GROUP BY 1, 2, 3, 4, 5, 6, 7, 8, 9
 ) AS n
 LEFT JOIN LATERAL ({_WEIGHTED}
 ) AS weighted ON true
@@ -190,7 +199,7 @@ SELECT edge, device, {data_topic("s")} AS topic, field,
         AS quality,
     CASE WHEN is_dead THEN death_time ELSE event_time END AS event_time,
     CASE WHEN is_dead THEN death_received ELSE receive_time END AS receive_time,
-    stream
+    stream, source, plain_field
 FROM {{series}} AS s, LATERAL (
     SELECT series, event_time, receive_time, value, bad_quality, text,
         bool_or(is_death AND is_last_received) OVER () AS is_dead,
@@ -204,12 +213,12 @@ FROM {{series}} AS s, LATERAL (
     ) AS v
     ORDER BY is_death, event_time > now() + {_CLOCK_AHEAD_MAX}, event_time DESC, receive_time DESC, {rank_of("v")} DESC
     LIMIT 1
-) AS newest WHERE newest.series = s.id AND text IS NULL""",
+) AS newest WHERE newest.series = s.id AND text IS NULL AND NOT (is_named AND EXISTS ({_REPLACED}))""",
     "periods": f"""
 CREATE OR REPLACE VIEW {{periods}} AS
 SELECT event_time, (
     {without_jit(_HELD_UNTIL, "NULL::timestamptz AS held_until", "v.event_time")}
-) AS held_until, edge, device, sensor.topic, field, value, unit, stream, receive_time
+) AS held_until, edge, device, sensor.topic, field, value, unit, stream, receive_time, source, plain_field
 FROM {{series}} AS s, LATERAL (SELECT {sibling_ids("s")} AS ids, {data_topic("s")} AS topic OFFSET 0) AS sensor,
     {{values}} AS v
 WHERE v.series = s.id AND {is_plausible("value")} AND {is_plausible_time("event_time")}""",

@@ -19,6 +19,7 @@ from typing import Final
 from tidegate import Event
 from tidegate.errors import ConfigError
 from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate.sensors.sender import Sender
 from tidegate.values import read_values
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, time_field
@@ -69,9 +70,16 @@ async def remember_mappings(connection: Connection, schema: Schema, events: Iter
 
 
 async def read_otherwise(
-    connection: Connection, schema: Schema, events: Sequence[Event], rows: Sequence[bytes]
+    connection: Connection,
+    schema: Schema,
+    events: Sequence[Event],
+    rows: Sequence[bytes],
+    hosts: Iterable[tuple[Origin, str]],
 ) -> set[int]:
-    """Return the index of each event that has a stored value which is not among the encoded `rows`."""
+    """Return the index of each event that has a stored value which is not among the encoded `rows`.
+
+    `hosts` has the origins whose values may be in the series of an earlier client id, each with that id.
+    """
     used = await _used_mappings(connection, schema) if schema.version > 2 else []
     times_ms: defaultdict[Origin, set[int]] = defaultdict(set)
     matching: dict[str, list[TopicMappings]] = {}
@@ -80,7 +88,9 @@ async def read_otherwise(
             matching[event.topic] = [one for one in used if one.find(event.topic)][:_MAPPINGS_PER_TOPIC_MAX]
         for device, time_ms in _places(event, matching[event.topic]):
             times_ms[event.edge, event.stream, device, event.topic].add(time_ms)
-    ranges = [(origin, one) for origin, times in times_ms.items() for one in _ranges(times)]
+    for (edge, stream, device, topic), host in hosts:
+        times_ms[edge, stream, host, topic] |= times_ms[edge, stream, device, topic]
+    ranges = [(origin, one) for origin, times in times_ms.items() if times for one in _ranges(times)]
     names = as_lists(tuple(map(storable_text, origin)) for origin, _ in ranges)
     bounds = as_arrays([b"\0\2" + time_field(first) + time_field(last) for _, (first, last) in ranges], _RANGE_COLUMNS)
     primary_keys = as_arrays(rows, dict(list(VALUE_COLUMNS.items())[:3]))
@@ -99,7 +109,11 @@ def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]
     variants += [replace(event, mappings=None)] if mapping_of(event) else []
     for variant in variants:
         read = read_values(variant)
-        places |= {(value.device or event.device, value.time_ms) for value in read.values}
+        senders = {
+            one: Sender.of(variant, read, one).under(variant.mappings)
+            for one in {value.device for value in read.values}
+        }
+        places |= {(senders[value.device].device, value.time_ms) for value in read.values}
         if not read.is_mapped and any(problem.kind == "time" for problem in read.problems):
             # The released rules kept any time of SenML and Sparkplug B. Today's keep one that is before the event's.
             values = read_values(replace(variant, event_time_ms=_YEAR_2100_MS - 1)).values

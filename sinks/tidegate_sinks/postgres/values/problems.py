@@ -24,13 +24,12 @@ from tidegate_sinks.postgres.lease import READ_UNFINISHED
 from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.schema import VERSION, Schema
 from tidegate_sinks.postgres.value_rows import digest, received_ms
 
 SERIES: Final = "series"
 SHARED: Final = "shared"
 MIXED: Final = "mixed"
-CLIENT_IDS: Final = "client_ids"
 UNFINISHED: Final = "unfinished"
 UPGRADE: Final = "upgrade"
 """The kinds that the sink adds to those of a payload's `Problem`."""
@@ -113,7 +112,7 @@ class Findings:
     def add(self, event: Event, kind: str, detail: str, times_ms: Iterable[int], *, needs_attention: bool) -> None:
         """Add a problem of the events that were received at `times_ms`. `event` is the last of them."""
         found = self._found.setdefault((event.edge, event.topic, kind), _Finding(event, detail, needs_attention))
-        found.event, found.detail = event, detail
+        found.event, found.detail, found.needs_attention = event, detail, needs_attention
         found.times_ms += times_ms
 
     def add_payload(self, event: Event, problems: Sequence[Problem], *, is_mapped: bool) -> None:
@@ -169,6 +168,7 @@ async def current_notices(connection: Connection, schema: Schema) -> list[SinkNo
         (UNFINISHED, "", "", f"A remap of {what} did not finish, so their values are read in two different ways.")
         for (what,) in await fetch(connection, schema.statement(READ_UNFINISHED))
     ]
+    rows += [(UPGRADE, "", "", schema.upgrade_advice)] if schema.version < VERSION else []
     return [SinkNotice(*row) for row in (*rows, *await fetch(connection, schema.statement(_READ_NOTICES)))]
 
 

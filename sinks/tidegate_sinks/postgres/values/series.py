@@ -2,8 +2,8 @@
 
 A series is one field of one source in one unit. The first series of a field has the id that tables 2 gave the field.
 
-- A topic of a device is shared once it has shown two sources. Its series are then named `SOURCE/FIELD`, and the first
-  source's series are renamed. A series that tables 2 filled may mix the sources, so it belongs to none from then on.
+- A series is never renamed. A topic of a device is shared once it has shown two sources, and its later series are named
+  `SOURCE/FIELD`. A series that tables 2 filled may mix the sources, so it belongs to none from then on.
 - A unit never changes. But a series without one takes the unit of its first number, if it has held no number yet, or
   only numbers from tables 2, whose sink read fewer spellings of units.
 
@@ -15,10 +15,11 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -30,10 +31,11 @@ from tidegate_sinks.postgres.values.series_limits import SeriesLimits
 _REMEMBERED_MAX: Final = 500_000
 
 _COLUMNS: Final = {
-    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open",
-    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL",
+    4: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_named",
+    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, '', true",
+    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true",
 }
-"""What a statement selects for a `_Row`, by the version of the tables."""
+"""What a statement selects for a `_Row`, by the version of the tables. A missing column has nothing to learn."""
 _BY_ID: Final = "SELECT COLUMNS FROM {series} WHERE id = ANY($1::bigint[])"
 _BY_NAME: Final = """
     SELECT number, found.* FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::integer[])
@@ -55,9 +57,7 @@ _READ_LISTS: Final = r"""
 """The start of each name under which tables 2 stored the first object of a list."""
 _POSITION: Final = re.compile(r"[0-9]+\.")
 _SHARE: Final = """
-    UPDATE {series} SET is_shared = true,
-        field = CASE WHEN may_be_mixed OR source = '' THEN field ELSE source || '/' || field END,
-        source = CASE WHEN may_be_mixed THEN '' ELSE source END
+    UPDATE {series} SET is_shared = true, source = CASE WHEN may_be_mixed THEN '' ELSE source END
     WHERE (edge, stream, device, topic) = ($1::text, $2::text, $3::text, $4::text) AND NOT is_shared
 """
 # All edges share 32 locks, because PostgreSQL has room for only a few thousand.
@@ -68,14 +68,19 @@ _LOCK_EDGES: Final = """
 _GIVEN: Final = """
     unnest(
         $1::text[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
-        $9::boolean[], $10::boolean[]
-    ) AS given (edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open)
+        $9::boolean[], $10::boolean[], $11::text[], $12::boolean[]
+    ) AS given (edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, source_id, is_named)
 """
+_STORED_3: Final = "edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open"
+_UPDATED_3: Final = "unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open"
 _STORE: Final = {
+    4: f"""
+    INSERT INTO {{series}} ({_STORED_3}, source_id, is_named, may_be_mixed) SELECT *, false FROM {_GIVEN} ORDER BY id
+    ON CONFLICT (id) DO UPDATE SET {_UPDATED_3}, source_id = excluded.source_id, is_named = excluded.is_named
+    """,
     3: f"""
-    INSERT INTO {{series}} (edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, may_be_mixed)
-    SELECT *, false FROM {_GIVEN} ORDER BY id
-    ON CONFLICT (id) DO UPDATE SET unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open
+    INSERT INTO {{series}} ({_STORED_3}, may_be_mixed) SELECT {_STORED_3}, false FROM {_GIVEN} ORDER BY id
+    ON CONFLICT (id) DO UPDATE SET {_UPDATED_3}
     """,
     2: f"""
     INSERT INTO {{series}} (edge, stream, device, topic, id, field, unit)
@@ -93,14 +98,25 @@ class _Row:
     source: str
     is_shared: bool
     is_unit_open: bool
+    source_id: str | None
+    is_named: bool
 
     @property
     def name(self) -> str:
         """The field's name in the payload."""
-        return self.field[len(self.source) + 1 :] if self.is_shared and self.source else self.field
+        return self.field.removeprefix(_prefix(self.source)) if self.is_shared else self.field
 
     def columns(self) -> tuple[Any, ...]:
-        return self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
+        return (
+            self.id,
+            self.field,
+            self.unit,
+            self.source,
+            self.is_shared,
+            self.is_unit_open,
+            self.source_id,
+            self.is_named,
+        )
 
 
 class _Wanted:
@@ -114,6 +130,7 @@ class _Wanted:
         self.origin: Origin = edge, stream, device, topic
         self.takes_any_unit = series.unit == ANY_UNIT
         self.unit = None if self.takes_any_unit else series.unit and storable_text(series.unit)
+        self.source_id, self.is_named = storable_text(series.sender.source_id), series.sender.is_named
         self.rows: list[_Row] = []
 
     def best_row(self) -> _Row | None:
@@ -124,9 +141,17 @@ class _Wanted:
         return min(rows, key=lambda row: (row.unit != self.unit, row.id), default=None)
 
     def changes(self, row: _Row) -> bool:
-        """Whether the values tell the row its source or its unit."""
+        """Whether the values tell the row its source, its unit, or that its device is a given name."""
         is_unit_new = row.is_unit_open and row.unit is None and not self.takes_any_unit
-        return is_unit_new or self.source not in {"", row.source}
+        is_id_new = bool(self.source) and row.source_id is None
+        return is_unit_new or is_id_new or self.source not in {"", row.source} or self.is_named > row.is_named
+
+    def field(self, *, is_shared: bool) -> str:
+        """The name for a new row. It is that of the same field in another unit, and of no other source."""
+        if same := [row for row in self.rows if row.source == self.source]:
+            return same[0].field
+        is_taken = any(row.field == self.name for row in self.rows)
+        return _prefix(self.source) + self.name if is_shared and (self.source or is_taken) else self.name
 
 
 class SeriesCatalog:
@@ -144,7 +169,7 @@ class SeriesCatalog:
         rows = await self._select(connection, _BY_ID, [known[0] for known in remembered.values()]) if remembered else []
         confirmed = {(row[0], hash(row)) for row in rows}
         ids = {key: known[0] for key, known in remembered.items() if known in confirmed}
-        if len(ids) == len(all_series):
+        if len(ids) == len(all_series) or all(one.key in ids for one in all_series):
             return ids
         if len(self.known) > _REMEMBERED_MAX:
             self.known.clear()
@@ -164,6 +189,10 @@ class SeriesCatalog:
             self.known[one.series.key] = row.id, hash(row.columns())
         return ids
 
+    def forget(self, ids: Container[int]) -> None:
+        """Stop remembering these series, because some of their keys now lead to others."""
+        self.known = {key: known for key, known in self.known.items() if known[0] not in ids}
+
     async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
         statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[max(self._schema.version, 2)]))
         return await fetch(connection, statement, *parameters)
@@ -176,10 +205,15 @@ class SeriesCatalog:
             one.rows = lists[one.origin, one.name]
             asked[one.origin, one.name, one.name] = one
             if one.source:
-                asked[one.origin, one.name, f"{one.source}/{one.name}"] = one
+                asked[one.origin, one.name, _prefix(one.source) + one.name] = one
+        await self._ask(connection, asked)
+        displaced = [one for one in wanted if not one.source and any(row.is_shared for row in one.rows)]
+        await self._ask(connection, {(one.origin, one.name, _prefix("") + one.name): one for one in displaced})
+
+    async def _ask(self, connection: Connection, asked: dict[tuple[Origin, str, str], _Wanted]) -> None:
         askers = list(asked.values())
         names = [(*origin, field, number) for number, (origin, _, field) in enumerate(asked)]
-        for number, *columns in await self._select(connection, _BY_NAME, *as_lists(names)):
+        for number, *columns in await self._select(connection, _BY_NAME, *as_lists(names)) if names else ():
             if (row := _Row(*columns)).name == askers[number].name:
                 askers[number].rows.append(row)
 
@@ -202,14 +236,25 @@ class SeriesCatalog:
                 if not room.take(one.series, findings):
                     continue
                 plain_id, is_shared = one.series.plain_id, one.origin in shared
-                field = f"{one.source}/{one.name}" if is_shared and one.source else one.name
+                field = one.field(is_shared=is_shared)
                 series_id = one.series.own_id if plain_id in taken else plain_id
                 taken.add(series_id)
-                row = _Row(series_id, field, None, one.source, is_shared, is_unit_open=True)
+                row = _Row(
+                    series_id,
+                    field,
+                    None,
+                    one.source,
+                    is_shared,
+                    is_unit_open=True,
+                    source_id=one.source_id,
+                    is_named=one.is_named,
+                )
                 one.rows.append(row)
                 changed[row.id] = one.origin, row
             if one.changes(row):
-                row.source = one.source or row.source
+                row.is_named |= one.is_named
+                if one.source:
+                    row.source, row.source_id = one.source, one.source_id
                 if not one.takes_any_unit:
                     row.unit, row.is_unit_open = one.unit, False
                 changed[row.id] = one.origin, row
@@ -234,7 +279,7 @@ class SeriesCatalog:
                 findings.add(event, MIXED, detail, [received_ms(event)], needs_attention=True)
 
     async def _share(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> set[Origin]:
-        """Rename the series of each origin that shows its second source now. Return all that are shared."""
+        """Mark the series of each origin that shows its second source now. Return all that are shared."""
         sources: defaultdict[Origin, dict[str, Series]] = defaultdict(dict)
         for one in wanted:
             sources[one.origin].setdefault(one.source, one.series)
@@ -251,10 +296,14 @@ class SeriesCatalog:
         return shared
 
 
+def _prefix(source: str) -> str:
+    return f"{source or WITHOUT_SOURCE}/"
+
+
 def _report_shared(series: Series, sources: Sequence[str], findings: Findings, *, may_be_mixed: bool) -> None:
     assert series.event is not None
     start = f"The topic carries several sensors, such as {quoted(sources[0])} and {quoted(sources[1])}."
-    details = {SHARED: f"{start} Each has its own series, named SOURCE/FIELD."}
+    details = {SHARED: f"{start} The column source tells them apart."}
     if may_be_mixed:
         details[MIXED] = f"{start} Its series from before the upgrade may mix them, until they are remapped."
     for kind, detail in details.items():

@@ -86,6 +86,15 @@ _REBUILD_HOURS: Final = f"""
         min(coalesce(receive_time, event_time)), max(coalesce(receive_time, event_time)), sum(value::text::numeric)
     FROM {{values}} WHERE value IS NOT NULL AND {_IN_RANGE.replace("TIME", "event_time")} GROUP BY 1, 2 ORDER BY 1, 2
 """
+# As text, because 0.3.0 stored values in years that Python can't represent.
+_NAME_HOURS: Final = """
+    SELECT hour, to_json('epoch'::timestamptz + hour * interval '1 hour') #>> '{{}}' FROM unnest($1::bigint[]) AS hour
+"""
+_DELETE_SERIES: Final = """
+    DELETE FROM {series} AS s WHERE id = ANY($1::bigint[])
+    AND (SELECT true FROM {values} WHERE series = s.id LIMIT 1) IS NULL
+    AND (SELECT true FROM {hours} WHERE series = s.id LIMIT 1) IS NULL RETURNING id
+"""
 
 
 async def add_points(connection: Connection, schema: Schema, all_series: Sequence[Series], *, is_retry: bool) -> None:
@@ -119,6 +128,29 @@ async def rebuild(
     """Compute the hours from `first_hour` to `last_hour` again, from the table of values."""
     for template in (*([_CLEAR_SPANS] if schema.version > 2 else []), _CLEAR_HOURS, _REBUILD_HOURS):
         await connection.execute(schema.statement(template), [list(series_ids), first_hour, last_hour])
+
+
+async def rebuild_hours(connection: Connection, schema: Schema, hours: Iterable[tuple[int, int]]) -> None:
+    """Compute summaries again, given as series and hours since 1970. Series with the same hours share a call."""
+    runs: list[list[int]] = []  # a series, and its first and last hour
+    for series, hour in sorted(hours):
+        if runs and runs[-1][0] == series and runs[-1][2] == hour - 1:
+            runs[-1][2] = hour
+        else:
+            runs.append([series, hour, hour])
+    by_range: defaultdict[tuple[int, int], list[int]] = defaultdict(list)
+    for series, first, last in runs:
+        by_range[first, last].append(series)
+    ends = list({hour for pair in by_range for hour in pair})
+    names = {row[0]: row[1] for row in await fetch(connection, schema.statement(_NAME_HOURS), ends)}
+    for (first, last), ids in by_range.items():
+        await rebuild(connection, schema, ids, names[first], names[last])
+
+
+async def delete_empty_series(connection: Connection, schema: Schema, series_ids: list[int]) -> None:
+    """Delete those of the series that have neither values nor summaries."""
+    deleted = await fetch(connection, schema.statement(_DELETE_SERIES), series_ids)
+    await forget(connection, schema, [row[0] for row in deleted])
 
 
 async def forget(connection: Connection, schema: Schema, series_ids: Sequence[int]) -> None:

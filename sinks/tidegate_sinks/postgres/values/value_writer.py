@@ -11,17 +11,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
+
+from psycopg.sql import Composed
 
 from tidegate import Event
+from tidegate.sensors import Sensors
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.value_rows import VALUE_COLUMNS, Series, ValueEncoder
-from tidegate_sinks.postgres.values.doubts import check_doubts
+from tidegate_sinks.postgres.tables.schema import VERSION, Schema
+from tidegate_sinks.postgres.value_rows import SENT_COLUMNS, VALUE_COLUMNS, Series, ValueEncoder
 from tidegate_sinks.postgres.values.earlier_values import read_otherwise, remember_mappings
+from tidegate_sinks.postgres.values.histories import Histories, Verdict
 from tidegate_sinks.postgres.values.problems import Findings
+from tidegate_sinks.postgres.values.separation import separate
 from tidegate_sinks.postgres.values.series import SeriesCatalog
 from tidegate_sinks.postgres.values.summaries import add_points
 
@@ -29,9 +33,9 @@ _CHUNK_VALUES: Final = 1_500
 """Rows are sent in chunks, so that the server inserts one chunk while the sink encodes the next."""
 _STATEMENT_VALUES: Final = 150_000
 
-_COPY: Final = f"COPY {{values}} ({', '.join(VALUE_COLUMNS)}) FROM STDIN (FORMAT binary)"
-_INSERT_NEW: Final = f"""
-    INSERT INTO {{values}} ({", ".join(VALUE_COLUMNS)}) SELECT * FROM {unnest_of(VALUE_COLUMNS)}
+_COPY: Final = "COPY {values} (COLUMNS) FROM STDIN (FORMAT binary)"
+_INSERT_NEW: Final = """
+    INSERT INTO {values} (COLUMNS) SELECT * FROM GIVEN
     ON CONFLICT (series, event_time, id) DO NOTHING RETURNING series, id
 """
 _KEY_COLUMNS: Final = {"event_time": "timestamptz", "id": "text"}
@@ -54,14 +58,25 @@ _INSERT_TIMES: Final = f"""
 """
 
 
+class _Admitted(NamedTuple):
+    """The values of one statement, whose series the table now has."""
+
+    encoder: ValueEncoder
+    ids: dict[int, int]
+    """By the key of a series."""
+    verdicts: list[Verdict]
+    findings: Findings
+
+
 class ValueWriter:
     """Writes values for one connection. What it remembers is only a hint, so a rollback or restore does no harm."""
 
-    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
+    def __init__(self, schema: Schema, settings: PostgresSettings, survey: Sensors | None = None) -> None:
         self._schema = schema
         self._statement = schema.statement
         self._settings = settings
         self._catalog = SeriesCatalog(schema, settings)
+        self._histories = Histories(schema, survey)
 
     async def write(
         self, connection: Connection, events: Iterable[Event], *, expects_duplicates: bool, is_retry: bool = False
@@ -83,59 +98,93 @@ class ValueWriter:
                     encoder.add(chain([first], remaining), _STATEMENT_VALUES)
                 else:
                     await self._copy_while_encoding(connection, encoder, chain([first], remaining))
-                findings = Findings()
-                ids = await self._catalog.admit(connection, encoder.series, findings)
-                again = await self._to_encode_again(connection, encoder, ids, expects_duplicates=expects_duplicates)
+                admitted = await self._admit(connection, encoder)
+                again = await self._to_encode_again(connection, admitted, expects_duplicates=expects_duplicates)
                 savepoint.force_rollback = again is not None
             if again is not None:
                 had_duplicates |= len(again) < len(encoder.events)
                 await self._store_times(connection, encoder)
-                encoder, ids, findings = await self._admit(connection, again)
-            series = _merged(encoder, ids)
+                admitted = await self._admit(connection, self._encoded(again))
+            series = self._merged(admitted)
             had_duplicates |= await self._store_rows(connection, series, expects_duplicates=expects_duplicates)
             await add_points(connection, self._schema, series, is_retry=is_retry)
-            await self._store_remarks(connection, encoder, ids, findings, may_repeat=expects_duplicates)
+            for verdict in admitted.verdicts:
+                if verdict.has_changed:
+                    await separate(connection, self._schema, self._catalog, verdict, admitted.findings)
+            await self._store_remarks(connection, admitted, may_repeat=expects_duplicates)
         return had_duplicates
 
     async def resolve(self, connection: Connection, events: Iterable[Event]) -> list[Series]:
         """Store all that `write` stores, except the values and their summaries. Return the series with their rows."""
         await self._notice_upgrade(connection)
-        encoder, ids, findings = await self._admit(connection, events)
-        await self._store_remarks(connection, encoder, ids, findings, may_repeat=False)
-        return _merged(encoder, ids)
+        admitted = await self._admit(connection, self._encoded(events))
+        await self._store_remarks(connection, admitted, may_repeat=False)
+        return self._merged(admitted)
+
+    async def introduce(self, connection: Connection, events: Iterable[Event]) -> None:
+        """Add the series of events that will be written later."""
+        admitted = await self._admit(connection, self._encoded(events))
+        await admitted.findings.store(connection, self._schema, self._settings, may_repeat=True)
 
     async def _notice_upgrade(self, connection: Connection) -> None:
-        if self._schema.version < 3:
+        if self._schema.version < VERSION:
             await self._schema.is_current(connection)
+
+    @property
+    def _columns(self) -> Mapping[str, str]:
+        return SENT_COLUMNS if self._schema.version > 3 else VALUE_COLUMNS
+
+    def _with_columns(self, template: str, columns: Mapping[str, str]) -> Composed:
+        return self._statement(template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN", unnest_of(columns)))
 
     def _encoder(self, known: Mapping[int, tuple[int, int]]) -> ValueEncoder:
         return ValueEncoder(known, separates_sources=self._schema.version > 2)
 
-    async def _admit(
-        self, connection: Connection, events: Iterable[Event]
-    ) -> tuple[ValueEncoder, dict[int, int], Findings]:
-        encoder, findings, remaining = self._encoder({}), Findings(), iter(events)
+    def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
+        encoder, remaining = self._encoder({}), iter(events)
         while encoder.add(remaining, _STATEMENT_VALUES):
             pass
-        return encoder, await self._catalog.admit(connection, encoder.series, findings), findings
+        return encoder
+
+    async def _admit(self, connection: Connection, encoder: ValueEncoder) -> _Admitted:
+        findings = Findings()
+        verdicts = await self._histories.judge(
+            connection, encoder.sent.values() if self._schema.version > 3 else (), findings
+        )
+        ids = await self._catalog.admit(connection, encoder.series, findings)
+        await self._histories.store(connection, verdicts, ids)
+        return _Admitted(encoder, ids, list(verdicts.values()), findings)
 
     async def _to_encode_again(
-        self, connection: Connection, encoder: ValueEncoder, ids: Mapping[int, int], *, expects_duplicates: bool
+        self, connection: Connection, admitted: _Admitted, *, expects_duplicates: bool
     ) -> list[Event] | None:
         """If a remembered id was wrong, or some events must be left out, return the events that are to be written."""
+        encoder, ids = admitted.encoder, admitted.ids
         if not expects_duplicates:
-            is_stale = any(one.rows is encoder.ready and ids.get(one.key) != one.id for one in encoder.series)
-            return encoder.events if is_stale else None
-        rows = [row for one in _admitted(encoder, ids) for row in one.rows]
-        stored = await read_otherwise(connection, self._schema, encoder.events, rows) if encoder.series else None
+            if stale := {one.id for one in encoder.series if one.rows is encoder.ready and ids.get(one.key) != one.id}:
+                self._catalog.forget(stale)
+            return encoder.events if stale else None
+        rows = [row for one in _with_ids(admitted) for row in one.rows]
+        hosts = {(sent.origin, one.history.clients.first) for one in admitted.verdicts for sent in one.sent}
+        stored = await read_otherwise(connection, self._schema, encoder.events, rows, hosts) if encoder.series else None
         return [event for index, event in enumerate(encoder.events) if index not in stored] if stored else None
+
+    def _merged(self, admitted: _Admitted) -> list[Series]:
+        """One series for each id, with the rows that are not written yet, in `_columns`."""
+        merged: dict[int, Series] = {}
+        for one in _with_ids(admitted):
+            one.rows = one.rows_with_sender() if one.rows and self._schema.version > 3 else list(one.rows)
+            if (first := merged.setdefault(one.id, one)) is not one:
+                first.rows += one.rows
+                first.points += one.points
+        return list(merged.values())
 
     async def _store_rows(self, connection: Connection, series: Sequence[Series], *, expects_duplicates: bool) -> bool:
         rows = [row for one in series for row in one.rows]
         if rows and expects_duplicates:
             return await self._insert_new(connection, series, rows)
         if rows:
-            async with connection.cursor().copy(self._statement(_COPY)) as copy:
+            async with connection.cursor().copy(self._with_columns(_COPY, self._columns)) as copy:
                 await copy.write(b"".join([COPY_HEADER, *rows, COPY_TRAILER]))
         return False
 
@@ -143,7 +192,7 @@ class ValueWriter:
         self, connection: Connection, encoder: ValueEncoder, events: Iterator[Event]
     ) -> None:
         has_more = True
-        async with connection.cursor().copy(self._statement(_COPY)) as copy:
+        async with connection.cursor().copy(self._with_columns(_COPY, VALUE_COLUMNS)) as copy:
             await copy.write(COPY_HEADER)
             while has_more and encoder.count < _STATEMENT_VALUES:
                 has_more = encoder.add(events, _CHUNK_VALUES)
@@ -154,7 +203,9 @@ class ValueWriter:
 
     async def _insert_new(self, connection: Connection, series: Sequence[Series], rows: Sequence[bytes]) -> bool:
         """Insert the rows that the table lacks, and keep only their points. Return whether it had any."""
-        inserted = await fetch(connection, self._statement(_INSERT_NEW), *as_arrays(rows, VALUE_COLUMNS))
+        inserted = await fetch(
+            connection, self._with_columns(_INSERT_NEW, self._columns), *as_arrays(rows, self._columns)
+        )
         if len(inserted) == len(rows):
             return False
         new = set(inserted)
@@ -166,41 +217,21 @@ class ValueWriter:
         if keys := encoder.sparkplug_keys:
             await connection.execute(self._statement(_INSERT_TIMES), as_arrays(keys, _KEY_COLUMNS))
 
-    async def _store_remarks(
-        self,
-        connection: Connection,
-        encoder: ValueEncoder,
-        ids: Mapping[int, int],
-        findings: Findings,
-        *,
-        may_repeat: bool,
-    ) -> None:
+    async def _store_remarks(self, connection: Connection, admitted: _Admitted, *, may_repeat: bool) -> None:
         """Store what the events have shown beside their values."""
+        encoder, findings = admitted.encoder, admitted.findings
         await self._store_times(connection, encoder)
         if self._schema.version < 3:
             return
         for event, problems, is_mapped in encoder.remarkable:
             findings.add_payload(event, problems, is_mapped=is_mapped)
         await remember_mappings(connection, self._schema, [one[0] for one in encoder.remarkable if one[2]])
-        if encoder.doubts:  # only those with a series, so that the limits on series bound them too
-            owners = {(one.origin, one.source) for one in encoder.series if one.key in ids}
-            doubts = {owner: events for owner, events in encoder.doubts.items() if owner in owners}
-            await check_doubts(connection, self._schema, doubts, findings)
         await findings.store(connection, self._schema, self._settings, may_repeat=may_repeat)
 
 
-def _admitted(encoder: ValueEncoder, ids: Mapping[int, int]) -> Iterator[Series]:
+def _with_ids(admitted: _Admitted) -> Iterator[Series]:
     """Yield the series that the table has, each with its right id."""
-    for one in encoder.series:
-        if (series_id := ids.get(one.key)) is not None:
+    for one in admitted.encoder.series:
+        if (series_id := admitted.ids.get(one.key)) is not None:
             one.move_to(series_id)
             yield one
-
-
-def _merged(encoder: ValueEncoder, ids: Mapping[int, int]) -> list[Series]:
-    """One series for each id, with the rows that are not written yet."""
-    merged: dict[int, Series] = {}
-    for one in _admitted(encoder, ids):
-        if (first := merged.setdefault(one.id, one)) is not one:
-            first.rows, first.points = first.rows + one.rows, first.points + one.points
-    return list(merged.values())

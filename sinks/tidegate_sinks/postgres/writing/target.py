@@ -44,7 +44,7 @@ from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
 from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
-from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.tables.schema import VERSION, Schema
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
 from tidegate_sinks.postgres.values.problems import current_notices
 from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
@@ -123,7 +123,9 @@ class PostgresTarget:
                 raise TableLostError(self._schema.table)
             state = "the sink will create its tables" if created else "the tables exist"
             state = state if self._writer.has_values else f"gets no values or gaps: {_UPGRADE_HINT}"
-            state += f". {self._schema.upgrade_advice}" if self._writer.has_values and self._schema.version < 3 else ""
+            state += (
+                f". {self._schema.upgrade_advice}" if self._writer.has_values and self._schema.version < VERSION else ""
+            )
             return f"PostgreSQL {connection.info.server_version // 10_000} accepts the login, and {state}"
 
     async def open(self) -> None:

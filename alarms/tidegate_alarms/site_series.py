@@ -1,0 +1,94 @@
+"""Holds the series of one site under the keys of their sensors, which `tidegate.sensors` decides. It does no I/O.
+
+A series remembers its last sender. When the verdict on that sender changes, the series follows it with its alarms.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+from typing import Final
+
+from tidegate import Event
+from tidegate.sensors import Sensor, Sensors
+from tidegate.sensors.sender import Sender, node_topic
+from tidegate.values import read_values
+from tidegate_alarms.series import CLIENT_SEPARATOR, Series
+
+Key = tuple[str, str, str]
+"""The topic and the label of a sensor, and the name of a field."""
+
+_BIRTH: Final = re.compile(r"^(spBv1\.0/[^/]+/[ND])BIRTH/")
+
+
+def data_topic(topic: str) -> str:
+    """A Sparkplug B birth has the same metrics as the data after it."""
+    return _BIRTH.sub(r"\1DATA/", topic) if topic.startswith("spBv1.0/") else topic
+
+
+class SiteSeries:
+    """The series and the sensors of a site."""
+
+    def __init__(self) -> None:
+        self.sensors = Sensors()
+        self.by_key: dict[Key, Series] = {}
+        self.revision = 0
+        """The revision of `sensors` to which the keys belong."""
+        self.unclaimed: dict[str, list[Series]] = {}
+        """By topic: the series that version 0.4.0 has saved. They have no sender until their next event."""
+        self._claimers: set[Sender] = set()
+
+    def key_of(self, series: Series) -> Key:
+        """Return the key that a series has by the present verdict."""
+        if series.sender is None:
+            return series.topic, f"\0{series.client}\0{series.device}\0{series.source}", series.name
+        sensor = self.sensors.sensor_of(series.sender)
+        return sensor.topic, sensor.label, series.name
+
+    def add(self, series: Series) -> None:
+        """Add a series whose key is free."""
+        series.key = self.key_of(series)
+        self.by_key[series.key] = series
+        if series.sender is None:
+            self.unclaimed.setdefault(series.topic, []).append(series)
+
+    def remove(self, series: Series) -> None:
+        """Forget a series."""
+        del self.by_key[series.key]
+        if series in (others := self.unclaimed.get(series.key[0], [])):
+            others.remove(series)
+            if not others:
+                del self.unclaimed[series.key[0]]
+
+    def moved(self, topic: str | None = None) -> list[Series]:
+        """Return the series whose key is outdated. A verdict concerns only the topic that has led to it."""
+        self.revision, node = self.sensors.revision, topic and node_topic(topic)
+        concerned = (one for one in self.by_key.values() if node in (None, node_topic(one.topic)))
+        return [one for one in concerned if self.key_of(one) != one.key]
+
+    def claim(self, sender: Sender) -> list[Series]:
+        """Give a sender the series that version 0.4.0 had for it, and return those. What it kept apart stays apart."""
+        if sender in self._claimers:
+            return []
+        if len(self._claimers) > 2 * len(self.by_key):
+            self._claimers.clear()
+        self._claimers.add(sender)
+        earlier, names = self.unclaimed[sender.topic], {"", *sender.device.split(CLIENT_SEPARATOR)}
+        group = [
+            one for one in earlier if one.device in names and (not one.name or sender.may_share_id_with(one.source))
+        ]
+        sources = {"", sender.source_id, sender.source}
+        has_clients, has_words = any(one.client for one in group), any(one.source not in sources for one in group)
+        if has_clients or has_words:
+            self.sensors.separate(sender, clients=has_clients, words=has_words)
+        own = [one for one in group if one.source in sources and (one.client in names or one.device == sender.device)]
+        for one in own:
+            one.sender = sender._replace(source=one.source) if one.name else sender
+        return own
+
+    def undeclared(self, event: Event, sensor: Sensor, name: str) -> Series | None:
+        """Return the series that had this value before a mapping declared its device or source."""
+        bare = replace(event, mappings=None)
+        sender = Sender.of(bare, read_values(bare))._replace(topic=sensor.sender.topic)
+        series = self.by_key.get((sender.topic, self.sensors.sensor_of(sender).label, name))
+        return None if series is None or series.is_declared else series

@@ -1,0 +1,106 @@
+"""Decides which senders of a group are one sensor, and says where that is in doubt."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from tidegate.event import Event
+from tidegate.sensors.doubts import Doubt, about_clients, about_field, about_words
+from tidegate.sensors.sender import Sender, path_of
+from tidegate.sensors.turns import Changes, Position, Split, Turns, shortened
+from tidegate.values.model import Source
+
+DOUBT_MS: Final = 86_400_000
+"""A doubt needs attention for this long after its last cause."""
+
+_CLIENT_RETURNS_MIN: Final = 2
+_WORD_RETURNS_MIN: Final = 1
+_DOUBTED_SENSORS_MAX: Final = 16
+"""One mapping settles a whole topic, so a few of its sensors are enough to notice the need."""
+
+
+@dataclass(slots=True)
+class History:
+    """What the events of a group have shown. Readers store it as JSON, so a field may be added, but not changed."""
+
+    clients: Turns
+    words: Turns | None = None
+    doubted: dict[str, Changes] | None = None
+    """By the label of a sensor."""
+
+    @classmethod
+    def begin(cls, sender: Sender) -> History:
+        """Return the history of a group whose first sender this is."""
+        return cls(Turns(sender.device), Turns(sender.source) if sender.has_words else None)
+
+    @property
+    def verdict(self) -> tuple[Split | None, Split | None, str | None]:
+        """While this stays the same, so does the sensor of each sender."""
+        words = self.words
+        return (self.clients.split, words.split, words.first) if words else (self.clients.split, None, None)
+
+    def is_settled(self, sender: Sender) -> bool:
+        """Whether no event of this sender can change the verdict."""
+        has_open_words = sender.has_words and not (self.words and self.words.is_settled)
+        return (sender.is_own is not None or self.clients.is_settled) and not has_open_words
+
+    def names_of(self, sender: Sender) -> tuple[str, str, str]:
+        """Return the label, the device and the source of a sender's sensor."""
+        clients, words = self.clients, self.words
+        if sender.is_own is None:
+            device = clients.owner(sender.device)
+            telling = "" if clients.split is None else _present_name(clients, device)
+        else:
+            device, telling = (sender.device, sender.device) if sender.is_own else (clients.first, "")
+        source = words.owner(sender.source) if words else sender.source
+        return (
+            path_of(telling, _present_name(words, source) if words and words.split else sender.source_id),
+            device,
+            source,
+        )
+
+    def note(self, sender: Sender, at: Position, source: Source, doubt: str) -> list[Doubt]:
+        """Take an event with what its payload states, and return what there is to report."""
+        doubts = []
+        if sender.is_own is None and self.clients.note(sender.device, at, _CLIENT_RETURNS_MIN):
+            doubts.append(about_clients(self.clients, sender))
+        if sender.source != sender.source_id:
+            self.words = self.words or Turns(sender.source_id or sender.source)
+            if self.words.note(sender.source, at, _WORD_RETURNS_MIN):
+                doubts.append(about_words(self.words, sender, source))
+        if doubt and not sender.is_named and self._is_returning(sender, at, doubt):
+            doubts.append(about_field(sender, source, doubt))
+        return doubts
+
+    def separate(self, sender: Sender, *, clients: bool, words: bool) -> None:
+        """Take from elsewhere that the client ids or the words are several sensors."""
+        if clients and self.clients.split is None:
+            self.clients.settle()
+        if words:
+            self.words = self.words or Turns(sender.source)
+            if self.words.split is None:
+                self.words.settle()
+
+    def _is_returning(self, sender: Sender, at: Position, doubt: str) -> bool:
+        self.doubted, label = self.doubted or {}, shortened(self.names_of(sender)[0])
+        if (changes := self.doubted.get(label)) is None:
+            if len(self.doubted) >= _DOUBTED_SENSORS_MAX:
+                return False
+            changes = self.doubted[label] = Changes()
+        changes.note(doubt, at)
+        if not changes.is_returning or at[0] - changes.last[0] > DOUBT_MS:
+            return False
+        # Clients that have just begun to take turns are about to be separated, and each may have its own content.
+        names = [run.name for run in self.clients.runs[-len(changes.checksums) :]]
+        return sender.is_own is not None or len(names) < len(changes.checksums) or len(names) < 2 * len(set(names))
+
+
+def position_of(event: Event) -> Position:
+    """Return an event's place among those of its edge."""
+    return event.receive_time_ms or event.event_time_ms, event.sequence or 0
+
+
+def _present_name(turns: Turns, owner: str) -> str:
+    """A reader that has started later knows a sensor only by its latest name."""
+    return turns.split.heirs[-1] if turns.split and turns.split.heirs and owner == turns.first else owner

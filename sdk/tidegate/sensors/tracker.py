@@ -1,0 +1,188 @@
+"""Keeps the histories of one reader in memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, TypeVar
+
+from tidegate.event import Event
+from tidegate.mappings import TopicMappings
+from tidegate.sensors.doubts import Doubt
+from tidegate.sensors.history import DOUBT_MS, History, position_of
+from tidegate.sensors.sender import Group, Sender, Sensor, node_topic, path_of
+from tidegate.values import PayloadValues
+
+GROUPS_MAX: Final = 100_000
+"""Beyond this, the history that was begun first is forgotten."""
+_DOUBTS_MAX: Final = 1_000
+_SPARE_SENDERS: Final = 256
+"""The verdicts of only a few senders for each group are cached, because random client ids have no end."""
+_NAMES_CHARS_MAX: Final = 2_048
+"""A sender with longer names gets no history, and is a sensor of its own."""
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+class _Known(NamedTuple):
+    sensor: Sensor
+    declared: Sender
+    history: History
+
+
+@dataclass(slots=True)
+class Memory:
+    """What a reader saves, so that it continues with the same sensors and doubts after a restart."""
+
+    histories: list[tuple[Group, History]] = field(default_factory=list)
+    only_sources: list[tuple[tuple[str, str], Sender | None]] = field(default_factory=list)
+    doubts: list[tuple[tuple[str, str, str], tuple[Doubt, int]]] = field(default_factory=list)
+
+
+class Sensors:
+    """Says which sensor each value belongs to. Give it the events in the order in which they are read.
+
+    ```python
+    found = read_values(event)
+    for value in found.values:
+        newest[sensors.identify(event, found, value.device).key, value.name] = value.number
+    ```
+    """
+
+    def __init__(self) -> None:
+        self.revision = 0
+        """It grows whenever an earlier sender may have become another sensor. `sensor_of` then has the new verdict."""
+        self._mappings: TopicMappings | None = None
+        self._histories: dict[Group, History] = {}
+        self._only_sources: dict[tuple[str, str], Sender | None] = {}
+        """By edge and topic: the last sender with an id in its payload, or None once there have been two such ids."""
+        self._doubts: dict[tuple[str, str, str], tuple[Doubt, int]] = {}
+        """By edge, topic and kind, each with the receive time of its last cause."""
+        self._known: dict[Sender, _Known] = {}
+
+    def identify(self, event: Event, found: PayloadValues, device: str | None = None) -> Sensor:
+        """Return the sensor of an event's values, and learn from the event. `device` is a value's `device`."""
+        return self.note(Sender.of(event, found, device), event, found)
+
+    def by_device(self, event: Event, found: PayloadValues) -> dict[str | None, Sensor]:
+        """Return the sensors of all values of an event, by the values' `device`."""
+        if not found.is_mapped:
+            return {None: self.note(Sender.of(event, found), event, found)} if found.values else {}
+        return {one: self.identify(event, found, one) for one in dict.fromkeys(value.device for value in found.values)}
+
+    def note(self, sender: Sender, event: Event, found: PayloadValues) -> Sensor:
+        """Do what `identify` does, for a reader that has its own settings for the sender."""
+        if event.mappings is not self._mappings:
+            self.use(event.mappings)
+        if (known := self._known.get(sender) or self._meet(sender)) is None:
+            return self.sensor_of(sender)
+        sensor, declared, history = known
+        at, verdict = position_of(event), history.verdict
+        for doubt in history.note(declared, at, found.source_fields, found.doubt):
+            self._report(sender, doubt, at[0])
+        if history.verdict == verdict:
+            return sensor
+        self._revise()
+        return self.sensor_of(sender)
+
+    def sensor_of(self, sender: Sender) -> Sensor:
+        """Return the sensor of an earlier value, by all that is known now. It learns nothing."""
+        if known := self._known.get(sender):
+            return known.sensor
+        declared = (sender := self._completed(sender)).under(self._mappings)
+        if history := self._histories.get(declared.group):
+            return Sensor(declared.edge, declared.topic, *history.names_of(declared), sender)
+        label = path_of("" if declared.is_own is False else declared.device, declared.source)
+        return Sensor(declared.edge, declared.topic, label, declared.device, declared.source, sender)
+
+    def doubts(self, now_ms: int | None = None) -> list[tuple[str, str, Doubt]]:
+        """Return the edge and topic of each doubt that needs attention. With a time, only those of the day before."""
+        return [
+            (edge, topic, doubt)
+            for (edge, topic, _), (doubt, time_ms) in sorted(self._doubts.copy().items())
+            if now_ms is None or now_ms - time_ms < DOUBT_MS
+        ]
+
+    def use(self, mappings: TopicMappings | None) -> None:
+        """Take the gateway's mappings without an event. A doubt ends when the mapping of its topic changes."""
+        before, self._mappings = self._mappings, mappings
+        if before != mappings:
+            self._doubts = {
+                key: one
+                for key, one in self._doubts.items()
+                if (before.find(key[1]) if before else None) == (mappings.find(key[1]) if mappings else None)
+            }
+            self._revise()
+
+    def history_of(self, sender: Sender) -> History:
+        """Return the history of a sender's group, which begins now if there is none."""
+        declared = sender.under(self._mappings)
+        if (history := self._histories.get(group := declared.group)) is None:
+            if len(self._histories) >= GROUPS_MAX:
+                self._known.clear()
+            _put(self._histories, group, history := History.begin(declared), GROUPS_MAX)
+        return history
+
+    def separate(self, sender: Sender, *, clients: bool, words: bool) -> None:
+        """Take from elsewhere that the client ids or the words of a sender's group are several sensors."""
+        self.history_of(sender).separate(sender, clients=clients, words=words)
+        self._revise()
+
+    def memory(self, senders: Iterable[Sender | None]) -> Memory:
+        """Return what `recall` needs for the topics of these senders. The histories are not copies."""
+        topics = {(one.edge, node_topic(one.topic)) for one in senders if one}
+        return Memory(
+            [(group, one) for group, one in self._histories.items() if group[:2] in topics],
+            [(topic, one) for topic, one in self._only_sources.items() if topic in topics],
+            list(self._doubts.items()),
+        )
+
+    def recall(self, memory: Memory) -> None:
+        """Add what is not known yet."""
+        self._histories = dict(memory.histories) | self._histories
+        self._only_sources = dict(memory.only_sources) | self._only_sources
+        self._doubts = dict(memory.doubts) | self._doubts
+        self._revise()
+
+    def _meet(self, sender: Sender) -> _Known | None:
+        if len(sender.topic) + len(sender.device) + len(sender.source) > _NAMES_CHARS_MAX:
+            return None
+        if sender.source_id and (only := self._only_sources.get(sender[:2], sender)) is not None:
+            is_only = only.source_id == sender.source_id
+            _put(self._only_sources, sender[:2], sender if is_only else None, GROUPS_MAX)
+            bare = sender._replace(source="", source_id="")
+            if self._known.pop(bare, None) or (only is sender and bare.under(self._mappings).group in self._histories):
+                self._revise()
+        complete = self._completed(sender)
+        history = self.history_of(complete)
+        known = _Known(self.sensor_of(sender), complete.under(self._mappings), history)
+        if len(self._known) > 2 * len(self._histories) + _SPARE_SENDERS:
+            self._known.clear()
+        self._known[sender] = known
+        return known
+
+    def _completed(self, sender: Sender) -> Sender:
+        """An id may be optional. A payload without one is from the only sensor that its device has named there."""
+        if sender.source or (only := self._only_sources.get(sender[:2])) is None or only.device != sender.device:
+            return sender
+        return sender._replace(source=only.source_id, source_id=only.source_id)
+
+    def _report(self, sender: Sender, doubt: Doubt, time_ms: int) -> None:
+        key = sender.edge, sender.topic, doubt.kind
+        if doubt.needs_attention:
+            _put(self._doubts, key, (doubt, time_ms), _DOUBTS_MAX)
+        else:
+            self._doubts.pop(key, None)
+
+    def _revise(self) -> None:
+        self.revision += 1
+        self._known.clear()
+
+
+def _put(table: dict[K, V], key: K, value: V, size_max: int) -> None:
+    """A full table forgets its oldest tenth."""
+    if len(table) >= size_max and key not in table:
+        for old in list(table)[: size_max // 10 + 1]:
+            del table[old]
+    table[key] = value
