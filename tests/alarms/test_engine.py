@@ -244,7 +244,7 @@ def test_a_sensor_with_a_new_client_id_for_each_message_is_one_sensor():
     assert rig.alarms() == [(0, 10, 15)]
 
 
-@pytest.mark.parametrize(("per_client", "began"), [(True, 0), (None, 2)])
+@pytest.mark.parametrize(("per_client", "began"), [(True, 0), (None, 4)])
 def test_clients_that_share_a_topic_are_separate_sensors(per_client, began):
     rig = Rig(WARM | {"per_client": per_client})
     for minute in range(20):

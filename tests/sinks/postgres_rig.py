@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import os
+import pickle
+import subprocess
+import sys
 from contextlib import aclosing, asynccontextmanager, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -133,3 +136,29 @@ def insert_raw(dsn, events):
     statement = f"COPY readings ({', '.join(COLUMNS)}) FROM STDIN (FORMAT binary)"
     with psycopg.connect(dsn) as connection, connection.cursor().copy(statement) as copy:
         copy.write(b"".join([COPY_HEADER, *RowEncoder().encode(events), COPY_TRAILER]))
+
+
+WRITE_AS_RELEASED = """
+import asyncio, pickle, sys
+from tidegate import Event, StreamPartition
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.target import PostgresTarget
+from tidegate_sinks.target import Batch, Source
+
+async def main():
+    events = [Event(**fields) for fields in pickle.load(sys.stdin.buffer)]
+    sources, partition = {"events": Source("events", "cluster", "stream")}, StreamPartition("events", 0)
+    target = PostgresTarget(PostgresSettings(core=["127.0.0.1:1"], dsn=sys.argv[1]))
+    await target.open()
+    await target.write(Batch(events=events, sources=sources, next_offsets={partition: events[-1].offset + 1}))
+    await target.close()
+
+asyncio.run(main())
+"""
+
+
+def write_as_released(python_path, dsn, events):
+    names = ("stream", "partition", "offset", "device", "event_time_ms", "payload", "headers")
+    fields = pickle.dumps([{name: getattr(one, name) for name in names} for one in events])
+    command = [sys.executable, "-c", WRITE_AS_RELEASED, dsn]
+    subprocess.run(command, input=fields, env=os.environ | {"PYTHONPATH": python_path}, check=True, timeout=90)

@@ -1,9 +1,5 @@
 """The upgrade of tables 2 while the sink runs. `tables_of_0_3_0.sql` has what that sink made of `STORED`."""
 
-import os
-import pickle
-import subprocess
-import sys
 import time
 from dataclasses import replace
 from pathlib import Path
@@ -20,6 +16,7 @@ from tests.sinks.postgres_rig import (
     notices,
     opened,
     replay,
+    write_as_released,
     write_each,
 )
 from tests.sinks.rig import PARTITION, batch_of
@@ -46,30 +43,6 @@ STORED = [
     message(9, {"c": 1.7e308, "d": 1.7e308}, topic="huge"),
     message(10, {"c": 5}, topic="clock", time_ms=2**62),
 ]
-WRITE_AS_RELEASED = """
-import asyncio, pickle, sys
-from tidegate import Event, StreamPartition
-from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.target import PostgresTarget
-from tidegate_sinks.target import Batch, Source
-
-async def main():
-    events = [Event(**fields) for fields in pickle.load(sys.stdin.buffer)]
-    sources, partition = {"events": Source("events", "cluster", "stream")}, StreamPartition("events", 0)
-    target = PostgresTarget(PostgresSettings(core=["127.0.0.1:1"], dsn=sys.argv[1]))
-    await target.open()
-    await target.write(Batch(events=events, sources=sources, next_offsets={partition: events[-1].offset + 1}))
-    await target.close()
-
-asyncio.run(main())
-"""
-
-
-def write_as_released(python_path, dsn, events):
-    names = ("stream", "partition", "offset", "device", "event_time_ms", "payload", "headers")
-    fields = pickle.dumps([{name: getattr(one, name) for name in names} for one in events])
-    command = [sys.executable, "-c", WRITE_AS_RELEASED, dsn]
-    subprocess.run(command, input=fields, env=os.environ | {"PYTHONPATH": python_path}, check=True, timeout=90)
 
 
 @pytest.fixture
@@ -102,7 +75,7 @@ async def test_released_series_continue_and_mixed_history_is_given_to_no_source(
         message(21, {"celsius": {"value": 1, "unit": "F"}}, topic="other"),
         message(22, {"value": 6, "uom": "W"}, topic="power"),
         message(23, {"value": 7, "uom": "kW"}, topic="power"),
-        *(message(24 + n, {"sensor": name, "c": 100 + n}, topic="hub") for n, name in enumerate("aba")),
+        *(message(24 + n, {"sensor_id": name, "c": 100 + n}, topic="hub") for n, name in enumerate("aba")),
     ]
     async with opened(released) as target:
         await write_each(target, later)
@@ -192,8 +165,8 @@ async def test_a_role_that_may_not_upgrade_keeps_storing_values_and_is_told(rele
         (notice,) = await notices(limited)
         assert "tidegate sink postgres schema" in notice.detail
         query(released, Schema("readings").script(writer=None, readers=(), deletes_events=False))
-        await write_each(target, [message(22 + n, {"sensor": name, "c": n}) for n, name in enumerate("ab")])
-    assert values(released, "t") == [("a/c", None, 0), ("b/c", None, 1)]
+        await write_each(target, [message(22 + n, {"sensor_id": name, "c": n}) for n, name in enumerate("ab")])
+    assert values(released, "t") == [("c", None, 0), ("b/c", None, 1)]
     assert await notices(limited) == []
 
 
@@ -214,7 +187,8 @@ async def test_a_site_that_one_topic_has_filled_before_the_upgrade_admits_a_new_
     greedy = "SELECT n, 'plant-7', 'events', n, 'greedy', 'c' FROM generate_series(1, %s) AS n"
     query(released, f"INSERT INTO readings_series {greedy}", 99 - row_count(released, "readings_series"))
     events = [
-        message(20 + n, {"c": 1}, topic=topic, device=f"new{n}") for n, topic in enumerate(["greedy"] * 2 + ["t"])
+        message(20 + n, {"c": 1}, {"per_client": True}, topic=topic, device=f"new{n}")
+        for n, topic in enumerate(["greedy"] * 2 + ["t"])
     ]
     async with opened(released, edge_series_max=100) as target:
         await write_each(target, events)

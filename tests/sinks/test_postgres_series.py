@@ -68,17 +68,21 @@ async def test_only_a_number_makes_a_series_without_a_unit(dsn):
 
 
 @pytest.mark.parametrize("is_one_batch", [False, True])
-async def test_a_second_source_renames_the_series_of_the_first(dsn, is_one_batch):
-    documents = [{"sensor": "a", "c": 1}, {"sensor": "a", "c": 2}, {"sensor": "b", "c": 30}, {"sensor": "a", "c": 3}]
+async def test_a_second_source_renames_no_series_and_shares_none(dsn, is_one_batch):
+    documents = [{"sensor": f"s{sensor}", "c": c} for sensor, c in [(1, 1), (1, 2), (2, 30), (1, 3)]]
     events = [message(offset, one) for offset, one in enumerate([*documents, {"c": 500}])]
     async with opened(dsn) as target:
         if not is_one_batch:
-            await write_each(target, events[:2])
-            assert query(dsn, SERIES) == [("c", None, [1, 2])]
-            await write_each(target, events[2:])
+            await write_each(target, events)
         await target.write(batch_of(events))
+    async with opened(dsn) as target:
         await replay(target, events)
-    assert query(dsn, SERIES) == [("a/c", None, [1, 2, 3]), ("b/c", None, [30]), ("c", None, [500])]
+    rows = "SELECT source, plain_field, field, array_agg(value ORDER BY value) FROM readings_fields GROUP BY 1, 2, 3"
+    assert sorted(query(dsn, rows)) == [
+        ("", "c", "c" if is_one_batch else "(no source)/c", [500]),
+        ("s1", "c", "s1/c" if is_one_batch else "c", [1, 2, 3]),
+        ("s2", "c", "s2/c", [30]),
+    ]
     assert row_count(dsn, "readings_series") == 3
     assert query(dsn, PROBLEMS) == [("t", "shared", 1, False)]
 
@@ -99,16 +103,15 @@ async def test_sinks_that_meet_sources_and_units_at_once_keep_them_apart(dsn):
         async with opened(dsn) as target:
             for n in range(10):
                 document = {"sensor": f"s{partition % 2}", "value": partition, "unit": f"u{partition // 2}"}
-                one = message(n, document, device=f"d{n}", sequence=1 + n + 100 * partition)
+                one = message(n, document, topic=f"t/{n}", sequence=1 + n + 100 * partition)
                 offsets = {StreamPartition("events", partition): n + 1}
                 await target.write(
                     Batch(events=[replace(one, partition=partition)], sources=SOURCES, next_offsets=offsets)
                 )
 
     await asyncio.gather(*map(write, range(4)))
-    assert [(unit, set(values), len(values)) for _, unit, values in query(dsn, SERIES)] == [
-        (f"u{partition // 2}", {partition}, 10) for partition in (0, 2, 1, 3)
-    ]
+    rows = "SELECT source, unit, value, count(*) FROM readings_fields GROUP BY 1, 2, 3 ORDER BY 3"
+    assert query(dsn, rows) == [(f"s{partition % 2}", f"u{partition // 2}", partition, 10) for partition in range(4)]
 
 
 async def test_an_id_that_keeps_returning_is_reported_and_a_counter_is_not(dsn):
@@ -163,7 +166,7 @@ async def test_a_greedy_topic_is_named_and_keeps_no_new_sensor_out(dsn, setting)
     assert query(dsn, PROBLEMS) == [("greedy", "series", 3, False)]
 
 
-async def test_random_client_ids_are_reported_long_before_the_limit_and_a_fleet_is_not(dsn):
+async def test_random_client_ids_share_one_series_and_a_fleet_does_not(dsn):
     def wake(offset, hour, device, topic):
         time_ms = 1_700_000_000_000 + hour * DAY_MS // 24
         one = message(offset, {"c": 1}, device=device, topic=topic, time_ms=time_ms)
@@ -174,10 +177,10 @@ async def test_random_client_ids_are_reported_long_before_the_limit_and_a_fleet_
     async with opened(dsn) as target:
         await target.write(batch_of(events))
     await keep_up(dsn)
-    (notice,) = await notices(dsn)
-    assert (notice.kind, notice.topic) == ("client_ids", "soil")
-    assert "Map the device from the topic" in notice.detail
-    await keep_up(dsn, [TopicMapping.parse({"topic": "soil", "device": "$topic[0]"})])
+    assert query(dsn, "SELECT topic, count(*) FROM readings_series GROUP BY 1 ORDER BY 1") == [
+        ("fleet", 30),
+        ("soil", 1),
+    ]
     assert await notices(dsn) == []
 
 

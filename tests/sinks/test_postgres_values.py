@@ -83,7 +83,7 @@ async def test_a_query_for_a_few_minutes_reads_a_small_part_of_the_history(dsn):
 
 async def test_a_device_that_invents_names_meets_a_limit_and_loses_no_event(dsn):
     events = [event(offset, b'{"celsius": 1, "field-%d": 2}' % offset) for offset in range(20)]
-    others = [event(offset, device=f"device-{offset}") for offset in range(20, 25)]
+    others = [event(offset, device=f"device-{offset}", topic=f"t/{offset}") for offset in range(20, 25)]
     async with opened(dsn, device_series_max=5, edge_series_max=8) as target:
         await target.write(batch_of(events[:10]))
         await target.write(batch_of(events[10:] + others))

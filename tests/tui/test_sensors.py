@@ -15,6 +15,7 @@ from tests.tui.pictures import NOW_MS
 from tests.tui.tail.scripted import HOSTILE, event
 from tidegate.event import StreamPartition
 from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate.sensors import Sensors
 from tidegate_admin.state.cluster import StreamTracker
 from tidegate_admin.state.readers import RECENT_EVENTS, recent_offsets
 from tidegate_tui.events.event_text import columns_for, row_line
@@ -72,7 +73,7 @@ def plots(*events):
     index = SensorIndex()
     index.add(events)
     sensors = [sensor for sensor in index.sensors() if sensor.history]
-    plotted = RangeSeries([sensor.key for sensor in sensors], 60_000)
+    plotted = RangeSeries([sensor.key for sensor in sensors], 60_000, index.identities)
     plotted.add(events, NOW_MS)
     points = zip(sensors, plotted.points(NOW_MS), strict=True)
     return {f"{one.shown_key.label} {one.unit}".strip(): [point.last for point in line] for one, line in points}
@@ -101,9 +102,9 @@ def test_a_field_has_a_line_for_each_unit_and_a_failure_belongs_to_the_last_one(
     assert [(one.unit, one.value) for one in index.sensors() if one.history] == [("Cel", 20), ("degF", "bad quality")]
 
 
-def test_fields_get_their_source_once_a_topic_has_shown_a_second_one():
+def test_fields_have_their_source_whatever_else_the_topic_carries():
     events = [reading({"model": "TH", "id": id_, "c": c}, age_s=9 - c) for c, id_ in enumerate((41, 41, 42, 41))]
-    assert plots(*events[:2]) == {"north boiler c": [0, 1]}
+    assert plots(*events[:2]) == {"north boiler TH,41/c": [0, 1]}
     assert plots(*events) == {"north boiler TH,41/c": [0, 1, 3], "north boiler TH,42/c": [2]}
 
 
@@ -137,7 +138,10 @@ def test_the_index_keeps_the_most_recently_updated_sensors_and_a_short_history()
 )
 def test_any_value_can_be_listed_and_plotted(values):
     events = [reading(json.dumps({"v": value}), age_s=9 - age) for age, value in enumerate(values)]
-    index, plotted = SensorIndex(), RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "v")], 60_000)
+    index, plotted = (
+        SensorIndex(),
+        RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "v")], 60_000, Sensors()),
+    )
     index.add([*events, *map(reading, HOSTILE[:4])])
     plotted.add(events, NOW_MS)
     for sensor in index.sensors():
@@ -147,7 +151,7 @@ def test_any_value_can_be_listed_and_plotted(values):
 
 
 def test_a_wrong_clock_does_not_push_other_readings_out_of_a_plot():
-    plotted = RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "c")], 60_000)
+    plotted = RangeSeries([SensorKey("north", "boiler", "sensors/boiler", "c")], 60_000, Sensors())
     plotted.add([reading({"c": c}, age_s=age_s) for c, age_s in ((1, 600), (2, 30), (3, -(10**8)), (4, 5))], NOW_MS)
     assert [point.last for point in plotted.points(NOW_MS)[0]] == [2, 4]
     assert plotted.from_the_future == 1
@@ -202,6 +206,16 @@ async def test_the_screen_says_that_numbers_are_withheld_and_offers_the_command_
     async with app.run_test(size=SMALL):
         await shows(app, "(withheld)", "ambiguous", "numbers withheld on 1 topic")
         assert "mapping try --topic sensors/boiler" in app.monitor_screen.selection_command()
+
+
+@pytest.mark.slow
+async def test_the_screen_says_that_sensors_are_in_doubt_and_shows_the_mapping():
+    app = monitor(pictures.healthy_picture(), first="sensors")
+    feed_of(app).stored += [reading({"id": 1 + age_s % 2, "c": 4}, age_s=age_s) for age_s in range(6, 0, -1)]
+    async with app.run_test(size=SMALL) as pilot:
+        await shows(app, "1 topic in doubt")
+        await pilot.press("d")
+        await shows(app, "--merge", "'$..id'")
 
 
 @pytest.mark.slow

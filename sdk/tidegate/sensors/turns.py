@@ -111,6 +111,11 @@ class Turns:
         """Whether no event can change the verdict."""
         return self.split is not None and not self.split.heirs
 
+    @property
+    def has_ever_new_names(self) -> bool:
+        """Whether dozens of names have followed one another."""
+        return len({run.name for run in self.runs}) > _SAMPLE_NAMES
+
     def owner(self, name: str) -> str:
         """Return the name of the sensor that publishes under this name."""
         return self.first if self.split is None or shortened(name) in self.split.heirs else name

@@ -120,8 +120,7 @@ CREATE TABLE IF NOT EXISTS {doubts} (
     # What tells the sensors of a topic apart, as JSON. The row is kept for as long as `series` exists.
     "histories": """
 CREATE TABLE IF NOT EXISTS {histories} (
-    site bigint, key bigint, earlier_ms bigint NOT NULL, series bigint NOT NULL, history text NOT NULL,
-    PRIMARY KEY (site, key)
+    site bigint, key bigint, series bigint NOT NULL, history text NOT NULL, PRIMARY KEY (site, key)
 ) WITH (fillfactor = 50)""",
     # The mappings under which values were written, so that those values are found after a mapping has changed.
     "mappings": """
@@ -145,6 +144,7 @@ _PREFIX: Final = f"coalesce(nullif(source, ''), '{WITHOUT_SOURCE}') || '/'"
 # `plain_field` is generated, so it is also right in a series that an earlier sink adds.
 ADD_SENDERS: Final = f"""
 ALTER TABLE {{series}} ADD COLUMN IF NOT EXISTS source_id text,
+    ADD COLUMN IF NOT EXISTS is_declared boolean NOT NULL DEFAULT false,
     ADD COLUMN IF NOT EXISTS is_named boolean NOT NULL DEFAULT false,
     ADD COLUMN IF NOT EXISTS plain_field text GENERATED ALWAYS AS (
         CASE WHEN is_shared AND starts_with(field, {_PREFIX})

@@ -30,6 +30,8 @@ from tidegate_sinks.values import TIME_MS_MAX
 
 MAPPINGS_MAX: Final = 1_000
 _MAPPINGS_PER_TOPIC_MAX: Final = 8
+_MAPPINGS_BYTES_MAX: Final = 16 * 1024 * 1024
+"""A mapping with thousands of names is large, and has a new version for each of them."""
 _RANGE_GAP_MS: Final = 600_000
 """Times that are closer than this are searched as one range."""
 _YEAR_2100_MS: Final = 4_102_444_800_000
@@ -52,7 +54,12 @@ _FIND: Final = f"""
     ON id / {REPEATS_END} = block AND id - key BETWEEN 0 AND {REPEATS_END - 1}
     WHERE (SELECT (s.edge, s.stream) = (e.edge, e.stream) FROM {{series}} AS s WHERE s.id = stored.series)
 """
-_READ_MAPPINGS: Final = "SELECT settings FROM {mappings} ORDER BY first_used DESC"
+_READ_MAPPINGS: Final = f"""
+    SELECT settings FROM (
+        SELECT *, sum(octet_length(settings)) OVER (ORDER BY first_used DESC) AS bytes FROM {{mappings}}
+    ) AS newest WHERE bytes <= {_MAPPINGS_BYTES_MAX} ORDER BY first_used DESC
+"""
+_FIND_NEW_MAPPINGS: Final = "SELECT unnest($1::bigint[]) EXCEPT SELECT key FROM {mappings}"
 _STORE_MAPPINGS: Final = """
     INSERT INTO {mappings} (key, settings, first_used)
     SELECT *, now() FROM unnest($1::bigint[], $2::text[]) ORDER BY 1 ON CONFLICT DO NOTHING
@@ -65,7 +72,9 @@ DELETE_OLD_MAPPINGS: Final = f"""
 async def remember_mappings(connection: Connection, schema: Schema, events: Iterable[Event]) -> None:
     """Store the mappings with which the values of events were written."""
     mappings = set(map(mapping_of, {event.topic: event for event in events}.values()))
-    if rows := [(mapping_key(one), json.dumps(one.to_dict())) for one in mappings if one is not None]:
+    by_key = {mapping_key(one): one for one in mappings if one is not None}
+    new = await fetch(connection, schema.statement(_FIND_NEW_MAPPINGS), list(by_key)) if by_key else []
+    if rows := [(key, json.dumps(by_key[key].to_dict())) for (key,) in new]:
         await connection.execute(schema.statement(_STORE_MAPPINGS), as_lists(rows))
 
 

@@ -7,10 +7,11 @@ row. When a second one appears, the history begins with the series that the tabl
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
@@ -21,9 +22,9 @@ from tidegate.sensors.sender import Group, Sender, node_topic
 from tidegate.sensors.turns import Turns
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, storable_text
-from tidegate_sinks.postgres.stored_event import in_ms
+from tidegate_sinks.postgres.stored_event import StoredEvent, in_ms
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.value_rows import Sent, digest, received_ms
+from tidegate_sinks.postgres.value_rows import Sent, digest
 from tidegate_sinks.postgres.values.problems import Findings
 
 _REMEMBERED_MAX: Final = 500_000
@@ -34,7 +35,8 @@ SERIES_OF_TOPICS: Final = """
     END) IN (SELECT * FROM unnest($1::text[], $2::text[])) AND NOT is_named
 """
 _READ_SENDERS: Final = (
-    f"SELECT edge, topic, device, source, source_id, array_agg(id) FROM {SERIES_OF_TOPICS} GROUP BY 1, 2, 3, 4, 5"
+    f"SELECT edge, topic, device, source, source_id, bool_or(is_declared), array_agg(id) "
+    f"FROM {SERIES_OF_TOPICS} GROUP BY 1, 2, 3, 4, 5"
 )
 _RECEIVED: Final = (
     f"SELECT {in_ms('coalesce(receive_time, event_time)')} FROM {{values}} WHERE series = wanted ORDER BY event_time"
@@ -46,15 +48,21 @@ _LIVES_PER_SENDER: Final = 8
 _READ_SITES: Final = (
     "SELECT wanted FROM unnest($1::bigint[]) AS wanted WHERE (SELECT true FROM {histories} WHERE site = wanted LIMIT 1)"
 )
+_HAVE_SERIES: Final = """
+    SELECT number FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::integer[])
+        AS given (e, s, d, t, own_source, number)
+    WHERE EXISTS (
+        SELECT FROM {series} WHERE (edge, device, stream, topic) = (e, d, s, t) AND (source = own_source OR may_be_mixed)
+    )
+"""
 _READ: Final = """
-    SELECT key, history, earlier_ms FROM {histories}
+    SELECT key, history FROM {histories}
     WHERE (site, key) IN (SELECT * FROM unnest($1::bigint[], $2::bigint[])) ORDER BY site, key FOR UPDATE
 """
 _STORE: Final = """
-    INSERT INTO {histories} (site, key, history, earlier_ms, series)
-    SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::text[], $4::bigint[], $5::bigint[]) ORDER BY 1, 2
-    ON CONFLICT (site, key) DO UPDATE SET
-        history = excluded.history, earlier_ms = excluded.earlier_ms, series = excluded.series
+    INSERT INTO {histories} (site, key, history, series)
+    SELECT * FROM unnest($1::bigint[], $2::bigint[], $3::text[], $4::bigint[]) ORDER BY 1, 2
+    ON CONFLICT (site, key) DO UPDATE SET history = excluded.history, series = excluded.series
 """
 DELETE_UNUSED_HISTORIES: Final = """
     DELETE FROM {histories} WHERE (site, key) IN (
@@ -72,19 +80,10 @@ class Verdict:
     """The history of a group after the events of one statement."""
 
     history: History
-    earlier_ms: int = 0
-    """What was received up to then is stored under the names that its senders had, and stays there."""
     stored: str = ""
     sent: list[Sent] = field(default_factory=list)
     has_changed: bool = False
     """Whether senders that counted as one sensor have turned out to be several."""
-
-    def names_of(self, sender: Sender) -> tuple[str, str]:
-        """Return the device and the source of the series for a sender's values."""
-        _, device, source = self.history.names_of(sender)
-        # A stored event does not tell a client id from the name that `device_topic` took from the topic.
-        is_from_topic = sender.is_own is None and set(sender.device.split("/")) <= set(sender.topic.split("/"))
-        return sender.device if is_from_topic else device, source
 
 
 class _Stored(NamedTuple):
@@ -93,6 +92,7 @@ class _Stored(NamedTuple):
     device: str
     source: str
     source_id: str | None
+    is_declared: bool
     ids: list[int]
 
 
@@ -112,7 +112,7 @@ class _OfTopic:
     def group_of(self, sender: Sender) -> list[_Stored]:
         earlier = min((self._earlier_by_part[part] for part in sender.source_id.split(",")), key=len)
         found = self._by_id[sender.source_id] + [one for one in earlier if sender.may_share_id_with(one.source)]
-        return [one for one in found if not sender.is_own or one.device == sender.device]
+        return [one for one in found if one.device == sender.device or not (sender.is_own or one.is_declared)]
 
 
 class Histories:
@@ -136,11 +136,36 @@ class Histories:
         for group, verdict in verdicts.items():
             verdict.sent = groups[group]
             self._alone.pop(hash(group), None)
-            self._note(verdict, findings)
+        apart = await self._stored_apart(connection, verdicts.values())
+        for verdict in verdicts.values():
+            self._note(verdict, apart, findings)
             for sent in verdict.sent:
-                if sent.sender.is_own is False or received_ms(sent.events[-1]) > verdict.earlier_ms:
-                    sent.give_to(*verdict.names_of(sent.sender))
+                _, device, source = verdict.history.names_of(sent.sender)
+                sent.give_to(sent.sender.device if sent in apart else device, source)
         return verdicts
+
+    async def _stored_apart(self, connection: Connection, verdicts: Iterable[Verdict]) -> set[Sent]:
+        """Find the devices that already have series of their own, and keep them.
+
+        An earlier version has made those, or a stream has declared the device, which a stored event does not tell.
+        Among ever new ids, a live one has such a series only by chance.
+        """
+        asked = [
+            sent
+            for verdict in verdicts
+            for sent in verdict.sent
+            if sent.sender.is_own is None
+            and (
+                _is_stored(sent)
+                or not (
+                    verdict.history.clients.has_ever_new_names or sent.sender.device == verdict.history.clients.first
+                )
+            )
+            and not verdict.history.clients.is_settled
+        ]
+        names = [(*map(storable_text, (*sent.origin, sent.sender.source)), number) for number, sent in enumerate(asked)]
+        rows = await fetch(connection, self._statement(_HAVE_SERIES), *as_lists(names)) if names else []
+        return {asked[number] for (number,) in rows}
 
     async def store(self, connection: Connection, verdicts: Mapping[Group, Verdict], ids: Mapping[int, int]) -> None:
         """Store the histories that have changed. Only a group with a series gets one, so the same limits apply."""
@@ -149,7 +174,7 @@ class Histories:
             text = _FORMAT.dump_json(verdict.history).decode()
             own = (ids[one.key] for sent in verdict.sent for one in sent.fields.values() if one.key in ids)
             if text != verdict.stored and (series := next(own, None)) is not None:
-                rows.append((_site_key(group[0]), digest(*group), text, verdict.earlier_ms, series))
+                rows.append((_site_key(group[0]), digest(*group), text, series))
         if rows:
             await connection.execute(self._statement(_STORE), as_lists(rows))
 
@@ -163,9 +188,9 @@ class Histories:
         wanted = {digest(*group): group for group in groups if group[0] in sites}
         keys = [(sites[group[0]], key) for key, group in wanted.items()]
         verdicts = {}
-        for key, text, earlier_ms in await fetch(connection, self._statement(_READ), *as_lists(keys)) if keys else ():
+        for key, text in await fetch(connection, self._statement(_READ), *as_lists(keys)) if keys else ():
             with suppress(ValidationError):  # it then begins again, with the stored series
-                verdicts[wanted[key]] = Verdict(_FORMAT.validate_json(text), earlier_ms, text)
+                verdicts[wanted[key]] = Verdict(_FORMAT.validate_json(text), text)
         return verdicts
 
     async def _begin(self, connection: Connection, groups: Mapping[Group, list[Sent]]) -> dict[Group, Verdict]:
@@ -193,20 +218,24 @@ class Histories:
         lives = {one: times for one, *times in rows if times[0] is not None}
         return {group: _continuing(groups[group], stored, lives) for group, stored in begun.items()}
 
-    def _note(self, verdict: Verdict, findings: Findings) -> None:
+    def _note(self, verdict: Verdict, apart: Container[Sent], findings: Findings) -> None:
         history, example = verdict.history, verdict.sent[0].sender
         before = history.verdict[:2]
-        if self._survey is not None:
-            clients, words, _ = self._survey.history_of(example).verdict
-            history.separate(
-                example, clients=bool(clients and not clients.heirs), words=bool(words and not words.heirs)
-            )
-        telling = [sent for sent in verdict.sent if sent.doubts or not history.is_settled(sent.sender)]
-        events = [(position_of(event), event, sent) for sent in telling for event in sent.events]
-        for at, event, sent in sorted(events, key=lambda one: one[0]):
-            for doubt in history.note(sent.sender, at, sent.source, sent.doubts.get(id(event), "")):
+        if self._survey is not None and (words := self._survey.history_of(example).words):
+            history.separate(example, clients=False, words=words.split is not None)
+        events = []
+        for sent in verdict.sent:
+            sender = sent.sender._replace(is_own=True) if sent in apart and _is_stored(sent) else sent.sender
+            if sent.doubts or not history.is_settled(sender):
+                events += [(position_of(event), event, sender, sent) for event in sent.events]
+        for at, event, sender, sent in sorted(events, key=itemgetter(0)):
+            for doubt in history.note(sender, at, sent.source, sent.doubts.get(id(event), "")):
                 findings.add(event, doubt.kind, doubt.detail, [at[0]], needs_attention=doubt.needs_attention)
         verdict.has_changed = history.verdict[:2] != before
+
+
+def _is_stored(sent: Sent) -> bool:
+    return isinstance(sent.events[0], StoredEvent)
 
 
 def _continuing(all_sent: Sequence[Sent], stored: Sequence[_Stored], lives: Mapping[int, list[int]]) -> Verdict:
@@ -221,6 +250,8 @@ def _continuing(all_sent: Sequence[Sent], stored: Sequence[_Stored], lives: Mapp
     history = History.begin(first)
     if clients:
         history.clients = Turns.after(clients)
+        if first.device in clients:
+            history.clients.first = first.device
     if words.keys() - {first.source_id}:
         history.words = Turns.after({name: times for name, times in words.items() if name != first.source_id})
     elif words:
@@ -231,5 +262,4 @@ def _continuing(all_sent: Sequence[Sent], stored: Sequence[_Stored], lives: Mapp
     history.separate(
         first, clients=False, words=(bool(earlier) and is_new) or len(words.keys() - {first.source_id}) > 1
     )
-    has_several = len(clients) > 1 or len(words) > 1
-    return Verdict(history, max(map(max, clients.values())) if has_several else 0)
+    return Verdict(history)

@@ -76,7 +76,7 @@ async def separate(
         own = sender._replace(topic=topic, device=sent_by, source=sent_as)
         if sent_by is None or not (own.may_share_id_with(source) or source == source_id):
             continue
-        new_device, new_source = verdict.names_of(own)
+        _, new_device, new_source = history.names_of(own)
         if (new_device, new_source or source) != (device, source):
             unit = ANY_UNIT if unit is None and is_unit_open else unit
             series = targets[host, sent_by, sent_as] = Series(

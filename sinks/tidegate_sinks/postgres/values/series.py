@@ -31,9 +31,9 @@ from tidegate_sinks.postgres.values.series_limits import SeriesLimits
 _REMEMBERED_MAX: Final = 500_000
 
 _COLUMNS: Final = {
-    4: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_named",
-    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, '', true",
-    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true",
+    4: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, source_id, is_declared, is_named",
+    3: "id, field, nullif(unit, ''), source, is_shared, is_unit_open, '', true, true",
+    2: "id, field, nullif(unit, ''), '', false, nullif(unit, '') IS NULL, '', true, true",
 }
 """What a statement selects for a `_Row`, by the version of the tables. A missing column has nothing to learn."""
 _BY_ID: Final = "SELECT COLUMNS FROM {series} WHERE id = ANY($1::bigint[])"
@@ -68,15 +68,19 @@ _LOCK_EDGES: Final = """
 _GIVEN: Final = """
     unnest(
         $1::text[], $2::text[], $3::text[], $4::text[], $5::bigint[], $6::text[], $7::text[], $8::text[],
-        $9::boolean[], $10::boolean[], $11::text[], $12::boolean[]
-    ) AS given (edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, source_id, is_named)
+        $9::boolean[], $10::boolean[], $11::text[], $12::boolean[], $13::boolean[]
+    ) AS given (
+        edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open, source_id, is_declared, is_named
+    )
 """
 _STORED_3: Final = "edge, stream, device, topic, id, field, unit, source, is_shared, is_unit_open"
 _UPDATED_3: Final = "unit = excluded.unit, source = excluded.source, is_unit_open = excluded.is_unit_open"
 _STORE: Final = {
     4: f"""
-    INSERT INTO {{series}} ({_STORED_3}, source_id, is_named, may_be_mixed) SELECT *, false FROM {_GIVEN} ORDER BY id
-    ON CONFLICT (id) DO UPDATE SET {_UPDATED_3}, source_id = excluded.source_id, is_named = excluded.is_named
+    INSERT INTO {{series}} ({_STORED_3}, source_id, is_declared, is_named, may_be_mixed)
+    SELECT *, false FROM {_GIVEN} ORDER BY id
+    ON CONFLICT (id) DO UPDATE SET {_UPDATED_3},
+        source_id = excluded.source_id, is_declared = excluded.is_declared, is_named = excluded.is_named
     """,
     3: f"""
     INSERT INTO {{series}} ({_STORED_3}, may_be_mixed) SELECT {_STORED_3}, false FROM {_GIVEN} ORDER BY id
@@ -99,7 +103,9 @@ class _Row:
     is_shared: bool
     is_unit_open: bool
     source_id: str | None
-    is_named: bool
+    is_declared: bool = False
+    """Whether the device is more than a client id, so that no other client id continues the series."""
+    is_named: bool = False
 
     @property
     def name(self) -> str:
@@ -107,16 +113,8 @@ class _Row:
         return self.field.removeprefix(_prefix(self.source)) if self.is_shared else self.field
 
     def columns(self) -> tuple[Any, ...]:
-        return (
-            self.id,
-            self.field,
-            self.unit,
-            self.source,
-            self.is_shared,
-            self.is_unit_open,
-            self.source_id,
-            self.is_named,
-        )
+        released = self.id, self.field, self.unit, self.source, self.is_shared, self.is_unit_open
+        return *released, self.source_id, self.is_declared, self.is_named
 
 
 class _Wanted:
@@ -131,6 +129,7 @@ class _Wanted:
         self.takes_any_unit = series.unit == ANY_UNIT
         self.unit = None if self.takes_any_unit else series.unit and storable_text(series.unit)
         self.source_id, self.is_named = storable_text(series.sender.source_id), series.sender.is_named
+        self.is_declared = bool(series.sender.is_own)
         self.rows: list[_Row] = []
 
     def best_row(self) -> _Row | None:
@@ -141,10 +140,11 @@ class _Wanted:
         return min(rows, key=lambda row: (row.unit != self.unit, row.id), default=None)
 
     def changes(self, row: _Row) -> bool:
-        """Whether the values tell the row its source, its unit, or that its device is a given name."""
+        """Whether the values tell the row its source, its unit, or that its device is declared."""
         is_unit_new = row.is_unit_open and row.unit is None and not self.takes_any_unit
         is_id_new = bool(self.source) and row.source_id is None
-        return is_unit_new or is_id_new or self.source not in {"", row.source} or self.is_named > row.is_named
+        is_role_new = self.is_declared > row.is_declared or self.is_named > row.is_named
+        return is_unit_new or is_id_new or is_role_new or self.source not in {"", row.source}
 
     def field(self, *, is_shared: bool) -> str:
         """The name for a new row. It is that of the same field in another unit, and of no other source."""
@@ -239,19 +239,11 @@ class SeriesCatalog:
                 field = one.field(is_shared=is_shared)
                 series_id = one.series.own_id if plain_id in taken else plain_id
                 taken.add(series_id)
-                row = _Row(
-                    series_id,
-                    field,
-                    None,
-                    one.source,
-                    is_shared,
-                    is_unit_open=True,
-                    source_id=one.source_id,
-                    is_named=one.is_named,
-                )
+                row = _Row(series_id, field, None, one.source, is_shared, is_unit_open=True, source_id=one.source_id)
                 one.rows.append(row)
                 changed[row.id] = one.origin, row
             if one.changes(row):
+                row.is_declared |= one.is_declared
                 row.is_named |= one.is_named
                 if one.source:
                     row.source, row.source_id = one.source, one.source_id
