@@ -95,6 +95,13 @@ class Collector(PayloadValues):
         if all(problem.kind != kind for problem in self.problems):
             self.problems += (Problem(kind, detail),)
 
+    def leave_out(self, raw: object, reason: str) -> None:
+        """State why the numbers in a field give no value. Only the reader of `unread_numbers` keeps that."""
+
+    def with_base(self, raw: object, base: float) -> object:
+        """Return a SenML value with its base added."""
+        return raw if (number := number_of(raw)) is None else base + number
+
     def keeps(self, name: str) -> bool:
         """Whether the mapping's `keep` and `ignore` let a field pass."""
         if (mapping := self.mapping) is None:
@@ -106,13 +113,18 @@ class Collector(PayloadValues):
         """Add one value that is not a container."""
         if isinstance(raw, bytes):
             raw = raw.hex() if len(raw) <= TEXT_CHARS_MAX else f"{raw[:TEXT_CHARS_MAX].hex()}..."
-        if not (raw is None or isinstance(raw, (str, int, float))) or (self.is_mapped and not self.keeps(name)):
+        if not (raw is None or isinstance(raw, (str, int, float))):
+            return
+        if self.is_mapped and not self.keeps(name):
+            self.leave_out(raw, "The mapping's keep or ignore leaves it out.")
             return
         number, unit = self._number_and_unit(name, raw, scope)
         if scope.withheld is not None:
+            self.leave_out(raw, scope.withheld.detail)
             if number is not None:
                 self.report(*scope.withheld)
         elif len(name) > NAME_CHARS_MAX:
+            self.leave_out(raw, f"Its name has more than {NAME_CHARS_MAX} characters.")
             if number is not None:
                 self.report("limit", f"The name {quoted(name)} has more than {NAME_CHARS_MAX} characters.")
         elif len(self.values) >= self.values_max:
@@ -149,9 +161,12 @@ class Collector(PayloadValues):
             if value.number is not None:
                 seen[value.name, value.unit, value.device, value.time_ms].add(value.number)
         if clashing := {key[:3] for key, numbers in seen.items() if len(numbers) > 1}:
-            self.values[start:] = [
-                one for one in self.values[start:] if (one.name, one.unit, one.device) not in clashing
-            ]
+            values, self.values[start:] = self.values[start:], []
+            for one in values:
+                if (one.name, one.unit, one.device) in clashing:
+                    self.leave_out(one.raw, "Several records give its field different numbers for the same time.")
+                else:
+                    self.values.append(one)
             name = min(str(key[0]) for key in clashing)
             self.report("ambiguous", f"Several records give {quoted(name)} different numbers for the same time.")
 

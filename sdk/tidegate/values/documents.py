@@ -76,7 +76,7 @@ class Reader(Collector):
             self._read_members(document, layout, "", 1, scope)
         else:
             if not layout.is_clean:
-                layout = LAYOUTS[tuple(document := cleaned(document))]
+                document, layout = self.usable(document)
             if layout.has_names:
                 self.source_fields, self.doubt = source_and_doubt(document, layout)
             self._read_object(document, layout, "", 1, scope)
@@ -87,21 +87,35 @@ class Reader(Collector):
 
     def read(self, name: str, raw: Any, level: int, scope: Scope) -> None:
         """Add one value, or all values in a container. `level` is that of the container around it."""
-        if isinstance(raw, dict):
-            self._has_objects = True
-            if level < self.levels_max:
-                members, layout = self.usable(raw)
-                self._read_object(members, layout, f"{name}." if name else "", level + 1, scope)
-        elif not isinstance(raw, (list, tuple)):
+        if not isinstance(raw, (dict, list, tuple)):
             self.add(name, raw, scope)
-        elif level < self.levels_max and raw:
+        elif level >= self.levels_max:
+            self._has_objects |= isinstance(raw, dict)
+            self._leave_out_deep(raw)
+        elif isinstance(raw, dict):
+            self._has_objects = True
+            members, layout = self.usable(raw)
+            self._read_object(members, layout, f"{name}." if name else "", level + 1, scope)
+        elif raw:
             self._read_list(name, raw, level + 1, scope)
 
-    @staticmethod
-    def usable(members: dict[Any, Any]) -> tuple[dict[str, Any], Layout]:
+    def _leave_out_deep(self, raw: object) -> None:
+        where = "in a description of devices" if self.levels_max == 1 else f"more than {LEVELS_MAX} levels deep"
+        self.leave_out(raw, f"It is nested {where}.")
+
+    def embedded(self, text: str) -> Any:
+        """Decode JSON that a gateway has wrapped in a text. Any other text stays as it is."""
+        try:
+            return from_json(text)
+        except ValueError:
+            return text
+
+    def usable(self, members: dict[Any, Any]) -> tuple[dict[str, Any], Layout]:
         """Return an object with keys that can be names, and its layout."""
         layout = LAYOUTS[tuple(members)]
         if not layout.is_clean:
+            unnamed = [raw for key, raw in members.items() if not cleaned({key: raw})]
+            self.leave_out(unnamed, "Its key is too long for a name, or is not a text.")
             layout = LAYOUTS[tuple(members := cleaned(members))]
         return members, layout
 
@@ -205,7 +219,7 @@ class Reader(Collector):
                 own = self._unless_stepped(members, layout, prefix + key, raw, own) if layout.steps else own
                 self.read(prefix + key, raw, level, own)
             elif kind is str and raw.startswith(_JSON_STARTS):
-                self.read(prefix + key, _embedded(raw), level, own)
+                self.read(prefix + key, self.embedded(raw), level, own)
             else:
                 self.add(prefix + key, raw, own)
             is_simple = is_simple and len(values) + count <= self.values_max
@@ -222,7 +236,7 @@ class Reader(Collector):
 
     def _read_list(self, name: str, items: Sequence[Any], level: int, scope: Scope) -> None:
         room = max(min(self.items_left // 2, max(self.values_max, WAVEFORM_ITEMS_MIN)), 0)
-        is_cut, items = len(items) > room, items[:room]
+        whole, items = items, items[:room]
         self.items_left -= len(items)
         items = tables.records_of_rows(items, self._is_time) or items
         records = {index: self._record(one, scope) for index, one in enumerate(items) if isinstance(one, dict)}
@@ -236,10 +250,11 @@ class Reader(Collector):
                 self.withhold_clashes(start)
         elif _count(items) >= WAVEFORM_ITEMS_MIN or _WAVEFORM_NAME.search(name):
             self._report_waveform(name)
+            self.leave_out(whole, "It is in a waveform, which stays only in the raw event.")
             return
         else:
             self._read_positions(name, items, level, _unless_names_differ(name, records.values(), scope))
-        self.is_full |= is_cut
+        self.is_full |= len(whole) > room
 
     def _report_waveform(self, name: str) -> None:
         if self.keeps(name):
@@ -311,8 +326,11 @@ class Reader(Collector):
         """
         layout = LAYOUTS[tuple(members)]
         self.items_left -= len(members)
-        if level >= self.levels_max or self.items_left < 0:
-            self.is_full |= self.items_left < 0
+        if self.items_left < 0:
+            self.is_full = True
+            return
+        if level >= self.levels_max:
+            self._leave_out_deep(members)
             return
         value_key = next((key for key in layout.values if key not in used and _is_value(key, members[key])), None)
         if level + 1 >= DOCUMENT_LEVEL_MIN and value_key is None and not scope.is_timed:
@@ -333,7 +351,7 @@ class Reader(Collector):
     def read_value(self, name: str, prefix: str, raw: Any, level: int, scope: Scope) -> None:
         """Add the value of a record, which may be an object with several, or a list of registers inside a text."""
         if isinstance(raw, str) and raw.startswith(("[", "{")):
-            raw = _embedded(raw)
+            raw = self.embedded(raw)
             raw = raw[0] if isinstance(raw, list) and len(raw) == 1 and not isinstance(raw[0], dict | list) else raw
         if isinstance(raw, dict):
             members, layout = self.usable(raw)
@@ -342,14 +360,6 @@ class Reader(Collector):
             self.read(name, raw, level + 1, scope)
         else:
             self.add(name or WHOLE_PAYLOAD, raw, scope)
-
-
-def _embedded(text: str) -> Any:
-    """Decode JSON that a gateway has wrapped in a text. Any other text stays as it is."""
-    try:
-        return from_json(text)
-    except ValueError:
-        return text
 
 
 def _is_value(key: str, raw: object) -> bool:

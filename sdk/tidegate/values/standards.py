@@ -50,8 +50,8 @@ def read_senml(found: Reader, records: list[dict[Any, Any]], scope: Scope) -> No
         keys = [key for key in ("v", "vb", "vs", "vd", "s") if key in record]
         for key in keys:
             raw = record[key]
-            if (offset := number_of(base.get(f"b{key}"))) and (number := number_of(raw)) is not None:
-                raw = offset + number
+            if offset := number_of(base.get(f"b{key}")):
+                raw = found.with_base(raw, offset)
             found.read(f"{name}.sum" if key == "s" and len(keys) > 1 else name, raw, 1, own)
 
 

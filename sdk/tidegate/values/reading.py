@@ -1,0 +1,98 @@
+"""Decodes a payload, and chooses the rules that read it."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from pydantic_core import from_json
+
+from tidegate.errors import PayloadError
+from tidegate.event import Event, has_protobuf
+from tidegate.values import mapped
+from tidegate.values.collector import Scope, new
+from tidegate.values.decoding import NOTHING, cbor_document, other_document, rows_of
+from tidegate.values.documents import DOCUMENT_FIELDS_MAX, Reader
+from tidegate.values.model import (
+    PAYLOAD_BYTES_MAX,
+)
+from tidegate.values.standards import is_senml, read_senml, read_sparkplug
+from tidegate_wire.sparkplug.message import Message
+
+_Reader = TypeVar("_Reader", bound=Reader)
+
+
+def document_of(found: Reader) -> Any:
+    """Return the decoded payload, or `NOTHING` after reporting why there is none."""
+    event, mapping = found.event, found.mapping
+    payload = event.payload
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        found.report("unreadable", f"The payload has more than {PAYLOAD_BYTES_MAX:,} bytes.")
+        return NOTHING
+    if mapping is not None and mapping.columns:
+        if (rows := rows_of(payload, mapping.columns, mapping.separator or ",")) is not None:
+            return rows
+        found.report("mapping", f"A line does not have the {len(mapping.columns)} columns of {mapping.topic}.")
+        return NOTHING
+    if len(payload) <= 3 and (document := cbor_document(event)) is not NOTHING:  # CBOR's -17 is JSON's 0
+        return document
+    try:
+        return from_json(payload)
+    except ValueError:
+        document = _sparkplug(event) or other_document(event)
+    if document is NOTHING and payload:
+        found.report("unreadable", "The payload is not JSON, CBOR, Sparkplug B, line protocol or a short text.")
+    return document
+
+
+def read_document(found: _Reader, document: Any) -> _Reader:
+    """Return a reader with the values of a decoded payload. For a large payload, it is not `found`."""
+    if found.mapping is None and ((kind := document.__class__) is dict or kind is float or kind is int):
+        found.read_payload(document, new(Scope, (found.time_ms, False, "good", None, (), None, None, None)))
+    elif document is not NOTHING:
+        _read(found, document)
+    return _within_limits(found, document) if found.is_full or found.deep_fields > DOCUMENT_FIELDS_MAX else found
+
+
+def _read(found: Reader, document: Any) -> None:
+    mapping = found.mapping
+    if mapping is not None and not isinstance(document, Message) and mapped.has_records(mapping, document):
+        mapped.read_records(found, mapping, document)
+    else:
+        scope = Scope(found.time_ms) if mapping is None else mapped.payload_scope(found, mapping, document)
+        if isinstance(document, Message):
+            read_sparkplug(found, document, scope)
+        elif is_senml(document, found.event):
+            read_senml(found, document, scope)
+        else:
+            found.read_payload(document, scope)
+    if mapping is not None:
+        mapped.finish(found, mapping, document)
+
+
+def _within_limits(first: _Reader, document: Any) -> _Reader:
+    """Read a large payload again, so that its bulk does not crowd out the fields beside it."""
+    found, is_document = first, first.deep_fields > DOCUMENT_FIELDS_MAX and first.mapping is None
+    if is_document or isinstance(document, dict):
+        found = type(first)(first.event, first.mapping, first.values_max)
+        if is_document:
+            found.levels_max = 1
+            found.report(
+                "document",
+                "The payload looks like a description of devices, so its nested fields are not read. "
+                "A mapping with ignore = '*' confirms that, and one with keep = '*' reads them.",
+            )
+        else:
+            document = dict(
+                sorted(document.items(), key=lambda one: len(one[1]) if isinstance(one[1], dict | list) else 0)
+            )
+        _read(found, document)
+    if found.is_full:
+        found.report("limit", f"The payload has more than {found.values_max:,} values.")
+    return found
+
+
+def _sparkplug(event: Event) -> Message | None:
+    try:
+        return event.sparkplug() if has_protobuf() else None
+    except PayloadError:
+        return None
