@@ -1,6 +1,7 @@
 """Encodes and decodes the records of `tidegate.mappings`. It does no I/O.
 
 A record's key is a topic filter. Its value is `{"version": 1, "mapping": {...}}`, and a tombstone removes the mapping.
+A mapping with a setting that Tidegate 0.4.0 lacks has version 2, which that release skips and reports.
 """
 
 from __future__ import annotations
@@ -14,10 +15,18 @@ from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate_wire.mappings import MAPPINGS_STREAM
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, to_json
 
-VERSION: Final = 1
 MAPPINGS_MAX: Final = 1_000
-RECORD_BYTES_MAX: Final = 64 * 1024
+RECORD_BYTES_MAX: Final = {1: 64 * 1024, 2: 4_000_000}
+"""By version. A sensor's name takes about 100 bytes, and a consumer skips an internal record of over 4 MiB."""
+SIZE_HINT: Final = "use * to match many fields, or divide the topics among mappings with narrower filters"
+_VERSION_2_SETTINGS: Final = frozenset({"source", "per_client", "guess", "fields", "sensors"})
 _SHOWN_CHARS_MAX: Final = 200
+_UNPARSED_MAX: Final = 16
+
+
+def version_of(mapping: TopicMapping) -> int:
+    """Return the oldest version of the record that can hold a mapping."""
+    return 2 if mapping.settings_used & _VERSION_2_SETTINGS else 1
 
 
 def encode_mapping(mapping: TopicMapping) -> bytes:
@@ -28,21 +37,22 @@ def encode_mapping(mapping: TopicMapping) -> bytes:
     """
     settings = mapping.to_dict()
     del settings["topic"]
-    value = to_json({"version": VERSION, "mapping": settings})
-    if len(value) > RECORD_BYTES_MAX:
+    version = version_of(mapping)
+    value = to_json({"version": version, "mapping": settings})
+    if len(value) > (bytes_max := RECORD_BYTES_MAX[version]):
         raise ConfigError(
-            f"the mapping for {mapping.topic!r} has {len(value):,} bytes, and the limit is {RECORD_BYTES_MAX:,}",
-            hint="use * in keep and ignore to match many fields",
+            f"the mapping for {mapping.topic!r} has {len(value):,} bytes, and the limit is {bytes_max:,}",
+            hint=SIZE_HINT,
         )
     return value
 
 
 def _decode_mapping(topic: str, value: bytes) -> TopicMapping:
-    if len(value) > RECORD_BYTES_MAX:
-        raise ConfigError(f"it has more than {RECORD_BYTES_MAX:,} bytes")
     fields = from_json(value, "record")
-    if fields.get("version") != VERSION:
-        raise ConfigError(f"its format is not version {VERSION}, so it may be from a newer Tidegate")
+    if (version := fields.get("version")) not in (1, 2):
+        raise ConfigError("its format is not version 1 or 2, so it may be from a newer Tidegate")
+    if len(value) > RECORD_BYTES_MAX[version]:
+        raise ConfigError(f"it has more than {RECORD_BYTES_MAX[version]:,} bytes")
     if not isinstance(settings := fields.get("mapping"), dict):
         raise ConfigError("it has no object `mapping`")
     return TopicMapping.parse(settings | {"topic": topic})
@@ -52,17 +62,34 @@ class MappingRecords:
     """The last record of each topic filter."""
 
     def __init__(self) -> None:
-        self.skipped: dict[str, str] = {}
-        """The filters whose last record can't be used, each with the reason."""
         self.damaged = 0
         """How many records were lost with a batch that can't be read. Their filters are unknown."""
         self._by_filter: dict[str, TopicMapping] = {}
+        self._skipped: dict[str, str] = {}
+        self._unparsed: dict[str, Event] = {}
+        """Each new name writes its whole mapping again. A reader that starts needs only the last of those records."""
+
+    @property
+    def skipped(self) -> dict[str, str]:
+        """The filters whose last record can't be used, each with the reason."""
+        self._parse_all()
+        return self._skipped
 
     def take(self, record: Event) -> None:
         """Apply the next record. Even an unusable one replaces the earlier record, as compaction will."""
-        topic = record.device
+        self._unparsed.pop(record.device, None)
+        self._unparsed[record.device] = record
+        if len(self._unparsed) >= _UNPARSED_MAX:
+            self._parse_all()
+
+    def _parse_all(self) -> None:
+        for topic, record in self._unparsed.items():
+            self._parse(topic, record)
+        self._unparsed.clear()
+
+    def _parse(self, topic: str, record: Event) -> None:
         self._by_filter.pop(topic, None)
-        self.skipped.pop(topic, None)
+        self._skipped.pop(topic, None)
         if record.deleted:
             return
         try:
@@ -74,11 +101,12 @@ class MappingRecords:
                 self._by_filter[topic] = mapping
                 return
             reason = f"a gateway has at most {MAPPINGS_MAX:,} mappings"
-        if len(self.skipped) < MAPPINGS_MAX:
-            self.skipped[topic] = reason
+        if len(self._skipped) < MAPPINGS_MAX:
+            self._skipped[topic] = reason
 
     def mappings(self) -> TopicMappings:
         """The mappings that can be used."""
+        self._parse_all()
         return TopicMappings(self._by_filter.values())
 
     def problems(self) -> list[str]:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import difflib
 import fnmatch
+import hashlib
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, NamedTuple, Self
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError, field_validator, model_validator
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, ValidationInfo, field_validator, model_validator
 
 from tidegate.errors import ConfigError
+from tidegate.mapping_fields import FieldMeaning, Meanings
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import SHARE_PREFIX, check_topic_filter, filter_matches
 
@@ -24,6 +26,7 @@ EVENT_TIME: Final = "$event"
 NO_PLACE: Final = "$none"
 """As the setting `source`, it says that no field of the payload tells sensors apart."""
 
+_APPLIED_AFTER_READING: Final = frozenset({"source", "per_client", "fields", "sensors"})
 _REMEMBERED_TOPICS_MAX: Final = 100_000
 _REMEMBERED_TOPIC_CHARS_MAX: Final = 256
 _CONSTANT: Final = re.compile(r"'(.*)'|\"(.*)\"", re.DOTALL)
@@ -32,6 +35,7 @@ _PLAIN_PATH: Final = re.compile(r"[^.\[\]$@*'\"]+(?:\.[^.\[\]$@*'\"]+)*")
 
 _Text = Annotated[str, Field(min_length=1, max_length=1_000)]
 _Texts = Annotated[tuple[_Text, ...], Field(max_length=1_000)]
+Selector = tuple[str, str | None, str | None, str | None]
 
 
 class Reference(NamedTuple):
@@ -93,6 +97,24 @@ class NamedSensor(BaseModel):
     topic: _Text | None = Field(default=None, description="The sensor's topic. Unset: any of the mapping's.")
     device: _Text | None = Field(default=None, description="Its client id, or the device that is mapped. Unset: any.")
     source: _Text | None = Field(default=None, description="The source that its payloads state. Unset: any.")
+
+    @property
+    def selector(self) -> Selector:
+        """The site, topic, device and source."""
+        return self.site, self.topic, self.device, self.source
+
+    @field_validator("name", "site", "device", "source", mode="before")
+    @classmethod
+    def _allow_number(cls, given: object) -> object:
+        return str(given) if given.__class__ is int else given
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if not self.name.isprintable() or self.name != self.name.strip():
+            raise ValueError("a name can't have control characters, or spaces at its ends")
+        if self.topic is not None and ("+" in self.topic or "#" in self.topic):
+            raise ValueError(f"{self.topic!r} is a filter: give the one topic to which the sensor publishes")
+        return self
 
 
 class TopicMapping(BaseModel):
@@ -177,6 +199,7 @@ class TopicMapping(BaseModel):
         default=(), examples=[["rssi"]], description="Leave out the fields with these names. * matches any text."
     )
     guess: bool = Field(default=True, description="Whether the built-in rules guess what the mapping leaves unset.")
+    fields: tuple[FieldMeaning, ...] = Field(default=(), max_length=1_000, description="What fields mean.")
     sensors: tuple[NamedSensor, ...] = Field(default=(), description="The names of sensors.")
 
     @cached_property
@@ -185,13 +208,57 @@ class TopicMapping(BaseModel):
         is_in_payload = any(reference(text).origin in {"record", "payload"} for text in self.device)
         return is_in_payload or bool(self.source) or not self.guess
 
+    @cached_property
+    def only_describes(self) -> bool:
+        """Whether all its settings apply after reading, so that a payload is read as if it had no mapping."""
+        return bool(self.settings_used) and self.settings_used <= _APPLIED_AFTER_READING
+
+    @cached_property
+    def settings_used(self) -> frozenset[str]:
+        """The settings that differ from their defaults, apart from `topic`."""
+        known = TopicMapping.model_fields
+        return frozenset(name for name, field in known.items() if getattr(self, name) != field.default) - {"topic"}
+
+    @cached_property
+    def meanings(self) -> Meanings:
+        """The index of `fields`."""
+        return Meanings(self.fields)
+
     def sensor_name(self, site: str, topic: str, device: str, sources: Collection[str]) -> str | None:
-        """Return the name that the operator has given a sensor. `sources` has its source with and without words."""
-        for one in self.sensors:
-            if one.site == site and one.topic in (None, topic) and one.device in (None, device):
-                if one.source is None or one.source in sources:
-                    return one.name
+        """Return the name that the operator has given a sensor. `sources` has its source with and without words.
+
+        The most specific entry wins. A source counts more than a device, and a device more than a topic.
+        """
+        if (by_source := self._names.get(site)) is None:
+            return None
+        for source in (*sorted(sources, key=len, reverse=True), None):
+            if names := by_source.get(source):
+                for key in ((device, topic), (device, None), (None, topic), (None, None)):
+                    if key in names:
+                        return names[key]
         return None
+
+    @cached_property
+    def _names(self) -> dict[str, dict[str | None, dict[tuple[str | None, str | None], str]]]:
+        names: dict[str, dict[str | None, dict[tuple[str | None, str | None], str]]] = {}
+        for one in self.sensors:
+            names.setdefault(one.site, {}).setdefault(one.source, {})[one.device, one.topic] = one.name
+        return names
+
+    @cached_property
+    def _digest(self) -> bytes:
+        """Readers hash and compare a mapping for each batch, and it may have tens of thousands of names."""
+        return hashlib.sha256(self.model_dump_json().encode()).digest()
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, TopicMapping) and self._digest == other._digest
+
+    def __hash__(self) -> int:
+        return hash(self._digest)
+
+    def with_settings(self, **settings: Any) -> Self:
+        """Return a changed copy, or raise `ConfigError`. `model_copy` would keep the cached properties."""
+        return self.parse({name: getattr(self, name) for name in FIELDS} | settings)
 
     @classmethod
     def parse(cls, settings: Mapping[str, Any]) -> Self:
@@ -203,19 +270,15 @@ class TopicMapping(BaseModel):
         try:
             return cls.model_validate(settings)
         except ValidationError as error:
-            first = error.errors()[0]
-            name = str(first["loc"][0]) if first["loc"] else ""
-            reason = first["msg"].removeprefix("Value error, ")
-            hint = "`tidegate manual reference/payloads` lists the settings of a mapping"
-            if first["type"] == "extra_forbidden":
-                reason = "a mapping has no such setting"
-                hint = "".join(f"did you mean {one}?" for one in difflib.get_close_matches(name, FIELDS, 1)) or hint
-            raise ConfigError(f"{name}: {reason}" if name else reason, hint=hint) from None
+            raise _explained(error, settings) from None
 
     def to_dict(self) -> dict[str, Any]:
         """The settings that differ from their defaults, for JSON or TOML."""
         settings = self.model_dump(mode="json", exclude_defaults=True)
-        return {name: one[0] if isinstance(one, list) and len(one) == 1 else one for name, one in settings.items()}
+        return {
+            name: one[0] if isinstance(one, list) and len(one) == 1 and name not in TABLES else one
+            for name, one in settings.items()
+        }
 
     @field_validator("columns", "device", "source", "name", "keep", "ignore", mode="before")
     @classmethod
@@ -254,6 +317,44 @@ class TopicMapping(BaseModel):
                 reference(text)
         return given
 
+    @field_validator("source")
+    @classmethod
+    def _check_source(cls, texts: tuple[str, ...]) -> tuple[str, ...]:
+        if NO_PLACE in texts and len(texts) > 1:
+            raise ValueError(f"{NO_PLACE} says that there is no source, so it can't stand beside a path")
+        for text in texts:
+            if text != NO_PLACE and reference(text).origin not in {"record", "payload"}:
+                raise ValueError(f"{text!r} is not a path in the payload, such as id or $..id. Give it as device")
+        return texts
+
+    @field_validator("fields", "sensors", mode="before")
+    @classmethod
+    def _check_tables(cls, given: object) -> object:
+        if isinstance(given, list | tuple):
+            return given
+        raise ValueError("give a list of tables that each have a name. In TOML, their headings have double brackets")
+
+    @field_validator("fields")
+    @classmethod
+    def _check_fields(cls, fields: tuple[FieldMeaning, ...]) -> tuple[FieldMeaning, ...]:
+        by_name: dict[str, FieldMeaning] = {}
+        for one in fields:
+            if by_name.setdefault(one.name, one) is not one:
+                raise ValueError(f"{one.name!r} is declared twice: put its settings into one entry")
+        return fields
+
+    @field_validator("sensors")
+    @classmethod
+    def _check_sensors(cls, sensors: tuple[NamedSensor, ...], info: ValidationInfo) -> tuple[NamedSensor, ...]:
+        topic_filter = info.data.get("topic", "#")
+        unique: dict[Selector, NamedSensor] = {}
+        for one in sensors:
+            if one.topic is not None and not filter_matches(topic_filter.split("/"), one.topic.split("/")):
+                raise ValueError(f"the topic {one.topic!r} of {one.name!r} does not match the filter {topic_filter!r}")
+            if (first := unique.setdefault(one.selector, one)).name != one.name:
+                raise ValueError(f"one sensor at {one.site!r} can't be named both {first.name!r} and {one.name!r}")
+        return tuple(unique.values())
+
     @field_validator("time_zone")
     @classmethod
     def _check_zone(cls, name: str | None) -> str | None:
@@ -287,6 +388,25 @@ class TopicMapping(BaseModel):
 
 
 FIELDS: Final = tuple(TopicMapping.model_fields)
+TABLES: Final[dict[str, type[BaseModel]]] = {"fields": FieldMeaning, "sensors": NamedSensor}
+"""The settings that are lists of entries, each with a name and settings of its own."""
+
+
+def _explained(error: ValidationError, settings: Mapping[str, Any]) -> ConfigError:
+    first = error.errors()[0]
+    path, owner, known = [str(part) for part in first["loc"][:1]], "a mapping", FIELDS
+    reason = first["msg"].removeprefix("Value error, ")
+    hint = "`tidegate manual reference/payloads` lists the settings of a mapping"
+    match first["loc"]:
+        case (str(table), int(index), *inner) if table in TABLES:
+            entry, owner, known = settings[table][index], "the entry", tuple(TABLES[table].model_fields)
+            path.append(repr(entry["name"]) if isinstance(entry, dict) and "name" in entry else f"entry {index + 1}")
+            path += map(str, inner[:1])
+            hint = f"the settings of an entry are {', '.join(known)}"
+    if first["type"] == "extra_forbidden":
+        reason = f"{owner} has no such setting"
+        hint = "".join(f"did you mean {one}?" for one in difflib.get_close_matches(path[-1], known, 1)) or hint
+    return ConfigError(": ".join([*path, reason]), hint=hint)
 
 
 class TopicMappings:
@@ -295,7 +415,7 @@ class TopicMappings:
     def __init__(self, mappings: Iterable[TopicMapping] = ()) -> None:
         by_filter = {mapping.topic: mapping for mapping in mappings}
         self._mappings = tuple(by_filter[topic] for topic in sorted(by_filter))
-        self._by_precedence = sorted(((one.topic.split("/"), one) for one in self._mappings), key=_precedence)
+        self._by_precedence = [(one.topic.split("/"), one) for one in sorted(self._mappings, key=precedence)]
         self._found: dict[str, TopicMapping | None] = {}
 
     def find(self, topic: str) -> TopicMapping | None:
@@ -330,6 +450,6 @@ class TopicMappings:
         return f"TopicMappings({list(self._mappings)!r})"
 
 
-def _precedence(entry: tuple[list[str], TopicMapping]) -> list[int]:
+def precedence(mapping: TopicMapping) -> list[int]:
     """At the first level in which two filters differ, a name comes before `+`, and `+` before `#`."""
-    return [{"+": 1, "#": 2}.get(level, 0) for level in entry[0]]
+    return [{"+": 1, "#": 2}.get(level, 0) for level in mapping.topic.split("/")]

@@ -1,5 +1,6 @@
 """What an operator's mapping makes of a payload."""
 
+import json
 import pickle
 import re
 from pathlib import Path
@@ -8,6 +9,7 @@ import pytest
 
 from tests.sdk.payloads import ISO_T0, T0, read, told
 from tidegate.errors import ConfigError
+from tidegate.mapping_records import encode_mapping
 from tidegate.mappings import TopicMapping, TopicMappings
 
 PUBSUB = {"Messages": [{"Writer": "p", "Timestamp": ISO_T0, "Payload": {"F": {"Value": 9, "Status": "Bad"}, "P": 3}}]}
@@ -71,6 +73,76 @@ def test_a_mapping_that_does_not_fit_is_reported(payload, mapping, expected):
     assert told(payload, **mapping) == expected
 
 
+CPUS = [{"name": "cpu", "tags": {"host": "a", "cpu": f"c{n}"}, "fields": {"idle": n}, "timestamp": T0} for n in (0, 1)]
+PAIR = [{"id": 1, "c": 3}, {"id": 2, "c": 4}]
+
+
+@pytest.mark.parametrize(
+    ("payload", "device", "expected"),
+    [
+        (PAIR, "id", "1:c=3; 2:c=4"),
+        ({"ts": T0, "up": 9, "d": {"l": PAIR}}, "id", "up=9 @0; 1:c=3 @0; 2:c=4 @0"),
+        ({"device_id": "gw1", "up": 9, "l": PAIR}, "id", "gw1:up=9; 1:c=3; 2:c=4"),
+        ([{"bus": "x", "l": PAIR}], ["bus", "id"], "x/1:c=3; x/2:c=4"),
+        ({"l": [*PAIR, {"c": 5}]}, "id", "1:c=3; 2:c=4; !mapping"),
+        ({"l": []}, "id", ""),
+        ({"w": [1] * 40_000, "l": PAIR}, "id", "1:c=3; 2:c=4; !waveform"),
+        ([{"bn": "a", "c": 1}], "bn", "a:c=1"),
+        ({"ts": T0, "data": PAIR[0]}, "id", "1:c=3 @0"),
+        ({"about": {"id": "a"}, "c": 1}, "id", "!mapping"),
+        ({"in": PAIR[:1], "out": PAIR[:1]}, "id", "1:in/c=3; 1:out/c=3"),
+        ({"a": {"c": 1}, "b": {"c": 2}}, "$key", "a:c=1; b:c=2"),
+        ({"metrics": CPUS}, "tags.host", "a:cpu,cpu=c0/idle=0 @0; a:cpu,cpu=c1/idle=1 @0"),
+        ({"metrics": CPUS[:1]}, "host", "a:cpu,cpu=c0/idle=0 @0"),
+        ("mem,host=a used=1,x=2\ndisk,host=a used=3", "tags.host", "a:mem/used=1; a:x=2; a:disk/used=3"),
+        ("m,host=a c=1\nm,host=b c=2", "host", "a:c=1; b:c=2"),
+        (
+            [{"bn": "a", "bt": T0, "bu": "V", "n": "x", "v": 1}, {"n": "y", "t": 5, "v": 2}, {"bn": "b", "v": 3}],
+            "bn",
+            "a:x=1 V @0; a:y=2 V @5; b:value=3 V @0",
+        ),
+    ],
+)
+def test_device_works_without_records(payload, device, expected):
+    assert told(payload, device=device) == expected
+
+
+@pytest.mark.parametrize(
+    ("payload", "mapping", "source", "expected"),
+    [
+        ({"m": "N", "i": "x", "c": 1}, {"source": ["m", "channel", "i"]}, "N,x", "c=1"),
+        ({"d": {"i": "x", "c": 1, "wifi": {"i": "y"}}}, {"source": "$..i"}, "x", "d.c=1"),
+        ({"sensor": "a", "c": 1}, {"source": "$none"}, "", "c=1"),
+        ({"c": 1}, {"source": "id"}, "", "c=1; !mapping"),
+        ({"log": "started"}, {"source": "id"}, "", ""),
+        ("7,1", {"source": "id", "columns": ["id", "c"]}, "7", "c=1"),
+        ({"id": 9, "l": PAIR}, {"source": "id", "records": "l"}, "9", "1/c=3; 2/c=4"),
+        (PAIR, {"source": "id"}, "", "!mapping"),
+        ({"l": PAIR}, {"source": "$..id"}, "", "!mapping"),
+    ],
+)
+def test_a_payload_has_one_declared_source(payload, mapping, source, expected):
+    assert (read(payload, **mapping).source, told(payload, **mapping)) == (source, expected)
+
+
+def test_the_most_specific_name_wins_in_any_order():
+    entries = [{"source": "7,left"}, {"source": 7, "topic": "t"}, {"source": 7}, {"device": "d"}, {"topic": "t"}, {}]
+    entries = [{"name": f"n{index}", "site": "s"} | one for index, one in enumerate(entries)]
+    for index in range(len(entries)):
+        for step in (1, -1):
+            mapping = TopicMapping.parse({"topic": "#", "sensors": entries[index:][::step]})
+            assert mapping.sensor_name("s", "t", "d", ["7", "7,left"]) == f"n{index}"
+            assert mapping.sensor_name("other", "t", "d", ["7"]) is None
+
+
+def test_only_a_setting_that_older_readers_lack_needs_version_2():
+    newer = [{"source": "id"}, {"per_client": False}, {"guess": False}, {"fields": [{"name": "c", "min": 0}]}]
+    given = [{"device": "id", "guess": True, "sensors": []}, *newer, {"sensors": [{"name": "x", "site": "s"}]}]
+    records = [json.loads(encode_mapping(TopicMapping.parse({"topic": "t"} | one))) for one in given]
+    assert records[0] == {"version": 1, "mapping": {"device": "id"}}
+    assert {one["version"] for one in records[1:]} == {2}
+
+
 def test_the_two_highest_bits_of_its_low_byte_decide_an_opc_da_quality():
     for code in range(512):
         expected = ("a=bad", "a=uncertain", "a=bad", "a=1")[code % 256 // 64]
@@ -106,6 +178,16 @@ def test_the_most_specific_filter_wins():
         ({"time_step": "n"}, "time_step needs records"),
         ({"good": [2, 3]}, "good needs quality"),
         ({"separator": ";"}, "separator needs columns"),
+        ({"source": ["$none", "id"]}, "can't stand beside"),
+        ({"source": "$topic[1]"}, "is not a path in the payload"),
+        ({"sensors": [{"name": name, "site": "s"} for name in "xy"]}, "both 'x' and 'y'"),
+        ({"sensors": [{"name": "x", "site": "s", "topic": "b"}]}, "does not match the filter"),
+        ({"fields": {"c": {"min": 1}}}, "a list of tables"),
+        ({"fields": [{"name": "c", "min": 1}] * 2}, "declared twice"),
+        ({"fields": [{"name": "c", "min": 2, "max": 1}]}, "more than max"),
+        ({"fields": [{"name": "c", "scale": "1/0"}]}, "fields: 'c': scale: "),
+        ({"fields": [{"name": "c", "offset": "nan"}]}, "is not a number"),
+        ({"fields": [{"name": "c", "from_unit": "°F"}]}, "must each be"),
     ],
 )
 def test_a_wrong_setting_is_named(settings, words):

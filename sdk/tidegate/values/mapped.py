@@ -2,35 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from tidegate.mappings import EVENT_TIME, NO_PLACE, Reference, TopicMapping, reference
-from tidegate.values.collector import Scope
+from tidegate.values.collector import Scope, quoted
 from tidegate.values.descriptions import rated, timed, unit_in
 from tidegate.values.documents import Reader
 from tidegate.values.identity import label_of, text_of
+from tidegate.values.mapped_places import DeviceSearch, Place, missing_device, places_of, select, tags_of
+from tidegate.values.meanings import apply_meanings, with_device
+from tidegate.values.model import NAME_CHARS_MAX
 from tidegate.values.scalars import is_local_time, number_of, quality_of, unit_of
 from tidegate.values.source import declared_part
+from tidegate.values.standards import is_senml, read_senml
+from tidegate_wire.sparkplug.message import Message
 
 _MS_PER_UNIT: Final = {"s": 1000.0, "ms": 1.0, "us": 0.001}
 _NAMES_MAX: Final = 1_000
 _DEVICE_CHARS_MAX: Final = 256
-
-
-class _Place(NamedTuple):
-    """A record, and where it is."""
-
-    nodes: tuple[Any, ...]
-    """The payload, the containers inside it that lead to the record, and the record."""
-    keys: tuple[str | int, ...]
-    """The keys and positions that lead to the record."""
+_SEARCHED_ITEMS_PER_VALUE: Final = 3
+_OVERRIDES_SENML: Final = ("name", "value", "time", "time_offset", "unit")
+_SENML_LABELS: Final = {-2: "bn", -3: "bt", -4: "bu", -5: "bv", -6: "bs", 0: "n"}
+_SENML_BASES: Final = ("bn", "bt", "bu", "bv", "bs")
+_SENML_KEYS: Final = frozenset({*range(-6, 9), *_SENML_BASES, "bver", "n", "u", "v", "vs", "vb", "vd", "s", "t", "ut"})
 
 
 def payload_scope(found: Reader, mapping: TopicMapping, document: Any) -> Scope:
     """Return what a mapping says about a payload that the built-in rules then read as a whole."""
-    return _Record(found, mapping, _Place((document,), ())).scope(Scope(found.time_ms))
+    return _Record(found, mapping, Place((document,), ())).scope(Scope(found.time_ms))
 
 
 def has_records(mapping: TopicMapping, document: Any) -> bool:
@@ -39,58 +41,151 @@ def has_records(mapping: TopicMapping, document: Any) -> bool:
         return True
     texts = [*mapping.device, mapping.time, mapping.time_offset, mapping.unit, mapping.quality]
     is_relative = any(text and text != EVENT_TIME and reference(text).origin in {"record", "key"} for text in texts)
+    if isinstance(document, dict):
+        return bool(missing_device(mapping, Place((document,), ())))
     return is_relative and isinstance(document, list)
 
 
 def finish(found: Reader, mapping: TopicMapping, document: Any) -> None:
     """Apply what the mapping declares about the values that were read."""
-    if mapping.source:
-        found.source, found.doubt = _declared_source(mapping, document), ""
-    elif mapping.names_the_sensor:
+    if mapping.names_the_sensor:
         found.source = found.doubt = ""
+    if mapping.source and NO_PLACE not in mapping.source:
+        found.source = _declared_source(found, mapping, document)
+    if isinstance(document, Message) and found.values and missing_device(mapping, Place((document,), ())):
+        found.report("mapping", f"The mapping for {mapping.topic} finds no device. Sparkplug B has it at $topic[3:].")
+    if mapping.fields:
+        apply_meanings(found, mapping)
 
 
-def _declared_source(mapping: TopicMapping, document: Any) -> str:
+def _declared_source(found: Reader, mapping: TopicMapping, document: Any) -> str:
     """A part may be missing, because one receiver hears models with a channel and models without."""
-    queries = (reference(text).query for text in mapping.source if text != NO_PLACE)
-    selected = (one for query in queries for one in islice(_select(query, document), 1))
-    return ",".join(filter(None, (declared_part(keys[-1] if keys else "", raw) for keys, raw in selected)))
+    parts = [_source_parts(mapping, reference(text), document, found.values_max) for text in mapping.source]
+    if any(len(some) > 1 for some in parts):
+        found.leave_out([value.raw for value in found.values], "Its payload has several sources.")
+        found.values.clear()
+        found.report(
+            "mapping",
+            f"The mapping for {mapping.topic} finds several sources at {', '.join(mapping.source)} in one payload, "
+            "so its values are left out. Use the setting device in place of source.",
+        )
+        return ""
+    if not any(parts) and any(value.number is not None for value in found.values):
+        found.report("mapping", f"The mapping for {mapping.topic} finds no source at {', '.join(mapping.source)}.")
+    return ",".join(part for some in parts for part in some)
+
+
+def _source_parts(mapping: TopicMapping, where: Reference, document: Any, count_max: int) -> set[str]:
+    """Return the first field that a path selects in the payload or its records, and that field of the other records."""
+    selected = list(islice(select(where.query, document), count_max))
+    if not selected and where.origin == "record":
+        records = (place.nodes[-1] for place in islice(places_of(mapping, document), count_max))
+        starts = (start for record in records for start in (record, tags_of(record)))
+        selected = [one for start in starts for one in islice(select(where.query, start), 1)]
+    alike = ((keys, raw) for keys, raw in selected if _path(keys) == _path(selected[0][0]))
+    return {declared_part(keys[-1] if keys else "", raw) for keys, raw in alike} - {""}
+
+
+def _path(keys: Sequence[object]) -> str:
+    """Join the keys that lead to a record, without the positions in lists."""
+    return ".".join(text_of(key) for key in keys if isinstance(key, str))
 
 
 def read_records(found: Reader, mapping: TopicMapping, document: Any) -> None:
     """Add the values of each record that the mapping selects."""
-    places = list(islice(_places(mapping, document), found.items_left + 1))
+    places = list(islice(places_of(mapping, document), found.items_left + 1))
     found.is_full = len(places) > found.items_left
-    for place in places[: found.items_left]:
-        _Record(found, mapping, place).read()
     if not places and not _has_empty_list(document):
         found.report("mapping", f"The mapping for {mapping.topic} finds no records at {mapping.records}.")
+    places = places[: found.items_left]
+    if mapping.records or mapping.columns or not mapping.device:
+        for place in places:
+            _Record(found, mapping, place).read()
+    else:
+        devices = _Devices(found, mapping)
+        is_pack = is_senml(document, found.event) and all(one.keys() <= _SENML_KEYS for one in document)
+        if is_pack and mapping.settings_used.isdisjoint(_OVERRIDES_SENML):
+            devices.read_senml(places)
+        else:
+            devices.read(places)
+        devices.separate()
     found.withhold_clashes(0)
 
 
-def _places(mapping: TopicMapping, document: Any) -> Iterator[_Place]:
-    """A list that `records` names stands for its elements, as does a payload that is a list."""
-    query = reference(mapping.records).query if mapping.records else None
-    for keys in (keys for keys, _ in _select(query, document)) if query else [()]:
-        nodes = [document]
-        for key in keys:
-            nodes.append(nodes[-1][key])
-        if isinstance(nodes[-1], list) and (query is None or query.singular_query()):
-            yield from (_Place((*nodes, one), (*keys, index)) for index, one in enumerate(nodes[-1]))
-        else:
-            yield _Place(tuple(nodes), keys)
+class _Devices:
+    """Reads the records of a mapping that has `device`, and does not say where the records are."""
 
+    def __init__(self, found: Reader, mapping: TopicMapping) -> None:
+        self._found = found
+        self._mapping = mapping
+        self._labels: list[tuple[str, str]] = []
+        """For each value, the path to its record, and those of the record's ids that are not in its name."""
 
-def _select(query: Any, node: Any) -> Iterator[tuple[tuple[Any, ...], Any]]:
-    if not isinstance(node, dict | list):  # the library would parse a text as JSON
-        yield from [((), node)] if query.empty() else ()
-        return
-    from jsonpath import JSONPathError  # noqa: PLC0415 # as in `tidegate.mappings`
+    def read(self, places: Sequence[Place]) -> None:
+        """Read each place as a record. If it lacks the device, read the records inside it."""
+        found, mapping = self._found, self._mapping
+        items_left = _SEARCHED_ITEMS_PER_VALUE * found.values_max
+        for place in places:
+            search, rest = DeviceSearch(items_left), {}
+            if isinstance(place.nodes[-1], dict | list) and (missing := missing_device(mapping, place)):
+                rest = search.take_records(place, missing)
+                items_left = search.items_left
+                found.is_full |= search.items_left < 0
+            if search.places and rest and not (mapping.name or mapping.value):
+                self._read_rest(rest, place, search.places[0])
+            for one in search.places or [place]:
+                record = _Record(found, mapping, one)
+                record.read(is_named_by_tags=bool(search.places))
+                self._note(_path(one.keys), record.unused_label)
 
-    try:
-        yield from ((match.parts, match.obj) for match in query.finditer(node))
-    except (JSONPathError, RecursionError, TypeError, ValueError, OverflowError):  # too deep, or a type of CBOR
-        return
+    def _read_rest(self, rest: dict[Any, Any], place: Place, first: Place) -> None:
+        """The numbers beside a list of records are the sender's. Those beside an object may be the device's."""
+        found, mapping, start = self._found, self._mapping, len(self._found.values)
+        members, layout = found.usable(rest)
+        scope = timed(found, members, layout, Scope(found.time_ms), is_record=bool(place.keys))
+        if place.keys or not isinstance(first.keys[-1], int):
+            scope = scope.withholding(
+                "mapping",
+                f"The mapping for {mapping.topic} finds {', '.join(mapping.device)} only inside "
+                f"{quoted(_path(first.keys))}, so the numbers outside are left out. "
+                "Give the whole path as device, or set records.",
+            )
+        times = [key for key in layout.times if found.time_in(members[key]) is not None]
+        found.leave_out([members[key] for key in times], "It is the time of the values beside it.")
+        found.read_payload({key: raw for key, raw in members.items() if key not in times}, scope)
+        if sender := found.source[:_DEVICE_CHARS_MAX]:
+            found.values[start:] = [with_device(value, sender) for value in found.values[start:]]
+        self._note("", "")
+
+    def read_senml(self, places: Sequence[Place]) -> None:
+        """Read a pack, in which the base fields of a record also apply to the records after it."""
+        found = self._found
+        base: dict[Any, Any] = {}
+        for place in places:
+            members = {_SENML_LABELS.get(key, key): raw for key, raw in place.nodes[-1].items()}
+            base |= {key: raw for key, raw in members.items() if key in _SENML_BASES}
+            members |= base
+            record = _Record(found, self._mapping, Place((place.nodes[0], members), place.keys))
+            scope, was_full = record.scope(Scope(found.time_ms)), found.is_full
+            read_senml(found, [{key: members[key] for key in members.keys() - record.used - {"bn"}}], scope)
+            found.is_full |= was_full
+            self._note("", text_of(base.get("bn")))
+
+    def _note(self, path: str, label: str) -> None:
+        self._labels += [(path, label)] * (len(self._found.values) - len(self._labels))
+
+    def separate(self) -> None:
+        """If different records give a device the same field at the same time, start its name with their ids."""
+        values = self._found.values
+        seen: dict[tuple[str | None, str, str | None, int], set[tuple[str, str]]] = defaultdict(set)
+        for value, labels in zip(values, self._labels, strict=True):
+            seen[value.device, value.name, value.unit, value.time_ms].add(labels)
+        needs_path = {key[:3]: len({path for path, _ in some}) > 1 for key, some in seen.items() if len(some) > 1}
+        for index, (value, (path, label)) in enumerate(zip(values, self._labels, strict=True)):
+            if (key := (value.device, value.name, value.unit)) in needs_path:
+                name = "/".join(filter(None, (path if needs_path[key] else "", label, value.name)))
+                if len(name) <= NAME_CHARS_MAX:
+                    values[index] = with_device(value._replace(name=name), value.device)
 
 
 def _has_empty_list(document: Any) -> bool:
@@ -100,13 +195,17 @@ def _has_empty_list(document: Any) -> bool:
 class _Record:
     """Reads one record."""
 
-    def __init__(self, found: Reader, mapping: TopicMapping, place: _Place) -> None:
+    def __init__(self, found: Reader, mapping: TopicMapping, place: Place) -> None:
         self._found = found
         self._mapping = mapping
         self._place = place
-        self._used: set[str] = set()
+        self.used: set[str] = set()
+        """The record's keys that a setting has selected."""
+        self.unused_label = ""
+        """The record's ids that are neither in its device nor in its name."""
+        self._used_tags: set[str] = set()
 
-    def read(self) -> None:
+    def read(self, *, is_named_by_tags: bool = False) -> None:
         """Add the record's values."""
         found, mapping, raw = self._found, self._mapping, self._place.nodes[-1]
         scope = Scope(found.time_ms)
@@ -114,13 +213,16 @@ class _Record:
             if isinstance(node, dict):
                 scope = timed(found, *found.usable(node), scope, is_record=True)
         scope = self.scope(scope)
-        name = self._joined(mapping.name) if mapping.name else self._default_name()
+        for where in (reference(text) for text in mapping.source if text != NO_PLACE):
+            if raw is self._place.nodes[0] or not any(select(where.query, self._place.nodes[0])):
+                self._find(where)  # the record holds the source, which is then no part of its name
+        name = self._joined(mapping.name) if mapping.name else self._default_name(is_named_by_tags=is_named_by_tags)
         if mapping.name and not name:
             scope = self._missing(scope, "name", ", ".join(mapping.name))
         if mapping.value is not None:
             self._read_value(name, reference(mapping.value), scope)
         elif isinstance(raw, dict):
-            found.read_record(name, found.usable(raw)[0], self._used, 1, scope)
+            found.read_record(name, found.usable(raw)[0], self.used, 1, scope)
         else:
             found.read_value(name, "", raw, 1, scope)
 
@@ -133,7 +235,7 @@ class _Record:
         start = self._place.nodes[0] if where.origin == "payload" else raw
         prefix = f"{name}/" if name else ""
         if where.query is not None and where.origin in {"record", "payload"} and not where.query.singular_query():
-            selected = list(islice(_select(where.query, start), found.values_max + 1))
+            selected = list(islice(select(where.query, start), found.values_max + 1))
             for keys, one in selected:
                 found.read(prefix + text_of(keys[-1]), one, 2, scope)
         else:
@@ -164,7 +266,7 @@ class _Record:
         """Return the scope with the device, time, unit and quality that the mapping finds."""
         mapping = self._mapping
         if mapping.device:
-            device = self._joined(mapping.device)
+            device = self._joined(mapping.device, tries_tags=True)
             is_usable = 0 < len(device) <= _DEVICE_CHARS_MAX
             scope = (
                 scope._replace(device=device)
@@ -213,7 +315,7 @@ class _Record:
     def _missing(self, scope: Scope, setting: str, text: str) -> Scope:
         return scope.withholding("mapping", f"The mapping for {self._mapping.topic} finds no {setting} at {text}.")
 
-    def _default_name(self) -> str:
+    def _default_name(self, *, is_named_by_tags: bool) -> str:
         """Name the record by its key in an object, and by its own ids, as far as the device has not used them."""
         mapping, (nodes, keys) = self._mapping, self._place
         uses_key = any(text and text.startswith("$key") for text in (*mapping.device, mapping.time))
@@ -222,38 +324,48 @@ class _Record:
         parts = [text_of(keys[-1])] if is_member and not uses_key else []
         if isinstance(nodes[-1], dict):
             members, layout = self._found.usable(nodes[-1])
-            if not (mapping.device and (layout.tags or not layout.values)):
-                rest = {key: raw for key, raw in members.items() if key not in self._used}
-                label = label_of(*self._found.usable(rest))
-                self._used.update(label.keys)
+            rest = {key: raw for key, raw in members.items() if key not in self.used}
+            if mapping.device and self._used_tags:
+                rest["tags"] = {key: raw for key, raw in tags_of(rest).items() if key not in self._used_tags}
+            label = label_of(*self._found.usable(rest))
+            if mapping.device and not (is_named_by_tags if layout.tags else layout.values):
+                self.unused_label = label.text
+            else:
+                self.used.update(label.keys)
                 parts.append(label.text)
         return "/".join(filter(None, parts))
 
-    def _joined(self, texts: Sequence[str]) -> str:
+    def _joined(self, texts: Sequence[str], *, tries_tags: bool = False) -> str:
         """Join what several references select. It is empty if one of them selects nothing."""
-        parts = [[text_of(one) for one in self._find(reference(text))] for text in texts]
+        parts = [[text_of(one) for one in self._find(reference(text), tries_tags=tries_tags)] for text in texts]
         return "/".join(part for some in parts for part in some if part) if all(map(any, parts)) else ""
 
     def _one(self, text: str) -> Any:
         return next(iter(self._find(reference(text))), None)
 
-    def _find(self, where: Reference, *, looks_outward: bool = True, count_max: int = 32) -> list[Any]:
+    def _find(
+        self, where: Reference, *, looks_outward: bool = True, tries_tags: bool = False, count_max: int = 32
+    ) -> list[Any]:
         """A path that the record lacks is tried on the objects around it, from the inside out."""
-        nodes = self._place.nodes
+        nodes, tags = self._place.nodes, tags_of(self._place.nodes[-1])
         match where.origin:
             case "constant":
                 return [where.text]
             case "topic":
-                starts: Sequence[Any] = [self._found.event.topic.split("/")]
+                starts: list[Any] = [self._found.event.topic.split("/")]
             case "key":
                 starts = [list(self._place.keys)]
             case "payload":
-                starts = nodes[:1]
+                starts = [nodes[0]]
             case "record":
                 starts = [nodes[-1], *(one for one in nodes[-2::-1] if looks_outward and isinstance(one, dict))]
+                starts += [tags] if tries_tags else []
         for start in starts:
-            if selected := list(islice(_select(where.query, start), count_max)):
-                if start is nodes[-1] and len(keys := selected[0][0]) == 1:
-                    self._used.add(keys[0])
+            if selected := list(islice(select(where.query, start), count_max)):
+                keys = selected[0][0]
+                if start is nodes[-1] and len(keys) == 1:
+                    self.used.add(keys[0])
+                elif start is tags or (start is nodes[-1] and keys[:-1] == ("tags",)):
+                    self._used_tags.update(keys[-1:])
                 return [one for _, one in selected]
         return []
