@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from tidegate_admin.mappings.preview import Preview
 
 _ROWS_MAX: Final = 200
+_REASONS_MAX: Final = 40
 _TEXT_CHARS_MAX: Final = 60
 
 
@@ -42,27 +43,49 @@ def _lines(preview: Preview) -> list[str]:
     lines.append(table(("device", "field", "value", "unit", "time", "quality"), rows) if rows else "no values")
     if len(values) > _ROWS_MAX:
         lines.append(f"and {len(values) - _ROWS_MAX:,} more values, which --json shows")
+    lines += _without_number(preview)
     if preview.doubt:
-        lines.append(printable(f"note: If {preview.doubt} names a sensor, give that field as --device or --name."))
+        lines.append(printable(f"note: If {preview.doubt} names a sensor, give that field as --source."))
     return lines + [
         printable(f"{'problem' if problem.needs_attention else 'note'}: {problem.detail}")
         for problem in preview.problems
     ]
 
 
+def _without_number(preview: Preview) -> list[str]:
+    """Explain each missing number, unless the table shows that the value is a text or null."""
+    lines = [
+        f"no number: {value.name} = {_sent(value.raw)}: {reason}"
+        for value, reason in zip(preview.values, preview.reasons(), strict=True)
+        if reason and (value.quality != "good" or isinstance(value.raw, int | float))
+    ]
+    lines += [f"not read: {one.path} = {_sent(one.raw)}: {one.reason}" for one in preview.unread()]
+    more = [f"and {len(lines) - _REASONS_MAX:,} more, which --json shows"] if len(lines) > _REASONS_MAX else []
+    return [*map(printable, lines[:_REASONS_MAX]), *more]
+
+
+def _sent(raw: object) -> str:
+    sent = json.dumps(raw, ensure_ascii=False, default=str)
+    return sent if len(sent) <= _TEXT_CHARS_MAX else f"{sent[:_TEXT_CHARS_MAX]}..."
+
+
+def _for_json(raw: object) -> object:
+    is_plain = raw is None or isinstance(raw, str | int) or (isinstance(raw, float) and math.isfinite(raw))
+    return raw if is_plain else str(raw)
+
+
 def _value_text(value: Value) -> str:
     """Show the number that is stored. Where that is not what the device sent, show that too."""
-    sent = json.dumps(value.raw, ensure_ascii=False)
-    sent = sent if len(sent) <= _TEXT_CHARS_MAX else f"{sent[:_TEXT_CHARS_MAX]}..."
+    sent = _sent(value.raw)
     if value.number is None:
         return sent if value.raw is None or isinstance(value.raw, str) else f"no number ({sent})"
     number = repr(value.number).removesuffix(".0")
-    return f"{number} ({sent})" if isinstance(value.raw, str | bool) else number
+    return f"{number} ({sent})" if isinstance(value.raw, str | bool) or value.raw != value.number else number
 
 
-def json_report(previews: Sequence[Preview]) -> str:
+def json_report(previews: Sequence[Preview], warnings: Sequence[str]) -> str:
     """Return one JSON object in ASCII. A payload that came from no stream has null as its position."""
-    return json.dumps({"events": [_event_fields(preview) for preview in previews]})
+    return json.dumps({"events": [_event_fields(preview) for preview in previews], "warnings": warnings})
 
 
 def _event_fields(preview: Preview) -> dict[str, Any]:
@@ -79,13 +102,15 @@ def _event_fields(preview: Preview) -> dict[str, Any]:
                 "device": value.device or event.device or None,
                 "field": value.name,
                 "value": value.number,
-                "raw": str(value.raw) if isinstance(value.raw, float) and not math.isfinite(value.raw) else value.raw,
+                "raw": _for_json(value.raw),
                 "unit": value.unit,
                 "time": iso_time(value.time_ms),
                 "time_ms": value.time_ms,
                 "quality": value.quality,
+                "reason": reason,
             }
-            for value in preview.values
+            for value, reason in zip(preview.values, preview.reasons(), strict=True)
         ],
+        "unread": [{"path": one.path, "raw": _for_json(one.raw), "reason": one.reason} for one in preview.unread()],
         "problems": [one._asdict() | {"needs_attention": one.needs_attention} for one in preview.problems],
     }

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Final
 
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin, RequestRefused
 from tidegate.kafka_admin.client import try_again
 from tidegate.kafka_admin.errors import CoreUnreachable
 from tidegate.kafka_admin.streams import create_stream
-from tidegate.mapping_records import MAPPINGS_MAX, MappingRecords, encode_mapping
+from tidegate.mapping_records import MAPPINGS_MAX, SIZE_HINT, MappingRecords, encode_mapping
 from tidegate.mapping_store import read_mapping_records
 from tidegate.mappings import TopicMapping
+from tidegate_admin.mappings.plan import Change, Plan
 from tidegate_admin.notices import Notice
 from tidegate_admin.readers.grants import share_mappings
 from tidegate_runtime.kafka_client.login import Login
@@ -21,16 +23,11 @@ from tidegate_wire.errors import RefusedError
 from tidegate_wire.internal_streams import INTERNAL_STREAMS
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.mappings import MAPPINGS_STREAM
-from tidegate_wire.records import RecordBatchBuilder
+from tidegate_wire.records import Compression, RecordBatchBuilder
 
-
-@dataclass(frozen=True, slots=True)
-class Change:
-    """What became of one topic filter's mapping. None means that there is no usable one."""
-
-    topic: str
-    before: TopicMapping | None
-    after: TopicMapping | None
+_PLAIN_BYTES_MAX: Final = 64 * 1024
+_BATCH_BYTES_MAX: Final = 1024 * 1024
+"""What a stream accepts by default."""
 
 
 @dataclass(slots=True)
@@ -49,30 +46,29 @@ class MappingRegistry:
         self.notices += [Notice("warning", problem) for problem in records.problems()]
         return list(records.mappings())
 
-    async def save(self, mappings: Sequence[TopicMapping]) -> list[Change]:
-        """Save mappings, each in place of the one with the same filter. Let all who read events read them."""
-        values = {mapping.topic: encode_mapping(mapping) for mapping in mappings}
-        saved = {mapping.topic: mapping for mapping in (await self._read()).mappings()}
-        if len(saved.keys() | values.keys()) > MAPPINGS_MAX:
-            raise RefusedError(
-                f"a gateway has at most {MAPPINGS_MAX:,} mappings", hint="use + and # to cover many topics with one"
-            )
-        await self._create_stream()
-        self.notices += await share_mappings(self.admin)  # first, so that no reader misses a mapping
-        changes = [Change(mapping.topic, saved.get(mapping.topic), mapping) for mapping in mappings]
-        for change in changes:
-            if change.before != change.after:
-                await self._write(change.topic, values[change.topic])
-        return changes
-
-    async def remove(self, topic: str) -> Change:
-        """Remove the mapping with exactly this filter, even if its record can't be parsed."""
+    async def change(self, edit: Callable[[Plan], None]) -> list[Change]:
+        """Save what `edit` does to the mappings. Let all who read events read them."""
         records = await self._read()
-        before = next((mapping for mapping in records.mappings() if mapping.topic == topic), None)
-        if before is None and topic not in records.skipped:
-            raise RefusedError(f"there is no mapping for {topic!r}", hint="`tidegate mapping list` shows the filters")
-        await self._write(topic, None)
-        return Change(topic, before, None)
+        edit(plan := Plan(records.mappings(), records.skipped))
+        if len(plan.mappings) > MAPPINGS_MAX:
+            raise RefusedError(
+                f"a gateway has at most {MAPPINGS_MAX:,} mappings",
+                hint="set a mapping whose filter has + or #, to cover many topics with one",
+            )
+        changes = plan.changes()
+        changed = [one for one in changes if one.after is None or one.before != one.after]
+        # A name that moves is written to its new mapping first, so that an interruption does not lose it.
+        changed.sort(key=_loses_names)
+        if len(records.mappings()) + sum(one.before is None for one in changed) > MAPPINGS_MAX:
+            changed += [one for one in changed if one.before is None]  # readers skip these until others are removed
+        batches = [_batch_of(one) for one in changed]
+        if any(one.after for one in changes):
+            await self._create_stream()
+            self.notices += await share_mappings(self.admin)  # first, so that no reader misses a mapping
+        for batch in batches:
+            await self._write(batch)
+        self.notices += plan.notices()
+        return changes
 
     async def _read(self) -> MappingRecords:
         return await read_mapping_records(self.core, self.login)
@@ -92,10 +88,8 @@ class MappingRegistry:
             first = "running programs can take up to 30 s to notice the gateway's first mapping"
             self.notices += [Notice("note", first)] + [Notice("warning", difference) for difference in differences]
 
-    async def _write(self, topic: str, value: bytes | None) -> None:
-        batch = RecordBatchBuilder()
-        batch.append(time.time_ns() // 1_000_000, topic.encode(), value)
-        encoded, timeout_ms = batch.build(), self.admin.request_timeout_ms * 4 // 5
+    async def _write(self, encoded: bytes) -> None:
+        timeout_ms = self.admin.request_timeout_ms * 4 // 5
 
         async def write() -> None:
             await self.admin.describe_cluster()  # the leader may have changed since the last attempt
@@ -107,3 +101,20 @@ class MappingRegistry:
                 raise
 
         await try_again(write)
+
+
+def _loses_names(change: Change) -> bool:
+    before, after = (set(one.sensors if one else ()) for one in (change.before, change.after))
+    return not before <= after
+
+
+def _batch_of(change: Change) -> bytes:
+    value = None if change.after is None else encode_mapping(change.after)
+    is_large = len(value or b"") > _PLAIN_BYTES_MAX
+    batch = RecordBatchBuilder(compression=Compression.ZSTD if is_large else Compression.NONE)
+    batch.append(time.time_ns() // 1_000_000, change.topic.encode(), value)
+    if len(encoded := batch.build()) > _BATCH_BYTES_MAX:
+        raise RefusedError(
+            f"the mapping for {change.topic!r} has more than {_BATCH_BYTES_MAX:,} bytes when compressed", hint=SIZE_HINT
+        )
+    return encoded

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import difflib
 import heapq
+import re
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,7 +19,8 @@ from tidegate.kafka_admin.streams import find_stream
 from tidegate.latest import Arrival
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sources import SourceTracker
-from tidegate.values import Problem, Value, read_values
+from tidegate.values import Problem, Unread, Value, read_values, unread_numbers
+from tidegate.values.meanings import InvalidValue, meanings_of
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
@@ -27,6 +30,8 @@ from tidegate_wire.uplink.event import HEADER_TOPIC
 
 SEARCHED_EVENTS: Final = (2_000, 200_000)
 """How many of each stream's newest events are searched at first, and then if that finds too few."""
+_COMPARED_NAMES_MAX: Final = 200
+_ACROSS_RECORDS: Final = re.compile(r".*(?:\*\]?|\.)\.(.+)")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,6 +46,47 @@ class Preview:
     source: str
     doubt: str
     """A field that may name a sensor, and is not taken as one."""
+
+    def unread(self) -> list[Unread]:
+        """Return the numbers of the payload that gave no value."""
+        return unread_numbers(self.event)
+
+    def reasons(self) -> list[str | None]:
+        """Return for each value why it has no number, or None if it has one."""
+        return [_why_no_number(value) for value in read_values(self.event).values]
+
+
+def _why_no_number(value: Value) -> str | None:
+    if isinstance(value, InvalidValue):
+        return value.reason
+    if value.quality != "good":
+        return f"Its quality is {value.quality}."
+    if value.number is not None:
+        return None
+    return (
+        "It is null." if value.raw is None else "It is a text." if isinstance(value.raw, str) else "It is not finite."
+    )
+
+
+def warnings_about(previews: Sequence[Preview]) -> list[str]:
+    """Describe the settings that probably don't do what the operator meant, judging by all previewed events."""
+    warnings = []
+    for mapping in dict.fromkeys(one.mapping for one in previews if one.mapping is not None):
+        read = [read_values(one.event) for one in previews if one.mapping == mapping]
+        matched = {name for found in read for one in meanings_of(found, mapping) if one for name in one.names}
+        values = [value for found in read for value in found.values]
+        names = list(dict.fromkeys(value.name for value in values))[:_COMPARED_NAMES_MAX]
+        for name in (one.name for one in mapping.fields if one.name not in matched):
+            similar = [one for one in names if one.endswith(name)] or difflib.get_close_matches(name, names, 1)
+            hint = f"; did you mean {similar[0]!r}?" if similar else ""
+            warnings.append(f"the declared field {name!r} matches none of these values{hint}")
+        is_joined = any((value.device or "").count("/") >= len(mapping.device) for value in values)
+        warnings += [
+            f"{text} joins all that it selects; for a device per record, use --device {across[1]}"
+            for text in mapping.device
+            if is_joined and (across := _ACROSS_RECORDS.fullmatch(text))
+        ]
+    return warnings
 
 
 def event_of(payload: bytes, topic: str) -> Event:
@@ -80,7 +126,14 @@ def preview(events: Sequence[Event], mappings: TopicMappings) -> list[Preview]:
 
 
 async def latest_events(
-    admin: KafkaAdmin, core: str, login: Login, *, topic_filter: str, streams: Sequence[str], count: int
+    admin: KafkaAdmin,
+    core: str,
+    login: Login,
+    *,
+    topic_filter: str,
+    streams: Sequence[str],
+    count: int,
+    site: str | None = None,
 ) -> list[Event]:
     """Return the last `count` events whose topics match, oldest first. Without `streams`, search all of the users'.
 
@@ -99,13 +152,13 @@ async def latest_events(
         found = []
         for stream, partitions in ranges.items():
             start = _starts(partitions, searched)
-            found += await _search(stream, start, topic_filter.split("/"), count, core=core, login=login)
+            found += await _search(stream, start, topic_filter.split("/"), count, site=site, core=core, login=login)
         if len(found) >= count or all(sum(span.events for span in one.values()) <= searched for one in ranges.values()):
             break
     if not found:
         where = f"the last {SEARCHED_EVENTS[-1]:,} events of {', '.join(ranges)}" if ranges else "any stream"
         raise RefusedError(
-            f"no topic matches {topic_filter!r} in {where}",
+            f"no topic matches {topic_filter!r}{f' at {site}' if site else ''} in {where}",
             hint="`tidegate tail STREAM` shows the topics; or give a payload as the argument",
         )
     return sorted(found, key=_arrival)[-count:]
@@ -146,7 +199,7 @@ def _starts(partitions: Mapping[int, _Span], searched: int) -> dict[int, int]:
 
 
 async def _search(
-    stream: str, start: Mapping[int, int], levels: list[str], count: int, *, core: str, login: Login
+    stream: str, start: Mapping[int, int], levels: list[str], count: int, *, site: str | None, core: str, login: Login
 ) -> list[Event]:
     found: list[Event] = []
     async with Consumer(
@@ -160,7 +213,8 @@ async def _search(
         mappings="ignored",
     ) as consumer:
         async for events in consumer.batches():
-            found += (event for event in events if filter_matches(levels, event.topic.split("/")))
+            of_site = (event for event in events if site is None or event.edge == site)
+            found += (event for event in of_site if filter_matches(levels, event.topic.split("/")))
             found = heapq.nlargest(count, found, key=_arrival)
     return found
 

@@ -19,13 +19,23 @@ from tidegate_cli.commands.framework import MAPPING_SECTION, command_group
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.terminal import printable, table
 from tidegate_cli.commands.tls_options import Command, Core, ask_core, declared, find_cluster, parameters_of, with_login
-from tidegate_wire.errors import ConfigError, UnreachableError
+from tidegate_cli.mapping_options import (
+    ENTRY_HELP,
+    as_options,
+    differences,
+    flag_of,
+    name_option,
+    options_of,
+    parse_entry,
+)
+from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 if TYPE_CHECKING:
     from tidegate.event import Event
     from tidegate.kafka_admin import KafkaAdmin
     from tidegate.mappings import TopicMapping
-    from tidegate_admin.mappings.changes import Change, MappingRegistry
+    from tidegate_admin.mappings.changes import MappingRegistry
+    from tidegate_admin.mappings.plan import Change, Plan
 
 T = TypeVar("T")
 
@@ -36,7 +46,8 @@ Examples:
   tidegate mapping list
 
 Tidegate reads the values in most payloads without settings. For the others, a mapping says where the records are, and
-their device, name, time, unit and quality. The sinks, the monitor and the SDK all apply the gateway's mappings.
+their device, name, time, unit and quality. It also says what a field means, and gives sensors their names.
+The sinks, the monitor and the SDK all apply the gateway's mappings.
 """
 
 LIST_HELP = """\b
@@ -51,17 +62,38 @@ SET_HELP = """\b
 Examples:
   tidegate mapping set 'plant/+/data' --records '$.items[*]' --name tag --value reading
   tidegate mapping set 'application/+/device/+/event/up' --device '$topic[3]' --keep 'object.*'
+  tidegate mapping set 'freezers/+' --merge --field 'temp error_codes=-196.6 from_unit=°F unit=°C'
   tidegate mapping set --toml mappings.toml
 
-Save a mapping. It replaces the whole mapping with the same filter. Everyone who may read events gets the right to read
-the mappings. Check it first with `tidegate mapping try`, which takes the same settings.
+Save a mapping. Without --merge, it replaces the whole mapping with the same filter, except for the names of sensors.
+Everyone who may read events gets the right to read the mappings. Check it first with `tidegate mapping try`, which
+takes the same settings.
+"""
+
+NAME_HELP = """\b
+Examples:
+  tidegate mapping name freezer --site shop-1 --topic rtl_433/events --source Nexus-TH,2,58
+  tidegate mapping name freezer --site shop-1 --topic zigbee2mqtt/probe-7
+
+Give a sensor a name at one site. The name becomes its device in SQL, alarms, frames and the monitor. When you replace
+the sensor, give the new one the same name, so that its history and alarms continue. `tidegate mapping try` shows a
+sensor's source and device.
+"""
+
+UNNAME_HELP = """\b
+Examples:
+  tidegate mapping unname freezer --site shop-1
+  tidegate mapping unname freezer --site shop-1 --source Nexus-TH,2,58
+
+Take a name away from all sensors that have it at one site, or from those that you select. A sensor that was replaced
+should keep its name, because `remap` would otherwise take its history out of that name.
 """
 
 REMOVE_HELP = """\b
 Examples:
   tidegate mapping remove 'plant/+/data'
 
-Remove the mapping with exactly this filter.
+Remove the mapping with exactly this filter. If another mapping then applies to a named sensor, the name moves there.
 """
 
 TRY_HELP = """\b
@@ -81,6 +113,20 @@ _NAMED_FILTERS_MAX: Final = 5
 
 OptionalCore = Annotated[str | None, get_args(Core)[1]]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object.")]
+Merge = Annotated[
+    bool, typer.Option("--merge", help="Keep the other settings of the mapping that now applies to the filter.")
+]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The sensor's name.", show_default=False)]
+Site = Annotated[str, typer.Option("--site", metavar="NAME", help="The sensor's site.", show_default=False)]
+Topic = Annotated[str, typer.Option("--topic", metavar="TOPIC", help="The sensor's topic.", show_default=False)]
+OptionalTopic = Annotated[str | None, get_args(Topic)[1]]
+Source = Annotated[
+    str | None, typer.Option("--source", metavar="TEXT", help="The id in its payloads, if sensors share the topic.")
+]
+Device = Annotated[
+    str | None,
+    typer.Option("--device", metavar="TEXT", help="Its client id or mapped device, if devices share the topic."),
+]
 TomlFile = Annotated[
     Path | None,
     typer.Option("--toml", metavar="FILE", help="A file of [[mapping]] tables, in place of the mapping settings."),
@@ -94,6 +140,8 @@ def make_app() -> typer.Typer:
     app.command("set", help=SET_HELP, short_help="Save a mapping.", cls=_built_on_use(_set))(lambda: None)
     app.command("list", help=LIST_HELP, short_help="List the mappings.")(with_login(_list))
     app.command("remove", help=REMOVE_HELP, short_help="Remove a mapping.")(with_login(_remove))
+    app.command("name", help=NAME_HELP, short_help="Name a sensor, or its replacement.")(with_login(_name))
+    app.command("unname", help=UNNAME_HELP, short_help="Take a sensor's name away.")(with_login(_unname))
     return app
 
 
@@ -122,6 +170,7 @@ def _with_settings(command: Command) -> Command:
 
     def run(**arguments: Any) -> None:
         given = {name: arguments.pop(parameter) for parameter, (name, _) in fields.items()}
+        given |= {name: [parse_entry(name, text) for text in given[name] or ()] for name in ENTRY_HELP}
         command(**arguments, settings={name: value for name, value in given.items() if value not in (None, [])})
 
     parameters = parameters_of(command)
@@ -130,48 +179,31 @@ def _with_settings(command: Command) -> Command:
         is_repeated = get_origin(field.annotation) is tuple
         kinds = (field.annotation, *get_args(field.annotation))
         choices = [choice for kind in kinds if get_origin(kind) is Literal for choice in get_args(kind)]
+        description, is_switch = ENTRY_HELP.get(name, field.description), bool in kinds
         option = typer.Option(
-            _flag(name),
-            metavar="|".join(choices) or "TEXT",
-            help=f"{field.description} May be repeated." if is_repeated else field.description,
+            f"{flag_of(name)}/{flag_of(f'no_{name}')}" if is_switch else flag_of(name),
+            metavar="'NAME KEY=VALUE...'" if name in ENTRY_HELP else "|".join(choices) or "TEXT",
+            help=f"{description} May be repeated." if is_repeated else description,
             rich_help_panel=MAPPING_SECTION,
             show_default=False,
         )
-        annotation: Any = Annotated[(list[str] if is_repeated else str) | None, option]
+        annotation: Any = Annotated[(list[str] if is_repeated else bool if is_switch else str) | None, option]
         parameters[parameter] = template.replace(name=parameter, annotation=annotation, default=None)
     return declared(run, command, parameters.values())
 
 
-def _flag(setting: str) -> str:
-    return f"--{setting.replace('_', '-')}"
-
-
-def _as_options(mapping: TopicMapping) -> str:
-    """The settings as they are typed after `tidegate mapping set FILTER`."""
-    words = [
-        word
-        for name, given in mapping.to_dict().items()
-        if name != "topic"
-        for value in (given if isinstance(given, list) else [given])
-        for word in (_flag(name), value)
-    ]
-    return " ".join(f'"{word}"' if _is_plain_constant(word) else shlex.quote(word) for word in words)
-
-
-def _is_plain_constant(word: str) -> bool:
-    """Whether double quotes keep a word with single quotes as it is, which reads better than `shlex.quote`."""
-    return "'" in word and not set(word) & set('"$`\\!')
-
-
-def _given_mappings(topic: str | None, settings: dict[str, Any], toml: Path | None) -> list[TopicMapping]:
+def _edit(topic: str, settings: dict[str, Any], toml: Path | None, *, merge: bool) -> Callable[[Plan], None]:
+    """Return what the options do to the mappings. Whatever needs no saved mapping is checked now."""
     from tidegate.mappings import TopicMapping
     from tidegate_admin.mappings.toml_file import read_toml
 
-    if toml is not None and settings:
-        raise USAGE_ERROR(f"give either --toml or {_flag(min(settings))}")
-    if toml is not None:
-        return read_toml(toml)
-    return [] if topic is None else [TopicMapping.parse({"topic": topic, **settings})]
+    if toml is not None and (settings or merge):
+        raise USAGE_ERROR(f"give either --toml or {flag_of(min(settings, default='merge'))}")
+    if merge:
+        TopicMapping.parse({"topic": topic})
+        return lambda plan: plan.merge(topic, settings)
+    given = [TopicMapping.parse({"topic": topic, **settings})] if toml is None else read_toml(toml)
+    return lambda plan: plan.replace(given)
 
 
 def _list(
@@ -191,7 +223,7 @@ def _list(
     elif as_toml:
         typer.echo(to_toml(mappings), nl=False)
     elif mappings:
-        typer.echo(table(("topic filter", "settings"), [(one.topic, _as_options(one)) for one in mappings]))
+        typer.echo(table(("topic filter", "settings"), [(one.topic, as_options(one)) for one in mappings]))
     else:
         say("the gateway has no mappings; `tidegate mapping try --topic FILTER` shows how events are read without one")
 
@@ -201,6 +233,7 @@ def _set(
         str | None, typer.Argument(metavar="[FILTER]", help="The MQTT topic filter.", show_default=False)
     ] = None,
     *,
+    merge: Merge = False,
     toml: TomlFile = None,
     as_json: AsJson = False,
     settings: dict[str, Any],
@@ -209,8 +242,8 @@ def _set(
 ) -> None:
     if (topic is None) == (toml is None):
         raise USAGE_ERROR("give either a topic filter or --toml FILE")
-    mappings = _given_mappings(topic, settings, toml)
-    _show_changes(_ask(core, login, lambda registry: registry.save(mappings)), as_json=as_json)
+    edit = _edit(topic or "", settings, toml, merge=merge)
+    _show_changes(_ask(core, login, lambda registry: registry.change(edit)), as_json=as_json)
 
 
 def _remove(
@@ -220,10 +253,60 @@ def _remove(
     core: Core,
     login: LoginOptions,
 ) -> None:
-    _show_changes([_ask(core, login, lambda registry: registry.remove(topic))], as_json=as_json)
+    _show_changes(_ask(core, login, lambda registry: registry.change(lambda plan: plan.remove(topic))), as_json=as_json)
 
 
-def _show_changes(changes: Sequence[Change], *, as_json: bool) -> None:
+def _name(
+    name: Name,
+    *,
+    site: Site,
+    topic: Topic,
+    source: Source = None,
+    device: Device = None,
+    as_json: AsJson = False,
+    core: Core,
+    login: LoginOptions,
+) -> None:
+    from tidegate.mappings import TopicMapping
+    from tidegate_admin.mappings.name_check import check_name
+
+    entry = {"name": name, "site": site, "topic": topic, "device": device, "source": source}
+    (sensor,) = TopicMapping.parse({"topic": topic, "sensors": [entry]}).sensors
+
+    async def save(registry: MappingRegistry) -> tuple[Change, list[TopicMapping]]:
+        (change,) = await registry.change(lambda plan: plan.name(sensor))
+        assert change.after is not None
+        await check_name(registry, change.after, sensor)
+        return change, await registry.mappings()
+
+    change, mappings = _ask(core, login, save)
+    named = {one: one.topic or m.topic for m in mappings for one in m.sensors if (one.name, one.site) == (name, site)}
+    if sensor not in named:
+        raise RefusedError("another command changed the mapping at the same time", hint="run this command again")
+    for other in named:
+        if other != sensor:
+            say(printable(f"note: the sensor shares its name and history with {name_option(other)}"))
+    _show_changes([change], as_json=as_json, site=site, topics=list(dict.fromkeys(named.values())))
+
+
+def _unname(
+    name: Name,
+    *,
+    site: Site,
+    topic: OptionalTopic = None,
+    source: Source = None,
+    device: Device = None,
+    as_json: AsJson = False,
+    core: Core,
+    login: LoginOptions,
+) -> None:
+    selector = site, topic, device, source
+    changes = _ask(core, login, lambda registry: registry.change(lambda plan: plan.unname(name, selector)))
+    _show_changes(changes, as_json=as_json, site=site)
+
+
+def _show_changes(changes: Sequence[Change], *, as_json: bool, site: str = "", topics: Sequence[str] = ()) -> None:
+    """`site` and `topics` select the events to remap. By default, those are all events of the changed mappings."""
     if as_json:
         rows = [
             {
@@ -236,13 +319,18 @@ def _show_changes(changes: Sequence[Change], *, as_json: bool) -> None:
         typer.echo(json.dumps({"changes": rows}))
         return
     changed = [change for change in changes if change.after is None or change.before != change.after]
+    kept = {sensor for change in changes if change.after for sensor in change.after.sensors}
     for change in changes:
         outcome = "unchanged" if change not in changed else "removed" if change.after is None else "saved"
-        earlier = _as_options(change.before) if change.before is not None and change in changed else ""
+        earlier = " ".join(options_of(change.before).values()) if change.before and not change.after else ""
         say(printable(f"{change.topic}: {outcome}" + (f"; it was {earlier}" if earlier else "")))
+        for line in differences(change.before, change.after, kept) if change.before else ():
+            say(printable(f"  {line}"))
     if changed:
-        can_name = len(changed) <= _NAMED_FILTERS_MAX and all(change.topic.isprintable() for change in changed)
-        only = [word for change in changed for word in ("--topic", change.topic)] if can_name else []
+        topics = topics or [change.topic for change in changed]
+        can_name = len(topics) <= _NAMED_FILTERS_MAX and all(topic.isprintable() for topic in topics)
+        only = [word for topic in topics for word in ("--topic", topic)] if can_name else []
+        only += ["--site", site] if site and site.isprintable() else []
         say("this applies to new events; to apply it to those in PostgreSQL too, run this with each sink's settings:")
         say(
             f"  sudo tidegate sink postgres remap --config /etc/tidegate/sink-postgres.toml {shlex.join(only)}".rstrip()
@@ -264,6 +352,7 @@ def _try(
         typer.Option("--stream", metavar="NAME", help="Search only this stream for them; may be repeated."),
     ] = None,
     count: Annotated[int, typer.Option(min=1, max=_EVENTS_MAX, help="How many of the latest events to read.")] = 3,
+    merge: Merge = False,
     toml: TomlFile = None,
     as_json: AsJson = False,
     settings: dict[str, Any],
@@ -271,23 +360,28 @@ def _try(
     login: LoginOptions,
 ) -> None:
     from tidegate.mappings import TopicMappings
-    from tidegate_admin.mappings.preview import event_of, preview
+    from tidegate_admin.mappings.plan import Plan
+    from tidegate_admin.mappings.preview import event_of, preview, warnings_about
     from tidegate_cli.mapping_report import json_report, text_report
 
-    if (content := _payload(payload, file, has_topic=topic is not None)) is not None:
+    content = _payload(payload, file, has_topic=topic is not None)
+    edit = _edit(topic or "#", settings, toml, merge=merge) if settings or toml else None
+    if content is not None:
         events = [event_of(content, topic or "")]
-        mappings = _given_mappings((topic or "#") if settings else None, settings, toml)
-        if toml is not None and topic is None:
-            raise USAGE_ERROR("--toml needs --topic, which chooses one of its mappings")
-        if topic is not None and not mappings:
-            mappings = _saved_if_any(core, login)
+        if (toml or merge) and topic is None:
+            raise USAGE_ERROR(f"{'--toml' if toml else '--merge'} needs --topic, which chooses the mapping")
+        saved = _saved_if_any(core, login) if topic is not None and (merge or edit is None) else []
     else:
         assert topic is not None
-        drafts = _given_mappings(topic if settings else None, settings, toml)
         saved, events = _latest(core, login, topic, streams or (), count)
-        mappings = [*saved, *drafts]
-    previews = preview(events, TopicMappings(mappings))
-    typer.echo(json_report(previews) if as_json else text_report(previews))
+    plan = Plan(saved)
+    if edit is not None:
+        edit(plan)
+    previews = preview(events, TopicMappings(plan.mappings.values()))
+    warnings = warnings_about(previews)
+    typer.echo(json_report(previews, warnings) if as_json else text_report(previews))
+    for warning in () if as_json else warnings:
+        say(printable(f"warning: {warning}"))
     if not as_json and any(problem.needs_attention for one in previews for problem in one.problems):
         say("some readings are missing; try the mapping settings that `tidegate mapping try -h` lists")
 

@@ -26,7 +26,7 @@ from tidegate.values import values_of
 from tidegate_wire.mappings import MAPPINGS_STREAM
 
 PAGE = manual("data/mappings")
-(PAYLOAD,) = programs_of(PAGE, "json")
+PAYLOAD, RADIO = programs_of(PAGE, "json")
 SETTINGS = "--records '$.items[*]' --name pt --value reading"
 
 
@@ -93,6 +93,7 @@ def first_event(**options):
 @pytest.mark.slow
 @pytest.mark.parametrize("running", ["own"], indirect=True)  # the page shows the newest event of all streams
 def test_the_page_is_true(office):
+    office.produce("events", RADIO, "rtl_433", "rtl_433/events")
     steps = [
         step.partition("\n")[::2]
         for block in programs_of(PAGE, "console")
@@ -149,7 +150,7 @@ def test_a_table_applies_a_change_to_the_events_that_it_has(office):
 @pytest.mark.slow
 def test_a_record_that_cannot_be_parsed_is_reported_and_blocks_nothing(office):
     office.run(f"mapping set 'plant/#' {SETTINGS}")
-    bad = {"a": b"\xff", "b": b'{"version": 2}', "c/#/d": b'{"version": 1, "mapping": {}}'}
+    bad = {"a": b"\xff", "b": b'{"version": 3, "mapping": {}}', "c/#/d": b'{"version": 1, "mapping": {}}'}
     bad["\x1b[2J"] = b'{"version": 1, "mapping": {"\\u001b": 1}}'
     for key, value in bad.items():
         office.produce(MAPPINGS_STREAM, value, key)
@@ -200,7 +201,8 @@ def test_what_list_prints_as_toml_can_be_saved_and_a_wrong_file_saves_nothing(of
     assert office.run(f"mapping set --toml {file}").stderr.startswith("a/+: unchanged\nb: saved\n")
     shown = office.run("mapping list").stdout.splitlines()[1]
     assert office.run(f"mapping set {shown}").stderr == "a/+: unchanged\n"
-    assert office.run("""mapping try '{"x": 1, "z": 2}' --topic a/1""").stdout.split()[-6:-3] == ["x", "1", "°C"]
+    *_, row, unread = office.run("""mapping try '{"x": 1, "z": 2}' --topic a/1""").stdout.splitlines()
+    assert (row.split()[1:4], unread.startswith("not read: z = 2")) == (["x", "1", "°C"], True)
 
 
 @pytest.mark.slow
@@ -213,6 +215,62 @@ def test_try_finds_the_latest_events_of_a_rare_topic_and_keeps_its_sensors_apart
     found = {one["field"]: one["value"] for event in events for one in event["values"] if one["field"].endswith("c")}
     assert found == {"TH,41/c": 1, "TH,42/c": 2}
     assert "no topic matches" in office.run("mapping try --topic other --stream events", code=4).stderr
+
+
+@pytest.mark.slow
+def test_declarations_survive_each_listing_and_set_shows_what_it_replaces(office, tmp_path):
+    field = shlex.quote("""'Oven Temp' error_codes='-127,"no, really",0x7FFF' scale=1/60""")
+    office.run(f"mapping set a --source '$none' --no-per-client --no-guess --field {field} --sensor 'x site=s'")
+    fields = [{"name": "Oven Temp", "error_codes": [-127, "no, really", "0x7FFF"], "scale": "1/60"}]
+    names = {"topic": "a", "sensors": [{"name": "x", "site": "s"}]}
+    saved = names | {"source": "$none", "per_client": False, "guess": False, "fields": fields}
+    assert json.loads(office.run("mapping list --json").stdout) == {"mappings": [saved]}
+    (tmp_path / "file").write_text(office.run("mapping list --toml").stdout)
+    for again in (f"--toml {tmp_path / 'file'}", office.run("mapping list").stdout.splitlines()[1]):
+        assert office.run(f"mapping set {again}").stderr == "a: unchanged\n"
+    assert "a: saved\n  dropped: --no-guess\nthis" in office.run("mapping set a --merge --guess").stderr
+    printed = office.run("mapping set a --per-client").stderr
+    assert "dropped: --source '$none'\n  changed: --no-per-client to --per-client\n  dropped: --field" in printed
+    assert json.loads(office.run("mapping list --json").stdout) == {"mappings": [names | {"per_client": True}]}
+
+
+@pytest.mark.slow
+def test_a_name_that_fits_no_sensor_or_several_gets_a_warning(office):
+    stream = office.core.new_stream(1)
+    for client, sensor in (("hub-1", 1), ("hub-2", 1), ("hub-2", 2)):
+        office.produce(stream, json.dumps({"model": "TH", "id": sensor, "c": 4}), client, "radio")
+    for options, words in {
+        "--source TH,3": "recent sources are: TH,2 TH,1",
+        "--source TH,2 --device hub-0": "recent devices are: hub-2.",
+        "--source TH,1 --device hub-1": "from another client, hub-2.",
+        "--source TH,2 --site other": "check --site",
+        "": "fits several sensors",
+    }.items():
+        assert words in office.run(f"mapping name x --site plant-7 --topic radio {options}").stderr
+
+
+@pytest.mark.slow
+def test_the_names_of_ten_thousand_sites_reach_a_consumer(office, tmp_path):
+    entry = '[[mapping.sensors]]\nname="walk-in freezer"\nsite="shop-{0}"\ntopic="{1}"\nsource="Nexus-TH,2,{0}"\n'
+    topic = "plant/radio/rtl_433/receiver/events"
+    (tmp_path / "file").write_text('[[mapping]]\ntopic="#"\n' + "".join(entry.format(n, topic) for n in range(10_000)))
+    office.run(f"mapping set --toml {tmp_path / 'file'}")
+    mapping = first_event(core=office.core.address)[0].mappings.find(topic)
+    assert mapping.sensor_name("shop-9999", topic, "hub", ["Nexus-TH,2,9999"]) == "walk-in freezer"
+
+
+def test_try_explains_each_missing_number_and_a_setting_that_does_not_fit():
+    payload = json.dumps({"l": [{"id": "a", "v": -127}, {"id": "b", "v": 1, "q": "Bad"}], "rssi": -70})
+    options = "--field 'l.a error_codes=-127' --field 'b min=0' --ignore rssi --device 'l[*].id'"
+    words = ["mapping", "try", payload, *shlex.split(options)]
+    report = json.loads(in_process(*words, "--json").stdout)
+    (event,) = report["events"]
+    assert [one["reason"] for one in event["values"]] == ["It is an error code.", "Its quality is bad."]
+    assert [(one["path"], one["raw"]) for one in event["unread"]] == [("rssi", -70)]
+    assert [one.rpartition(" ")[2] for one in report["warnings"]] == ["'l.b'?", "id"]
+    printed = in_process(*words).output
+    assert "not read: rssi = -70: " in printed
+    assert "warning: the declared field 'b' matches none" in printed
 
 
 def test_a_payload_is_tried_without_a_gateway_from_an_argument_a_file_or_stdin(tmp_path):
@@ -238,6 +296,11 @@ def test_a_devices_text_is_escaped():
         ("try 1 --topic 'a/#'", "is a filter"),
         ("try 1 --records '$['", "not a JSONPath"),
         ("try --file /missing", "can't be read"),
+        ("try 1 --field value", "no settings follow"),
+        ("try 1 --field 'Oven Temp min=1'", "'Temp' is not KEY=VALUE"),
+        ("try 1 --field 'value scael=2'", "did you mean scale?"),
+        ("try 1 --merge --source id", "--merge needs --topic"),
+        ("name x --site s --topic 'a/+' --core 127.0.0.1:1", "is a filter"),
         ("try --topic a", "--core"),
         ("set 'a/#/b' --core 127.0.0.1:1", "topic: "),
         ("set --core 127.0.0.1:1", "either a topic filter or --toml"),
@@ -250,4 +313,5 @@ def test_a_mistake_is_explained_before_anything_connects(line, words):
 
 def test_every_setting_of_a_mapping_is_an_option():
     flags = set(re.findall(r"^  --([\w-]+)", in_process("mapping", "set", "-h").stdout, re.MULTILINE))
-    assert flags >= {name.replace("_", "-") for name in TopicMapping.model_fields} - {"topic"}
+    singular = {"fields": "field", "sensors": "sensor"}
+    assert flags >= {singular.get(name, name).replace("_", "-") for name in TopicMapping.model_fields} - {"topic"}

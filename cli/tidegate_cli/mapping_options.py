@@ -1,0 +1,106 @@
+"""Writes a mapping's settings as command-line options, and parses the options that hold a whole entry."""
+
+from __future__ import annotations
+
+import csv
+import io
+import shlex
+from collections.abc import Collection, Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate.mappings import NamedSensor, TopicMapping
+
+ENTRY_HELP: Final = {
+    "fields": "What a field means, such as 'temp* error_codes=-1270,ERR scale=0.1 unit=°C min=-40 max=85'. "
+    "The error_codes are as the device sends them. Then scale and offset apply, and from_unit=°F converts to unit. "
+    "min and max limit the result.",
+    "sensors": "A sensor's name, such as 'freezer site=shop-1 topic=rtl/events source=TH,58'. "
+    "`tidegate mapping name` adds one and checks it.",
+}
+_LISTED_NAMES_MAX: Final = 20
+
+
+def flag_of(setting: str) -> str:
+    """Return the option for a setting."""
+    return f"--{setting.removesuffix('s') if setting in ENTRY_HELP else setting.replace('_', '-')}"
+
+
+def parse_entry(setting: str, text: str) -> dict[str, Any]:
+    """Parse `NAME KEY=VALUE ...`, which is quoted as in a shell, or raise `ConfigError`."""
+    flag = flag_of(setting)
+    hint = f"write {flag} 'NAME KEY=VALUE KEY=VALUE', with double quotes around a name or a value that has spaces"
+    try:
+        return _entry_of(*shlex.split(text))
+    except (ValueError, csv.Error) as error:
+        raise ConfigError(f"{flag} {text!r}: {error}", hint=hint) from None
+
+
+def _entry_of(name: str = "", *words: str) -> dict[str, Any]:
+    if not words:
+        raise ValueError("no settings follow the name")
+    entry: dict[str, Any] = {"name": name}
+    for key, is_pair, value in (word.partition("=") for word in words):
+        if not is_pair or key in entry:
+            raise ValueError(f"{key!r} is given twice" if is_pair else f"{key!r} is not KEY=VALUE")
+        entry[key] = next(csv.reader([value])) if key == "error_codes" else value
+    return entry
+
+
+def as_options(mapping: TopicMapping) -> str:
+    """Return the settings as they are typed after `tidegate mapping set FILTER`. Many names are only counted."""
+    if len(mapping.sensors) > _LISTED_NAMES_MAX:
+        names = [f"# {len(mapping.sensors):,} names of sensors, which --toml lists"]
+    else:
+        names = [name_option(one) for one in mapping.sensors]
+    return " ".join([*options_of(mapping).values(), *names])
+
+
+def options_of(mapping: TopicMapping) -> dict[str, str]:
+    """Return the options for each setting and each field, without the names of sensors."""
+    options: dict[str, str] = {}
+    for setting, given in mapping.model_dump(mode="json", exclude_defaults=True, exclude={"topic", "sensors"}).items():
+        flag = flag_of(setting)
+        if setting == "fields":
+            options |= {f"field {entry['name']}": f"{flag} {_entry_text(entry)}" for entry in given}
+        elif isinstance(given, bool):
+            options[setting] = flag if given else flag_of(f"no_{setting}")
+        else:
+            values = given if isinstance(given, list) else [given]
+            options[setting] = " ".join(f"{flag} {_quoted(value)}" for value in values)
+    return options
+
+
+def name_option(sensor: NamedSensor) -> str:
+    """Return the option that gives a sensor its name."""
+    return f"--sensor {_entry_text(sensor.model_dump(exclude_defaults=True))}"
+
+
+def differences(before: TopicMapping, after: TopicMapping | None, kept: Collection[NamedSensor]) -> Iterator[str]:
+    """Describe each setting that is dropped or changed, and each name that is not among those `kept`."""
+    if after is not None:
+        now = options_of(after)
+        for setting, option in options_of(before).items():
+            if now.get(setting) != option:
+                yield f"changed: {option} to {now[setting]}" if setting in now else f"dropped: {option}"
+    yield from (f"dropped: {name_option(one)}" for one in before.sensors if one not in kept)
+
+
+def _entry_text(entry: dict[str, Any]) -> str:
+    pairs = [f"{key}={_word(value)}" for key, value in entry.items() if key != "name"]
+    return _quoted(" ".join([_word(entry["name"]), *pairs]))
+
+
+def _word(value: object) -> str:
+    if isinstance(value, list):
+        csv.writer(line := io.StringIO(), lineterminator="").writerow(value)
+        value = line.getvalue()
+    text = str(value)
+    return shlex.quote(text) if set(text) & set(" \t\r\n'\"\\") else text
+
+
+def _quoted(word: str) -> str:
+    """Double quotes around a word with single quotes read better than `shlex.quote`, if they keep it as it is."""
+    return f'"{word}"' if "'" in word and not set(word) & set('"$`\\!') else shlex.quote(word)
