@@ -11,9 +11,9 @@ T0 = NOW_S - 600
 ISO_T0 = "2027-01-15T07:50:00Z"
 
 
-def read(payload, *, topic="plant/oven/data", event_s=NOW_S, received_s=NOW_S, **mapping):
+def event_of(payload, *, topic="plant/oven/data", event_s=NOW_S, received_s=NOW_S, **mapping):
     text = payload if isinstance(payload, str | bytes) else json.dumps(payload)
-    event = Event(
+    return Event(
         stream="events",
         partition=0,
         offset=0,
@@ -23,7 +23,10 @@ def read(payload, *, topic="plant/oven/data", event_s=NOW_S, received_s=NOW_S, *
         headers=[("topic", topic.encode()), ("received", b"%d" % (received_s * 1000))],
         mappings=TopicMappings([TopicMapping.parse({"topic": "#"} | mapping)]) if mapping else None,
     )
-    return read_values(event)
+
+
+def read(payload, **more):
+    return read_values(event_of(payload, **more))
 
 
 def told(payload, **more):

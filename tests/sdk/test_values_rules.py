@@ -99,7 +99,9 @@ def test_a_tags_series_does_not_depend_on_its_position_or_on_the_other_tags():
         ({"quality": 24}, "bad"),
         ({"quality": "84"}, "uncertain"),
         ({"quality": 0}, "bad; !quality"),
-        ({"quality": 77}, "uncertain; !quality"),
+        ({"quality": 17}, "uncertain; !quality"),
+        ({"quality": 516}, "uncertain; !quality"),
+        ({"quality": 77}, "7; c/quality=77; !quality"),
         ({"q": False}, "bad"),
         ({"StatusCode": 0}, "7"),
         ({"StatusCode": 0x808C0000}, "bad"),
@@ -221,7 +223,7 @@ def test_an_implausible_number_is_bad():
 
 KEYS = st.sampled_from(
     "id name n value v values data ts t time dt q quality StatusCode Code unit units TempUnit tags device header "
-    f"columns interval model channel seconds c {ISO_T0}".split()
+    f"columns interval fields type input status created_at model channel seconds c {ISO_T0}".split()
 )
 LEAVES = st.sampled_from([T0, T0 + 1, ISO_T0, "2027-01-15T08:50:00", "[1]", '{"a":1}', "", "a", "\0", "٣", 10**400, 0])
 DOCUMENTS = st.recursive(
@@ -233,6 +235,7 @@ PATHS = st.sampled_from(["id", "ts", "value", "@", "[0]", "$.name", "$key", "$to
 MAPPINGS = st.just({}) | st.fixed_dictionaries(
     {},
     optional=dict.fromkeys(("device", "name", "value", "time", "time_offset", "unit", "quality"), PATHS)
+    | {"guess": st.booleans()}
     | {"records": st.sampled_from(["$", "$.*", "$..*", "values", "$[?@.v > 1]"]), "time_zone": st.just("Asia/Tokyo")},
 )
 

@@ -8,6 +8,7 @@ mapped                    the operator's mapping
 documents, tables         the built-in rules for objects and lists
 identity, source          which sensor a record, or a whole payload, is from
 descriptions              an object's time, unit and quality
+clocks                    devices whose time is steadily off
 collector                 limits, and plausible times and numbers
 keys, scalars             the usual spellings of keys, and of single fields
 """

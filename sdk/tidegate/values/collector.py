@@ -11,15 +11,17 @@ from tidegate.event import Event
 from tidegate.mappings import EVENT_TIME, TopicMapping, name_pattern
 from tidegate.values.keys import spelling_of
 from tidegate.values.model import (
+    LAG_MS_MIN,
     NAME_CHARS_MAX,
     TEXT_CHARS_MAX,
+    WHOLE_PAYLOAD,
     DeviceValue,
     PayloadValues,
     Problem,
     ProblemKind,
     Value,
 )
-from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of, time_ms_of
+from tidegate.values.scalars import MAYBE_THOUSANDS, NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of, time_ms_of
 from tidegate_wire.sparkplug.message import Metric, Quality
 from tidegate_wire.uplink.device_time import AGE_MS_MAX, SKEW_MS_MAX
 
@@ -71,20 +73,28 @@ def quoted(name: str) -> str:
 class Collector(PayloadValues):
     """The values so far."""
 
-    mapping: TopicMapping | None = None
-    uses_own_times = True
+    guesses: bool
+    """Whether the keys of a payload have roles that neither its format nor the mapping declares."""
+    point_fields: object = None
+    """The fields of the line, or of Telegraf's object, that is being read."""
+    has_near_time = False
+    """Whether a time in the payload is close to the event's."""
+    uses_own_times: bool
     """Whether a time in the payload counts."""
-    is_full = False
+    is_full: bool
     """Whether a limit on the number of values has left something out."""
 
     def __init__(self, event: Event, mapping: TopicMapping | None, values_max: int) -> None:
         self.values = []
+        self.is_full = self.is_mapped = False  # an instance's own attributes are faster to read
+        self.mapping, self.guesses, self.uses_own_times = mapping, True, True
         self.event = event
         self.values_max = values_max
         self.items_left = _ITEMS_PER_VALUE * values_max
         time_ms = event.event_time_ms
         if mapping is not None:
-            self.mapping, self.is_mapped, self.uses_own_times = mapping, True, mapping.time != EVENT_TIME
+            self.is_mapped, self.uses_own_times = True, mapping.time != EVENT_TIME
+            self.guesses = mapping.guess
         if not 0 <= time_ms < TIME_MS_END:
             time_ms = min(max(event.receive_time_ms or 0, 0), TIME_MS_END - 1)
             self.report("time", "The event's time is implausible, so its values have the time of its arrival.")
@@ -94,6 +104,10 @@ class Collector(PayloadValues):
         """Note a problem, unless there is one of its kind."""
         if all(problem.kind != kind for problem in self.problems):
             self.problems += (Problem(kind, detail),)
+
+    def hint(self, key: str, doubt: str, setting: str) -> None:
+        """Suggest a mapping for a field whose meaning is not certain."""
+        self.report("hint", f"{quoted(key)} {doubt}. If that is wrong, set `{setting}` in a mapping.")
 
     def leave_out(self, raw: object, reason: str) -> None:
         """State why the numbers in a field give no value. Only the reader of `unread_numbers` keeps that."""
@@ -142,12 +156,19 @@ class Collector(PayloadValues):
                 self.values.append(value := new(DeviceValue, fields))
                 value.device = scope.device
 
-    @staticmethod
-    def _number_and_unit(name: str, raw: Any, scope: Scope) -> tuple[float | None, str | None]:
+    def _number_and_unit(self, name: str, raw: Any, scope: Scope) -> tuple[float | None, str | None]:
         is_text = isinstance(raw, str) and scope.metric is None and len(raw) <= TEXT_CHARS_MAX
         number, unit = number_and_unit_of(raw) if is_text else (number_of(raw), None)
-        if is_text and number is not None and raw.isdecimal() and len(raw) % 2 == 0 and _HEXADECIMAL.search(name):
-            return None, None
+        if is_text and number is not None:
+            if self.guesses and raw.isdecimal() and len(raw) % 2 == 0 and _HEXADECIMAL.search(name):
+                return None, None
+            if "," in raw and not (self.mapping and self.mapping.separator == ";"):
+                if MAYBE_THOUSANDS.match(raw):
+                    self.report("ambiguous", f"The comma in {raw!r} of {quoted(name)} may mark decimals or thousands.")
+                    number = None
+                elif unit is None:
+                    setting = "columns" if name == WHOLE_PAYLOAD else "ignore"
+                    self.hint(name, "is read as one number with a decimal comma, and not as a list", setting)
         unit = unit or scope.unit
         if unit is None and scope.field_units and (number is not None or not is_text):
             key = spelling_of(name.rpartition(".")[2].rpartition("/")[2])
@@ -176,7 +197,18 @@ class Collector(PayloadValues):
         """Return the time in a field, in the mapping's zone and format."""
         if (mapping := self.mapping) is None:
             return time_ms_of(raw)
-        return time_ms_of(raw, ZoneInfo(mapping.time_zone) if mapping.time_zone else None, mapping.time_format)
+        if mapping.time_zone is None:
+            return time_ms_of(raw, None, mapping.time_format)
+        latest_ms = (self.event.receive_time_ms or self.time_ms) + _RECORD_SKEW_MS_MAX
+        return time_ms_of(raw, ZoneInfo(mapping.time_zone), mapping.time_format, latest_ms)
+
+    def note_time(self, time_ms: int) -> None:
+        """Keep `lag_ms` at that of the payload's nearest time. A mapping that shifts the times has settled it."""
+        lag_ms = self.time_ms - time_ms
+        if -LAG_MS_MIN < lag_ms < LAG_MS_MIN or (self.mapping and self.mapping.time_offset):
+            self.has_near_time, self.lag_ms = True, 0
+        elif not self.has_near_time and self.time_ms >= _SET_CLOCK_MS_MIN:
+            self.lag_ms = min(lag_ms, self.lag_ms or lag_ms, key=abs)
 
     def is_plausible(self, time_ms: int, *, is_record: bool, ahead_ms_max: int = _RECORD_SKEW_MS_MAX) -> bool:
         """Whether a device can have measured at this time.
@@ -196,6 +228,8 @@ class Collector(PayloadValues):
         """Return the time that a format or a mapping declares, unless it lies in the future or before 1970."""
         if time_ms is None:
             return self.time_ms
+        if not self.has_near_time and 0 <= time_ms < TIME_MS_END:
+            self.note_time(round(time_ms))
         if 0 <= time_ms <= self.time_ms or (
             0 <= time_ms < TIME_MS_END and self.is_plausible(round(time_ms), is_record=True, ahead_ms_max=_DAY_MS)
         ):

@@ -16,7 +16,7 @@ from pydantic_core import from_json
 from tidegate.event import Event
 from tidegate.values.line_protocol import points_of
 from tidegate.values.model import TEXT_CHARS_MAX
-from tidegate.values.scalars import time_ms_of
+from tidegate.values.scalars import number_and_unit_of, time_ms_of
 from tidegate.values.standards import is_senml
 
 _CBOR_MAGIC: Final = b"\xd9\xd9\xf7"
@@ -32,7 +32,7 @@ _STRING_OR_NOT_A_NUMBER: Final = re.compile(
     r'"(?:[^"\\]++|\\.)*+"?|(?<=[:,\[])\s*+([-+]?(?:nan(?:\(ind\))?|inf(?:inity)?|ovf))(?=\s*+[,}\]])', re.IGNORECASE
 )
 """What printf and Arduino's print make of a failed reading."""
-_PAIR: Final = re.compile(r"([^\W\d][\w.]*+)[=|]([^\s,;&|=]++)(?:[\s,;&|]++|\Z)")
+_PAIR: Final = re.compile(r"([^\W\d][\w.]*+)[=|]([-+]?[0-9.]++,[0-9]++(?![^\s;&|])|[^\s,;&|=]++)(?:[\s,;&|]++|\Z)")
 NOTHING: Final = object()
 
 
@@ -59,14 +59,37 @@ def _pairs_of(text: str) -> dict[str, str] | None:
 
 
 def rows_of(payload: bytes, columns: tuple[str, ...], separator: str) -> list[dict[str, str]] | None:
-    """Decode lines of separated values. Return None if a line has another number of them."""
+    """Decode lines of separated values. Return None if a line or the header does not fit the columns."""
     text = payload.rstrip(b"\0").decode("utf-8-sig", "replace").strip("\r\n")
     try:
         rows = csv.reader(io.StringIO(text, newline=""), delimiter=separator)
-        cells = ([cell.strip() for cell in row] for row in rows if row)
-        return [dict(zip(columns, row, strict=True)) for row in cells if tuple(row) != columns]
+        lines = [[cell.strip() for cell in row] for row in rows if row]
+        known = {name.casefold(): name for name in columns}
+        names, records, wanted = list(columns), [], set(columns)
+        for line in lines:
+            header = [cell if cell in wanted else known.get(cell.casefold(), cell) for cell in line]
+            if set(header) == wanted:
+                names = header
+            elif line is lines[0] and len(lines) > 1 and wanted.intersection(header) and not any(map(_is_number, line)):
+                names = _names_under(header, columns)
+            else:
+                records.append(dict(zip(names, line, strict=True)))
     except (csv.Error, ValueError):
         return None
+    return records
+
+
+def _is_number(cell: str) -> bool:
+    return number_and_unit_of(cell)[0] is not None
+
+
+def _names_under(header: list[str], columns: tuple[str, ...]) -> list[str]:
+    """A header may have more or fewer columns than the mapping, or the mapping may rename some in their places."""
+    if len(cells := set(header)) == len(header) and (cells.issubset(columns) or cells.issuperset(columns)):
+        return header
+    if all(cell == name or cell not in columns for cell, name in zip(header, columns, strict=True)):
+        return list(columns)
+    raise ValueError("the header contradicts the columns")
 
 
 def cbor_document(event: Event) -> Any:

@@ -20,13 +20,15 @@ from tidegate.values.collector import Collector, Scope, new, quoted
 from tidegate.values.descriptions import rated, timed, unit_in, with_field_units
 from tidegate.values.identity import (
     Label,
+    counts,
     free_texts,
-    label_of,
+    labels_of,
     possible_names,
 )
-from tidegate.values.keys import LAYOUTS, Layout, cleaned
+from tidegate.values.keys import LAYOUTS, NO_ROLES, Layout, cleaned, ends_in_place, ends_in_remark, spelling_of
+from tidegate.values.line_protocol import is_point
 from tidegate.values.model import LEVELS_MAX, NAME_CHARS_MAX, WHOLE_PAYLOAD, Value
-from tidegate.values.scalars import NUMBER_END, NUMBER_START, NUMBER_TINY, is_local_time, number_of
+from tidegate.values.scalars import NUMBER_END, NUMBER_START, NUMBER_TINY, is_local_time, number_of, time_ms_of
 from tidegate.values.source import doubt_of, enveloped_source, source_and_doubt
 
 WAVEFORM_ITEMS_MIN: Final = 128
@@ -46,7 +48,6 @@ _MORE_THAN_TEXT: Final = re.compile("|".join([NUMBER_START, *map(re.escape, _JSO
 _COUNTER_MIN: Final = 256
 """Small consecutive ids are those of a bus. Larger ones that rise with the time may count rows."""
 _PLAIN: Final = Scope(0)[2:]
-_NO_LABEL: Final = Label("", ())
 
 
 class _Record(NamedTuple):
@@ -72,17 +73,20 @@ class Reader(Collector):
             self.read("" if isinstance(document, (list, tuple)) else WHOLE_PAYLOAD, document, 0, scope)
             return
         layout = LAYOUTS[tuple(document)]
-        if layout.is_plain:
+        if layout.is_plain and self.guesses:
             self._read_members(document, layout, "", 1, scope)
         else:
-            if not layout.is_clean:
+            if layout.tags or not (layout.is_clean and self.guesses):
                 document, layout = self.usable(document)
             if layout.has_names:
                 self.source_fields, self.doubt = source_and_doubt(document, layout)
-            self._read_object(document, layout, "", 1, scope)
+            if layout.table_keys or layout.has_descriptions or layout.headers or layout.has_time_as_key:
+                self._read_object(document, layout, "", 1, scope)
+            else:
+                self._read_members(document, layout, "", 1, scope)
         if layout.bare_value and not layout.has_names and len(document) > 1:
             self.doubt = doubt_of(free_texts(document, layout))
-        if self._has_objects and not self.source:
+        if self._has_objects and self.guesses and not self.source:
             self.source_fields = enveloped_source(document)
 
     def read(self, name: str, raw: Any, level: int, scope: Scope) -> None:
@@ -111,12 +115,16 @@ class Reader(Collector):
             return text
 
     def usable(self, members: dict[Any, Any]) -> tuple[dict[str, Any], Layout]:
-        """Return an object with keys that can be names, and its layout."""
+        """Return an object with keys that can be names, and the roles that its keys have for this reader."""
         layout = LAYOUTS[tuple(members)]
         if not layout.is_clean:
             unnamed = [raw for key, raw in members.items() if not cleaned({key: raw})]
             self.leave_out(unnamed, "Its key is too long for a name, or is not a text.")
             layout = LAYOUTS[tuple(members := cleaned(members))]
+        if layout.tags and is_point(members):
+            self.point_fields = members["fields"]
+        elif not self.guesses:
+            layout = NO_ROLES
         return members, layout
 
     def _is_time(self, raw: object) -> bool:
@@ -127,8 +135,8 @@ class Reader(Collector):
 
     def _read_object(self, members: dict[str, Any], layout: Layout, prefix: str, level: int, scope: Scope) -> None:
         value_key, exception = layout.bare_value, None
-        if layout.times or layout.headers:
-            own = timed(self, members, layout, scope, is_record=level > 1 and value_key is not None)
+        if (layout.times or layout.headers) and members is not self.point_fields:
+            own = timed(self, members, layout, scope, is_record=level > 1 and value_key is not None, is_sample=False)
             # A time that the edge or a mapping was told to take from the payload wins over a guess.
             if level > 1 or own[0] == scope[0] or not (scope.is_timed or self._has_edges_choice()):
                 scope = own
@@ -151,7 +159,7 @@ class Reader(Collector):
         self, members: dict[str, Any], layout: Layout, scope: Scope, value_key: str | None
     ) -> tuple[Scope, tuple[str, Scope] | None]:
         """Return the scope of an object's members, and the one member that has another scope."""
-        scope = own = with_field_units(members, layout, scope)
+        scope = own = with_field_units(self, members, layout, scope)
         if layout.has_quality:
             own = rated(self, members, layout, scope, is_beside_value=value_key is not None)
             if value_key is None and own is not scope:  # the quality is that of all members, but not its own
@@ -205,11 +213,15 @@ class Reader(Collector):
         )
         for key, raw in members.items():
             kind = raw.__class__
-            if not is_simple or key == special:
+            if not is_simple or (special and key == special):
                 pass
-            elif kind is float or kind is int or kind is bool:
+            elif kind is float:
                 if NUMBER_TINY < raw < NUMBER_END or -NUMBER_END < raw < -NUMBER_TINY or not raw:
-                    values.append(new(Value, (prefix + key, float(raw), time_ms, "good", raw, None, None)))
+                    values.append(new(Value, (prefix + key, raw, time_ms, "good", raw, None, None)))
+                    continue
+            elif kind is int or kind is bool:
+                if raw.bit_length() <= 64:
+                    values.append(new(Value, (prefix + key, raw * 1.0, time_ms, "good", raw, None, None)))
                     continue
             elif kind is str and not _MORE_THAN_TEXT.match(raw):
                 values.append(new(Value, (prefix + key, None, time_ms, "good", raw, None, None)))
@@ -238,8 +250,12 @@ class Reader(Collector):
         room = max(min(self.items_left // 2, max(self.values_max, WAVEFORM_ITEMS_MIN)), 0)
         whole, items = items, items[:room]
         self.items_left -= len(items)
+        if not self.guesses and not all(isinstance(one, dict) and is_point(one) for one in items):
+            self._read_positions(name, items, level, scope)
+            self.is_full |= len(whole) > room
+            return
         items = tables.records_of_rows(items, self._is_time) or items
-        records = {index: self._record(one, scope) for index, one in enumerate(items) if isinstance(one, dict)}
+        records = self._records(items, scope)
         if len(records) == 1 and not (only := next(iter(records.values()))).label.text and not self.doubt:
             self.doubt = doubt_of(free_texts(only.members, only.layout))  # only other messages can tell
         if any(record.label.text or record.has_time or _stamp(record) is not None for record in records.values()):
@@ -264,11 +280,21 @@ class Reader(Collector):
         for index, item in enumerate(items):
             self.read(f"{name}.{index}" if name else str(index), item, level, scope)
 
-    def _record(self, raw: dict[Any, Any], scope: Scope) -> _Record:
-        members, layout = self.usable(raw)
-        own = timed(self, members, layout, scope, is_record=True)
-        label = label_of(members, layout) if layout.has_names or layout.bare_value else _NO_LABEL
-        return _Record(members, layout, label, own, own is not scope)
+    def _records(self, items: Sequence[Any], scope: Scope) -> dict[int, _Record]:
+        """Return the objects of a list by their positions."""
+        objects = {index: self.usable(one) for index, one in enumerate(items) if isinstance(one, dict)}
+        if not objects:
+            return {}
+        labels = labels_of(objects.values())
+        are_samples = len({label.text for label in labels} - {""}) < len(labels)
+        records = {}
+        for (index, (members, layout)), label in zip(objects.items(), labels, strict=True):
+            own = timed(self, members, layout, scope, is_record=True, is_sample=are_samples)
+            records[index] = _Record(members, layout, label, own, own is not scope)
+            for key in () if label.text else layout.weak_places:
+                if members[key].__class__ is int and members[key] > 1:
+                    self.hint(key, "is read as a measurement, and not as its record's name", "name")
+        return records
 
     def _read_records(
         self, name: str, items: Sequence[Any], records: dict[int, _Record], level: int, scope: Scope
@@ -285,8 +311,11 @@ class Reader(Collector):
         if _may_count_rows(records.values()):
             scope = scope.withholding("ambiguous", f"The ids in {quoted(name)} may name sensors or count rows.")
         scopes = {label: _unless_names_differ(name, group, scope) for label, group in groups.items()}
+        alike = {label for label, group in groups.items() if not scopes[label].withheld and _are_alike(name, group)}
+        if alike:
+            self.hint(name, "has several records of one kind, so their positions name them", "name")
         for index, item in enumerate(items):
-            if index not in records:
+            if index not in records or records[index].label.text in alike:
                 self.read(f"{name}.{index}" if name else str(index), item, level, scope)
                 continue
             record = records[index]
@@ -324,7 +353,7 @@ class Reader(Collector):
 
         The keys in `used`, and those that describe the value, give no values themselves.
         """
-        layout = LAYOUTS[tuple(members)]
+        members, layout = self.usable(members)
         self.items_left -= len(members)
         if self.items_left < 0:
             self.is_full = True
@@ -337,13 +366,17 @@ class Reader(Collector):
             self.deep_fields += len(members)
         scope, exception = self._described(members, layout, scope, value_key)
         skipped = {*used, value_key}
-        skipped |= {key for key in layout.times if _is_stamp(key, members[key]) or self._is_time(members[key])}
+        for key in layout.times:
+            if key in layout.sure_times or isinstance(members[key], str) or scope.is_timed:
+                skipped |= {key} if _is_stamp(key, members[key]) or self._is_time(members[key]) else set()
         prefix = f"{name}{separator}" if name else ""
         if value_key is not None:
-            skipped |= {*layout.qualities, *layout.statuses, *layout.units, *layout.properties}
-            self.read_value(name, prefix, members[value_key], level, exception[1] if exception else scope)
+            own = exception[1] if exception else scope
+            skipped |= {*layout.properties, *(key for key in layout.qualities if not _is_score(members[key], own))}
+            skipped |= {key for key in (*layout.statuses, *layout.units) if not _is_reading(key, members[key])}
+            self.read_value(name, prefix, members[value_key], level, own)
         if others := {key: raw for key, raw in members.items() if key not in skipped}:
-            layout = LAYOUTS[tuple(others)]
+            others, layout = self.usable(others)
             if self._is_table(others, layout):
                 others = tables.with_records(others, layout, self._is_time)
             self._read_members(others, layout, prefix, level + 1, scope, exception=exception)
@@ -369,13 +402,27 @@ def _is_value(key: str, raw: object) -> bool:
 
 
 def _is_stamp(key: str, raw: object) -> bool:
-    return len(key) > 1 and not isinstance(raw, list)
+    """A number that is too small for a Unix time may be a duration or a count."""
+    is_small = isinstance(raw, (int, float)) and time_ms_of(raw) is None
+    return len(key) > 1 and not is_small and not isinstance(raw, list)
+
+
+def _is_score(raw: object, scope: Scope) -> bool:
+    """Whether a record's `quality` is a number that was not read as a code."""
+    return scope.quality == "good" and isinstance(raw, (int, float)) and raw != 1 and 0 < raw <= 100
+
+
+def _is_reading(key: str, raw: object) -> bool:
+    """Whether a record's `status` or `unit` is a number of its own."""
+    return raw.__class__ in {int, float} and spelling_of(key) != "statuscode"
 
 
 def _stamp(record: _Record) -> object:
     """The record's time as it is written, also if it is of no use."""
     layout = record.layout
     keys = [key for key in layout.times if len(key) > 1 or layout.values or record.has_time]
+    if not record.has_time and "times" in keys:  # a count
+        keys.remove("times")
     stamps = (record.members[key] for key in (*keys, *layout.relative_times))
     return next((one for one in stamps if one is not None and not isinstance(one, list)), None)
 
@@ -397,6 +444,21 @@ def _are_channels(name: str, records: Sequence[_Record]) -> bool:
     return not _SAMPLES_NAME.search(name) and any(record.members != records[0].members for record in records)
 
 
+def _are_alike(name: str, records: Sequence[_Record]) -> bool:
+    """Whether records with one label are channels of one kind, like three probes with the `type` temperature."""
+    first = records[0]
+    if len(records) < 2 or not first.label.text or not _are_channels(name, records):
+        return False
+    every = [record.members for record in records]
+    starts = (raw[0] if isinstance(raw, list) and raw else raw for raw in first.members.values())
+    if any(isinstance(raw, dict) for raw in starts) or len({unit_in(one, first.layout) for one in every}) > 1:
+        return False  # the names inside them, or their units, tell them apart
+    places = [key for key, raw in first.members.items() if ends_in_place(key) and raw != every[1][key]]
+    if places:  # if a channel is missing, the positions of the others have changed
+        return any(counts(key, every, 0) or counts(key, every, 1) for key in places)
+    return set(first.label.keys).issubset(first.layout.weak_places if first.layout.bare_value else first.layout.places)
+
+
 def _is_in_other_zone(time_ms: int, scope: Scope) -> bool:
     """Whether this is the payload's own time in a zone west of UTC. Shelly's meters write that as a Unix time."""
     half_hours, rest_ms = divmod(scope.time_ms - time_ms + 2_000, 1_800_000)
@@ -415,7 +477,7 @@ def _unless_names_differ(name: str, records: Collection[_Record], scope: Scope) 
     seen: dict[str, object] = {}
     for record in records if len(records) > 1 else ():
         for key, text in possible_names(record.members, record.layout).items():
-            if seen.setdefault(key, text) != text:
+            if seen.setdefault(key, text) != text and not (_CHANNELS_NAME.search(name) and ends_in_remark(key)):
                 return scope.withholding("ambiguous", f"{quoted(key)} may name the records in {quoted(name)}.")
     return scope
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Collection, Sequence
 from typing import Any, Final, NamedTuple
 
 from tidegate.values.keys import LAYOUTS, Layout, spelling_of
+from tidegate.values.line_protocol import is_point
 from tidegate.values.scalars import number_of, time_ms_of
 
 PART_CHARS_MAX: Final = 200
@@ -28,8 +30,11 @@ class Label(NamedTuple):
     keys: tuple[str, ...]
 
 
-def label_of(members: dict[str, Any], layout: Layout) -> Label:
-    """Name an object in a list. There, every field that can tell two objects apart counts."""
+_NO_LABEL: Final = Label("", ())
+
+
+def label_of(members: dict[str, Any], layout: Layout, readings: Collection[str] = ()) -> Label:
+    """Name an object in a list. Every field that can tell two objects apart counts, except those in `readings`."""
     has_value = bool(layout.values)
     parts = sensor_parts(members, layout, 0, has_value=has_value)
     names = {key: text for key in layout.names if (text := name_in(members, key, has_value=has_value))}
@@ -38,7 +43,7 @@ def label_of(members: dict[str, Any], layout: Layout) -> Label:
         is_redundant = bool(names) and spelling_of(key) in {"address", "addr", "register", "reg"}
         is_remark = not has_value and spelling_of(key) in {"type", "kind", "source"} and not (parts or names)
         is_remark |= spelling_of(key) in {"index", "idx"} and bool(layout.times) and not is_text
-        if not (is_redundant or is_remark) and (text := place_of(members[key])):
+        if not (is_redundant or is_remark or key in readings) and (text := place_of(members[key])):
             parts[key] = text
     if parts or len(names) > 1:  # beside a real name, a long id is that of the row
         names = {key: text for key, text in names.items() if not _is_row_id(key, text)}
@@ -46,6 +51,40 @@ def label_of(members: dict[str, Any], layout: Layout) -> Label:
     if not parts and layout.bare_value and len(texts := free_texts(members, layout)) == 1:
         parts = {key: _part(text) for key, text in texts.items()}
     return Label(joined(parts, layout), tuple(parts))
+
+
+def labels_of(records: Collection[tuple[dict[str, Any], Layout]]) -> list[Label]:
+    """Name the objects of a list. A number such as an `input` counts only if it alone numbers them."""
+    readings = [_readings(members, layout) if layout.places else [] for members, layout in records]
+
+    def labels(counting: Collection[str]) -> list[Label]:
+        return [
+            label_of(members, layout, [key for key in keys if key not in counting])
+            if layout.has_names or layout.bare_value
+            else _NO_LABEL
+            for (members, layout), keys in zip(records, readings, strict=True)
+        ]
+
+    found = labels(())
+    if not readings[0] or len({label.text for label in found}) == len(found):
+        return found
+    every = [members for members, _ in records]
+    keys = [key for key in readings[0] if spelling_of(key) != "quantity"]
+    # Two inputs that are 0 and 1 may be off and on.
+    return labels([key for key in keys if counts(key, every, 1) or (len(every) > 2 and counts(key, every, 0))])
+
+
+def _readings(members: dict[str, Any], layout: Layout) -> list[str]:
+    """Return the places that hold a state such as `open`, or a number such as the level of an `input`."""
+    if layout.values or any(spelling_of(key).endswith("value") for key in members):
+        return []
+    numbers = (key for key in layout.places if number_of(members[key]) is not None)
+    return [key for key in numbers if key in layout.weak_places or str(members[key]).isalpha()]
+
+
+def counts(key: str, records: Sequence[dict[str, Any]], first: int) -> bool:
+    """Whether a field numbers several records in their order."""
+    return len(records) > 1 and all(number_of(one.get(key)) == at for at, one in enumerate(records, first))
 
 
 def free_texts(members: dict[str, Any], layout: Layout) -> dict[str, str]:
@@ -101,13 +140,18 @@ def sensor_parts(members: dict[str, Any], layout: Layout, depth: int, *, has_val
         if (is_name or has_value or spelling_of(key).endswith(("id", "name"))) and (text := text_of(raw)):
             parts[key] = text
     for key in layout.tags:
-        if isinstance(tags := members[key], dict) and (text := _tag_set(tags)):
+        if isinstance(tags := members[key], dict) and (text := _tag_set(tags, is_declared=is_point(members))):
             parts[key] = text
     return parts
 
 
-def _tag_set(tags: dict[Any, Any]) -> str:
-    """Tags are texts. A PLC's `tags` may instead be its measurements."""
+def _tag_set(tags: dict[Any, Any], *, is_declared: bool) -> str:
+    """Tags are texts. Without `fields` beside them, a PLC's `tags` may instead be its measurements."""
+    if is_declared:
+        texts = {
+            text_of(key): text_of(one) or str(one) for key, one in tags.items() if isinstance(one, str | int | float)
+        }
+        return ",".join(f"{key}={texts[key]}" for key in sorted(texts))
     if not all(isinstance(key, str) and isinstance(one, str) for key, one in tags.items()):
         return ""
     if all(number_of(one) is not None and not _is_key_of_name(key) for key, one in tags.items()):
@@ -120,14 +164,17 @@ def _is_key_of_name(key: str) -> bool:
 
 
 def is_gateways(header: str) -> bool:
+    """Whether a header describes the gateway that received the message."""
     return spelling_of(header).startswith("gateway")
 
 
 def is_sensor_key(key: str) -> bool:
+    """Whether a key names the thing that measures, also inside a header or an envelope."""
     return spelling_of(key).startswith(("sensor", "node", "meter", "asset", "machine", "station"))
 
 
 def name_in(members: dict[str, Any], key: str, *, has_value: bool) -> str:
+    """Return the name under a key. `n` is a count, unless it is a text beside a value."""
     raw = members[key]
     if key.lower() == "n" and not (has_value and isinstance(raw, str)):
         return ""
@@ -135,6 +182,7 @@ def name_in(members: dict[str, Any], key: str, *, has_value: bool) -> str:
 
 
 def place_of(raw: object) -> str:
+    """Return a field such as `channel` as a part of a name. A float or a data type gives an empty text."""
     text = text_of(raw) if not isinstance(raw, float) else ""
     return "" if _DATA_TYPE.fullmatch(text) else text
 
@@ -146,6 +194,7 @@ def _is_row_id(key: str, text: str) -> bool:
 
 
 def joined(parts: dict[str, str], layout: Layout) -> str:
+    """Join the parts of a name, with the tags last."""
     if not layout.tags:
         return ",".join(parts.values())
     return ",".join(parts[key] for key in sorted(parts, key=layout.tags.__contains__))  # as in line protocol

@@ -60,6 +60,8 @@ _PLACE: Final = _ranks("""
     model type kind quantity group source host channel ch address addr register reg slave port index idx phase line
     axis location room zone area floor topic instance objecttype objectinstance pin input output oid ioa
 """)
+_WEAK_PLACE: Final = frozenset({"type", "kind", "source", "quantity", "area", "input", "output"})
+"""Under these places, a number is more often a state or a measurement than a name."""
 _NOT_A_SENSOR: Final = _ranks("""
     message msg uplink downlink event request req response trace span correlation transaction session packet frame
     deduplication record row sample reading batch order job recipe operator user shift lot product program part cycle
@@ -79,6 +81,7 @@ _NAMING_END: Final = re.compile(r"(.+?)(?:[-_ ](?i:ids?|name)|(?<=[a-z0-9])(?:Id
 _KIND_END: Final = re.compile(r"(?i:sensor|measurement|reading|metric|signal|parameter)[-_ ]?(?i:type|kind)")
 _UNIT_END: Final = re.compile(r"(.{3,}?)(?:[-_ ](?i:units?|uom)|(?<=[a-z0-9])Units?)")
 _TIME_START: Final = re.compile(r"[0-9]{4}[-0-9]{6}")
+_LAST_WORD: Final = re.compile(r"[A-Z]?[a-z]+$")
 _SEPARATORS: Final = re.compile(r"[\W_]+")
 
 _ALL_WORDS: Final = frozenset().union(
@@ -98,6 +101,21 @@ def _short_spelling_of(key: str) -> str:
 def spelling_of(key: str) -> str:
     """The key without case and separators, so that `device_id` and `deviceId` are the same. A long key has none."""
     return _short_spelling_of(key) if len(key) <= _SPELLED_CHARS_MAX else ""
+
+
+def ends_in_place(key: str) -> bool:
+    """Whether a key is like `measurementChannel`."""
+    return _last_word(key) in _PLACE
+
+
+def ends_in_remark(key: str) -> bool:
+    """Whether a key is like `stop_reason`."""
+    return _last_word(key) in _REMARK and not ends_in_place(key)
+
+
+def _last_word(key: str) -> str:
+    word = _LAST_WORD.search(key[-_SPELLED_CHARS_MAX:])
+    return word[0].lower() if word else ""
 
 
 def _may_have_role(key: object) -> bool:
@@ -147,6 +165,8 @@ class Layout:
         """The key of the one value that a unit or quality in the same object describes."""
 
         self.times = having(_TIME)
+        self.sure_times = tuple(key for key in self.times if spelled[key] != "createdat")
+        """What was created may be the reading, or a job or a device that is much older."""
         self.relative_times = having(_RELATIVE_TIME)
         self.steps = having(_STEP)
         self.has_time_as_key = any(map(_TIME_START.match, spelled))
@@ -177,9 +197,12 @@ class Layout:
         self.guessed = {key: stems[key] for key in sensors if stems[key] not in _SENSOR and stems[key] not in _ASSET}
         """Those of `sensors` that may as well name what the sensor is working on, with their stems."""
         is_radio = not _RADIO.isdisjoint(spelled.values())
-        self.places = tuple(key for key in having(_PLACE) if not (is_radio and spelled[key] in {"channel", "ch"}))
-        self.places += tuple(sorted(filter(_KIND_END.fullmatch, spelled)))
+        self.places = (
+            *(key for key in having(_PLACE) if not (is_radio and spelled[key] in {"channel", "ch"})),
+            *sorted(filter(_KIND_END.fullmatch, spelled)),
+        )
         """Keys such as `channel`, which tell records apart, but may also change for one sensor."""
+        self.weak_places = tuple(key for key in self.places if spelled[key] in _WEAK_PLACE)
         self.has_sender = "from" in spelled
         naming = (*self.devices, *self.sensors, *self.names, *self.places, *self.tags, *self.headers)
         naming += ("from",) if self.has_sender else ()
@@ -189,8 +212,16 @@ class Layout:
         self.is_plain = self.is_clean and not (
             self.has_names or self.has_descriptions or self.table_keys or self.has_time_as_key
         )
-        self._known = {*self.values, *self.times, *self.qualities, *self.units, *self.names, *self.places, *stems}
-        self._known.update(having(_REMARK))
+        self._known = {
+            *self.values,
+            *self.times,
+            *self.qualities,
+            *self.units,
+            *self.names,
+            *self.places,
+            *stems,
+            *having(_REMARK),
+        }
 
     def unknown_in(self, members: dict[str, Any]) -> list[str]:
         """The keys that no rule knows. They hold measurements, or name a sensor in an unusual way."""
@@ -217,6 +248,8 @@ class _Layouts(dict[tuple[Any, ...], Layout]):
 
 LAYOUTS: Final = _Layouts()
 """`LAYOUTS[tuple(members)]` is the layout of an object."""
+NO_ROLES: Final = Layout(())
+"""The layout of any object if guessing is turned off."""
 
 
 def cleaned(members: dict[Any, Any]) -> dict[str, Any]:

@@ -35,6 +35,11 @@ def points_of(text: str) -> list[dict[str, Any]] | None:
     return points
 
 
+def is_point(members: dict[str, Any]) -> bool:
+    """Whether an object declares which members are tags and which are fields, as a line or Telegraf's JSON does."""
+    return isinstance(members.get("fields"), dict) and isinstance(members.get("tags"), dict)
+
+
 def _field_value(text: str) -> str | int | float | bool:
     if text.startswith('"'):
         return _unescaped(text[1:-1])

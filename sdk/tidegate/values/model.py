@@ -12,13 +12,15 @@ NAME_CHARS_MAX: Final = 512
 PAYLOAD_BYTES_MAX: Final = 4 * 1024 * 1024
 TEXT_CHARS_MAX: Final = 80
 """A longer payload that is only text is a log line or a document, and not a value."""
+LAG_MS_MIN: Final = 28 * 60_000
+"""A time is far off from half an hour on, less what an ordinary clock may be wrong by."""
 WHOLE_PAYLOAD: Final = "value"
 """The name of a payload that is a single value."""
 
 ProblemKind = Literal[
-    "ambiguous", "quality", "document", "limit", "mapping", "waveform", "time", "number", "unreadable"
+    "ambiguous", "quality", "document", "limit", "mapping", "clock", "hint", "waveform", "time", "number", "unreadable"
 ]
-_NEEDS_ATTENTION: Final = frozenset({"ambiguous", "quality", "document", "limit", "mapping"})
+_NEEDS_ATTENTION: Final = frozenset({"ambiguous", "quality", "document", "limit", "mapping", "clock"})
 
 
 class Value(NamedTuple):
@@ -58,7 +60,7 @@ class Problem(NamedTuple):
 
     @property
     def needs_attention(self) -> bool:
-        """Whether readings are missing that a mapping can bring back."""
+        """Whether readings are missing or misdated, which a mapping can repair."""
         return self.kind in _NEEDS_ATTENTION
 
 
@@ -85,6 +87,8 @@ class PayloadValues:
     doubt: str = ""
     """Fields that may either name a sensor or count messages, as `id=41`. Only a sensor's name keeps returning."""
     is_mapped: bool = False
+    lag_ms: int = 0
+    """If all times in the payload are far off, how far the nearest one lies before the event's. `Clocks` judges it."""
 
     def __init__(self, values: list[Value]) -> None:
         self.values = values

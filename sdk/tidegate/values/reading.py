@@ -25,7 +25,7 @@ def document_of(found: Reader) -> Any:
     """Return the decoded payload, or `NOTHING` after reporting why there is none."""
     event, mapping = found.event, found.mapping
     payload = event.payload
-    if len(payload) > PAYLOAD_BYTES_MAX:
+    if (size_bytes := len(payload)) > PAYLOAD_BYTES_MAX:
         found.report("unreadable", f"The payload has more than {PAYLOAD_BYTES_MAX:,} bytes.")
         return NOTHING
     if mapping is not None and mapping.columns:
@@ -33,7 +33,7 @@ def document_of(found: Reader) -> Any:
             return rows
         found.report("mapping", f"A line does not have the {len(mapping.columns)} columns of {mapping.topic}.")
         return NOTHING
-    if len(payload) <= 3 and (document := cbor_document(event)) is not NOTHING:  # CBOR's -17 is JSON's 0
+    if size_bytes <= 3 and (document := cbor_document(event)) is not NOTHING:  # CBOR's -17 is JSON's 0
         return document
     try:
         return from_json(payload)

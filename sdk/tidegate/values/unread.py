@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -47,7 +48,8 @@ def unread_numbers(event: Event) -> list[Unread]:
     found = _Tracer(event, None if event.mappings is None else event.mappings.find(event.topic), VALUES_MAX)
     document = document_of(found)
     if isinstance(document, Message):
-        document = document._replace(metrics=[one._replace(value=_distinct(one.value)) for one in document.metrics])
+        metrics = tuple(replace(one, value=_distinct(one.value)) for one in document.metrics)
+        document = replace(document, metrics=metrics)
         roots = [(one.label, one.value) for one in document.metrics]
     else:
         roots = [("", document := _distinct(document))]
@@ -125,9 +127,18 @@ class _Tracer(Reader):
         return total
 
     def read_record(
-        self, name: str, members: dict[str, Any], used: Collection[str], level: int, scope: Scope, **more: str
+        self,
+        name: str,
+        members: dict[str, Any],
+        used: Collection[str],
+        level: int,
+        scope: Scope,
+        *,
+        separator: str = "/",
     ) -> None:
-        super().read_record(name, members, used, level, scope, **more)
+        super().read_record(name, members, used, level, scope, separator=separator)
+        if self.is_full:
+            return
         if not (self.is_mapped and level == 1 and self._places()):  # the mapping may have another use for them
             self.leave_out([members.get(key) for key in used], "It is a part of its record's name.")
         self._explain_descriptions(members)
