@@ -75,6 +75,7 @@ SANS_IO = (
     "firmware-sim/tidegate_sim/device.py",
     "sdk/tidegate/kafka_admin/requests.py",
     "sdk/tidegate/kafka_admin/values.py",
+    "sdk/tidegate/sensors/*.py",
     "tui/tidegate_tui/events/*.py",
     "admin/tidegate_admin/state/alerts.py",
     "admin/tidegate_admin/state/edges.py",

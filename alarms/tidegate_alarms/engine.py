@@ -256,7 +256,7 @@ class Engine:
         if series is None and not rules.plan(name, sensor).rules:
             return None
         mapping = event.mappings.find(event.topic) if event.mappings else None
-        is_declared = mapping is not None and (mapping.names_the_sensor or bool(mapping.device))
+        is_declared = mapping is not None and bool(mapping.source or mapping.device or not mapping.guess)
         if is_declared and (earlier := site.series.undeclared(event, sensor, name)) and earlier is not series:
             earlier.sender = sensor.sender
             self._follow(site, [earlier])

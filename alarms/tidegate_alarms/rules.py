@@ -129,7 +129,7 @@ class Rule(BaseModel):
     def is_alarming(self, raw: Raw, number: float | None, *, is_raised: bool) -> bool | None:
         """Judge a value. Return None if the rule needs a number, and the value has none."""
         if self.state is not None:
-            return _state_key(raw, number) in self._state_keys
+            return _state_key(raw, number) in self._state_keys or (isinstance(raw, str) and raw in self._states)
         # Rounding keeps 0.2 inside a limit of 0.3 with a hysteresis of 0.1.
         return None if number is None else round(self.excess(number) + (self.hysteresis if is_raised else 0), 12) > 0
 

@@ -18,6 +18,7 @@ from pydantic import Field
 from tidegate.alarms import Alarm
 from tidegate.sensors.sender import Sender, Sensor, path_of
 from tidegate.values import Value
+from tidegate.values.meanings import reading_of
 from tidegate_alarms.rules import Raw, Rule
 from tidegate_alarms.uptime import Uptime
 
@@ -128,7 +129,10 @@ class Series:
             and not (self.episodes or is_will)
             and value.time_ms > self.time_ms >= 0
             and 0 <= heard_ms - self.heard_ms < plan.silent_ms
-            and ((value.number is not None and plan.low <= value.number <= plan.high) or value.raw == self.raw)
+            and (
+                (value.number is not None and plan.low <= value.number <= plan.high)
+                or (value.raw, value.number) == (self.raw, self.number)
+            )
         ):
             self.raw, self.number, self.time_ms = value.raw, value.number, value.time_ms
             self.heard_ms, self.lag_ms = heard_ms, heard_ms - value.time_ms
@@ -240,7 +244,7 @@ class Series:
             topic=self.topic[:TEXT_CHARS_MAX],
             device=path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX],
             field=self.name,
-            value=None if rule.silent_ms else self.raw,
+            value=None if rule.silent_ms else reading_of(self.raw, self.number),
             peak=episode.peak,
             began_ms=episode.began_ms,
             raised_ms=episode.raised_ms or 0,

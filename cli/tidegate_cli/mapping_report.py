@@ -108,8 +108,9 @@ def _event_fields(preview: Preview) -> dict[str, Any]:
                 "time_ms": value.time_ms,
                 "quality": value.quality,
                 "reason": reason,
+                "sensor": label,
             }
-            for value, reason in zip(preview.values, preview.reasons(), strict=True)
+            for value, reason, label in zip(preview.values, preview.reasons(), preview.labels, strict=True)
         ],
         "unread": [{"path": one.path, "raw": _for_json(one.raw), "reason": one.reason} for one in preview.unread()],
         "problems": [one._asdict() | {"needs_attention": one.needs_attention} for one in preview.problems],

@@ -13,7 +13,7 @@ from typing import Final
 from tidegate.errors import ConfigError
 from tidegate.event import Event
 from tidegate.sensors import Sensor, Sensors
-from tidegate.sensors.sender import Sender
+from tidegate.sensors.sender import Sender, field_prefixes
 from tidegate.values import PayloadValues, Value, read_values
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
@@ -69,7 +69,7 @@ class _Rows:
             self._unseen.difference_update(self._choices(value, sensors[value.device]))
             if len(self._other_names) < _EXAMPLES_MAX:
                 self._other_names.add(value.name)
-        for problem in found.problems:
+        for problem in (one for one in found.problems if one.kind != "hint") if found.problems else ():
             self._problems[problem.kind] += 1
             self._examples.setdefault(problem.kind, (event.edge, event.topic, problem.detail))
 
@@ -134,16 +134,9 @@ class ValueRows(_Rows):
         return rows
 
     def labels_and_prefixes(self) -> tuple[list[str], list[str]]:
-        """Return for each number in the column `sender` the sensor's label, and what its fields begin with.
-
-        A program that groups by `field` must never mix sources. So a field is `SOURCE/FIELD` if its topic has others.
-        """
+        """Return for each number in the column `sender` the sensor's label, and what its fields begin with."""
         sensors = list(map(self._sensors.sensor_of, self._senders))
-        sources = Counter(one[:3] for one in self._senders if one.source)
-        return [one.label for one in sensors], [
-            f"{sender.source}/" if sender.source and sources[sender[:3]] > 1 and not sensor.is_named else ""
-            for sender, sensor in zip(self._senders, sensors, strict=True)
-        ]
+        return [one.label for one in sensors], field_prefixes(self._senders, sensors)
 
 
 class EventRows(_Rows):

@@ -203,10 +203,9 @@ class TopicMapping(BaseModel):
     sensors: tuple[NamedSensor, ...] = Field(default=(), description="The names of sensors.")
 
     @cached_property
-    def names_the_sensor(self) -> bool:
-        """Whether nothing is left to guess about a payload's source."""
-        is_in_payload = any(reference(text).origin in {"record", "payload"} for text in self.device)
-        return is_in_payload or bool(self.source) or not self.guess
+    def has_device_in_payload(self) -> bool:
+        """Whether the device comes from the payload, which leaves nothing to guess about its source."""
+        return any(reference(text).origin in {"record", "payload"} for text in self.device)
 
     @cached_property
     def only_describes(self) -> bool:

@@ -9,13 +9,22 @@ import pytest
 
 from tests.support.commits import CHECKOUT, RELEASES, V0_4_0
 
+REPLACED = {
+    "sdk/tidegate/sources.py",
+    "sinks/tidegate_sinks/postgres/doubts.py",
+    "sinks/tidegate_sinks/postgres/client_ids.py",
+}
+"""Undocumented modules whose work `tidegate.sensors` has taken over."""
+
 
 @pytest.mark.peer("git")
 @pytest.mark.parametrize("release", [one for one in RELEASES if one >= V0_4_0], ids=lambda one: one.name)
 @pytest.mark.parametrize("folder", ["sdk/tidegate", "sinks/tidegate_sinks/postgres", "edge/tidegate_edge/event_log"])
 def test_every_released_path_gives_the_module_itself(release, folder):
     command = ["git", "-C", CHECKOUT, "ls-tree", "-r", "--name-only", release.commit, folder]
-    files = [PurePosixPath(line) for line in subprocess.check_output(command, text=True).splitlines()]
+    files = [
+        PurePosixPath(line) for line in subprocess.check_output(command, text=True).splitlines() if line not in REPLACED
+    ]
     sources = [file for file in files if file.suffix == ".py" and file.stem != "__main__"]
     assert sources
     for file in sources:

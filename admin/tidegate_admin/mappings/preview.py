@@ -18,9 +18,10 @@ from tidegate.kafka_admin.stream_safety import gateway_streams
 from tidegate.kafka_admin.streams import find_stream
 from tidegate.latest import Arrival
 from tidegate.mappings import TopicMapping, TopicMappings
-from tidegate.sources import SourceTracker
+from tidegate.sensors import Sensors
+from tidegate.sensors.sender import field_prefixes
 from tidegate.values import Problem, Unread, Value, read_values, unread_numbers
-from tidegate.values.meanings import InvalidValue, meanings_of
+from tidegate.values.meanings import InvalidValue, meanings_of, with_device
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
@@ -42,10 +43,14 @@ class Preview:
     mapping: TopicMapping | None
     values: list[Value]
     """If the previewed events of a topic come from several sensors, each name begins with its source."""
+    labels: list[str]
+    """For each value, what tells its sensor from the others of its topic."""
     problems: tuple[Problem, ...]
     source: str
     doubt: str
     """A field that may name a sensor, and is not taken as one."""
+    topic_doubts: list[str]
+    """What the previewed events of its topic leave in doubt."""
 
     def unread(self) -> list[Unread]:
         """Return the numbers of the payload that gave no value."""
@@ -69,8 +74,8 @@ def _why_no_number(value: Value) -> str | None:
 
 
 def warnings_about(previews: Sequence[Preview]) -> list[str]:
-    """Describe the settings that probably don't do what the operator meant, judging by all previewed events."""
-    warnings = []
+    """Describe the doubts about sensors, and the settings that probably don't do what the operator meant."""
+    warnings = list(dict.fromkeys(doubt for one in previews for doubt in one.topic_doubts))
     for mapping in dict.fromkeys(one.mapping for one in previews if one.mapping is not None):
         read = [read_values(one.event) for one in previews if one.mapping == mapping]
         matched = {name for found in read for one in meanings_of(found, mapping) if one for name in one.names}
@@ -113,15 +118,30 @@ def event_of(payload: bytes, topic: str) -> Event:
 def preview(events: Sequence[Event], mappings: TopicMappings) -> list[Preview]:
     """Read events with the given mappings, in place of their own."""
     mapped = [replace(event, mappings=mappings) for event in events]
-    read, sources = [(event, read_values(event)) for event in mapped], SourceTracker()
-    for event, found in read:
-        sources.note(event, found)
+    sensors = Sensors()
+    read = [(event, found := read_values(event), sensors.by_device(event, found)) for event in mapped]
+    final = {one.sender: sensors.sensor_of(one.sender) for _, _, by_device in read for one in by_device.values()}
+    prefixes, doubts = dict(zip(final, field_prefixes(final, final.values()), strict=True)), sensors.doubts()
     previews = []
-    for event, found in read:
-        values = [sources.named(event, found.source, value) for value in found.values]
-        mapping = mappings.find(event.topic)
-        learned = {"source": found.source, "doubt": found.doubt}
-        previews.append(Preview(event=event, mapping=mapping, values=values, problems=found.problems, **learned))
+    for event, found, by_device in read:
+        senders = [by_device[value.device].sender for value in found.values]
+        previews.append(
+            Preview(
+                event=event,
+                mapping=mappings.find(event.topic),
+                values=[
+                    with_device(value._replace(name=prefixes[sender] + value.name), final[sender].stated[0] or None)
+                    for value, sender in zip(found.values, senders, strict=True)
+                ],
+                labels=[final[sender].label for sender in senders],
+                problems=found.problems,
+                source=found.source,
+                doubt=found.doubt,
+                topic_doubts=[
+                    one.about(edge, topic) for edge, topic, one in doubts if (edge, topic) == (event.edge, event.topic)
+                ],
+            )
+        )
     return previews
 
 

@@ -27,7 +27,7 @@ _HEADLINES: Final = {
     "client_ids": "can't tell whether client ids are one sensor",
     "source": "can't tell whether a text names a sensor",
     "clock": "gets values from a wrong clock",
-    "mixed": "has series from an earlier version that may mix sensors",
+    "mixed": "has series that may mix sensors",
     "unfinished": "has an unfinished remap",
     "upgrade": "has an unfinished upgrade",
     sink_report.MAPPINGS_UNREAD: "does not apply all mappings",

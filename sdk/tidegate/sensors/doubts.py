@@ -11,7 +11,7 @@ from typing import Final, Literal, NamedTuple
 from tidegate.mappings import NO_PLACE
 from tidegate.sensors.sender import Sender
 from tidegate.sensors.turns import Turns, shortened
-from tidegate.values.model import Source
+from tidegate.values.model import WHOLE_PAYLOAD, Source
 
 _TOPIC_CHARS_MAX: Final = 200
 _ESCAPED_BACKTICK: Final = "\\u0060"
@@ -72,6 +72,16 @@ def about_field(sender: Sender, source: Source, doubt: str) -> Doubt:
         f"The field in {_quoted(doubt)} keeps returning to earlier values, so it seems to name sensors, whose readings "
         f"are mixed. To separate them, run {_command(sender, _source_options([*known, *doubted]))}. "
         f"If it is one sensor, give {shlex.join(_source_options(known))}.",
+    )
+
+
+def about_topics(sender: Sender, topic: str) -> Doubt:
+    """Describe a name that several topics with bare numbers use at the same time."""
+    command = _command(sender._replace(topic=topic), ["--name", "$topic[-1]"])
+    return Doubt(
+        "ambiguous",
+        f"Several topics keep sending the field {WHOLE_PAYLOAD} of {_quoted(sender.device)}, so their readings are mixed. "
+        f"If they measure different things, run {command}, and the same for the other topics.",
     )
 
 

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate.event import Event
-from tidegate.sensors.doubts import Doubt, about_clients, about_field, about_words
+from tidegate.sensors.doubts import Doubt, about_clients, about_field, about_topics, about_words
 from tidegate.sensors.sender import Sender, path_of
 from tidegate.sensors.turns import Changes, Position, Split, Turns, shortened
-from tidegate.values.model import Source
+from tidegate.values.model import WHOLE_PAYLOAD, PayloadValues, Source
 
 DOUBT_MS: Final = 86_400_000
 """A doubt needs attention for this long after its last cause."""
@@ -69,8 +69,8 @@ class History:
             self.words = self.words or Turns(sender.source_id or sender.source)
             if self.words.note(sender.source, at, _WORD_RETURNS_MIN):
                 doubts.append(about_words(self.words, sender, source))
-        if doubt and not sender.is_named and self._is_returning(sender, at, doubt):
-            doubts.append(about_field(sender, source, doubt))
+        if doubt and self._is_returning(sender, at, doubt):
+            doubts.append(about_topics(sender, doubt) if sender.is_named else about_field(sender, source, doubt))
         return doubts
 
     def separate(self, sender: Sender, *, clients: bool, words: bool) -> None:
@@ -94,6 +94,13 @@ class History:
         # Clients that have just begun to take turns are about to be separated, and each may have its own content.
         names = [run.name for run in self.clients.runs[-len(changes.checksums) :]]
         return sender.is_own is not None or len(names) < len(changes.checksums) or len(names) < 2 * len(set(names))
+
+
+def doubted_text(sender: Sender, event: Event, found: PayloadValues) -> str:
+    """Return the text that shows several sensors if it keeps returning. Only their topics name bare numbers."""
+    if not sender.is_named:
+        return found.doubt
+    return event.topic if any(value.name == WHOLE_PAYLOAD for value in found.values) else ""
 
 
 def position_of(event: Event) -> Position:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple
 
 from tidegate.event import Event
@@ -117,3 +119,15 @@ def node_topic(topic: str) -> str:
     if topic.startswith("spBv1.0/") and len(levels := topic.split("/")) > 3:
         return f"spBv1.0/{levels[1]}/+/{levels[3]}"
     return topic
+
+
+def field_prefixes(senders: Collection[Sender], sensors: Iterable[Sensor]) -> list[str]:
+    """Return what stands before the fields of each of these distinct senders, in a table that has them all.
+
+    A program that groups by the field must never mix sources. So a field is `SOURCE/FIELD` if its topic has others.
+    """
+    sources = Counter(one[:3] for one in senders if one.source)
+    return [
+        f"{sender.source}/" if sender.source and sources[sender[:3]] > 1 and not sensor.is_named else ""
+        for sender, sensor in zip(senders, sensors, strict=True)
+    ]

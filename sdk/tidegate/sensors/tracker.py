@@ -9,9 +9,10 @@ from typing import Final, NamedTuple, TypeVar
 from tidegate.event import Event
 from tidegate.mappings import TopicMappings
 from tidegate.sensors.doubts import Doubt
-from tidegate.sensors.history import DOUBT_MS, History, position_of
+from tidegate.sensors.history import DOUBT_MS, History, doubted_text, position_of
 from tidegate.sensors.sender import Group, Sender, Sensor, node_topic, path_of
 from tidegate.values import PayloadValues
+from tidegate.values.clocks import Clocks
 
 GROUPS_MAX: Final = 100_000
 """Beyond this, the history that was begun first is forgotten."""
@@ -60,6 +61,7 @@ class Sensors:
         self._doubts: dict[tuple[str, str, str], tuple[Doubt, int]] = {}
         """By edge, topic and kind, each with the receive time of its last cause."""
         self._known: dict[Sender, _Known] = {}
+        self._clocks = Clocks()
 
     def identify(self, event: Event, found: PayloadValues, device: str | None = None) -> Sensor:
         """Return the sensor of an event's values, and learn from the event. `device` is a value's `device`."""
@@ -79,8 +81,12 @@ class Sensors:
             return self.sensor_of(sender)
         sensor, declared, history = known
         at, verdict = position_of(event), history.verdict
-        for doubt in history.note(declared, at, found.source_fields, found.doubt):
+        for doubt in history.note(
+            declared, at, found.source_fields, doubted_text(declared, event, found) if found.is_mapped else found.doubt
+        ):
             self._report(sender, doubt, at[0])
+        if found.lag_ms and (problem := self._clocks.note(event, found)):
+            self._report(sender, Doubt("clock", problem.detail), at[0])
         if history.verdict == verdict:
             return sensor
         self._revise()

@@ -48,7 +48,7 @@ def has_records(mapping: TopicMapping, document: Any) -> bool:
 
 def finish(found: Reader, mapping: TopicMapping, document: Any) -> None:
     """Apply what the mapping declares about the values that were read."""
-    if mapping.names_the_sensor:
+    if mapping.source or mapping.has_device_in_payload:
         found.source = found.doubt = ""
     if mapping.source and NO_PLACE not in mapping.source:
         found.source = _declared_source(found, mapping, document)

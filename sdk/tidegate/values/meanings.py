@@ -5,7 +5,9 @@ from __future__ import annotations
 from tidegate.mapping_fields import Meaning
 from tidegate.mappings import TopicMapping
 from tidegate.values.model import DeviceValue, PayloadValues, Value
-from tidegate.values.scalars import NUMBER_END, NUMBER_TINY
+from tidegate.values.scalars import NUMBER_END, NUMBER_TINY, number_and_unit_of, number_of
+
+Raw = str | int | float | bool | None
 
 
 class InvalidValue(Value):
@@ -26,6 +28,14 @@ def apply_meanings(found: PayloadValues, mapping: TopicMapping) -> None:
     for index, meaning in enumerate(meanings_of(found, mapping)):
         if meaning is not None:
             found.values[index] = _declared(found.values[index], meaning)
+
+
+def reading_of(raw: Raw, number: float | None) -> Raw:
+    """Return what to show of a value: what the device sent, unless a mapping has converted its number."""
+    if number is None or raw == number:
+        return raw
+    sent = number_and_unit_of(raw)[0] if isinstance(raw, str) else number_of(raw)
+    return raw if sent == number else number
 
 
 def with_device(value: Value, device: str | None) -> Value:

@@ -71,7 +71,8 @@ def _read(found: Reader, document: Any) -> None:
 
 def _within_limits(first: _Reader, document: Any) -> _Reader:
     """Read a large payload again, so that its bulk does not crowd out the fields beside it."""
-    found, is_document = first, first.deep_fields > DOCUMENT_FIELDS_MAX and first.mapping is None
+    found, has_rules = first, first.mapping is None or first.mapping.only_describes
+    is_document = first.deep_fields > DOCUMENT_FIELDS_MAX and has_rules
     if is_document or isinstance(document, dict):
         found = type(first)(first.event, first.mapping, first.values_max)
         if is_document:

@@ -120,7 +120,7 @@ def _ids_among(parts: dict[str, str], members: dict[str, Any], layout: Layout) -
         if key in layout.places:
             is_id = not has_address if key == "model" else True
         elif key in layout.names:
-            is_id = not ids and _DIGIT.search(text) is not None
+            is_id = all(spelling_of(one) in _LOOSE_DEVICES for one in ids) and _DIGIT.search(text) is not None
         else:
             is_id = key.lower().endswith("name") or _DIGIT.search(text) is not None
         if is_id:

@@ -8,8 +8,10 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from tidegate import Event
+from tidegate.sensors.history import doubted_text
 from tidegate.sensors.sender import Sender
 from tidegate.values import PayloadValues, Problem, Value, read_values
+from tidegate.values.clocks import Clocks
 from tidegate.values.model import Source
 from tidegate_sinks.postgres.rows import NULL, POSTGRES_EPOCH_US, encoded, text_field, time_field
 from tidegate_sinks.values import SEQUENCE_MAX, TIME_MS_MAX, TIME_MS_MIN
@@ -140,7 +142,7 @@ class ValueEncoder:
     `ready`. Any other series keeps its rows, until it is admitted.
     """
 
-    def __init__(self, known: Mapping[int, tuple[int, int]], *, separates_sources: bool) -> None:
+    def __init__(self, known: Mapping[int, tuple[int, int]], clocks: Clocks, *, separates_sources: bool) -> None:
         self.events: list[Event] = []
         self.series: list[Series] = []
         self.ready: list[bytes] = []
@@ -150,7 +152,7 @@ class ValueEncoder:
         """The events with problems or a mapping, each with its problems and whether it is mapped."""
         self.sent: dict[tuple[Origin, Sender], Sent] = {}
         self.count = 0
-        self._known = known
+        self._known, self._clocks = known, clocks
         self._by_event: dict[tuple[object, ...], Sent] = {}
         self._separates_sources = separates_sources
 
@@ -206,13 +208,18 @@ class ValueEncoder:
                     )
                     series.points.append((value_id, time_ms, number, receive_ms))
                 self.count += 1
-            if is_mapped or read.problems:
-                self.remarkable.append((event, read.problems, is_mapped))
-            if read.doubt:
-                sent.doubts[id(event)] = read.doubt
+            if is_mapped or read.problems or read.doubt or read.lag_ms:
+                self._remark(event, read, sent)
             if self.count >= count_end:
                 return True
         return False
+
+    def _remark(self, event: Event, read: PayloadValues, sent: Sent) -> None:
+        clock = self._clocks.note(event, read) if read.lag_ms else None
+        if read.is_mapped or read.problems or clock:
+            self.remarkable.append((event, (*read.problems, clock) if clock else read.problems, read.is_mapped))
+        if doubt := doubted_text(sent.sender, event, read):
+            sent.doubts[id(event)] = doubt
 
     def _add_sender(self, key: tuple[object, ...], event: Event, read: PayloadValues, device: str | None) -> Sent:
         """Several keys may lead to one sender, such as a named sensor and its replacement."""

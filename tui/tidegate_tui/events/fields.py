@@ -7,6 +7,7 @@ from typing import Any, Final, TypeAlias
 
 from tidegate.event import Event
 from tidegate.values import PayloadValues, Value, read_values
+from tidegate.values.meanings import reading_of
 from tidegate_tui.events import sparkplug
 from tidegate_tui.text import safe_text
 
@@ -114,8 +115,10 @@ def is_withheld(found: PayloadValues) -> bool:
 
 
 def shown(value: Value) -> Scalar:
-    """Return what the device sent, or the quality if that is not good."""
-    return value.raw if value.quality == "good" else "stale" if value.quality == "stale" else f"{value.quality} quality"
+    """Return the reading, or the quality if that is not good."""
+    if value.quality == "good":
+        return reading_of(value.raw, value.number)
+    return "stale" if value.quality == "stale" else f"{value.quality} quality"
 
 
 def measurements(fields: dict[str, Value]) -> dict[str, Value]:

@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from typing import Final
 
 from tidegate import Event
@@ -21,6 +22,7 @@ from tidegate.errors import ConfigError
 from tidegate.mappings import TopicMapping, TopicMappings
 from tidegate.sensors.sender import Sender
 from tidegate.values import read_values
+from tidegate.values.scalars import time_ms_of
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_arrays, as_lists, storable_text, time_field
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -34,6 +36,8 @@ _MAPPINGS_BYTES_MAX: Final = 16 * 1024 * 1024
 """A mapping with thousands of names is large, and has a new version for each of them."""
 _RANGE_GAP_MS: Final = 600_000
 """Times that are closer than this are searched as one range."""
+_HOUR_MS: Final = 3_600_000
+_WRITTEN_TIMES_MAX: Final = 100
 _YEAR_2100_MS: Final = 4_102_444_800_000
 
 _RANGE_COLUMNS: Final = {"first_time": "timestamptz", "last_time": "timestamptz"}
@@ -127,7 +131,14 @@ def _places(event: Event, used: Iterable[TopicMappings]) -> set[tuple[str, int]]
             # The released rules kept any time of SenML and Sparkplug B. Today's keep one that is before the event's.
             values = read_values(replace(variant, event_time_ms=_YEAR_2100_MS - 1)).values
             places |= {(event.device, value.time_ms) for value in values}
-    return places
+        if (mapping := mapping_of(variant)) and mapping.time_zone:  # 0.4.0 took the first of the two autumn hours
+            places |= {(senders[value.device].device, value.time_ms - _HOUR_MS) for value in read.values}
+    # Version 0.4.0 also took times that today's rules leave alone, such as `created_at`.
+    written = (value.raw for value in read.values)
+    times_ms = {one for one in map(time_ms_of, written) if one and 0 < one <= event.event_time_ms + _HOUR_MS}
+    return places | {
+        (device, one) for device in {place[0] for place in places} for one in islice(times_ms, _WRITTEN_TIMES_MAX)
+    }
 
 
 async def _used_mappings(connection: Connection, schema: Schema) -> list[TopicMappings]:

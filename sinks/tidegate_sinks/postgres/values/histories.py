@@ -52,7 +52,8 @@ _HAVE_SERIES: Final = """
     SELECT number FROM unnest($1::text[], $2::text[], $3::text[], $4::text[], $5::text[], $6::integer[])
         AS given (e, s, d, t, own_source, number)
     WHERE EXISTS (
-        SELECT FROM {series} WHERE (edge, device, stream, topic) = (e, d, s, t) AND (source = own_source OR may_be_mixed)
+        SELECT FROM {series} WHERE (edge, device, stream, topic) = (e, d, s, t)
+        AND (source = own_source OR may_be_mixed)
     )
 """
 _READ: Final = """

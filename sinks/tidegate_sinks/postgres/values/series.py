@@ -2,8 +2,9 @@
 
 A series is one field of one source in one unit. The first series of a field has the id that tables 2 gave the field.
 
-- A series is never renamed. A topic of a device is shared once it has shown two sources, and its later series are named
-  `SOURCE/FIELD`. A series that tables 2 filled may mix the sources, so it belongs to none from then on.
+- A series is never renamed. A topic of a device is shared once it has shown two sources, or a mapping declares
+  them. Its later series are named `SOURCE/FIELD`.
+- A series that tables 2 filled may mix the sources, so it belongs to none once its topic is shared.
 - A unit never changes. But a series without one takes the unit of its first number, if it has held no number yet, or
   only numbers from tables 2, whose sink read fewer spellings of units.
 
@@ -25,7 +26,7 @@ from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import ANY_UNIT, Origin, Series, received_ms
-from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, quoted
+from tidegate_sinks.postgres.values.problems import MIXED, SHARED, Findings, mapping_of, quoted
 from tidegate_sinks.postgres.values.series_limits import SeriesLimits
 
 _REMEMBERED_MAX: Final = 500_000
@@ -280,12 +281,20 @@ class SeriesCatalog:
         for origin, by_source in sources.items():
             first, is_shared, may_be_mixed = stored.get(origin, ("", False, False))
             names = [name for name in dict.fromkeys([first, *by_source]) if name]
-            if is_shared or len(names) > 1:
-                shared.add(origin)
-            if not is_shared and len(names) > 1:
+            if not (is_shared or len(names) > 1 or any(map(_has_declared_source, by_source.values()))):
+                continue
+            shared.add(origin)
+            if not is_shared:
                 await connection.execute(self._schema.statement(_SHARE), origin)
+            if not is_shared and len(names) > 1:
                 _report_shared(by_source[names[1]], names, findings, may_be_mixed=may_be_mixed)
         return shared
+
+
+def _has_declared_source(series: Series) -> bool:
+    """Such a source does not continue a series without one, which is likely to mix several."""
+    mapping = mapping_of(series.event) if series.source and series.event else None
+    return mapping is not None and bool(mapping.source)
 
 
 def _prefix(source: str) -> str:

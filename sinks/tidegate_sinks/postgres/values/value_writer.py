@@ -17,6 +17,7 @@ from psycopg.sql import Composed
 
 from tidegate import Event
 from tidegate.sensors import Sensors
+from tidegate.values.clocks import Clocks
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
@@ -77,6 +78,7 @@ class ValueWriter:
         self._settings = settings
         self._catalog = SeriesCatalog(schema, settings)
         self._histories = Histories(schema, survey)
+        self._clocks = Clocks()
 
     async def write(
         self, connection: Connection, events: Iterable[Event], *, expects_duplicates: bool, is_retry: bool = False
@@ -138,7 +140,7 @@ class ValueWriter:
         return self._statement(template.replace("COLUMNS", ", ".join(columns)).replace("GIVEN", unnest_of(columns)))
 
     def _encoder(self, known: Mapping[int, tuple[int, int]]) -> ValueEncoder:
-        return ValueEncoder(known, separates_sources=self._schema.version > 2)
+        return ValueEncoder(known, self._clocks, separates_sources=self._schema.version > 2)
 
     def _encoded(self, events: Iterable[Event]) -> ValueEncoder:
         encoder, remaining = self._encoder({}), iter(events)
