@@ -77,7 +77,7 @@ class SiteSeries:
         group = [
             one for one in earlier if one.device in names and (not one.name or sender.may_share_id_with(one.source))
         ]
-        sources = {"", sender.source_id, sender.source}
+        sources = {one.source for one in group} if sender.is_address else {"", sender.source_id, sender.source}
         has_clients, has_words = any(one.client for one in group), any(one.source not in sources for one in group)
         if has_clients or has_words:
             self.sensors.separate(sender, clients=has_clients, words=has_words)

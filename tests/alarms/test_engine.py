@@ -1,11 +1,17 @@
 """When rules raise and clear alarms. Times are in minutes."""
 
 import itertools
+import json
+import os
 import random
+import subprocess
+import sys
 
 import pytest
 
 from tests.alarms.oracle import excursions, silences
+from tests.sdk.sensor_events import mappings_of
+from tests.support.commits import V0_4_0
 from tidegate import Event
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.evaluation import SNAPSHOT_FORMAT, Snapshot
@@ -304,3 +310,109 @@ def test_a_site_with_endless_topics_leaves_room_for_others_until_they_are_forgot
     assert (rig.engine.series_count, rig.engine.full_sites, len(rig.alarms())) == (6, {"shop"}, 1)
     rig.advance(100_000)
     assert (rig.engine.series_count, rig.engine.full_sites) == (1, set())
+
+
+def test_one_sensors_messages_do_not_hide_anothers_silence():
+    rig = Rig(SILENT)
+    rig.send(0, {"hello": 1})
+    for minute in range(1, 60):
+        rig.send(minute, {"model": "TH", "id": 42 if minute == 2 else 41, "celsius": -20})
+        if minute == 3:
+            rig.send(minute, {"hello": 1})
+    rig.advance(60)
+    assert rig.alarms() == rig.alarms(device="TH,42") == [(2, 32, None)]
+
+
+@pytest.mark.parametrize("named_at", [0, 45, 55])
+def test_a_replacement_takes_over_the_alarms_with_the_name(named_at):
+    names = mappings_of(sensors=[{"name": "walk-in", "site": "shop", "topic": f"freezers/{n}"} for n in (1, 2)])
+    rig = Rig(WARM, SILENT)
+    for minute, celsius, number in [(0, -9, 1), (11, -9, 1), (50, -9, 2), (56, -9, 2), (70, -20, 2), (99, -20, 2)]:
+        rig.advance(minute)
+        rig.send(minute, celsius, topic=f"freezers/{number}", mappings=names if minute >= named_at else None)
+    rig.advance(100)
+    assert rig.alarms() == [(0, 10, 70), (11, 41, 50)]
+    assert rig.records()[-1].device == "walk-in"
+
+
+def test_a_doubt_lasts_through_a_restart_and_its_mapping_leaves_no_silent_sensor():
+    rig, declared = Rig(WARM, SILENT), mappings_of(source="id")
+    for minute in range(60):
+        rig.send(
+            minute, {"id": minute % 2, "celsius": [-5, -20][minute % 2]}, mappings=declared if minute > 9 else None
+        )
+        if minute == 9:
+            rig.restart()
+            assert [one[:2] for one in rig.engine.doubts(recent_only=True)] == [("shop", "freezers/1")]
+    rig.advance(60)
+    assert (rig.alarms(), list(rig.engine.doubts(recent_only=True))) == ([(10, 20, None)], [])
+
+
+def test_an_error_code_clears_nothing_and_an_alarm_has_the_converted_number():
+    rig, tenths = Rig(WARM), mappings_of(fields=[{"name": "celsius", "scale": 0.1, "error_codes": [-1270]}])
+    for minute, raw in [(0, -95), (11, -95), (12, -1270)]:
+        rig.send(minute, raw, mappings=tenths)
+    assert [(one.state, one.value) for one in rig.records()] == [("raised", -9.5)]
+
+
+RUN_AS_RELEASED = """
+import json, sys
+from tidegate import Event
+from tidegate_alarms.engine import Engine
+from tidegate_alarms.evaluation import SNAPSHOT_FORMAT, Snapshot
+from tidegate_alarms.rules import Rule
+
+rules, saved, events, now_ms = json.load(sys.stdin)
+engine = Engine([Rule.model_validate(one) for one in rules], forget_after_ms=10**10, series_max=1000)
+engine.load(SNAPSHOT_FORMAT.validate_json(saved).sites)
+engine.take([Event.of(**one) for one in events], now_ms)
+engine.advance("shop", now_ms)
+ids = sorted(alarm.id for one in engine.series() for alarm in one.raised())
+json.dump([ids, SNAPSHOT_FORMAT.dump_json(Snapshot(1, "", [], engine.state())).decode()], sys.stdout)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.peer("git")
+def test_the_open_alarms_of_0_4_0_continue_and_clear_under_their_ids():
+    def as_released(events):
+        given = json.dumps([rig.rules, rig.save().decode(), events, at(60)])
+        environment = os.environ | {"PYTHONPATH": V0_4_0.python_path()}
+        return json.loads(
+            subprocess.check_output([sys.executable, "-c", RUN_AS_RELEASED], input=given, env=environment, text=True)
+        )
+
+    def open_ids(*rules):
+        return sorted(alarm.id for one in rig.engine.series() for alarm in one.raised() if alarm.rule in rules)
+
+    beacon = {"id": "A4:C1:38:5D:10:7E", "model": "TH"}
+    sensors = [("plain", "hub", {}), ("beacon", "hub", beacon | {"name": "TH_7E"})]
+    sensors += [("fleet", name, {}) for name in "ab"] + [("words", "hub", {"sensor": name}) for name in "ab"]
+    sensors += [("radio", "hub", {"model": "TH", "id": n}) for n in (1, 2)] + [("ids", n, {"mac": n}) for n in "ab"]
+    events = [
+        {
+            "payload": texts | {"celsius": -9 if number >= 2 * len(sensors) else -20},
+            "topic": f"freezers/{topic}",
+            "device": client,
+        }
+        | {"edge": "shop", "sequence": 1 + number, "received": at(number / 10)}
+        for number, (topic, client, texts) in enumerate(sensors * 4)
+    ]
+    rig = Rig(WARM, SILENT)
+    ids, saved = as_released(events)
+    rig.restart(saved=saved)
+    rig.sequence = 100
+    assert open_ids("warm", "silent") == ids
+    sensors[:2] = [("plain", "new-hub", {}), ("beacon", "hub", beacon)]
+    for minute, celsius in [(61, -9), (80, -9), (99, -20)]:
+        for topic, client, texts in sensors:
+            rig.send(minute, texts | {"celsius": celsius}, topic=f"freezers/{topic}", device=client)
+            rig.restart()
+        if minute == 80:
+            assert len(warm := open_ids("warm", "silent")) == len(sensors)
+            assert set(warm) <= set(ids)
+            assert as_released([])[0] == warm
+    rig.advance(120)
+    assert open_ids("warm", "silent") == []
+    assert {one.state for one in rig.records()} == {"cleared"}
+    assert set(warm) < {one.id for one in rig.records()} <= set(ids)

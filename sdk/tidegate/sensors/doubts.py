@@ -80,7 +80,7 @@ def about_topics(sender: Sender, topic: str) -> Doubt:
     command = _command(sender._replace(topic=topic), ["--name", "$topic[-1]"])
     return Doubt(
         "ambiguous",
-        f"Several topics keep sending the field {WHOLE_PAYLOAD} of {_quoted(sender.device)}, so their readings are mixed. "
+        f"Several topics keep sending the field {WHOLE_PAYLOAD} of {_quoted(sender.device)}, so they are mixed. "
         f"If they measure different things, run {command}, and the same for the other topics.",
     )
 

@@ -67,7 +67,7 @@ class History:
             doubts.append(about_clients(self.clients, sender))
         if sender.source != sender.source_id:
             self.words = self.words or Turns(sender.source_id or sender.source)
-            if self.words.note(sender.source, at, _WORD_RETURNS_MIN):
+            if not sender.is_address and self.words.note(sender.source, at, _WORD_RETURNS_MIN):
                 doubts.append(about_words(self.words, sender, source))
         if doubt and self._is_returning(sender, at, doubt):
             doubts.append(about_topics(sender, doubt) if sender.is_named else about_field(sender, source, doubt))
@@ -77,7 +77,7 @@ class History:
         """Take from elsewhere that the client ids or the words are several sensors."""
         if clients and self.clients.split is None:
             self.clients.settle()
-        if words:
+        if words and not sender.is_address:
             self.words = self.words or Turns(sender.source)
             if self.words.split is None:
                 self.words.settle()

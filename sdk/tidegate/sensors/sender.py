@@ -30,13 +30,15 @@ class Sender(NamedTuple):
     source: str = ""
     source_id: str = ""
     """The source without its words, which may be a setting, a state or an optional name."""
+    is_address: bool = False
+    """Whether the id is so sure that no word beside it can name another sensor."""
 
     @classmethod
     def of(cls, event: Event, found: PayloadValues, device: str | None = None) -> Sender:
         """Return the sender of an event's values. `device` is that of a value, if a mapping has given it one."""
         edge, topic = event.edge, event.topic
         is_client = not device and edge and topic and event.client_id == event.device
-        return cls(edge, topic, device or event.device, None if is_client else True, *found.source_fields[:2])
+        return cls(edge, topic, device or event.device, None if is_client else True, *found.source_fields[:3])
 
     def under(self, mappings: TopicMappings | None) -> Sender:
         """Apply the mapping's `sensors` and `per_client`. It needs no event, so it also names a sensor that is dead."""
@@ -68,7 +70,7 @@ class Sender(NamedTuple):
 
     def may_share_id_with(self, source: str) -> bool:
         """Judge a source that version 0.4.0 has stored, which did not tell ids from words."""
-        if not self.has_words:
+        if not (self.has_words or self.is_address):
             return source == self.source
         return not self.source_id or set(self.source_id.split(",")) <= set(source.split(","))
 

@@ -157,7 +157,7 @@ class Sensors:
         if sender.source_id and (only := self._only_sources.get(sender[:2], sender)) is not None:
             is_only = only.source_id == sender.source_id
             _put(self._only_sources, sender[:2], sender if is_only else None, GROUPS_MAX)
-            bare = sender._replace(source="", source_id="")
+            bare = sender._replace(source="", source_id="", is_address=False)
             if self._known.pop(bare, None) or (only is sender and bare.under(self._mappings).group in self._histories):
                 self._revise()
         complete = self._completed(sender)

@@ -70,6 +70,8 @@ class Source(NamedTuple):
     text: str
     id: str
     """The text without the words that may be a setting, a state or an optional name."""
+    is_address: bool = False
+    """Whether the id is a hardware address, beside which the text has at most a name and a model."""
     paths: tuple[tuple[tuple[str, ...], bool], ...] = ()
     """The keys that lead to each part of the text, and whether that part is in the id."""
 

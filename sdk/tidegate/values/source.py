@@ -103,22 +103,23 @@ def declared_part(key: object, raw: object) -> str:
 def _source_of(parts: dict[str, str], members: dict[str, Any], layout: Layout, *envelope: str) -> Source:
     if not parts:
         return NO_SOURCE
-    ids = parts if layout.values else _ids_among(parts, members, layout)
-    keys = sorted(parts, key=layout.tags.__contains__)
-    return Source(joined(parts, layout), joined(ids, layout), tuple(((*envelope, key), key in ids) for key in keys))
+    addresses = {key: parts[key] for key in layout.names if _HARDWARE_ADDRESS.fullmatch(parts.get(key, ""))}
+    is_address = bool(addresses) and not layout.values and parts.keys() <= {"model", *layout.names}
+    ids = addresses if is_address else parts if layout.values else _ids_among(parts, members, layout)
+    paths = tuple(((*envelope, key), key in ids) for key in sorted(parts, key=layout.tags.__contains__))
+    return Source(joined(parts, layout), joined(ids, layout), is_address, paths)
 
 
 def _ids_among(parts: dict[str, str], members: dict[str, Any], layout: Layout) -> dict[str, str]:
-    """Leave out what may be a setting, a state or an optional name: a bare word, and a name or model beside an id."""
+    """Leave out what may be a setting, a state or an optional name: a bare word, and a name beside an id."""
     ids = {
         key: text
         for key, text in parts.items()
         if key in layout.devices or key.lower().endswith("id") or not isinstance(members[key], str)
     }
-    has_address = any(map(_HARDWARE_ADDRESS.fullmatch, ids.values()))
     for key, text in parts.items():
         if key in layout.places:
-            is_id = not has_address if key == "model" else True
+            is_id = True
         elif key in layout.names:
             is_id = all(spelling_of(one) in _LOOSE_DEVICES for one in ids) and _DIGIT.search(text) is not None
         else:

@@ -255,6 +255,8 @@ def _continuing(all_sent: Sequence[Sent], stored: Sequence[_Stored], lives: Mapp
             history.clients.first = first.device
     if words.keys() - {first.source_id}:
         history.words = Turns.after({name: times for name, times in words.items() if name != first.source_id})
+        if first.is_address:
+            history.words = Turns(history.words.first)
     elif words:
         history.words = None
     # Version 0.4.0 took each word for a sensor, and a sensor that it has stored apart stays apart.
