@@ -14,6 +14,7 @@ from tidegate.sensors import Doubt, Sensor
 from tidegate.sensors.sender import Sender
 from tidegate.sensors.tracker import Memory
 from tidegate.values import PayloadValues, Value, read_values
+from tidegate.values.collector import new
 from tidegate_admin.sites.labels import Labels
 from tidegate_alarms.rule_set import RuleSet
 from tidegate_alarms.rules import Rule
@@ -86,7 +87,7 @@ class Engine:
                 self.use(event.mappings)
             if rules := site.topics.get(event.topic) or self._rules_of(site, data_topic(event.topic)):
                 position, is_will = (received_ms, event.sequence or 0), event.is_will
-                for series, values in self._values_by_series(site, rules, event, is_will=is_will).items():
+                for series, values in self._values_by_series(site, rules, event, received_ms, is_will=is_will).items():
                     if (changes := series.take(values, position, heard_ms, is_will=is_will)) is not None:
                         self.changes += changes
                         self._set_timer(site, series)
@@ -205,33 +206,30 @@ class Engine:
         return self._rule_sets[bits]
 
     def _values_by_series(
-        self, site: _Site, rules: RuleSet, event: Event, *, is_will: bool
+        self, site: _Site, rules: RuleSet, event: Event, received_ms: int, *, is_will: bool
     ) -> dict[Series, list[Value]]:
-        found, by_key = read_values(event), site.series.by_key
+        found, held = read_values(event), site.series
         grouped: dict[Series, list[Value]] = {}
-        message = (
-            Value("", 0.0, event.receive_time_ms or 0, "good", 0) if rules.watches_messages and not is_will else None
-        )
-        for device, values in _by_device(found) if found.is_mapped else [(None, found.values)]:
-            wanted = [
-                one
-                for one in values
-                if (rules[one.name].rules or rules.prefixes) and one.quality == "good" and one.raw is not None
-            ]
-            if message:
-                wanted.append(message)
-            if not wanted:
-                continue
-            sensor = self._identify(site, rules, event, found, device)
-            for value in wanted:
-                series = by_key.get((sensor.topic, sensor.label, value.name))
-                if series is None or series.sensor is not sensor:
-                    series = self._meet(site, rules, event, sensor, value.name)
-                if series is not None:
-                    grouped.setdefault(series, []).append(value)
+        for device, values in _by_device(found) if found.is_mapped else ((None, found.values),):
+            if has_message := rules.watches_messages and not is_will:
+                values.append(new(Value, ("", 0.0, received_ms, "good", 0, None, None)))
+            sensor = None
+            for value in values:
+                name, _, _, quality, raw, _, _ = value
+                if (rules[name].rules or rules.prefixes) and quality == "good" and raw is not None:
+                    sensor = (
+                        sensor
+                        or held.sensors.recognise(event, found, device)
+                        or self._identify(site, rules, event, found, device)
+                    )
+                    series = held.by_key.get((sensor.topic, sensor.label, name))
+                    if series is None or series.sensor is not sensor:
+                        series = self._meet(site, rules, event, sensor, name)
+                    if series is not None:
+                        grouped.setdefault(series, []).append(value)
             # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
-            if message and sensor.label and (whole := by_key.get((sensor.topic, "", ""))):
-                grouped[whole] = [message]
+            if has_message and sensor and sensor.label and (whole := held.by_key.get((sensor.topic, "", ""))):
+                grouped[whole] = values[-1:]
         return grouped
 
     def _identify(self, site: _Site, rules: RuleSet, event: Event, found: PayloadValues, device: str | None) -> Sensor:
@@ -243,7 +241,7 @@ class Engine:
         elif rules.per_client:
             sender = sender._replace(device=sender.device + CLIENT_SEPARATOR + event.client_id)
         claimed = held.claim(sender) if sender.topic in held.unclaimed else None
-        sensor = held.sensors.note(sender, event, found)
+        sensor = held.sensors.note(sender, event, found, device)
         if held.revision != held.sensors.revision:
             self._follow(site, held.moved(sender.topic))
         elif claimed:

@@ -479,6 +479,25 @@ def has_site_key(event: _LazyHeaders) -> bool:
     return next(iter(headers), None) == SITE_KEY_HEADER
 
 
+def origin_and_position(event: Event) -> tuple[tuple[object, ...], tuple[int, int] | None]:
+    """Return a key for who has published an event where, and its receive time and sequence if it has both.
+
+    Readers need these for each event, and the properties would take several times as long.
+    """
+    get = (event._by_name or event._index_by_name()).get
+    origin = get(HEADER_EDGE), get(HEADER_TOPIC), get(HEADER_CLIENT), event.device, event.stream
+    received, sequence = get(HEADER_RECEIVED), get(HEADER_SEQUENCE)
+    if (
+        received
+        and sequence
+        and len(received) <= _DIGITS_MAX >= len(sequence)
+        and received.isdigit()
+        and sequence.isdigit()
+    ):
+        return origin, (int(received), int(sequence))
+    return origin, None
+
+
 def metadata_bytes(event: Event) -> int:
     """Return the size of an event's key and headers. A device can make them as large as a payload."""
     by_name = event._by_name or event._index_by_name()

@@ -110,6 +110,7 @@ class ValueRows(_Rows):
         }
         """The last one stands for the sensor, which is known for certain only after the last event."""
         self._senders: dict[Sender, int] = {}
+        self._cells: dict[Sensor, tuple[str, str, str | None, str, int]] = {}
 
     def rows_of(self, event: Event) -> list[Row]:
         """Return the rows of the selected samples, in the order of `columns`."""
@@ -117,21 +118,30 @@ class ValueRows(_Rows):
         values = [value for value in found.values if value.time_ms in period_ms]
         if not values and event.event_time_ms not in period_ms:
             return []
-        sensors = self._sensors.by_device(event, found)
-        self._note(event, found, sensors)
-        numbers = {key: self._senders.setdefault(one.sender, len(self._senders)) for key, one in sensors.items()}
-        if wanted:
+        sensors, rows = self._sensors.by_device(event, found), []
+        if self._unseen or found.problems:
+            self._note(event, found, sensors)
+        if self._has_prefixes:
             values = [one for one in values if self._choices(one, sensors[one.device])]
-        rows: list[Row] = []
-        for mapped, some in groupby(values, _device_of):
+        elif wanted:
+            values = [one for one in values if one.name in wanted]
+        event_id = event.id
+        for mapped, some in groupby(values, _device_of) if found.is_mapped else zip(sensors, (values,), strict=False):
             sensor = sensors[mapped]
-            edge, (device, source) = sensor.edge, sensor.stated
-            origin = source or None, sensor.sender.topic, event.stream, event.id, numbers[mapped]
+            edge, device, source, topic, number = self._cells.get(sensor) or self._add(sensor)
             rows += [
-                (one.time_ms, edge, device, one.name, one.number, _text(one), one.unit, one.quality) + origin  # noqa: RUF005 # faster than unpacking
-                for one in some
-            ]
+                (
+                    time_ms, edge, device, name, value, None if raw is None or raw == value else str(raw),
+                    unit, quality, source, topic, event.stream, event_id, number,
+                )
+                for name, value, time_ms, quality, raw, unit, _ in some
+            ]  # fmt: skip
         return rows
+
+    def _add(self, sensor: Sensor) -> tuple[str, str, str | None, str, int]:
+        (device, source), number = sensor.stated, self._senders.setdefault(sensor.sender, len(self._senders))
+        cells = self._cells[sensor] = sensor.edge, device, source or None, sensor.sender.topic, number
+        return cells
 
     def labels_and_prefixes(self) -> tuple[list[str], list[str]]:
         """Return for each number in the column `sender` the sensor's label, and what its fields begin with."""
@@ -237,11 +247,6 @@ class EventRows(_Rows):
         if len(values) > 1:
             self._left_out[name] += len(values) - 1
         return numbers.pop()
-
-
-def _text(value: Value) -> str | None:
-    """Return what the device sent, unless the number says the same."""
-    return None if value.raw is None or value.raw == value.number else str(value.raw)
 
 
 def _listed(names: Sequence[str]) -> list[str]:

@@ -80,7 +80,7 @@ async def test_last_values_follow_the_sequence_and_the_view_has_a_row_for_each_n
         await target.write(batch_of([event(0, b"1"), event(1, b"2"), event(2, b"3", device="other")]))
         await target.write(batch_of([event(3, payload, time_ms=1)]))
     assert query(dsn, "SELECT device, sequence FROM readings_last ORDER BY 1") == [("d", 4), ("other", 3)]
-    assert query(dsn, "SELECT field, value FROM readings_fields WHERE device = 'd' ORDER BY 1, 2") == [
+    assert query(dsn, "SELECT field, value FROM readings_fields WHERE sent_by = 'd' ORDER BY 1, 2") == [
         ("celsius", 71.5),
         ("motor.rpm.0", 10),
         ("motor.rpm.1", 20),

@@ -42,7 +42,9 @@ async def test_events_that_are_too_heavy_are_stored_without_values_and_hold_up_n
     async with opened(dsn):
         take_too_long_above(dsn, 150)
     set_statement_timeout(dsn)
-    batch = batch_of([event(0), spectrum(1, 200), spectrum(2, 200), spectrum(3, 3), spectrum(4, 120, device="pump")])
+    batch = batch_of(
+        [event(0), spectrum(1, 200), spectrum(2, 200), spectrum(3, 3), spectrum(4, 120, device="pump-0a7")]
+    )
     async with opened(dsn) as target:
         with pytest.raises(TimedOutError):
             await target.write(batch)

@@ -85,7 +85,7 @@ async def test_a_logical_replica_follows_inserts_updates_and_deletes():
         wait_until(lambda: not query(replica, copying), DEADLINE_S, "the replica has copied the tables")
         async with opened(dsn) as target:
             query(dsn, "ALTER TABLE readings ADD CONSTRAINT known CHECK (device <> 'stranger')")
-            await target.write(batch_of([event(0), event(1, device="stranger"), event(2)]))
+            await target.write(batch_of([event(0), event(1, device="stranger", topic="other"), event(2)]))
             query(dsn, "ALTER TABLE readings DROP CONSTRAINT known")
             await target.retry_rejected()
         wait_until(is_same, DEADLINE_S, "the replica has the rows")

@@ -47,7 +47,7 @@ def test_sensors_are_told_apart_by_site_device_topic_and_field():
         reading({"c": 19}, device="z2m", topic="zigbee/kitchen"),
         reading("23.5", device="z2m", topic="zigbee/bath"),
         reading("open", device="door", topic="home/door"),
-        reading(SIMULATED, topic="sensors/boiler/temperature"),
+        reading(SIMULATED | {"quantity": "temperature"}, topic="sensors/boiler/temperature"),
         reading(b"\xff\x00"),
     ) == {
         "north boiler c": 21,

@@ -45,6 +45,16 @@ class History:
         has_open_words = sender.has_words and not (self.words and self.words.is_settled)
         return (sender.is_own is not None or self.clients.is_settled) and not has_open_words
 
+    def turns_of(self, sender: Sender) -> tuple[tuple[Turns, str], ...]:
+        """Return the turns in which a sender takes part, each with the sender's name there."""
+        clients = [(self.clients, shortened(sender.device))] if sender.is_own is None else []
+        words = (
+            [(self.words, shortened(sender.source))]
+            if self.words and sender.has_words and not sender.is_address
+            else []
+        )
+        return (*clients, *words)
+
     def names_of(self, sender: Sender) -> tuple[str, str, str]:
         """Return the label, the device and the source of a sender's sensor."""
         clients, words = self.clients, self.words

@@ -6,11 +6,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeVar
 
-from tidegate.event import Event
+from tidegate.event import Event, origin_and_position
 from tidegate.mappings import TopicMappings
 from tidegate.sensors.doubts import Doubt
 from tidegate.sensors.history import DOUBT_MS, History, doubted_text, position_of
 from tidegate.sensors.sender import Group, Sender, Sensor, node_topic, path_of
+from tidegate.sensors.turns import Turns
 from tidegate.values import PayloadValues
 from tidegate.values.clocks import Clocks
 
@@ -28,6 +29,8 @@ V = TypeVar("V")
 
 class _Known(NamedTuple):
     sensor: Sensor
+    turns: tuple[tuple[Turns, str], ...]
+    """Those in which the sender takes part, each with its name there."""
     declared: Sender
     history: History
 
@@ -61,29 +64,46 @@ class Sensors:
         self._doubts: dict[tuple[str, str, str], tuple[Doubt, int]] = {}
         """By edge, topic and kind, each with the receive time of its last cause."""
         self._known: dict[Sender, _Known] = {}
+        self._by_origin: dict[object, _Known] = {}
         self._clocks = Clocks()
 
     def identify(self, event: Event, found: PayloadValues, device: str | None = None) -> Sensor:
         """Return the sensor of an event's values, and learn from the event. `device` is a value's `device`."""
-        return self.note(Sender.of(event, found, device), event, found)
+        return self.recognise(event, found, device) or self.note(Sender.of(event, found, device), event, found, device)
 
     def by_device(self, event: Event, found: PayloadValues) -> dict[str | None, Sensor]:
         """Return the sensors of all values of an event, by the values' `device`."""
         if not found.is_mapped:
-            return {None: self.note(Sender.of(event, found), event, found)} if found.values else {}
+            return {None: self.identify(event, found)} if found.values else {}
         return {one: self.identify(event, found, one) for one in dict.fromkeys(value.device for value in found.values)}
 
-    def note(self, sender: Sender, event: Event, found: PayloadValues) -> Sensor:
-        """Do what `identify` does, for a reader that has its own settings for the sender."""
+    def recognise(self, event: Event, found: PayloadValues, device: str | None) -> Sensor | None:
+        """The quick half of `identify`: take an event that only continues what is known, or else return None."""
+        origin, at = origin_and_position(event)
+        known = self._by_origin.get((origin, found.source_fields[0], device))
+        if known is None or at is None or found.doubt or found.lag_ms or event.mappings is not self._mappings:
+            return None
+        for turns, name in known[1]:
+            if not turns.extend(name, at):
+                return None
+        return known[0]
+
+    def note(self, sender: Sender, event: Event, found: PayloadValues, device: str | None) -> Sensor:
+        """The other half of `identify`. A reader may have applied settings of its own to the sender."""
         if event.mappings is not self._mappings:
             self.use(event.mappings)
         if (known := self._known.get(sender) or self._meet(sender)) is None:
             return self.sensor_of(sender)
-        sensor, declared, history = known
-        at, verdict = position_of(event), history.verdict
-        for doubt in history.note(
-            declared, at, found.source_fields, doubted_text(declared, event, found) if found.is_mapped else found.doubt
-        ):
+        sensor, _, declared, history = known
+        at, verdict, doubted = position_of(event), history.verdict, doubted_text(declared, event, found)
+        if not doubted:
+            _put(
+                self._by_origin,
+                (origin_and_position(event)[0], found.source, device),
+                known,
+                2 * len(self._known) + _SPARE_SENDERS,
+            )
+        for doubt in history.note(declared, at, found.source_fields, doubted):
             self._report(sender, doubt, at[0])
         if found.lag_ms and (problem := self._clocks.note(event, found)):
             self._report(sender, Doubt("clock", problem.detail), at[0])
@@ -126,7 +146,7 @@ class Sensors:
         declared = sender.under(self._mappings)
         if (history := self._histories.get(group := declared.group)) is None:
             if len(self._histories) >= GROUPS_MAX:
-                self._known.clear()
+                self._forget_senders()
             _put(self._histories, group, history := History.begin(declared), GROUPS_MAX)
         return history
 
@@ -162,9 +182,10 @@ class Sensors:
                 self._revise()
         complete = self._completed(sender)
         history = self.history_of(complete)
-        known = _Known(self.sensor_of(sender), complete.under(self._mappings), history)
-        if len(self._known) > 2 * len(self._histories) + _SPARE_SENDERS:
-            self._known.clear()
+        declared = complete.under(self._mappings)
+        known = _Known(self.sensor_of(sender), history.turns_of(declared), declared, history)
+        if len(self._known) > 2 * len(self._histories) + (GROUPS_MAX if history.clients.split else _SPARE_SENDERS):
+            self._forget_senders()
         self._known[sender] = known
         return known
 
@@ -181,9 +202,13 @@ class Sensors:
         else:
             self._doubts.pop(key, None)
 
+    def _forget_senders(self) -> None:
+        self._known.clear()
+        self._by_origin.clear()
+
     def _revise(self) -> None:
         self.revision += 1
-        self._known.clear()
+        self._forget_senders()
 
 
 def _put(table: dict[K, V], key: K, value: V, size_max: int) -> None:

@@ -148,6 +148,17 @@ class Turns:
             self._judge(returns_min)
         return True
 
+    def extend(self, name: str, at: Position) -> bool:
+        """Take an event that can't change the verdict, which is the usual case. Otherwise return False."""
+        if self.split is not None:
+            return not self.split.heirs
+        if not self.runs or (run := self.runs[-1]).name != name or at <= run.last:
+            return False
+        run.last = at
+        if run.events < _LASTING_EVENTS:
+            run.events += 1
+        return True
+
     def settle(self, since_ms: int = 0) -> None:
         """Make each name a sensor of its own, for good."""
         self.split, self.runs, self.sample = Split(since_ms), [], None

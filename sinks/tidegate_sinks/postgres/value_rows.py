@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from tidegate import Event
+from tidegate.event import origin_and_position
 from tidegate.sensors.history import doubted_text
 from tidegate.sensors.sender import Sender
 from tidegate.values import PayloadValues, Problem, Value, read_values
@@ -156,22 +157,22 @@ class ValueEncoder:
         self._by_event: dict[tuple[object, ...], Sent] = {}
         self._separates_sources = separates_sources
 
-    def add(self, events: Iterable[Event], count_min: int) -> bool:  # noqa: C901, PLR0912 # hot loop
+    def add(self, events: Iterable[Event], count_min: int) -> bool:  # noqa: PLR0912 # hot loop
         """Take events from an iterator until there are `count_min` more values. Return False if it ended before."""
         count_end = self.count + count_min
         for event in events:
             self.events.append(event)
-            read, receive_ms = read_values(event), event.receive_time_ms
-            edge, topic, is_mapped, device = event.edge, event.topic, read.is_mapped, None
-            if is_mapped and read.values:
-                device = read.values[0].device
-            key = edge, event.stream, event.device, topic, read.source_fields[0], device, id(event.mappings)
+            read, (origin, position) = read_values(event), origin_and_position(event)
+            receive_ms, sequence = position or (event.receive_time_ms, event.sequence)
+            is_mapped = read.is_mapped
+            device = read.values[0].device if is_mapped and read.values else None
+            key = origin, read.source_fields[0], device, is_mapped and id(event.mappings)
             sent = self._by_event.get(key) or self._add_sender(key, event, read, device)
             sent.events.append(event)
-            fields, receive_field = sent.fields, time_field(receive_ms)
+            fields, receive_field, (edge, _, _, topic) = sent.fields, time_field(receive_ms), sent.origin
             good_end = receive_field + NULL + NULL
             receive_ms = _clamped(event.event_time_ms if receive_ms is None else receive_ms)
-            event_id = _key(event, edge, receive_ms)
+            event_id = _key(event, edge, receive_ms, sequence)
             if topic.startswith("spBv1.0/"):
                 self.sparkplug_keys.append(b"\0\2" + time_field(event.event_time_ms) + text_field(event.id))
             for value in read.values:
@@ -182,7 +183,7 @@ class ValueEncoder:
                     continue
                 if is_mapped and value.device != device:
                     device = value.device
-                    key = (*key[:5], device, key[6])
+                    key = (*key[:2], device, key[3])
                     sent = self._by_event.get(key) or self._add_sender(key, event, read, device)
                     sent.events.append(event)
                     fields = sent.fields
@@ -254,11 +255,10 @@ def received_ms(event: Event) -> int:
 
 def event_key(event: Event) -> int:
     """The number that stands for an event in the ids of its values. Another edge or stream may have the same one."""
-    return _key(event, event.edge, received_ms(event))
+    return _key(event, event.edge, received_ms(event), event.sequence)
 
 
-def _key(event: Event, edge: str, receive_ms: int) -> int:
-    sequence = event.sequence
+def _key(event: Event, edge: str, receive_ms: int, sequence: int | None) -> int:
     if sequence is not None and sequence <= SEQUENCE_MAX and edge:  # faster than a digest of the same
         return (receive_ms * GOLDEN_RATIO + sequence) * GOLDEN_RATIO & _ID_MASK
     return digest(event.id)

@@ -48,7 +48,9 @@ class SensorKey(NamedTuple):
     @classmethod
     def of_field(cls, sensor: sdk.Sensor, topic: str, field: str, unit: str = "") -> SensorKey:
         """Return the key of a sensor's field."""
-        return cls(sensor.edge, sensor.device, ANY_TOPIC if sensor.is_named else topic, field, unit, sensor.source)
+        return cls(
+            sensor.edge, sensor.device, ANY_TOPIC if sensor.topic == ANY_TOPIC else topic, field, unit, sensor.source
+        )
 
     @property
     def field_label(self) -> str:
@@ -83,6 +85,8 @@ class Sensor(NamedTuple):
     """That of the last value."""
     other: Sender | None = None
     """The sender before that one. If it turns out to be another sensor, the history is mixed."""
+    own_values: int = 0
+    """How many of the newest values are from the last sender."""
 
     @property
     def shown_key(self) -> SensorKey:
@@ -135,7 +139,9 @@ class SensorIndex:
                 )
             is_mixed = row.other is not None and not self._is_same(row.other, row.sender)
             self._sensors[key] = (
-                row._replace(key=key, history=row.history[-1:], other=None) if is_mixed else row._replace(key=key)
+                row._replace(key=key, history=row.history[max(len(row.history) - row.own_values, 0) :], other=None)
+                if is_mixed
+                else row._replace(key=key)
             )
 
     def _is_same(self, one: Sender, other: Sender | None) -> bool:
@@ -197,8 +203,10 @@ class SensorIndex:
         if number is not None:
             history = (*history[1 - HISTORY_VALUES :], number)
         kept = value[:TEXT_CHARS_MAX] if isinstance(value, str) else value
-        other = before and (before.other if before.sender == sender else before.sender)
+        other, own_values = before and before.sender, int(number is not None)
+        if before is not None and other == sender:
+            other, own_values = before.other, before.own_values + own_values
         publisher = event.device[:NAME_CHARS_MAX]
         self._sensors[key] = Sensor(
-            key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, other
+            key, event.stream, kept, key.unit, arrival.time_ms, history, arrival, publisher, sender, other, own_values
         )
