@@ -224,7 +224,7 @@ class Engine:
                     )
                     series = held.by_key.get((sensor.topic, sensor.label, name))
                     if series is None or series.sensor is not sensor:
-                        series = self._meet(site, rules, event, sensor, name)
+                        series = self._meet(site, event, found, sensor, name)
                     if series is not None:
                         grouped.setdefault(series, []).append(value)
             # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
@@ -248,24 +248,32 @@ class Engine:
             self._follow(site, claimed)
         return sensor
 
-    def _meet(self, site: _Site, rules: RuleSet, event: Event, sensor: Sensor, name: str) -> Series | None:
+    def _meet(self, site: _Site, event: Event, found: PayloadValues, sensor: Sensor, name: str) -> Series | None:
         """Return the series for a value whose sender is new to it."""
-        series = site.series.by_key.get((sensor.topic, sensor.label, name))
-        if series is None and not rules.plan(name, sensor).rules:
+        held, key, sender = site.series, (sensor.topic, sensor.label, name), sensor.sender
+        series, rules = held.by_key.get(key), site.topics.get(sender.topic) or self._rules_of(site, sender.topic)
+        if rules is None or (series is None and not rules.plan(name, sensor).rules):
             return None
+        if series and series.is_alarming and series.sender != sender and held.sensors.may_be_other_sensor(sender):
+            return None  # if it is the same sensor, its next value clears the alarm
         mapping = event.mappings.find(event.topic) if event.mappings else None
         is_declared = mapping is not None and bool(mapping.source or mapping.device or not mapping.guess)
-        if is_declared and (earlier := site.series.undeclared(event, sensor, name)) and earlier is not series:
-            earlier.sender = sensor.sender
-            self._follow(site, [earlier])
-        elif series is None:
-            self._add(site, Series(site.name, sensor.sender.topic, "", "", "", name, sender=sensor.sender))
-        elif series.topic != sensor.sender.topic:  # a replacement has taken over the name
-            series.sender = sensor.sender
-            self._follow(site, [series])
-        if series := site.series.by_key.get((sensor.topic, sensor.label, name)):
+        earlier = held.undeclared(event, sensor, name) if is_declared else []
+        if series and series.topic != sender.topic and series not in earlier:  # a replacement has taken over the name
+            earlier.append(series)
+        for one in earlier:
+            one.sender = sender
+        self._follow(site, earlier)
+        if key not in held.by_key:
+            is_passing = (
+                not (name or is_declared or sensor.is_named)
+                and bool(sender.source_id)
+                and held.sensors.has_neighbours(sender)
+            )
+            self._add(site, Series(site.name, sender.topic, "", "", "", name, sender=sender, is_passing=is_passing))
+        if series := held.by_key.get(key):
             series.belong_to(sensor, per_client=rules.per_client)
-            series.is_declared, site.topics[series.topic] = is_declared, rules
+            series.is_declared, series.doubt, site.topics[series.topic] = is_declared, found.doubt, rules
         return series
 
     def _follow(self, site: _Site, moved: Sequence[Series]) -> None:

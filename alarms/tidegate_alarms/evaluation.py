@@ -191,6 +191,7 @@ class Evaluation:
                 reason = "its site was removed"
             elif self._sites.complete_ms.get(alarm.site, 0) > alarm.written_ms:
                 reason = "its rule or its site's labels have changed, or its sensor is no longer known"
+                reason += ", or has been merged with one whose alarm continues"
             else:
                 continue
             yield alarm.model_copy(update={"state": "cleared", "reason": reason, "late": False})

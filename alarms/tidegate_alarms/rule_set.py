@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from tidegate.sensors import Sensor
+from tidegate.sensors.sender import prefixes_in
 from tidegate_alarms.rules import Rule
 from tidegate_alarms.series import Plan
 
@@ -18,9 +19,7 @@ class RuleSet(dict[str, Plan]):
         self.rules = rules
         self.per_client = max((rule.per_client for rule in rules if rule.per_client is not None), default=None)
         self.watches_messages = bool(self[""].rules)
-        patterns = {rule.field_pattern for rule in rules}
-        self.prefixes = {one[: at + 1] for one in patterns for at, letter in enumerate(one) if letter == "/"}
-        """The beginnings of the rules' fields that may choose a sensor, as in `SOURCE/FIELD`."""
+        self.prefixes = prefixes_in(rule.field_pattern for rule in rules)
 
     def __missing__(self, name: str) -> Plan:
         if len(self) > _CACHED_MAX:
@@ -33,6 +32,6 @@ class RuleSet(dict[str, Plan]):
         if not (self.prefixes and name and sensor):
             return self[name]
         first = sensor._replace(sender=sensor.sender._replace(device=sensor.device, source=sensor.source))
-        if not (own := self.prefixes.intersection([*sensor.prefixes(), *first.prefixes()])):
+        if not (own := sensor.chosen_by(self.prefixes) | first.chosen_by(self.prefixes)):
             return self[name]
         return Plan.of(tuple(rule for rule in self.rules if any(rule.has_field(name, one) for one in ("", *own))))

@@ -26,6 +26,9 @@ TEXT_CHARS_MAX: Final = 256
 CLIENT_SEPARATOR: Final = "\0"
 """With `per_client` in a rule, it joins a declared device and its client id."""
 _BACKFILL_MS: Final = 300_000
+_PASSING_MS_MAX: Final = 60_000
+_PASSING_PARTS: Final = 30
+"""A source has stayed if it is heard again after a minute, or after this part of a shorter `silent_for`."""
 _SILENCES_MAX: Final = 10_000
 
 
@@ -102,11 +105,20 @@ class Series:
     """That of the last value."""
     is_declared: bool = False
     """Whether a mapping has said where the sender's device or source is."""
+    doubt: str = ""
+    """The fields beside the source that may name the sensor. A mapping may declare one of them later."""
+    is_passing: bool = False
+    """Whether its source has joined others only for a moment so far, like a car's tyre. Its silence is no alarm."""
     sensor: Annotated[Sensor | None, Field(exclude=True)] = None
     key: Annotated[tuple[str, str, str], Field(exclude=True)] = ("", "", "")
     plan: Annotated[Plan, Field(exclude=True)] = field(default=Plan())
     wake_ms: Annotated[float, Field(exclude=True)] = inf
     """The time of its timer."""
+
+    @property
+    def is_alarming(self) -> bool:
+        """Whether its last value meets the condition of a rule."""
+        return any(not one.is_silence and one.ended_ms is None for one in self.episodes.values())
 
     def belong_to(self, sensor: Sensor, *, per_client: bool | None) -> None:
         """Take the names of the sensor. `per_client` is the rules' setting."""
@@ -124,6 +136,10 @@ class Series:
         if position[1] <= self.position[1] and position[0] <= self.position[0]:
             return None  # it is a replay, or a later event has overtaken it in another partition
         self.position, plan, value = position, self.plan, values[0]
+        if self.is_passing and self.heard_ms:
+            if heard_ms - self.heard_ms < min(plan.silent_ms / _PASSING_PARTS, _PASSING_MS_MAX):
+                return None
+            self.is_passing, self.heard_ms = heard_ms - self.heard_ms > plan.silent_ms, 0
         if (
             len(values) == 1
             and not (self.episodes or is_will)
@@ -199,7 +215,7 @@ class Series:
         """Take the site's progress."""
         yield from self._reach(complete_ms - self.lag_ms)
         for rule in self.plan.rules:
-            if not rule.silent_ms:
+            if not rule.silent_ms or self.is_passing:
                 continue
             for name, began_ms, ended_ms in self.silences:
                 if (
@@ -224,7 +240,7 @@ class Series:
         yield from (one.due_ms + self.lag_ms for one in self.episodes.values() if one.due_ms is not None)
         yield from (ended_ms for _, _, ended_ms in self.silences[:1])
         for rule in self.plan.rules:
-            if rule.silent_ms and rule.name not in self.episodes:
+            if rule.silent_ms and rule.name not in self.episodes and not self.is_passing:
                 yield uptime.silent_at_ms(self.heard_ms, rule.silent_ms) + 1
 
     def raised(self) -> Iterator[Alarm]:

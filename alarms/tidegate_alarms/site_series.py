@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from tidegate import Event
+from tidegate.mappings import NO_PLACE
 from tidegate.sensors import Sensor, Sensors
 from tidegate.sensors.sender import Sender, node_topic
 from tidegate.values import read_values
@@ -86,9 +87,27 @@ class SiteSeries:
             one.sender = sender._replace(source=one.source) if one.name else sender
         return own
 
-    def undeclared(self, event: Event, sensor: Sensor, name: str) -> Series | None:
-        """Return the series that had this value before a mapping declared its device or source."""
+    def undeclared(self, event: Event, sensor: Sensor, name: str) -> list[Series]:
+        """Return the series that had this sensor's field before a mapping declared its device or source."""
         bare = replace(event, mappings=None)
         sender = Sender.of(bare, read_values(bare))._replace(topic=sensor.sender.topic)
-        series = self.by_key.get((sender.topic, self.sensors.sensor_of(sender).label, name))
-        return None if series is None or series.is_declared else series
+        own = self.by_key.get((sender.topic, self.sensors.sensor_of(sender).label, name))
+        if own is not None and own.is_declared:
+            return []
+        mapping, parts = (
+            event.mappings and event.mappings.find(event.topic),
+            set(sensor.sender.source.split(",")) - {""},
+        )
+        is_source_whole = mapping and mapping.source and (parts or NO_PLACE in mapping.source)
+        if not is_source_whole or (own is None and sender.topic not in self.unclaimed):
+            return [own] if own else []
+        return [
+            one
+            for one in self.by_key.values()
+            if one is own
+            or (
+                (one.topic, one.name, one.is_declared) == (sender.topic, name, False)
+                and (one.device or one.client) in ("", sensor.sender.device)
+                and parts <= set(re.split("[,=]", f"{one.source},{one.doubt}"))
+            )
+        ]

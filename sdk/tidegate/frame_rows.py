@@ -6,6 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache, partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Final
@@ -13,7 +14,7 @@ from typing import Final
 from tidegate.errors import ConfigError
 from tidegate.event import Event
 from tidegate.sensors import Sensor, Sensors
-from tidegate.sensors.sender import Sender, field_prefixes
+from tidegate.sensors.sender import Sender, field_prefixes, prefixes_in
 from tidegate.values import PayloadValues, Value, read_values
 from tidegate_wire.mqtt.errors import MalformedPacketError
 from tidegate_wire.mqtt.topics import check_topic_filter, filter_matches
@@ -56,7 +57,8 @@ class _Rows:
     def __init__(self, selection: Selection) -> None:
         self._period_ms = selection.period_ms
         self._wanted = frozenset(selection.fields)
-        self._has_prefixes = any("/" in name for name in self._wanted)
+        self._prefixes = prefixes_in(self._wanted)
+        self._chosen = lru_cache(maxsize=10_000)(partial(Sensor.chosen_by, prefixes=self._prefixes))
         self._sensors = Sensors()
         self._problems: Counter[str] = Counter()
         self._examples: dict[str, tuple[str, str, str]] = {}
@@ -75,7 +77,7 @@ class _Rows:
 
     def _choices(self, value: Value, sensor: Sensor) -> frozenset[str]:
         """Return the names by which `fields` asks for a value."""
-        longer = [prefix + value.name for prefix in sensor.prefixes()] if self._has_prefixes else ()
+        longer = [prefix + value.name for prefix in self._chosen(sensor)] if self._prefixes else ()
         return self._wanted.intersection((value.name, *longer))
 
     def warn(self) -> None:
@@ -118,10 +120,11 @@ class ValueRows(_Rows):
         values = [value for value in found.values if value.time_ms in period_ms]
         if not values and event.event_time_ms not in period_ms:
             return []
-        sensors, rows = self._sensors.by_device(event, found), []
+        sensors = self._sensors.by_device(event, found)
+        rows: list[Row] = []
         if self._unseen or found.problems:
             self._note(event, found, sensors)
-        if self._has_prefixes:
+        if self._prefixes:
             values = [one for one in values if self._choices(one, sensors[one.device])]
         elif wanted:
             values = [one for one in values if one.name in wanted]
@@ -216,7 +219,7 @@ class EventRows(_Rows):
                 if value.number is None and value.raw is not None:
                     self._without_number.update(self._choices(value, sensors[value.device]))
         numbers = {value.name: value.number for value in found.values}
-        if not (found.is_mapped or found.source or self._has_prefixes) and len(numbers) == len(found.values):
+        if not (found.is_mapped or found.source or self._prefixes) and len(numbers) == len(found.values):
             return event.device, numbers
         devices = {sensor.stated[0] for sensor in sensors.values()}
         device = devices.pop() if len(devices) == 1 else event.device

@@ -19,7 +19,7 @@ MAPPINGS_MAX: Final = 1_000
 RECORD_BYTES_MAX: Final = {1: 64 * 1024, 2: 4_000_000}
 """By version. A sensor's name takes about 100 bytes, and a consumer skips an internal record of over 4 MiB."""
 SIZE_HINT: Final = "use * to match many fields, or divide the topics among mappings with narrower filters"
-_VERSION_2_SETTINGS: Final = frozenset({"source", "per_client", "guess", "fields", "sensors"})
+_VERSION_2_SETTINGS: Final = frozenset({"source", "per_client", "guess", "comma", "fields", "sensors"})
 _SHOWN_CHARS_MAX: Final = 200
 _UNPARSED_MAX: Final = 16
 

@@ -25,6 +25,9 @@ EVENT_TIME: Final = "$event"
 """As the setting `time`, it makes the values take the event's time, whatever the payload says."""
 NO_PLACE: Final = "$none"
 """As the setting `source`, it says that no field of the payload tells sensors apart."""
+HARDWARE_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(?:[:-][0-9a-f]{2}){5,7}", re.IGNORECASE)
+WITH_ADDRESS: Final = "\0"
+"""Before an address, it asks `sensor_name` for any source with that address, whatever stands beside it."""
 
 _APPLIED_AFTER_READING: Final = frozenset({"source", "per_client", "fields", "sensors"})
 _REMEMBERED_TOPICS_MAX: Final = 100_000
@@ -138,6 +141,9 @@ class TopicMapping(BaseModel):
         examples=[";"],
         description="What separates the columns. Unset: a comma.",
     )
+    comma: Literal["decimal", "thousands"] | None = Field(
+        default=None, description="What the comma in a text such as 1,234 marks. Unset: such a text gives no number."
+    )
     device: _Texts = Field(
         default=(),
         examples=[["$topic[1]"]],
@@ -242,6 +248,9 @@ class TopicMapping(BaseModel):
         names: dict[str, dict[str | None, dict[tuple[str | None, str | None], str]]] = {}
         for one in self.sensors:
             names.setdefault(one.site, {}).setdefault(one.source, {})[one.device, one.topic] = one.name
+            for part in (one.source or "").split(","):
+                if HARDWARE_ADDRESS.fullmatch(part):
+                    names[one.site].setdefault(WITH_ADDRESS + part, {})[one.device, one.topic] = one.name
         return names
 
     @cached_property
@@ -429,6 +438,14 @@ class TopicMappings:
         if len(topic) <= _REMEMBERED_TOPIC_CHARS_MAX:
             self._found[topic] = found
         return found
+
+    @cached_property
+    def named_sources(self) -> dict[tuple[str, str], tuple[str, ...]]:
+        """By site and name: the sources and devices of a sensor and of its replacements."""
+        named: dict[tuple[str, str], tuple[str, ...]] = {}
+        for one in (one for mapping in self._mappings for one in mapping.sensors):
+            named[one.site, one.name] = (*named.get((one.site, one.name), ()), one.source or one.device or one.name)
+        return named
 
     def __iter__(self) -> Iterator[TopicMapping]:
         return iter(self._mappings)

@@ -250,7 +250,7 @@ def test_a_sensor_with_a_new_client_id_for_each_message_is_one_sensor():
     assert rig.alarms() == [(0, 10, 15)]
 
 
-@pytest.mark.parametrize(("per_client", "began"), [(True, 0), (None, 4)])
+@pytest.mark.parametrize(("per_client", "began"), [(True, 0), (None, 2)])
 def test_clients_that_share_a_topic_are_separate_sensors(per_client, began):
     rig = Rig(WARM | {"per_client": per_client})
     for minute in range(20):
@@ -312,15 +312,15 @@ def test_a_site_with_endless_topics_leaves_room_for_others_until_they_are_forgot
     assert (rig.engine.series_count, rig.engine.full_sites) == (1, set())
 
 
-def test_one_sensors_messages_do_not_hide_anothers_silence():
+def test_one_sensors_messages_do_not_hide_anothers_silence_and_a_passing_one_has_none():
     rig = Rig(SILENT)
     rig.send(0, {"hello": 1})
     for minute in range(1, 60):
-        rig.send(minute, {"model": "TH", "id": 42 if minute == 2 else 41, "celsius": -20})
+        rig.send(minute, {"model": "TH", "id": {2: 42, 4: 42, 5: 7, 50: 7}.get(minute, 41), "celsius": -20})
         if minute == 3:
             rig.send(minute, {"hello": 1})
     rig.advance(60)
-    assert rig.alarms() == rig.alarms(device="TH,42") == [(2, 32, None)]
+    assert rig.alarms() == rig.alarms(device="TH,42") == [(4, 34, None)]
 
 
 @pytest.mark.parametrize("named_at", [0, 45, 55])
@@ -353,6 +353,33 @@ def test_an_error_code_clears_nothing_and_an_alarm_has_the_converted_number():
     for minute, raw in [(0, -95), (11, -95), (12, -1270)]:
         rig.send(minute, raw, mappings=tenths)
     assert [(one.state, one.value) for one in rig.records()] == [("raised", -9.5)]
+
+
+@pytest.mark.parametrize(("key", "expected"), [("name", [(0, 0, None)]), ("device", [(0, 0, 60), (61, 61, None)])])
+def test_a_newcomer_does_not_keep_clearing_the_alarm_of_its_neighbour(key, expected):
+    rig = Rig(WARM | {"for": "0s"})
+    for minute, name in enumerate(["warm"] * 60 + ["cold", "warm"] * 15):
+        payload = {"celsius": -5 if name == "warm" else -20} | ({"name": name} if key == "name" else {})
+        rig.send(minute, payload, device=name if key == "device" else "hub")
+    assert (rig.alarms(), rig.engine.series_count) == (expected, 2)
+
+
+def test_a_rule_for_one_source_follows_its_name_to_the_replacement():
+    names = mappings_of(sensors=[{"name": "box", "site": "shop", "source": f"TH,{n}"} for n in (58, 77)])
+    rig = Rig(WARM | {"field": "TH,58/celsius"})
+    for minute, number, celsius in [(0, 58, -5), (11, 58, -5), (20, 77, -5), (30, 77, -5), (35, 9, -20), (40, 77, -20)]:
+        rig.send(minute, {"model": "TH", "id": number, "celsius": celsius}, mappings=names if minute > 20 else None)
+        rig.engine.relabel({"shop": {"minute": str(minute)}})
+    assert rig.alarms() == [(0, 10, 40)]
+
+
+@pytest.mark.parametrize("source", ["id", "$none"])
+def test_a_declared_source_gathers_the_alarms_of_its_former_ones(source):
+    rig = Rig(WARM)
+    for minute, dongle, celsius in [(0, "old", -5), (11, "old", -5), (12, "new", -5), (15, "new", -20)]:
+        mappings = mappings_of(source=source) if minute > 12 else None
+        rig.send(minute, {"id": "94025221", "device": dongle, "celsius": celsius}, mappings=mappings)
+    assert (rig.alarms(), rig.engine.series_count) == ([(0, 10, 15)], 1)
 
 
 RUN_AS_RELEASED = """

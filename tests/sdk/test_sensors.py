@@ -8,7 +8,9 @@ from dataclasses import replace
 import pytest
 
 from tests.sdk.sensor_events import Site, mappings_of
+from tidegate.frames import to_arrow
 from tidegate.sensors import Sensors
+from tidegate.sensors.history import FOR_CLIENTS
 from tidegate.sensors.turns import Turns
 from tidegate.values import read_values
 
@@ -26,7 +28,7 @@ def read(events):
 def test_a_year_of_random_16_bit_ids_is_one_sensor(seed, interval_s):
     chance, turns = random.Random(seed), Turns("first")
     for step in range(365 * DAY_S // interval_s):
-        turns.note(f"ESP8266Client-{chance.getrandbits(16):x}", (1000 * interval_s * step, step), 2)
+        turns.note(f"ESP8266Client-{chance.getrandbits(16):x}", (1000 * interval_s * step, step), FOR_CLIENTS)
         assert step % 20 or not turns.is_contested
     assert (turns.split, len(turns.runs) < 100) == (None, True)
 
@@ -131,3 +133,20 @@ def test_one_name_for_two_quantities_is_reported():
     site = Site(sensors=[{"name": "room", "site": "shop"}])
     (doubt,) = read([site.send(topic=topic, value=1) for topic in ["celsius", "humidity"] * 2])[1]
     assert "--name '$topic[-1]'" in doubt.detail
+
+
+@pytest.mark.parametrize("source", ["A4:C1:38:5D:10:7E", "TH,A4:C1:38:5D:10:7E", "TH,A4:C1:38:5D:10:7E,TH_7E"])
+def test_any_source_with_its_address_selects_a_whole_beacon(source):
+    site, mac = Site(), "A4:C1:38:5D:10:7E"
+    optional = [{}, {"name": "TH_7E"}, {"mac": mac}, {"mac": mac, "name": "TH_7E"}] * 3
+    events = [site.send(id=mac, model="TH", model_id="LYWSD03", c=1, **one) for one in optional]
+    assert read(events) == ([mac] * 12, [])
+    assert to_arrow(events, rows="values", fields=[f"{source}/c"]).num_rows == 12
+    named = mappings_of(sensors=[{"name": "cellar", "site": "shop", "source": source}])
+    assert read(replace(one, mappings=named) for one in events) == (["cellar"] * 12, [])
+
+
+def test_meters_that_differ_in_id_and_name_are_apart_at_once():
+    site = Site()
+    meters = [site.send(id=f"9402522{n}", name=name, device="rtl", m3=1) for n, name in enumerate(["hot", "cold"])]
+    assert read(meters) == (["rtl,hot", "rtl,cold"], [])

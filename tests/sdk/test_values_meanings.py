@@ -3,6 +3,8 @@
 import pytest
 
 from tests.sdk.payloads import read, told
+from tests.sdk.sensor_events import Site
+from tidegate.values import read_values
 from tidegate_wire.sparkplug.codec import encode
 from tidegate_wire.sparkplug.message import Metric
 
@@ -67,3 +69,17 @@ def test_a_meaning_applies_to_sparkplug_metrics():
     fields = [{"name": "tank/*", "from_unit": "°F", "unit": "°C", "error_codes": -196.6}]
     values = read(payload, topic="spBv1.0/g/DDATA/n/tank", fields=fields).values
     assert [(one.number, one.quality, one.metric.name) for one in values] == [(21.7, "good", "a"), (None, "bad", "b")]
+
+
+@pytest.mark.parametrize(
+    ("comma", "numbers"), [("decimal", [1.125, 1.25, None]), ("thousands", [1125, None, 1234567.5])]
+)
+def test_a_mapping_says_what_a_comma_marks(comma, numbers):
+    found = read_values(Site(comma=comma).send(a="1,125", b="1,25", c="1,234,567.5"))
+    assert ([one.number for one in found.values], found.problems) == (numbers, ())
+
+
+def test_a_field_meaning_does_not_make_readings_of_a_list_of_devices():
+    devices = {f"d{n}": {"a": {"b": dict.fromkeys("cdefg", 1)}} for n in range(300)}
+    found = read_values(Site(fields=[{"name": "c", "unit": "V"}]).send(**devices))
+    assert (found.values, [one.kind for one in found.problems]) == ([], ["document"])

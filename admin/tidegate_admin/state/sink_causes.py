@@ -132,7 +132,7 @@ def _headline(notice: SinkNotice) -> str:
 
 def _next_step(notice: SinkNotice, service: ServiceName) -> str:
     if "`tidegate mapping set " in notice.detail and not notice.detail.endswith("..."):
-        return f"To correct the values that PostgreSQL has, then run {_REMAP.format(service=service)}."
+        return "See `tidegate manual data/sensors`."
     is_typable = notice.topic and notice.topic.isprintable() and "`" not in notice.topic
     option = f"--topic{'=' if notice.topic.startswith('-') else ' '}{quote(notice.topic)}"
     command = f"`tidegate mapping try {option if is_typable else '--topic TOPIC'}`"

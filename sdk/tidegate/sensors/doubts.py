@@ -34,6 +34,16 @@ class Doubt(NamedTuple):
         return f"Check the topic {topic[:_TOPIC_CHARS_MAX]!r} at {_quoted(edge)}. {self.detail}"
 
 
+SEPARATED: Final = Doubt(
+    "ambiguous", "The sensors that a field seemed to name have been separated.", needs_attention=False
+)
+
+
+def doubted_keys(doubt: str) -> list[str]:
+    """Return the keys in a payload's `doubt`."""
+    return _DOUBTED_KEY.findall(doubt)
+
+
 def about_clients(turns: Turns, sender: Sender) -> Doubt:
     """Describe the verdict on client ids. Random ids are usual, but ids that a person has chosen may be a fleet."""
     if turns.split is not None:
@@ -66,7 +76,7 @@ def about_words(turns: Turns, sender: Sender, source: Source) -> Doubt:
 def about_field(sender: Sender, source: Source, doubt: str) -> Doubt:
     """Describe a field that is no part of the source, and keeps returning."""
     known = [_place(path) for path, _ in source.paths]
-    doubted = [f"$..{_place((key,))}" for key in _DOUBTED_KEY.findall(doubt)]  # it may be inside a list
+    doubted = [f"$..{_place((key,))}" for key in doubted_keys(doubt)]  # it may be inside a list
     return Doubt(
         "ambiguous",
         f"The field in {_quoted(doubt)} keeps returning to earlier values, so it seems to name sensors, whose readings "

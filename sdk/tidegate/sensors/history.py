@@ -6,16 +6,25 @@ from dataclasses import dataclass
 from typing import Final
 
 from tidegate.event import Event
-from tidegate.sensors.doubts import Doubt, about_clients, about_field, about_topics, about_words
+from tidegate.sensors.doubts import (
+    SEPARATED,
+    Doubt,
+    about_clients,
+    about_field,
+    about_topics,
+    about_words,
+    doubted_keys,
+)
 from tidegate.sensors.sender import Sender, path_of
-from tidegate.sensors.turns import Changes, Position, Split, Turns, shortened
+from tidegate.sensors.turns import Changes, Evidence, Position, Split, Turns, shortened
 from tidegate.values.model import WHOLE_PAYLOAD, PayloadValues, Source
 
 DOUBT_MS: Final = 86_400_000
 """A doubt needs attention for this long after its last cause."""
 
-_CLIENT_RETURNS_MIN: Final = 2
-_WORD_RETURNS_MIN: Final = 1
+FOR_CLIENTS: Final = Evidence(among_equals=2, for_newcomer=10)
+"""A technician's tests seldom interrupt a sensor ten times."""
+_FOR_WORDS: Final = Evidence(among_equals=1, for_newcomer=2)
 _DOUBTED_SENSORS_MAX: Final = 16
 """One mapping settles a whole topic, so a few of its sensors are enough to notice the need."""
 
@@ -27,7 +36,7 @@ class History:
     clients: Turns
     words: Turns | None = None
     doubted: dict[str, Changes] | None = None
-    """By the label of a sensor."""
+    """By the label of a sensor and the keys of the fields, because an optional field is no change."""
 
     @classmethod
     def begin(cls, sender: Sender) -> History:
@@ -55,6 +64,10 @@ class History:
         )
         return (*clients, *words)
 
+    def may_be_other_sensor(self, sender: Sender) -> bool:
+        """Whether the newest event, which is this sender's, may well not continue the one before it."""
+        return any(one.has_just_interrupted(2 if one is self.clients else 1) for one, _ in self.turns_of(sender))
+
     def names_of(self, sender: Sender) -> tuple[str, str, str]:
         """Return the label, the device and the source of a sender's sensor."""
         clients, words = self.clients, self.words
@@ -72,13 +85,16 @@ class History:
 
     def note(self, sender: Sender, at: Position, source: Source, doubt: str) -> list[Doubt]:
         """Take an event with what its payload states, and return what there is to report."""
-        doubts = []
-        if sender.is_own is None and self.clients.note(sender.device, at, _CLIENT_RETURNS_MIN):
+        doubts, before = [], self.verdict
+        if sender.is_own is None and self.clients.note(sender.device, at, FOR_CLIENTS):
             doubts.append(about_clients(self.clients, sender))
         if sender.source != sender.source_id:
             self.words = self.words or Turns(sender.source_id or sender.source)
-            if not sender.is_address and self.words.note(sender.source, at, _WORD_RETURNS_MIN):
+            if not sender.is_address and self.words.note(sender.source, at, _FOR_WORDS):
                 doubts.append(about_words(self.words, sender, source))
+        if self.doubted and self.verdict != before:
+            doubts += [SEPARATED] if any(one.is_returning for one in self.doubted.values()) else []
+            self.doubted = None
         if doubt and self._is_returning(sender, at, doubt):
             doubts.append(about_topics(sender, doubt) if sender.is_named else about_field(sender, source, doubt))
         return doubts
@@ -93,7 +109,7 @@ class History:
                 self.words.settle()
 
     def _is_returning(self, sender: Sender, at: Position, doubt: str) -> bool:
-        self.doubted, label = self.doubted or {}, shortened(self.names_of(sender)[0])
+        self.doubted, label = self.doubted or {}, shortened(path_of(self.names_of(sender)[0], *doubted_keys(doubt)))
         if (changes := self.doubted.get(label)) is None:
             if len(self.doubted) >= _DOUBTED_SENSORS_MAX:
                 return False

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
 from tidegate.event import Event
-from tidegate.mappings import TopicMapping, TopicMappings
+from tidegate.mappings import WITH_ADDRESS, TopicMapping, TopicMappings
 from tidegate.values import PayloadValues
 
 ANY_TOPIC: Final = "#"
@@ -50,7 +51,8 @@ class Sender(NamedTuple):
         return self._replace(is_own=mapping.per_client) if self.is_own is None else self
 
     def _named(self, mapping: TopicMapping) -> Sender | None:
-        name = mapping.sensor_name(self.edge, self.topic, self.device, (self.source, self.source_id))
+        address = [WITH_ADDRESS + self.source_id] if self.is_address else []
+        name = mapping.sensor_name(self.edge, self.topic, self.device, (self.source, self.source_id, *address))
         return None if name is None else Sender(self.edge, ANY_TOPIC, name, is_own=True)
 
     @property
@@ -87,6 +89,8 @@ class Sensor(NamedTuple):
     """These two are the names that SQL shows. Of client ids or words that follow one another, they are the first."""
     sender: Sender
     """`Sensors.sensor_of` takes it, and returns the verdict that later events have led to."""
+    aliases: tuple[str, ...] = ()
+    """The sources and devices that share its given name."""
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -103,12 +107,20 @@ class Sensor(NamedTuple):
         """The device and the source by the event and its mapping. No later event can make them wrong."""
         return (self.device, "") if self.is_named else (self.sender.device, self.sender.source)
 
-    def prefixes(self) -> list[str]:
-        """What chooses this sensor before the name of a field: `SOURCE/`, `DEVICE/` and `DEVICE/SOURCE/`."""
+    def chosen_by(self, prefixes: AbstractSet[str]) -> set[str]:
+        """Return those of the prefixes that choose this sensor: `SOURCE/`, `DEVICE/` or `DEVICE/SOURCE/`."""
         sender = self.sender
         sources = {"", sender.source_id, sender.source if sender.has_words else self.source or WITHOUT_SOURCE}
-        devices = {"", sender.device, self.stated[0]}
-        return [f"{path_of(device, source)}/" for device in devices for source in sources if device or source]
+        if sender.is_address:  # the name and the model beside it come and go
+            written = (one[:-1].removeprefix(f"{sender.device}/") for one in prefixes)
+            sources.update(one for one in written if sender.source_id in one.split(","))
+        names = (path_of(device, source) for device in ("", sender.device, self.stated[0]) for source in sources)
+        return {f"{one}/" for one in (*names, *self.aliases) if one and f"{one}/" in prefixes}
+
+
+def prefixes_in(fields: Iterable[str]) -> set[str]:
+    """Return each beginning of these names that may choose a sensor, as in `SOURCE/FIELD`."""
+    return {one[: at + 1] for one in fields for at, letter in enumerate(one) if letter == "/"}
 
 
 def path_of(*names: str) -> str:

@@ -117,10 +117,23 @@ class Sensors:
         if known := self._known.get(sender):
             return known.sensor
         declared = (sender := self._completed(sender)).under(self._mappings)
+        if declared.is_named and self._mappings is not None:
+            aliases = self._mappings.named_sources.get((declared.edge, declared.device), ())
+            return Sensor(declared.edge, declared.topic, declared.device, declared.device, "", sender, aliases)
         if history := self._histories.get(declared.group):
             return Sensor(declared.edge, declared.topic, *history.names_of(declared), sender)
         label = path_of("" if declared.is_own is False else declared.device, declared.source)
         return Sensor(declared.edge, declared.topic, label, declared.device, declared.source, sender)
+
+    def may_be_other_sensor(self, sender: Sender) -> bool:
+        """Whether the event that was just identified may well be from another sensor than the one before it."""
+        declared = sender.under(self._mappings)
+        history = self._histories.get(declared.group)
+        return history is not None and history.may_be_other_sensor(declared)
+
+    def has_neighbours(self, sender: Sender) -> bool:
+        """Whether the payloads of a sender's topic have had several ids."""
+        return self._only_sources.get(sender[:2], sender) is None
 
     def doubts(self, now_ms: int | None = None) -> list[tuple[str, str, Doubt]]:
         """Return the edge and topic of each doubt that needs attention. With a time, only those of the day before."""

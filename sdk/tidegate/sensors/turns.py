@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Final
+from typing import Final, NamedTuple
 
 Position = tuple[int, int]
 """An event's receive time in ms, and its sequence."""
@@ -20,8 +20,7 @@ Position = tuple[int, int]
 _ANY_SEQUENCE: Final = 2**63
 _RUNS_MAX: Final = 48
 _NAME_CHARS_MAX: Final = 48
-_RETURNS_SURE: Final = 10
-"""A technician's tests seldom interrupt a sensor this often."""
+_RETURNS_CONTESTED: Final = 10
 _LASTING_MS: Final = 60_000
 _LASTING_EVENTS: Final = 3
 _ALONE_MS_MAX: Final = 8 * 86_400_000
@@ -36,6 +35,14 @@ _SAMPLE_TURNS: Final = 12_000
 
 _CHANGES_MAX: Final = 100
 """How many changes of a doubtful field are remembered. A counter that wraps after 64 or more never fits twice."""
+
+
+class Evidence(NamedTuple):
+    """How many returns make several sensors."""
+
+    among_equals: int
+    for_newcomer: int
+    """This applies beside a name that has long been alone."""
 
 
 @dataclass(slots=True)
@@ -116,18 +123,18 @@ class Turns:
         """Whether dozens of names have followed one another."""
         return len({run.name for run in self.runs}) > _SAMPLE_NAMES
 
+    def has_just_interrupted(self, runs_min: int) -> bool:
+        """Whether the newest event is the first after another name, which has had this many runs."""
+        runs = self.runs
+        is_turn = self.split is None and len(runs) > 1 and runs[-1].events == 1 and not self.has_ever_new_names
+        return is_turn and sum(run.name == runs[-2].name for run in runs) >= runs_min
+
     def owner(self, name: str) -> str:
         """Return the name of the sensor that publishes under this name."""
         return self.first if self.split is None or shortened(name) in self.split.heirs else name
 
-    def note(self, name: str, at: Position, returns_min: int) -> bool:
-        """Take an event. Return whether it begins a run or changes the verdict.
-
-        Args:
-            name: The event's name.
-            at: Its position.
-            returns_min: How many returns make several sensors, unless one of them has long been alone.
-        """
+    def note(self, name: str, at: Position, needed: Evidence) -> bool:
+        """Take an event. Return whether it begins a run or changes the verdict."""
         if self.is_settled:
             return False
         name = shortened(name)
@@ -145,7 +152,7 @@ class Turns:
         if self._has_sample_returned(name, at):
             self.settle(self.sample_ms)
         elif [run.name for run in self.runs].count(name) > 1:
-            self._judge(returns_min)
+            self._judge(needed)
         return True
 
     def extend(self, name: str, at: Position) -> bool:
@@ -169,7 +176,7 @@ class Turns:
         counts = sorted(Counter(run.name for run in self.runs).values())
         if self.split is not None or len(counts) < 2:
             return False
-        return counts[-1] > _RETURNS_SURE or (counts[-2] > 2 and len(self.runs) >= 2 * len(counts))
+        return counts[-1] > _RETURNS_CONTESTED or (counts[-2] > 2 and len(self.runs) >= 2 * len(counts))
 
     def _place(self, name: str, at: Position) -> bool:
         """Add an event to the runs, and return whether it begins a new one."""
@@ -200,16 +207,16 @@ class Turns:
             return sum(self.sample.values()) >= _SAMPLE_RETURNS
         return False
 
-    def _judge(self, returns_min: int) -> None:
+    def _judge(self, needed: Evidence) -> None:
         runs = self.runs
         returns, start = self._returns()
-        if returns < returns_min:
+        if returns < needed.among_equals:
             return
         period_ms = max(runs[-1].last[0] - runs[start].last[0], _LASTING_MS)
         alone = [index for index in range(start + 1) if runs[index].length_ms > period_ms]
         if not alone:
             self.settle(min(self.sample_ms, runs[0].last[0]))
-        elif returns >= _RETURNS_SURE:
+        elif returns >= needed.for_newcomer:
             host, later = runs[alone[-1]], {run.name for run in runs[alone[-1] :]}
             heirs = [*dict.fromkeys(run.name for run in runs if run.name not in later), host.name]
             if shortened(self.first) in later - {host.name}:

@@ -158,13 +158,16 @@ class Collector(PayloadValues):
 
     def _number_and_unit(self, name: str, raw: Any, scope: Scope) -> tuple[float | None, str | None]:
         is_text = isinstance(raw, str) and scope.metric is None and len(raw) <= TEXT_CHARS_MAX
+        if is_text and self.mapping is not None and self.mapping.comma == "thousands" and "," in raw:
+            raw = raw.replace(",", "") if MAYBE_THOUSANDS.match(raw) else ""
         number, unit = number_and_unit_of(raw) if is_text else (number_of(raw), None)
         if is_text and number is not None:
             if self.guesses and raw.isdecimal() and len(raw) % 2 == 0 and _HEXADECIMAL.search(name):
                 return None, None
-            if "," in raw and not (self.mapping and self.mapping.separator == ";"):
+            if "," in raw and not (self.mapping and (self.mapping.comma or self.mapping.separator == ";")):
                 if MAYBE_THOUSANDS.match(raw):
-                    self.report("ambiguous", f"The comma in {raw!r} of {quoted(name)} may mark decimals or thousands.")
+                    doubt = f"The comma in {raw!r} of {quoted(name)} may mark decimals or thousands."
+                    self.report("ambiguous", f"{doubt} Give the topic's mapping --comma decimal or --comma thousands.")
                     number = None
                 elif unit is None:
                     setting = "columns" if name == WHOLE_PAYLOAD else "ignore"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
+from tidegate.mappings import HARDWARE_ADDRESS
 from tidegate.values.identity import (
     PART_CHARS_MAX,
     SERIAL_TEXT,
@@ -23,7 +24,6 @@ from tidegate.values.scalars import time_ms_of
 
 _REMEMBERED_SOURCES_MAX: Final = 20_000
 _REMEMBERED_KEYS_MAX: Final = 64
-_HARDWARE_ADDRESS: Final = re.compile(r"[0-9a-f]{2}(?:[:-][0-9a-f]{2}){5,7}", re.IGNORECASE)
 _PERIOD_MS_MAX: Final = 400 * 86_400_000
 _KINDS_OF_MESSAGE: Final = ("type", "kind", "source", "topic", "group", "model")
 _LOOSE_DEVICES: Final = frozenset({"device", "dev", "devicename", "devname", "thing"})
@@ -70,7 +70,7 @@ def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[Source, 
     for key in layout.places:
         if text := place_of(members[key]):
             is_radio_id = not is_settled and (key == "model" or (key == "channel" and "model" in parts))
-            if has_value or is_radio_id or _HARDWARE_ADDRESS.fullmatch(text):
+            if has_value or is_radio_id or HARDWARE_ADDRESS.fullmatch(text):
                 parts[key] = text
             elif not spelling_of(key).endswith(_KINDS_OF_MESSAGE):
                 doubts[key] = text
@@ -80,7 +80,10 @@ def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[Source, 
             (doubts if is_settled or may_count else parts)[key] = text
     if has_value and not parts:
         doubts |= free_texts(members, layout)
-    return _source_of(parts, members, layout), doubt_of(doubts)
+    if list(parts.values()) == [doubts.get("id")] and HARDWARE_ADDRESS.fullmatch(doubts["id"]):  # an optional `mac`
+        parts = {"id": doubts.pop("id")}
+    # Beside an id that may count messages, as in a meter's telegram, only the words can tell two sensors apart.
+    return _source_of(parts, members, layout, are_ids=bool(layout.values) or "id" in doubts), doubt_of(doubts)
 
 
 def enveloped_source(members: dict[str, Any]) -> Source:
@@ -90,7 +93,7 @@ def enveloped_source(members: dict[str, Any]) -> Source:
         return NO_SOURCE
     parts = sensor_parts(inner, layout, 0, has_value=False)
     parts = {key: text for key, text in parts.items() if key in layout.devices or is_sensor_key(key)}
-    return _source_of(parts, inner, layout, keys[0])
+    return _source_of(parts, inner, layout, keys[0], are_ids=bool(layout.values))
 
 
 def declared_part(key: object, raw: object) -> str:
@@ -100,12 +103,12 @@ def declared_part(key: object, raw: object) -> str:
     return ",".join(sensor_parts({str(key): raw}, LAYOUTS[(str(key),)], 0, has_value=False).values())
 
 
-def _source_of(parts: dict[str, str], members: dict[str, Any], layout: Layout, *envelope: str) -> Source:
+def _source_of(parts: dict[str, str], members: dict[str, Any], layout: Layout, *envelope: str, are_ids: bool) -> Source:
     if not parts:
         return NO_SOURCE
-    addresses = {key: parts[key] for key in layout.names if _HARDWARE_ADDRESS.fullmatch(parts.get(key, ""))}
-    is_address = bool(addresses) and not layout.values and parts.keys() <= {"model", *layout.names}
-    ids = addresses if is_address else parts if layout.values else _ids_among(parts, members, layout)
+    addresses = {key: parts[key] for key in layout.names if HARDWARE_ADDRESS.fullmatch(parts.get(key, ""))}
+    is_address = bool(addresses) and not are_ids and parts.keys() <= {"model", *layout.names}
+    ids = addresses if is_address else parts if are_ids else _ids_among(parts, members, layout)
     paths = tuple(((*envelope, key), key in ids) for key in sorted(parts, key=layout.tags.__contains__))
     return Source(joined(parts, layout), joined(ids, layout), is_address, paths)
 

@@ -57,7 +57,8 @@ class ValueColumn:
             self._problems[key] = time.monotonic(), notice
             if len(self._problems) > NOTICES_MAX:
                 del self._problems[next(iter(self._problems))]
-        self._last, sensors, rows = event, self._sensors.by_device(event, found), []
+        self._last, sensors = event, self._sensors.by_device(event, found)
+        rows: list[ValueRow] = []
         for mapped, values in (
             groupby(found.values, lambda one: one.device)
             if found.is_mapped
