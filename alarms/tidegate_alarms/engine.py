@@ -352,4 +352,5 @@ def _fits(series: Series, rules: RuleSet) -> bool:
 def _state_of(site: _Site) -> SiteState:
     series = list(site.series.by_key.values())
     clients = {one.topic: {"take_turns": True} if one.client else {} for one in series}
-    return SiteState(site.uptime, clients, series, site.series.sensors.memory(one.sender for one in series))
+    site.series.sensors.keep_only(one.sender for one in series)
+    return SiteState(site.uptime, clients, series, site.series.sensors.memory())

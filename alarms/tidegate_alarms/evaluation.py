@@ -16,7 +16,7 @@ from pydantic import TypeAdapter, ValidationError
 
 from tidegate import Consumer, ConsumerLimits, StreamPartition
 from tidegate.alarms import STATUS_RULE, Alarm
-from tidegate.errors import RefusedError
+from tidegate.errors import TidegateError
 from tidegate.mapping_store import read_mappings
 from tidegate.sensors import Doubt
 from tidegate_admin.cluster.stream_selection import StreamSelection
@@ -112,7 +112,7 @@ class Evaluation:
     async def _resume(self, streams: tuple[str, ...]) -> None:
         """Load the snapshot. New rules learn their sensors from recent events, and raise only what is still wrong."""
         await self._sites.read_labels()
-        with suppress(RefusedError):  # the consumer reports that
+        with suppress(TidegateError):  # the consumer reports that
             self.engine.use(await read_mappings(self._cluster.core, self._cluster.login) or None)
         if saved := await asyncio.to_thread(_decode, self._journal.snapshot()):
             await asyncio.to_thread(self.engine.load, saved.sites)  # it takes seconds, and must delay no request

@@ -382,6 +382,13 @@ def test_a_declared_source_gathers_the_alarms_of_its_former_ones(source):
     assert (rig.alarms(), rig.engine.series_count) == ([(0, 10, 15)], 1)
 
 
+def test_endless_sources_that_get_no_series_are_not_saved():
+    rig = Rig(WARM, series_max=10)
+    for number in range(500):
+        rig.send(0, {"model": "TH", "id": number, "celsius": -20})
+    assert len(rig.engine.state()["shop"].sensors.histories) == rig.engine.series_count == 5
+
+
 RUN_AS_RELEASED = """
 import json, sys
 from tidegate import Event

@@ -10,7 +10,7 @@ from tidegate.event import Event, origin_and_position
 from tidegate.mappings import TopicMappings
 from tidegate.sensors.doubts import Doubt
 from tidegate.sensors.history import DOUBT_MS, History, doubted_text, position_of
-from tidegate.sensors.sender import Group, Sender, Sensor, node_topic, path_of
+from tidegate.sensors.sender import ANY_TOPIC, Group, Sender, Sensor, node_topic, path_of
 from tidegate.sensors.turns import Turns
 from tidegate.values import PayloadValues
 from tidegate.values.clocks import Clocks
@@ -168,14 +168,20 @@ class Sensors:
         self.history_of(sender).separate(sender, clients=clients, words=words)
         self._revise()
 
-    def memory(self, senders: Iterable[Sender | None]) -> Memory:
-        """Return what `recall` needs for the topics of these senders. The histories are not copies."""
-        topics = {(one.edge, node_topic(one.topic)) for one in senders if one}
-        return Memory(
-            [(group, one) for group, one in self._histories.items() if group[:2] in topics],
-            [(topic, one) for topic, one in self._only_sources.items() if topic in topics],
-            list(self._doubts.items()),
-        )
+    def keep_only(self, senders: Iterable[Sender | None]) -> None:
+        """Forget the histories that none of these senders needs, once there are many."""
+        needed = {(one.edge, node_topic(one.topic), one.source_id) for one in senders if one}
+        unused = [one for one in self._histories if one[1] != ANY_TOPIC and (one[0], one[1], one[3]) not in needed]
+        if len(unused) > _SPARE_SENDERS:
+            for group in unused:
+                del self._histories[group]
+            topics = {one[:2] for one in needed}
+            self._only_sources = {key: one for key, one in self._only_sources.items() if key in topics}
+            self._forget_senders()
+
+    def memory(self) -> Memory:
+        """Return what `recall` takes. The histories are not copies."""
+        return Memory([*self._histories.items()], [*self._only_sources.items()], [*self._doubts.items()])
 
     def recall(self, memory: Memory) -> None:
         """Add what is not known yet."""
