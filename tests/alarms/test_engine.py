@@ -358,7 +358,7 @@ def test_an_error_code_clears_nothing_and_an_alarm_has_the_converted_number():
 @pytest.mark.parametrize(("key", "expected"), [("name", [(0, 0, None)]), ("device", [(0, 0, 60), (61, 61, None)])])
 def test_a_newcomer_does_not_keep_clearing_the_alarm_of_its_neighbour(key, expected):
     rig = Rig(WARM | {"for": "0s"})
-    for minute, name in enumerate(["warm"] * 60 + ["cold", "warm"] * 15):
+    for minute, name in enumerate(["warm"] * 60 + ["cold", "warm"] + ["cold", "cold", "warm"] * 15):
         payload = {"celsius": -5 if name == "warm" else -20} | ({"name": name} if key == "name" else {})
         rig.send(minute, payload, device=name if key == "device" else "hub")
     assert (rig.alarms(), rig.engine.series_count) == (expected, 2)

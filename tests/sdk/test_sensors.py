@@ -150,3 +150,15 @@ def test_meters_that_differ_in_id_and_name_are_apart_at_once():
     site = Site()
     meters = [site.send(id=f"9402522{n}", name=name, device="rtl", m3=1) for n, name in enumerate(["hot", "cold"])]
     assert read(meters) == (["rtl,hot", "rtl,cold"], [])
+
+
+@pytest.mark.parametrize(
+    ("names", "count"), [("boiler pump door", 3), ("hub-old hub-new hub-next", 1), ("probe laptop probe phone", 1)]
+)
+def test_three_unrelated_names_are_a_fleet_at_once(names, count):
+    assert len(set(read(map(Site().send, names.split()))[0])) == count
+
+
+def test_a_state_that_returns_is_no_doubt():
+    site = Site()
+    assert read(site.send(input=state, c=1) for state in ["open", "closed"] * 4) == ([""] * 8, [])

@@ -45,6 +45,7 @@ def test_a_weak_hint_leaves_the_numbers_as_they_are(payload, expected):
         ([{"input": 0, "value": 5}], "0=5"),
         ([{"type": "e", "value": 5, "unit": "W"}, {"type": "e", "value": 6, "unit": "VA"}], "e=5 W; e=6 VA"),
         ({"feeds": [{"created_at": ISO_T0, "c": 1}]}, "feeds.c=1 @0"),
+        ({"feeds": [{"created_at": ISO_T0, "entry_id": 24, "c": 1}]}, "feeds.24/c=1 @0"),
         ({"wait": 6, "wait_unit": "milliseconds"}, "wait=6 milliseconds"),
         ({"c": 1, "opc_quality": "bad"}, "c=bad"),
         ({"c": 1, "status": "0x808C0000"}, "c=bad"),

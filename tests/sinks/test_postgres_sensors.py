@@ -121,3 +121,11 @@ async def test_too_many_mixed_values_are_left_to_a_remap(dsn, monkeypatch):
     assert [one.kind for one in await notices(dsn)] == ["mixed"]
     await remap(dsn)
     assert (series(dsn), await notices(dsn)) == ({"t a c": [0, 2, 4], "t b c": [1, 3, 5]}, [])
+
+
+async def test_sources_that_are_declared_to_be_one_join_under_the_plain_name(dsn):
+    site = Site()
+    async with opened(dsn) as target:
+        await write_each(target, [site.send(sensor=name, c=c) for c, name in enumerate(["IN", "OU"] * 2)])
+    await remap(dsn, source="$none")
+    assert series(dsn) == {"t hub c": [0, 1, 2, 3]}

@@ -104,7 +104,7 @@ INTERNAL_STREAMS: Final[Mapping[str, InternalStream]] = {
     ),
     "tidegate.losses": InternalStream(Kind.LOSSES, {}, rules=[Rule("read", ["alarms", "completeness"])]),
     "tidegate.births": InternalStream(Kind.BIRTHS, _COMPACTED, _PROMPTLY, [_ALARMS_READ]),
-    "tidegate.mappings": InternalStream(Kind.MAPPINGS, _COMPACTED, _PROMPTLY, [Rule("read", ["alarms", "values"])]),
+    "tidegate.mappings": InternalStream(Kind.MAPPINGS, _COMPACTED, rules=[Rule("read", ["alarms", "values"])]),
     "tidegate.desired.accounts": InternalStream(Kind.DESIRED, _COMPACTED, _PROMPTLY, [_NOT_BY_BRIDGES]),
     "tidegate.convergence": InternalStream(Kind.DESIRED, _COMPACTED, _PROMPTLY, [Rule("read", ["fleet", "alarms"])]),
     "tidegate.desired": InternalStream(

@@ -47,13 +47,13 @@ def doubted_keys(doubt: str) -> list[str]:
 def about_clients(turns: Turns, sender: Sender) -> Doubt:
     """Describe the verdict on client ids. Random ids are usual, but ids that a person has chosen may be a fleet."""
     if turns.split is not None:
-        start = "Client ids keep taking turns on this topic, so each is a sensor. If they are one, run"
+        start = "Several clients share this topic, and each counts as a sensor. If they are one, run"
         return Doubt("client_ids", f"{start} {_command(sender, ['--no-per-client'])}.", needs_attention=False)
     names = [run.name for run in turns.runs]
     is_chosen = names.count(names[-1]) == 1 < len(names) and not any(map(_GENERATED.search, names))
     detail = (
-        f"Client ids follow one another on this topic, so {_quoted(sender.device)} counts as the sensor "
-        f"{_quoted(turns.first)}. If each is a sensor, run {_command(sender, ['--per-client'])}. "
+        f"Client ids follow one another on this topic, so {' and '.join(map(_quoted, names[-2:])) if names[1:] else 'they'} "
+        f"count as one sensor. If each is a sensor, run {_command(sender, ['--per-client'])}. "
         "To confirm that they are one, give --no-per-client."
     )
     return Doubt("client_ids", detail, is_chosen or turns.is_contested)

@@ -87,6 +87,8 @@ class History:
         """Take an event with what its payload states, and return what there is to report."""
         doubts, before = [], self.verdict
         if sender.is_own is None and self.clients.note(sender.device, at, FOR_CLIENTS):
+            if self.clients.has_unrelated_names:
+                self.clients.settle()
             doubts.append(about_clients(self.clients, sender))
         if sender.source != sender.source_id:
             self.words = self.words or Turns(sender.source_id or sender.source)

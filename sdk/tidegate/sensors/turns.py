@@ -6,6 +6,7 @@ again or out of order, as they do after a restart or from several partitions, so
 
 from __future__ import annotations
 
+import re
 import zlib
 from bisect import bisect_right
 from collections import Counter
@@ -18,6 +19,7 @@ Position = tuple[int, int]
 """An event's receive time in ms, and its sequence."""
 
 _ANY_SEQUENCE: Final = 2**63
+_WORDS: Final = re.compile(r"[A-Z]?[a-z]{1,15}(?:[-_ ][A-Z]?[a-z]{1,15})*")
 _RUNS_MAX: Final = 48
 _NAME_CHARS_MAX: Final = 48
 _RETURNS_CONTESTED: Final = 10
@@ -123,11 +125,27 @@ class Turns:
         """Whether dozens of names have followed one another."""
         return len({run.name for run in self.runs}) > _SAMPLE_NAMES
 
+    @property
+    def has_unrelated_names(self) -> bool:
+        """Whether its first three names are different words, such as boiler, pump and door.
+
+        A client that changes its id keeps the beginning, or draws digits, or draws a long one.
+        """
+        if len(self.runs) != 3 or self.runs[0].is_lasting:
+            return False
+        return len({run.name[:3] for run in self.runs if _WORDS.fullmatch(run.name)}) == 3
+
     def has_just_interrupted(self, runs_min: int) -> bool:
-        """Whether the newest event is the first after another name, which has had this many runs."""
-        runs = self.runs
-        is_turn = self.split is None and len(runs) > 1 and runs[-1].events == 1 and not self.has_ever_new_names
-        return is_turn and sum(run.name == runs[-2].name for run in runs) >= runs_min
+        """Whether the newest run may only interrupt the name before it, which has had at least this many runs.
+
+        A run stops being in doubt with its second event. If the other name came first and has returned, it must last.
+        """
+        if self.split is not None or len(self.runs) < 2 or self.has_ever_new_names:
+            return False
+        counts, (before, newest) = Counter(run.name for run in self.runs), self.runs[-2:]
+        if counts[before.name] >= max(counts[newest.name], 2):
+            return not newest.is_lasting
+        return newest.events == 1 and counts[before.name] >= runs_min
 
     def owner(self, name: str) -> str:
         """Return the name of the sensor that publishes under this name."""

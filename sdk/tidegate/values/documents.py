@@ -289,7 +289,8 @@ class Reader(Collector):
         are_samples = len({label.text for label in labels} - {""}) < len(labels)
         records = {}
         for (index, (members, layout)), label in zip(objects.items(), labels, strict=True):
-            own = timed(self, members, layout, scope, is_record=True, is_sample=are_samples)
+            is_numbered = label.text.isdecimal() and label.keys[0] in layout.guessed  # such as an `entry_id`
+            own = timed(self, members, layout, scope, is_record=True, is_sample=are_samples or is_numbered)
             records[index] = _Record(members, layout, label, own, own is not scope)
             for key in () if label.text else layout.weak_places:
                 if members[key].__class__ is int and members[key] > 1:

@@ -20,7 +20,7 @@ from tidegate.values.identity import (
 )
 from tidegate.values.keys import LAYOUTS, Layout, spelling_of
 from tidegate.values.model import NO_SOURCE, Source
-from tidegate.values.scalars import time_ms_of
+from tidegate.values.scalars import number_of, time_ms_of
 
 _REMEMBERED_SOURCES_MAX: Final = 20_000
 _REMEMBERED_KEYS_MAX: Final = 64
@@ -72,7 +72,7 @@ def _source_and_doubt(members: dict[str, Any], layout: Layout) -> tuple[Source, 
             is_radio_id = not is_settled and (key == "model" or (key == "channel" and "model" in parts))
             if has_value or is_radio_id or HARDWARE_ADDRESS.fullmatch(text):
                 parts[key] = text
-            elif not spelling_of(key).endswith(_KINDS_OF_MESSAGE):
+            elif not spelling_of(key).endswith(_KINDS_OF_MESSAGE) and not _is_state(text):
                 doubts[key] = text
     for key in layout.names:
         if text := name_in(members, key, has_value=has_value):
@@ -154,3 +154,7 @@ def _sender(members: dict[str, Any]) -> str:
     is_period = first_ms is not None and last_ms is not None and 0 <= last_ms - first_ms <= _PERIOD_MS_MAX
     is_address = first.__class__ is last.__class__ is int and max(first, last) >= 2**24
     return text_of(first) if is_address and not is_period else ""
+
+
+def _is_state(text: str) -> bool:
+    return text.isalpha() and number_of(text) is not None

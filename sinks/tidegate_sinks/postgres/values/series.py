@@ -20,6 +20,7 @@ from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from tidegate.mappings import NO_PLACE
 from tidegate.sensors.sender import WITHOUT_SOURCE
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.rows import as_lists, storable_text
@@ -136,6 +137,8 @@ class _Wanted:
     def best_row(self) -> _Row | None:
         """The row that may hold the values. While a topic is not shared, values without a source are its source's."""
         rows = [row for row in self.rows if row.source == self.source or not row.is_shared]
+        if not rows and NO_PLACE in _declared_source(self.series):  # all sources are one sensor
+            rows = [row for row in self.rows if row.field == self.name]
         if not self.takes_any_unit:
             rows = [row for row in rows if row.unit == self.unit or (row.unit is None and row.is_unit_open)]
         return min(rows, key=lambda row: (row.unit != self.unit, row.id), default=None)
@@ -281,7 +284,9 @@ class SeriesCatalog:
         for origin, by_source in sources.items():
             first, is_shared, may_be_mixed = stored.get(origin, ("", False, False))
             names = [name for name in dict.fromkeys([first, *by_source]) if name]
-            if not (is_shared or len(names) > 1 or any(map(_has_declared_source, by_source.values()))):
+            # A declared source does not continue a series without one, which is likely to mix several.
+            is_declared = any(source and _declared_source(one) for source, one in by_source.items())
+            if not (is_shared or len(names) > 1 or is_declared):
                 continue
             shared.add(origin)
             if not is_shared:
@@ -291,10 +296,9 @@ class SeriesCatalog:
         return shared
 
 
-def _has_declared_source(series: Series) -> bool:
-    """Such a source does not continue a series without one, which is likely to mix several."""
-    mapping = mapping_of(series.event) if series.source and series.event else None
-    return mapping is not None and bool(mapping.source)
+def _declared_source(series: Series) -> tuple[str, ...]:
+    mapping = mapping_of(series.event) if series.event else None
+    return mapping.source if mapping else ()
 
 
 def _prefix(source: str) -> str:
