@@ -51,10 +51,10 @@ def about_clients(turns: Turns, sender: Sender) -> Doubt:
         return Doubt("client_ids", f"{start} {_command(sender, ['--no-per-client'])}.", needs_attention=False)
     names = [run.name for run in turns.runs]
     is_chosen = names.count(names[-1]) == 1 < len(names) and not any(map(_GENERATED.search, names))
+    latest = " and ".join(map(_quoted, names[-2:])) if len(names) > 1 else "they"
     detail = (
-        f"Client ids follow one another on this topic, so {' and '.join(map(_quoted, names[-2:])) if names[1:] else 'they'} "
-        f"count as one sensor. If each is a sensor, run {_command(sender, ['--per-client'])}. "
-        "To confirm that they are one, give --no-per-client."
+        f"Client ids follow one another on this topic, so {latest} count as one sensor. If each is a sensor, run "
+        f"{_command(sender, ['--per-client'])}. To confirm that they are one, give --no-per-client."
     )
     return Doubt("client_ids", detail, is_chosen or turns.is_contested)
 
