@@ -40,7 +40,11 @@ def _member(cluster: Cluster, output: Path) -> Iterator[None]:
             assert process.poll() is None, output.with_suffix(".log").read_text(encoding="utf-8")
         finally:
             process.terminate()
-            process.wait(20)
+            try:
+                process.wait(20)
+            finally:
+                process.kill()
+                process.wait()
 
 
 def _read(*outputs: Path) -> set[str]:
