@@ -163,6 +163,12 @@ class Engine:
         """All series."""
         return (one for site in self._sites.values() for one in site.series.by_key.values())
 
+    def watched(self, name: str) -> tuple[list[str], list[str]]:
+        """Return the names of a site's sensors, and those of their rules."""
+        series = self._sites[name].series.by_key.values() if name in self._sites else ()
+        rules = {rule.name for one in series for rule in one.plan.rules}
+        return sorted({one.subject().sensor for one in series}), sorted(rules)
+
     def doubts(self, *, recent_only: bool) -> Iterator[tuple[str, str, Doubt]]:
         """Yield the site and topic of each doubt about the sensors that the rules cover."""
         for site in self._sites.values():

@@ -7,12 +7,8 @@ import time
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import aclosing, suppress
-from dataclasses import dataclass
 from datetime import datetime
-from typing import Final, Literal
-
-import structlog
-from pydantic import TypeAdapter, ValidationError
+from typing import Final
 
 from tidegate import Consumer, ConsumerLimits, StreamPartition
 from tidegate.alarms import STATUS_RULE, Alarm
@@ -21,12 +17,12 @@ from tidegate.mapping_store import read_mappings
 from tidegate.sensors import Doubt
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
-from tidegate_alarms.engine import SiteState
 from tidegate_alarms.findings import Problem
 from tidegate_alarms.history import new_engine, replay
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.series import TEXT_CHARS_MAX, Change, alarm_id
 from tidegate_alarms.settings import AlarmSettings
+from tidegate_alarms.snapshot import SNAPSHOT_FORMAT, Snapshot, decode_snapshot
 
 TICK_S: Final = 1.0
 SNAPSHOT_S_MIN: Final = 10.0
@@ -34,22 +30,6 @@ SNAPSHOT_BYTES_PER_S: Final = 5_000
 """A large snapshot is saved less often, and a new active instance then reads more events again."""
 LIMITS: Final = ConsumerLimits(partition_fetch_bytes_max=1024 * 1024)
 _DOUBTS_MAX: Final = 100
-
-_log = structlog.get_logger()
-
-
-@dataclass(slots=True)
-class Snapshot:
-    """The engine's state after the events before some checkpoints."""
-
-    version: Literal[1]
-    rules: str
-    """A digest of the rules and the streams."""
-    positions: list[tuple[StreamPartition, int, str]]
-    sites: dict[str, SiteState]
-
-
-SNAPSHOT_FORMAT: Final = TypeAdapter(Snapshot)
 
 
 class Evaluation:
@@ -114,7 +94,7 @@ class Evaluation:
         await self._sites.read_labels()
         with suppress(TidegateError):  # the consumer reports that
             self.engine.use(await read_mappings(self._cluster.core, self._cluster.login) or None)
-        if saved := await asyncio.to_thread(_decode, self._journal.snapshot()):
+        if saved := await asyncio.to_thread(decode_snapshot, self._journal.snapshot()):
             await asyncio.to_thread(self.engine.load, saved.sites)  # it takes seconds, and must delay no request
             self._offsets = {partition: offset for partition, offset, _ in saved.positions}
             self._checkpoints = {partition: checkpoint for partition, _, checkpoint in saved.positions}
@@ -195,11 +175,3 @@ class Evaluation:
             else:
                 continue
             yield alarm.model_copy(update={"state": "cleared", "reason": reason, "late": False})
-
-
-def _decode(content: bytes | None) -> Snapshot | None:
-    try:
-        return None if content is None else SNAPSHOT_FORMAT.validate_json(zlib.decompress(content))
-    except (zlib.error, ValidationError) as error:
-        _log.error("alarms_snapshot_unreadable", reason=str(error)[:300], action="starting from the recent events")
-        return None

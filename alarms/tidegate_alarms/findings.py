@@ -32,6 +32,8 @@ class Problem(NamedTuple):
     text: str
     site: str = ""
     since_ms: int | None = None
+    rules: tuple[str, ...] = ()
+    """Those that are not being applied because of it."""
 
 
 class Problems:
@@ -48,7 +50,7 @@ class Problems:
     ) -> list[Alarm]:
         """Return the raises and clears. An alarm stays open while nobody can see whether its problem is gone."""
         problems = {one.key: one for one in found}
-        alarms = {one.field: one for one in raised if one.rule == STATUS_RULE}
+        alarms = {one.field: one for one in raised if one.rule == STATUS_RULE and not one.topic}
         self._seen_ms = {key: self._seen_ms.get(key, now_ms) for key in problems}
         gone = [key for key, alarm in alarms.items() if key not in problems and not is_hidden(alarm)]
         self._gone_ms = {key: self._gone_ms.get(key, now_ms) for key in gone}
@@ -66,6 +68,7 @@ class Problems:
                 field=key,
                 began_ms=min(problem.since_ms or now_ms, self._seen_ms[key]),
                 raised_ms=now_ms,
+                unapplied_rules=problem.rules,
             )
             for key, problem in problems.items()
             if key not in alarms and now_ms - self._seen_ms[key] >= self._after_ms

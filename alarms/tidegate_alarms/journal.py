@@ -23,7 +23,9 @@ from tidegate.kafka_admin.streams import create_stream
 from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.settings.reader_settings import ReaderSettings
 from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.ledger import Ledger
 from tidegate_alarms.messages import describe
+from tidegate_alarms.mutes import Mute, Retirement
 from tidegate_runtime.desired.records import split
 from tidegate_wire.internal_streams import INTERNAL_STREAMS, streams_of
 from tidegate_wire.kafka.messages import ErrorCode
@@ -33,7 +35,6 @@ _SNAPSHOT: Final = "snapshot"
 _RECORDS_AT_ONCE: Final = 1000
 _WRITE_S: Final = 8.0
 """Less than the group's session timeout, so that an instance that was frozen does not finish its write."""
-_CLEARED_MAX: Final = 500_000
 
 _log = structlog.get_logger()
 
@@ -81,22 +82,24 @@ class Journal:
     """
 
     def __init__(self, cluster: Cluster, confirm_active: Callable[[], Awaitable[None]]) -> None:
-        self.open: dict[str, Alarm] = {}
+        self.ledger = Ledger()
+        self.open = self.ledger.open
+        self.mutes: tuple[Mute, ...] = ()
+        self.retirements: tuple[Retirement, ...] = ()
         self.state: dict[str, bytes] = {}
         self.loaded_end = "earliest"
         """The checkpoint of the stream of alarms after `load`."""
         self._cluster, self._confirm_active = cluster, confirm_active
-        self._cleared: dict[str, None] = {}
         self._lock = asyncio.Lock()
 
     async def load(self) -> None:
         """Read the streams, and repair the list of open alarms if the last instance failed between two writes."""
         self.state, listed = await _read_compacted(self._cluster, ALARMS_STATE_STREAM), await _read_open(self._cluster)
-        self.open = dict(listed)
+        self.open.update(listed)
         async with self._cluster.consumer(ALARMS_STREAM, until_end=True) as history:
             async for event in history:
                 with suppress(PayloadError):
-                    self._apply(Alarm.decode(event.payload))
+                    self.ledger.apply(Alarm.decode(event.payload))
             self.loaded_end = history.checkpoints.get(StreamPartition(ALARMS_STREAM, 0), "earliest")
         await self._list(listed.keys() ^ self.open.keys())
 
@@ -104,7 +107,7 @@ class Journal:
         """Write those of the raises and clears that are new."""
         async with self._lock:
             stamped = [alarm.model_copy(update={"written_ms": wall_ms()}) for alarm in alarms]
-            new = [alarm for alarm in stamped if self._apply(alarm)]
+            new = [alarm for alarm in stamped if self.ledger.apply(alarm)]
             for first in range(0, len(new), _RECORDS_AT_ONCE):
                 records = [(alarm.id, alarm.encode()) for alarm in new[first : first + _RECORDS_AT_ONCE]]
                 try:
@@ -133,15 +136,6 @@ class Journal:
         parts = split(f"{_SNAPSHOT}/{uuid.uuid4().hex[:12]}", content)
         outdated = dict.fromkeys(key for key in self.state if key.startswith(f"{_SNAPSHOT}/"))
         await self.store({**parts, _SNAPSHOT: " ".join(parts).encode(), **outdated})
-
-    def _apply(self, alarm: Alarm) -> bool:
-        """Return whether the record is new."""
-        if alarm.state == "raised":
-            return alarm.id not in self._cleared and self.open.setdefault(alarm.id, alarm) is alarm
-        if len(self._cleared) >= _CLEARED_MAX:
-            self._cleared = dict.fromkeys(list(self._cleared)[_CLEARED_MAX // 2 :])
-        self._cleared[alarm.id] = None
-        return self.open.pop(alarm.id, None) is not None
 
     async def _list(self, ids: Collection[str]) -> None:
         records = [(one, self.open[one].encode() if one in self.open else None) for one in ids]

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
+from datetime import UTC, tzinfo
 from typing import Final, NamedTuple
 
 from tidegate.alarms import ALARMS_GROUP, STATUS_RULE, Alarm
@@ -23,14 +24,14 @@ class Message(NamedTuple):
     has_raise: bool
 
 
-def compose(records: Sequence[Alarm], chars_max: int) -> Message:
+def compose(records: Sequence[Alarm], bytes_max: int, *, zone: tzinfo = UTC, reminded: Container[str] = ()) -> Message:
     """Word the last record of each alarm. Open alarms come first, and of those the ones of the rarest rule."""
     latest = {alarm.id: alarm for alarm in records}.values()
     raised = {alarm.id for alarm in records if alarm.state == "raised"}
     counts = Counter(alarm.rule for alarm in latest)
     alarms = sorted(latest, key=lambda alarm: (alarm.state != "raised", alarm.id not in raised, counts[alarm.rule]))
     lines: list[str] = []
-    room = chars_max - _SUMMARY_CHARS
+    room = bytes_max - _SUMMARY_CHARS
     for alarm in alarms:
         line = describe(alarm, is_new=alarm.id in raised)
         if (room := room - len(line) - 1) < 0 and lines:

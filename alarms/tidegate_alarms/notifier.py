@@ -17,7 +17,7 @@ from tidegate.errors import PayloadError, UnreachableError
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.journal import Journal
-from tidegate_alarms.settings import Notify
+from tidegate_alarms.notify import Notify
 from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.token_bucket import TokenBucket
 

@@ -249,6 +249,12 @@ class Series:
             if (episode := self.episodes.get(rule.name)) and episode.raised_ms is not None:
                 yield self._record(rule, episode)
 
+    def subject(self) -> Alarm:
+        """Return a record that only names the sensor."""
+        names = {"site": self.site, "topic": self.topic[:TEXT_CHARS_MAX], "field": self.name}
+        names["device"] = path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX]
+        return Alarm(id="", state="raised", rule="", text="", began_ms=0, raised_ms=0, **names)
+
     def _record(self, rule: Rule, episode: Episode, *, is_clear: bool = False) -> Alarm:
         """Return the raise or the clear of an episode."""
         return Alarm(

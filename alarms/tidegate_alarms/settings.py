@@ -3,45 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from fnmatch import fnmatchcase
 from typing import Self
 
-from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator, model_validator
+from pydantic import Field, model_validator
 
 from tidegate.alarms import STATUS_RULE
 from tidegate_admin.settings.reader_settings import ALL_STREAMS, ReaderSettings
 from tidegate_admin.sites.labels import nearest
-from tidegate_alarms.destination import Destination
-from tidegate_alarms.rules import Duration, Rule, Texts
-
-
-class Notify(BaseModel):
-    """One `[[notify]]` table."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
-
-    url: SecretStr = Field(
-        examples=["https://ops.example/alarms"], description="A webhook, or an Apprise URL for mail or chat."
-    )
-    rules: Texts = Field(
-        default=("*",), description="The rules whose alarms it gets. * matches any text. The gateway's own is status."
-    )
-    messages_per_hour_max: int | None = Field(
-        default=None,
-        ge=1,
-        examples=[60],
-        description="Beyond this rate, alarms wait and share a message. Unset: 3,600 for a webhook, otherwise 60.",
-    )
-
-    def wants(self, rule: str) -> bool:
-        """Whether this destination gets the alarms of a rule."""
-        return any(_is_named(rule, pattern) for pattern in self.rules)
-
-    @field_validator("url")
-    @classmethod
-    def _check_url(cls, url: SecretStr) -> SecretStr:
-        Destination(url.get_secret_value())
-        return url
+from tidegate_alarms.notify import Notify, is_named
+from tidegate_alarms.rules import Duration, Rule
 
 
 class AlarmSettings(ReaderSettings):
@@ -59,6 +29,7 @@ class AlarmSettings(ReaderSettings):
     forget_after: Duration = Field(
         default="30d", description="A sensor that is silent this long, beyond its rules' times, has its alarms closed."
     )
+    time_zone: str = Field(default="UTC", description="The zone of the times in messages, such as Europe/Berlin.")
     series_max: int = Field(
         default=1_000_000, ge=2, description="The most fields of sensors that are watched. One site may have half."
     )
@@ -78,12 +49,8 @@ class AlarmSettings(ReaderSettings):
         if len({one.url for one in self.notify}) < len(self.notify):
             raise ValueError("two [[notify]] tables have the same url: list all of its rules in one")
         for pattern in (pattern for one in self.notify for pattern in one.rules):
-            if not any(_is_named(name, pattern) for name in names):
+            if not any(is_named(name, pattern) for name in names):
                 raise ValueError(
                     f"[[notify]] names the rule {pattern!r}, which does not exist{nearest(pattern, names)}"
                 )
         return self
-
-
-def _is_named(rule: str, pattern: str) -> bool:
-    return rule == pattern or fnmatchcase(rule, pattern)

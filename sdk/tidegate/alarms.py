@@ -18,7 +18,7 @@ ALARMS_STATE_STREAM: Final = "tidegate.alarms.state"
 ALARMS_GROUP: Final = "tidegate-alarms"
 """The consumer group of the service's instances. The member that is assigned `ALARMS_STREAM` is the active one."""
 STATUS_RULE: Final = "status"
-"""The rule of the alarms that are about the gateway itself."""
+"""The rule of the alarms that are about the gateway itself, or about a sensor to which a rule can't be applied."""
 
 
 class Alarm(BaseModel):
@@ -52,6 +52,16 @@ class Alarm(BaseModel):
     late: bool = False
     """Whether the service learned of it only afterwards, usually because the site was offline."""
     written_ms: int = 0
+    unit: str = ""
+    """The unit of `value` and `peak`, if the payload or a mapping gives one."""
+    hint: str = ""
+    """The end of `text` that tells an operator what to do. This and the rest belong to the rule `status`."""
+    unapplied_rules: tuple[str, ...] = ()
+    """The rules that are not being applied because of this problem."""
+    unwatched_sensors: tuple[str, ...] = ()
+    """The first of the sensors that are not watched during a site's outage."""
+    unwatched_count: int = 0
+    """How many there are in all."""
 
     @property
     def sensor(self) -> str:
