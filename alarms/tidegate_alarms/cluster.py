@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterable
 from typing import Any
 
-from tidegate import Consumer
+from tidegate import Consumer, StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.settings.reader_settings import ReaderSettings
 
@@ -22,6 +23,16 @@ class Cluster:
         return Consumer(
             *streams, core=self.core, login=self.login, wait_for_streams=True, skip_unreadable=True, **options
         )
+
+    async def partitions(self, streams: Iterable[str]) -> list[StreamPartition]:
+        """Return the partitions of those streams that exist."""
+        topics = (await self.admin.describe_cluster()).topics
+        return [
+            StreamPartition(name, one.partition)
+            for name in streams
+            if name in topics
+            for one in topics[name].partitions
+        ]
 
 
 def wall_ms() -> int:

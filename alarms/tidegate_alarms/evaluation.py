@@ -11,16 +11,18 @@ from datetime import datetime
 from typing import Final
 
 from tidegate import Consumer, ConsumerLimits, StreamPartition
-from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate.errors import TidegateError
+from tidegate.kafka_admin.jumps import read_spans
 from tidegate.mapping_store import read_mappings
 from tidegate.sensors import Doubt
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.episodes import Change, alarm_id
 from tidegate_alarms.findings import Problem
 from tidegate_alarms.history import new_engine, replay
 from tidegate_alarms.journal import Journal
-from tidegate_alarms.series import TEXT_CHARS_MAX, Change, alarm_id
+from tidegate_alarms.plan import TEXT_CHARS_MAX
+from tidegate_alarms.reconciliation import closures, reopenings
 from tidegate_alarms.settings import AlarmSettings
 from tidegate_alarms.snapshot import SNAPSHOT_FORMAT, Snapshot, decode_snapshot
 
@@ -41,7 +43,9 @@ class Evaluation:
         self.working = asyncio.Event()
         """It is set once the rules are being applied."""
         self._cluster, self._settings, self._journal = cluster, settings, journal
-        self._digest = alarm_id(settings.stream, [rule.model_dump() for rule in settings.alarm])
+        self._digest = ""
+        self._unread: dict[StreamPartition, int] = {}
+        """The end offsets from when this instance became active, until it has reached them."""
         self._offsets: dict[StreamPartition, int] = {}
         self._checkpoints: dict[StreamPartition, str] = {}
         self._consumer: Consumer | None = None
@@ -51,7 +55,7 @@ class Evaluation:
     async def run(self) -> None:
         """Work until cancelled. Raises `TidegateError`."""
         if not self._settings.alarm:  # then it reads no events, and asks no site for its progress
-            await self._journal.publish(self._abandoned())
+            await self._reconcile()
             await self._journal.save_snapshot(b"")
             self.working.set()
             return
@@ -61,6 +65,8 @@ class Evaluation:
             while True:
                 await self._consume(streams)
                 await streams.update()
+                if self.engine.needs_replay:
+                    await self._replay(streams.names, self._offsets)
 
     async def save_now(self) -> None:
         """Wait for a snapshot of the next tick. After a move to another cluster, no event can be read again."""
@@ -74,7 +80,9 @@ class Evaluation:
         if self._consumer is None:
             return
         for name, reason in self.engine.unmatched().items():
-            yield Problem(f"rule:{name} matches nothing", f"The rule {name!r} matches nothing: {reason}.")
+            yield Problem(
+                f"rule:{name} matches nothing", f"The rule {name!r} matches nothing: {reason}.", rules=(name,)
+            )
         for site in self.engine.full_sites:
             text = f"Some sensors of {site} are not watched. Raise series_max, or narrow the rules' topics and fields."
             yield Problem(f"alarms:{site} too many series", text, site)
@@ -82,7 +90,12 @@ class Evaluation:
         for site, topic, doubt in self.engine.doubts(recent_only=True):  # one mapping settles a topic at all sites
             doubted.setdefault((topic, doubt.kind), (site, doubt))
         for (topic, kind), (site, doubt) in sorted(doubted.items())[:_DOUBTS_MAX]:
-            yield Problem(f"alarms:{topic[:TEXT_CHARS_MAX]} {kind}", doubt.about(site, topic), site)
+            yield Problem(
+                f"alarms:{topic[:TEXT_CHARS_MAX]} {kind}",
+                doubt.about(site, topic),
+                site,
+                rules=self.engine.rules_of(site, topic),
+            )
         if problem := self._consumer.mappings_problem:
             yield Problem("alarms: mappings", f"The alarm service does not have all mappings: {problem}")
         if missed := self._consumer.expired_events + self._consumer.skipped_events:
@@ -92,24 +105,43 @@ class Evaluation:
     async def _resume(self, streams: tuple[str, ...]) -> None:
         """Load the snapshot. New rules learn their sensors from recent events, and raise only what is still wrong."""
         await self._sites.read_labels()
+        self.engine.retire(self._journal.retirements)
         with suppress(TidegateError):  # the consumer reports that
             self.engine.use(await read_mappings(self._cluster.core, self._cluster.login) or None)
         if saved := await asyncio.to_thread(decode_snapshot, self._journal.snapshot()):
             await asyncio.to_thread(self.engine.load, saved.sites)  # it takes seconds, and must delay no request
             self._offsets = {partition: offset for partition, offset, _ in saved.positions}
             self._checkpoints = {partition: checkpoint for partition, _, checkpoint in saved.positions}
+        self._digest = self._digest_of_rules()
         if saved is None or saved.rules != self._digest:
-            recent = await replay(self._cluster, self._settings, streams, before=self._offsets if saved else None)
-            for series in recent.engine.series():
-                series.silences = ()
-            await asyncio.to_thread(self.engine.load, recent.engine.state())
-            if saved is None:
-                self._offsets, self._checkpoints = recent.offsets, recent.checkpoints
+            await self._replay(streams, self._offsets if saved else None)
+        else:
+            self._raise_all()
+
+    async def _replay(self, streams: tuple[str, ...], before: Mapping[StreamPartition, int] | None) -> None:
+        self.engine.needs_replay, self._digest = False, self._digest_of_rules()
+        recent = await replay(self._cluster, self._settings, streams, before=before)
+        for series in recent.engine.series():
+            series.silences = ()
+        for name, state in recent.engine.state().items():
+            self.engine.load({name: state})
+            await asyncio.sleep(0)
+        if before is None:
+            self._offsets, self._checkpoints = recent.offsets, recent.checkpoints
+        self._raise_all()
+
+    def _digest_of_rules(self) -> str:
+        rules = [rule.model_dump() for rule in self._settings.alarm]
+        return alarm_id(self._settings.stream, rules, self.engine.choice_by_labels())
+
+    def _raise_all(self) -> None:
         raised = (alarm for series in self.engine.series() for alarm in series.raised())
         self.engine.changes += [Change(alarm, alarm.raised_ms) for alarm in raised]
 
     async def _consume(self, streams: StreamSelection) -> None:
-        """Return when a stream is created or deleted."""
+        """Return when a stream is created or deleted, or a site has got more rules."""
+        starts, ends, _ = await read_spans(self._cluster.admin, await self._cluster.partitions(streams.names))
+        self._unread = {one: end for one, end in ends.items() if end > starts.get(one, end)}
         async with self._cluster.consumer(
             *streams.names,
             on_assign=lambda assigned: {one: self._checkpoints[one] for one in assigned if one in self._checkpoints},
@@ -129,15 +161,16 @@ class Evaluation:
                 await self._sites.read_reports()
                 self._sites.advance(progress)  # that of the last tick, so that the reports up to then have arrived
                 progress = await consumer.complete_up_to()
+                self.engine.retire(self._journal.retirements)
                 await self._publish()
+                if (ticks := ticks + 1) % 5 == 0 or self.engine.dropped:
+                    await self._reconcile()
                 await self._save(consumer)
                 self.working.set()
-                if (ticks := ticks + 1) % 5 == 0:
+                if ticks % 5 == 0:
                     await self._sites.ask_metered(wall_ms())
                     await self._sites.read_labels()
-                    await self._publish()
-                    await self._journal.publish(self._abandoned())
-                    if await streams.find() != streams.names:
+                    if self.engine.needs_replay or await streams.find() != streams.names:
                         return
                 tick_at_s = time.monotonic() + TICK_S
 
@@ -157,21 +190,11 @@ class Evaluation:
             self._save_at_s = time.monotonic() + max(SNAPSHOT_S_MIN, len(content) / SNAPSHOT_BYTES_PER_S)
             self._saved.set()
 
-    def _abandoned(self) -> Iterator[Alarm]:
-        """Close the open alarms that no series has, unless the events that are read again may still raise them."""
-        alarms = [alarm for alarm in self._journal.open.values() if alarm.rule != STATUS_RULE]
-        held = {one.id for series in (self.engine.series() if alarms else ()) for one in series.episodes.values()}
-        rules = {rule.name for rule in self._settings.alarm}
-        for alarm in alarms:
-            if alarm.id in held:
-                continue
-            if alarm.rule not in rules:
-                reason = "its rule was removed"
-            elif alarm.site not in self._sites.known:
-                reason = "its site was removed"
-            elif self._sites.complete_ms.get(alarm.site, 0) > alarm.written_ms:
-                reason = "its rule or its site's labels have changed, or its sensor is no longer known"
-                reason += ", or has been merged with one whose alarm continues"
-            else:
-                continue
-            yield alarm.model_copy(update={"state": "cleared", "reason": reason, "late": False})
+    async def _reconcile(self) -> None:
+        ledger, sites = self._journal.ledger, self._sites
+        self._unread = {one: end for one, end in self._unread.items() if self._offsets.get(one, 0) < end}
+        if not self._unread and (reopened := list(reopenings(self.engine, ledger, sites.known))):
+            self.engine.changes += reopened
+            self._save_at_s = 0.0
+            await self._publish()
+        await self._journal.publish(closures(self.engine, ledger, sites.known, sites.complete_ms))

@@ -14,8 +14,8 @@ from tidegate_admin.state.alerts import all_findings
 from tidegate_admin.state.model import Alert, LinkState, Snapshot
 from tidegate_admin.state.once import take_snapshot
 from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.episodes import alarm_id
 from tidegate_alarms.journal import Journal
-from tidegate_alarms.series import alarm_id
 from tidegate_runtime import causes
 
 INTERVAL_S_MAX: Final = 30.0

@@ -31,7 +31,12 @@ class Replay(NamedTuple):
 
 def new_engine(cluster: Cluster, settings: AlarmSettings) -> tuple[Engine, Sites]:
     """Return an engine without series, and what tells it about the sites."""
-    engine = Engine(settings.alarm, forget_after_ms=duration_ms(settings.forget_after), series_max=settings.series_max)
+    engine = Engine(
+        settings.alarm,
+        forget_after_ms=duration_ms(settings.forget_after),
+        series_max=settings.series_max,
+        status_after_ms=duration_ms(settings.status_after),
+    )
     return engine, Sites(cluster.admin, engine, needs_labels=any(rule.labels for rule in settings.alarm))
 
 
@@ -86,11 +91,7 @@ async def replay(
 async def _recent_offsets(
     cluster: Cluster, streams: Sequence[str], before: Mapping[StreamPartition, int]
 ) -> dict[StreamPartition, int]:
-    topics = (await cluster.admin.describe_cluster()).topics
-    partitions = [
-        StreamPartition(name, one.partition) for name in streams if name in topics for one in topics[name].partitions
-    ]
-    starts, ends, jumps = await read_spans(cluster.admin, partitions)
+    starts, ends, jumps = await read_spans(cluster.admin, await cluster.partitions(streams))
     filled = {one: min(end, before.get(one, end)) for one, end in ends.items() if end > starts.get(one, end)}
     return {
         one: max(starts[one], offset_before(jumps[one], end, RECENT_EVENTS_MAX // len(filled)))

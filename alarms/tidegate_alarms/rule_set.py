@@ -1,13 +1,17 @@
-"""Finds the rules of a field among those of its topic."""
+"""Finds the rules of a site's topic, and among them those of a field. It does no I/O."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from tidegate.sensors import Sensor
 from tidegate.sensors.sender import prefixes_in
+from tidegate.values import Value
+from tidegate_admin.sites.labels import Labels
+from tidegate_alarms.plan import Plan
 from tidegate_alarms.rules import Rule
-from tidegate_alarms.series import Plan
+from tidegate_alarms.topic_index import TopicIndex
 
 _CACHED_MAX: Final = 100_000
 
@@ -15,23 +19,68 @@ _CACHED_MAX: Final = 100_000
 class RuleSet(dict[str, Plan]):
     """The rules of some topics, and the plan for each name that their payloads have had."""
 
-    def __init__(self, rules: tuple[Rule, ...]) -> None:
-        self.rules = rules
+    def __init__(self, rules: tuple[Rule, ...], status_after_ms: int) -> None:
+        self.rules, self._status_after_ms = rules, status_after_ms
         self.per_client = max((rule.per_client for rule in rules if rule.per_client is not None), default=None)
-        self.watches_messages = bool(self[""].rules)
+        self.watches_messages = any(rule.has_field("") for rule in rules)
         self.prefixes = prefixes_in(rule.field_pattern for rule in rules)
+        required = {rule.field_pattern for rule in rules if rule.field_required}
+        self.required = sorted(name for name in required if "*" not in name and "/" not in name)
+        """The fields that a sensor must have from its first message on."""
 
     def __missing__(self, name: str) -> Plan:
         if len(self) > _CACHED_MAX:
             self.clear()
-        plan = self[name] = Plan.of(tuple(rule for rule in self.rules if rule.has_field(name)))
+        plan = self[name] = self._plan_of(name, [""])
         return plan
+
+    def may_watch(self, value: Value) -> bool:
+        """Whether a value can begin a series. A null does so only for a rule that needs a number."""
+        plan = self[value.name]
+        return plan.needs_number or bool(
+            (plan.rules or self.prefixes) and value.quality == "good" and value.raw is not None
+        )
 
     def plan(self, name: str, sensor: Sensor | None) -> Plan:
         """Return the plan of one sensor's field."""
         if not (self.prefixes and name and sensor):
             return self[name]
         first = sensor._replace(sender=sensor.sender._replace(device=sensor.device, source=sensor.source))
-        if not (own := sensor.chosen_by(self.prefixes) | first.chosen_by(self.prefixes)):
-            return self[name]
-        return Plan.of(tuple(rule for rule in self.rules if any(rule.has_field(name, one) for one in ("", *own))))
+        own = sensor.chosen_by(self.prefixes) | first.chosen_by(self.prefixes)
+        return self._plan_of(name, ["", *own]) if own else self[name]
+
+    def _plan_of(self, name: str, prefixes: Sequence[str]) -> Plan:
+        rules = tuple(rule for rule in self.rules if any(rule.has_field(name, one) for one in prefixes))
+        return Plan.of(rules, self._status_after_ms, watches_messages=self.watches_messages)
+
+
+class RuleIndex:
+    """All rules. A choice among them is an integer with a bit for each."""
+
+    def __init__(self, rules: Sequence[Rule], status_after_ms: int) -> None:
+        self.rules, self._status_after_ms = rules, status_after_ms
+        self.sets: dict[int, RuleSet] = {}
+        """Those that some topic has had."""
+        self._included, self._excluded = TopicIndex(), TopicIndex()
+        for index, rule in enumerate(rules):
+            self._included.add(rule.topic, index)
+            for topic_filter in rule.exclude:
+                self._excluded.add(topic_filter, index)
+
+    def of_site(self, name: str, labels: Labels) -> int:
+        """Return the rules that apply at a site."""
+        return sum(1 << index for index, rule in enumerate(self.rules) if rule.has_site(name, labels))
+
+    def of_topic(self, site_rules: int, topic: str) -> RuleSet:
+        """Return those of a site's rules that apply to a topic, which may be none."""
+        bits = self._included.find(topic) & site_rules
+        bits = bits and bits & ~self._excluded.find(topic)
+        if bits not in self.sets:
+            self.sets[bits] = RuleSet(tuple(self.chosen(bits)), self._status_after_ms)
+        return self.sets[bits]
+
+    def chosen(self, bits: int) -> Iterator[Rule]:
+        """Yield the rules of a choice, in their order."""
+        while bits:
+            yield self.rules[(lowest := bits & -bits).bit_length() - 1]
+            bits ^= lowest

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fnmatch import fnmatchcase
 from functools import cached_property
 from math import inf
-from typing import Annotated, Any, Self
+from typing import Annotated, Any, Final, Self
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
@@ -19,6 +19,12 @@ from tidegate_admin.units import parse_duration_ms
 from tidegate_runtime.desired.scope import Match
 
 Raw = bool | int | float | str | None
+_PLACEHOLDERS: Final = frozenset({"unavailable", "unknown", "undefined", "null", "n/a", "nan", "-nan", "not a number"})
+
+
+def is_placeholder(raw: Raw) -> bool:
+    """Whether a device sends this in place of a value that it does not have."""
+    return raw is None or (isinstance(raw, str) and raw.strip().lower() in _PLACEHOLDERS)
 
 
 def duration_ms(text: str | None) -> int:
@@ -55,6 +61,12 @@ class Rule(BaseModel):
         examples=["celsius"],
         description="The value's name, or SOURCE/NAME for one sensor's. * matches any text. "
         "Unset: a bare payload, or for silent_for any message.",
+    )
+    field_required: bool | None = Field(
+        default=None,
+        examples=[True],
+        description="true: report every sensor on the topic whose messages lack the field. false: report none. "
+        "Unset: report those that used to send it regularly.",
     )
     above: float | None = Field(default=None, strict=True, examples=[-15], description="A greater value is alarming.")
     below: float | None = Field(default=None, strict=True, examples=[-30], description="A smaller value is alarming.")
@@ -104,6 +116,11 @@ class Rule(BaseModel):
         return self.field or ("" if self.silent_for else WHOLE_PAYLOAD)
 
     @cached_property
+    def has_numeric_states(self) -> bool:
+        """Whether each alarming state is a number, a boolean, or a word such as `open` that stands for one."""
+        return not any(isinstance(key, str) for key in self._state_keys)
+
+    @cached_property
     def _states(self) -> list[Raw]:
         return self.state if isinstance(self.state, list) else [self.state]
 
@@ -127,9 +144,11 @@ class Rule(BaseModel):
         return fnmatchcase(name, pattern.replace("[", "[[]").replace("?", "[?]"))
 
     def is_alarming(self, raw: Raw, number: float | None, *, is_raised: bool) -> bool | None:
-        """Judge a value. Return None if the rule needs a number, and the value has none."""
+        """Judge a value. Return None if it says nothing about the condition."""
         if self.state is not None:
-            return _state_key(raw, number) in self._state_keys or (isinstance(raw, str) and raw in self._states)
+            if _state_key(raw, number) in self._state_keys or (isinstance(raw, str) and raw in self._states):
+                return True
+            return None if is_placeholder(raw) else False
         # Rounding keeps 0.2 inside a limit of 0.3 with a hysteresis of 0.1.
         return None if number is None else round(self.excess(number) + (self.hysteresis if is_raised else 0), 12) > 0
 
@@ -185,6 +204,8 @@ class Rule(BaseModel):
             problem = 'needs a text, a number or a boolean as its state, or a list such as ["open", "jammed"]'
         elif self.silent_for and (self.lasts or self.clear_after or not self.silent_ms):
             problem = "needs a silent_for above 0, and then takes neither for nor clear_after"
+        elif self.silent_for and self.field_required is not None:
+            problem = "has field_required, which belongs to a limit or a state: silent_for always requires its field"
         elif self.hysteresis and not has_limit:
             problem = "has a hysteresis without above or below: for a state, use clear_after"
         elif self.above is not None and self.below is not None and self.above - self.below < 2 * self.hysteresis:

@@ -1,80 +1,35 @@
 """Decides when one field of one sensor raises and clears alarms. It does no I/O, and reads no clock.
 
-A value holds until the next one. Two things prove that it has lasted: the time of the next value, and the site's
-progress, which says that no next value was received. Progress is by the edge's clock and a value's time may be by the
-device's, so each series keeps the difference between the two.
+A value holds until the next usable one. Two things prove that it has lasted: the time of the next value, and the site's
+progress, which says that no next one was received. A value may be older than its arrival, so a series keeps its lag.
 """
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Any, Final
 
 from pydantic import Field
 
-from tidegate.alarms import Alarm
+from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate.sensors.sender import Sender, Sensor, path_of
 from tidegate.values import Value
 from tidegate.values.meanings import reading_of
+from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClock, Placed, Position
+from tidegate_alarms.episodes import Change, Episode, alarm_id
+from tidegate_alarms.gaps import HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
+from tidegate_alarms.plan import NULL, TEXT_CHARS_MAX, Plan, Sample, storable
 from tidegate_alarms.rules import Raw, Rule
 from tidegate_alarms.uptime import Uptime
 
-TEXT_CHARS_MAX: Final = 256
 CLIENT_SEPARATOR: Final = "\0"
 """With `per_client` in a rule, it joins a declared device and its client id."""
-_BACKFILL_MS: Final = 300_000
 _PASSING_MS_MAX: Final = 60_000
 _PASSING_PARTS: Final = 30
 """A source has stayed if it is heard again after a minute, or after this part of a shorter `silent_for`."""
 _SILENCES_MAX: Final = 10_000
-
-
-class Plan(NamedTuple):
-    """The rules of a series. Series with the same rules share one."""
-
-    rules: tuple[Rule, ...] = ()
-    low: float = -inf
-    high: float = inf
-    """No rule minds a number between these two."""
-    silent_ms: float = inf
-    """The shortest `silent_for`."""
-
-    @classmethod
-    def of(cls, rules: tuple[Rule, ...]) -> Plan:
-        """Return the plan for these rules."""
-        lows = [inf if rule.state is not None else -inf if rule.below is None else rule.below for rule in rules]
-        highs = [rule.above for rule in rules if rule.above is not None]
-        silences = [rule.silent_ms for rule in rules if rule.silent_ms]
-        return cls(rules, max(lows, default=-inf), min(highs, default=inf), min(silences, default=inf))
-
-
-class Change(NamedTuple):
-    """A raise or a clear, and the time by the edge's clock at which it could first be known."""
-
-    alarm: Alarm
-    known_ms: int
-
-
-@dataclass(slots=True)
-class Episode:
-    """A period in which a rule's condition holds."""
-
-    id: str
-    began_ms: int
-    due_ms: int | None = None
-    """When it is raised, or if it is raised already, when it is cleared."""
-    raised_ms: int | None = None
-    ended_ms: int | None = None
-    peak: float | None = None
-    is_silence: bool = False
-
-
-def alarm_id(*parts: object) -> str:
-    """Derive an id from what identifies an alarm, so that a replay gives the same one."""
-    return hashlib.blake2b(ascii(parts).encode(), digest_size=10).hexdigest()
 
 
 @dataclass(slots=True, eq=False)
@@ -90,14 +45,26 @@ class Series:
     name: str
     raw: Raw = None
     number: float | None = None
+    unit: str | None = None
     time_ms: int = -1
     lag_ms: int = 0
-    """The edge's clock minus that of the values."""
+    """How long after its time the last sample has arrived."""
     heard_ms: int = 0
-    position: tuple[int, int] = (-1, -1)
-    """The receive time and the sequence of the last event."""
-    skipped: tuple[int, int] = (0, 0)
-    """The time of the last value that seemed to be an old one, and when it was heard."""
+    """When the last usable value has arrived, or else the first message."""
+    arrived_ms: int = 0
+    position: Position = (-1, -1)
+    """When the last message has arrived, with or without a usable value, and its position."""
+    pause_ms: int = 0
+    """The longest time between two messages."""
+    clock: DeviceClock | None = None
+    habit: int = 0
+    skips: int = 0
+    gap: Gap | None = None
+    """gaps.py explains these three."""
+    retired_ms: int = 0
+    """If it is set, nothing counts until a usable value arrives after this time."""
+    is_left_out: bool = False
+    """Whether it has lost all its rules during an alarm. It still follows its values, in case a rule comes back."""
     episodes: dict[str, Episode] = field(default_factory=dict)
     silences: tuple[tuple[str, int, int], ...] = ()
     """A rule, and a silence that has ended. It is judged once the edge's restarts up to then are known."""
@@ -120,6 +87,12 @@ class Series:
         """Whether its last value meets the condition of a rule."""
         return any(not one.is_silence and one.ended_ms is None for one in self.episodes.values())
 
+    @property
+    def needed_ms(self) -> int:
+        """The time from which `forget_after` counts. A failed probe stays known while its device sends."""
+        has_trouble = self.episodes or self.retired_ms or (self.gap and self.gap.episode.raised_ms)
+        return max(self.heard_ms, self.arrived_ms) if has_trouble else self.heard_ms
+
     def belong_to(self, sensor: Sensor, *, per_client: bool | None) -> None:
         """Take the names of the sensor. `per_client` is the rules' setting."""
         self.sensor, self.sender, self.topic = sensor, sensor.sender, sensor.sender.topic
@@ -129,74 +102,190 @@ class Series:
         is_telling = sensor.label not in (sensor.sender.source, sensor.sender.source_id)
         self.client, self.device = (name if is_telling else "", "") if is_client else ("", name)
 
-    def take(
-        self, values: list[Value], position: tuple[int, int], heard_ms: int, *, is_will: bool
-    ) -> list[Change] | None:
+    def take(self, values: list[Value], arrival: Arrival) -> list[Change] | None:
         """Take the values of one event. Return None if no timer can have become earlier."""
-        if position[1] <= self.position[1] and position[0] <= self.position[0]:
-            return None  # it is a replay, or a later event has overtaken it in another partition
-        self.position, plan, value = position, self.plan, values[0]
-        if self.is_passing and self.heard_ms:
-            if heard_ms - self.heard_ms < min(plan.silent_ms / _PASSING_PARTS, _PASSING_MS_MAX):
+        if len(values) == 1 and not (self.episodes or self.gap or self.clock or self.skips or self.retired_ms):
+            position, heard_ms, complete_ms, now_ms, _, is_will = arrival
+            _, number, time_ms, quality, raw, _, _ = values[0]
+            plan, pause_ms, is_repeat = self.plan, heard_ms - self.arrived_ms, raw == self.raw
+            if (  # the usual case: a normal value that is on time
+                0 < pause_ms < plan.silent_ms
+                and complete_ms <= heard_ms <= now_ms
+                and position > self.position
+                and time_ms > self.time_ms >= 0
+                and -TOLERANCE_MS <= heard_ms - time_ms <= TOLERANCE_MS
+                and quality == "good"
+                and self.heard_ms == self.arrived_ms
+                and not (is_will or self.is_passing)
+                and ((number and plan.low <= number <= plan.high) or (is_repeat and number == self.number))
+            ):
+                self.raw, self.number, self.time_ms, self.lag_ms = raw, number, time_ms, heard_ms - time_ms
+                self.position, self.heard_ms, self.arrived_ms = position, heard_ms, heard_ms
+                if pause_ms > self.pause_ms:  # noqa: PLR1730 # `max` is slower
+                    self.pause_ms = pause_ms
+                if self.habit < (HABIT_MAX if is_repeat else REGULAR):
+                    self.habit = habit_after(self.habit, is_repeat=is_repeat)
+                    return [] if self.habit == HABIT_MAX else None
                 return None
-            self.is_passing, self.heard_ms = heard_ms - self.heard_ms > plan.silent_ms, 0
-        if (
-            len(values) == 1
-            and not (self.episodes or is_will)
-            and value.time_ms > self.time_ms >= 0
-            and 0 <= heard_ms - self.heard_ms < plan.silent_ms
-            and (
-                (value.number is not None and plan.low <= value.number <= plan.high)
-                or (value.raw, value.number) == (self.raw, self.number)
-            )
-        ):
-            self.raw, self.number, self.time_ms = value.raw, value.number, value.time_ms
-            self.heard_ms, self.lag_ms = heard_ms, heard_ms - value.time_ms
-            return None
-        values = self._new_values(values, heard_ms)
-        changes = [] if is_will and self.heard_ms else list(self._hear(heard_ms))
-        for value in values:
-            if value.time_ms < self.time_ms:
-                self._shift(value.time_ms - max(self.time_ms, heard_ms - self.lag_ms))
-            if value.time_ms != self.time_ms:  # otherwise the device's clock stands still, and the edge's counts
-                self.time_ms, self.lag_ms = value.time_ms, heard_ms - value.time_ms
-            changes += self._reach(heard_ms - self.lag_ms)
-            self.raw, self.number = _storable(value.raw), value.number
-            changes += self._judge(heard_ms - self.lag_ms)
-        return changes
+        interval_ms = self._arrive(arrival)
+        return None if interval_ms is None else list(self._take(values, arrival, interval_ms))
+
+    def miss(self, others: Sequence[Value], arrival: Arrival) -> Iterator[Change]:
+        """Take a message of the sensor that lacks this field."""
+        if (interval_ms := self._arrive(arrival)) is not None:
+            self.heard_ms = self.heard_ms or self.arrived_ms
+            yield from () if self.retired_ms else self._lack(MISSING, interval_ms, others)
 
     def inherit(self, older: Series) -> Iterator[Change]:
         """Take over the alarms of a series that has turned out to be the same sensor, and has been silent since."""
         yield from older._hear(self.heard_ms)
+        if self.gap is None:
+            yield from older._end_gap(self.heard_ms)
         self.episodes |= {
             name: one for name, one in older.episodes.items() if name not in self.episodes or one.raised_ms
         }
         yield from self._judge(self.time_ms)
 
-    def resume(self) -> Iterator[Change]:
-        """Continue after a restart, under rules that may have changed."""
-        before, self.episodes = self.episodes, {}
+    def learn(self, replayed: Series) -> None:
+        """Take from a replay of the same events since when an edited rule's condition has held."""
+        if replayed.position != self.position or self.retired_ms:
+            return
+        for name, theirs in replayed.episodes.items():
+            own = self.episodes.get(name)
+            if theirs.ended_ms is None and (own is None or (own.raised_ms is None and theirs.began_ms < own.began_ms)):
+                self.episodes[name] = theirs
+
+    def resume(self, now_ms: int) -> Iterator[Change]:
+        """Continue under rules that may have changed. The site's time has reached `now_ms`."""
+        before, self.episodes, self.arrived_ms = self.episodes, {}, self.arrived_ms or self.heard_ms
+        last = (None, None) if self.gap and self.gap.has_cancelled_clear else (self.raw, self.number)
         for rule in self.plan.rules:
-            if (episode := before.get(rule.name)) and episode.is_silence == bool(rule.silent_ms):
-                if (
-                    not (rule.silent_ms or episode.ended_ms)
-                    and rule.is_alarming(self.raw, self.number, is_raised=True) is False
-                ):
-                    continue  # the rule has changed, and the condition has not ended
+            reached_ms = now_ms if rule.silent_ms else max(self.time_ms, now_ms - self.lag_ms)
+            if rule.name in before and (episode := before[rule.name].under(rule, *last, reached_ms)):
                 self.episodes[rule.name] = episode
-                if episode.raised_ms is None and episode.began_ms <= self.time_ms:
-                    episode.due_ms = episode.began_ms + rule.lasts_ms
+        if gap := self.gap:
+            is_excused = gap.why == MISSING and self.plan.is_required is False
+            if is_excused or (gap.why == SILENT and not self.plan.reports_silence):
+                self.gap = None
+            elif gap.episode.raised_ms is not None and not self._has_condition:
+                gap.episode = Episode(alarm_id(gap.episode.id), gap.episode.began_ms, gap.episode.raised_ms)
+        if self.clock is None and abs(self.lag_ms) > TOLERANCE_MS:
+            self.clock = DeviceClock.after(self.time_ms, self.lag_ms)
         return self._judge(self.time_ms)
+
+    def retire(self, time_ms: int) -> None:
+        """Drop its alarms and its value, unless it has had a usable one since this time."""
+        if self.heard_ms <= time_ms or self.raw is None:
+            self.retired_ms, self.episodes, self.silences = max(self.retired_ms, time_ms), {}, ()
+            self.raw = self.gap = self.clock = None
+
+    @property
+    def _has_condition(self) -> bool:
+        return bool(self.plan.limits or self.plan.states)
+
+    def _arrive(self, arrival: Arrival) -> int | None:
+        """Return the time since the last message, or None if this one is not new."""
+        if (arrived_ms := arrival.after(self.position, self.arrived_ms)) is None:
+            return None
+        interval_ms = arrived_ms - (self.arrived_ms or arrived_ms)
+        self.position, self.arrived_ms, self.pause_ms = arrival.position, arrived_ms, max(self.pause_ms, interval_ms)
+        return interval_ms
+
+    def _take(self, values: Sequence[Value], arrival: Arrival, interval_ms: int) -> Iterator[Change]:
+        plan, heard_ms = self.plan, self.arrived_ms
+        was_measured = self.number is not None and not str(self.raw).isalpha()
+        samples = [
+            Sample(one.time_ms, storable(one.raw), one.number, plan.flaw_of(one, was_measured=was_measured))
+            for one in (sorted(values, key=lambda value: value.time_ms) if len(values) > 1 else values)
+        ]
+        is_alive = not arrival.is_will and not all(one.flaw for one in samples)
+        if self.retired_ms:
+            if not is_alive or heard_ms <= self.retired_ms:
+                return
+            self.retired_ms = self.heard_ms = 0
+        if self.is_passing and self.heard_ms:
+            if heard_ms - self.heard_ms < min(plan.silent_ms / _PASSING_PARTS, _PASSING_MS_MAX):
+                return
+            self.is_passing, self.heard_ms = heard_ms - self.heard_ms > plan.silent_ms, 0
+        if is_alive or not self.heard_ms:
+            yield from self._hear(heard_ms)
+        self.unit, metric = values[-1].unit or self.unit, values[-1].metric
+        if metric is None or not metric.is_historical or samples[-1].time_ms > self.time_ms:
+            yield from self._apply(self._place(samples, arrival), heard_ms, interval_ms)
+
+    def _place(self, samples: list[Sample], arrival: Arrival) -> Placed:
+        last, heard_ms = samples[-1], self.arrived_ms
+        clock = self.clock or DeviceClock.after(self.time_ms, self.lag_ms)
+        if samples[0].time_ms == last.time_ms == arrival.position[0]:  # the device has given no time
+            self.clock = None
+            return Placed([one._replace(time_ms=heard_ms) for one in samples], self.lag_ms, clock.sure_ms)
+        placed = clock.place(samples, heard_ms)
+        self.clock = None if clock.is_right else clock
+        return placed
+
+    def _apply(self, placed: Placed, heard_ms: int, interval_ms: int) -> Iterator[Change]:
+        if not placed.samples:
+            return
+        for episode in self.episodes.values():
+            episode.shift(placed.shift_ms, placed.after_ms)
+        self.time_ms = placed.samples[-1].time_ms
+        self.lag_ms = heard_ms - self.time_ms
+        for time_ms, raw, number, flaw in placed.samples:
+            yield from self._reach(time_ms)
+            if not flaw:
+                self._note_habit(raw)
+                yield from self._end_gap(heard_ms)
+                self.raw, self.number = raw, number
+                yield from self._judge(time_ms)
+        if flaw := placed.samples[-1].flaw:
+            is_unset = flaw == NULL and self.plan.states and not self.plan.needs_number  # as in `"action": null`
+            yield from self._lack(MISSING if is_unset else flaw, interval_ms)
+
+    def _note_habit(self, raw: Raw) -> None:
+        # A state that comes back unchanged may be an event, such as the press of a button.
+        is_repeat = raw == self.raw and not (self.gap and self.plan.states)
+        self.skips = self.skips * 9 // 10
+        if self.gap:
+            self.habit, self.skips = self.gap.lesson(self.habit, self.skips, has_changed=not is_repeat)
+        self.habit = habit_after(self.habit, is_repeat=is_repeat)
+
+    def _lack(self, why: str, interval_ms: int, others: Sequence[Value] = ()) -> Iterator[Change]:
+        """Take a message without a usable value."""
+        plan, time_ms = self.plan, self.arrived_ms
+        if why == MISSING and plan.is_required is False:
+            return
+        yield from self._reach_gap(time_ms - 1)
+        gap = self.gap = self.gap or Gap(Episode(self._id(STATUS_RULE, self.position), time_ms))
+        if why != MISSING or plan.is_required:
+            gap.note_flaw(why, time_ms, interval_ms, plan)
+            for episode in self.episodes.values():
+                if episode.ended_ms is not None:  # nobody knows whether the value has stayed normal
+                    episode.due_ms, episode.ended_ms, gap.has_cancelled_clear = None, None, True
+        else:
+            gap.note_absence(others, time_ms, plan, habit=self.habit, skips=self.skips)
+        yield from self._reach_gap(time_ms)
+
+    def _reach_gap(self, time_ms: int) -> Iterator[Change]:
+        if (gap := self.gap) and (due_ms := gap.episode.due_ms) and due_ms <= time_ms and self._has_condition:
+            gap.episode.raised_ms, gap.episode.due_ms = due_ms, None
+            yield Change(self._gap_record(gap), due_ms)
+
+    def _end_gap(self, time_ms: int) -> Iterator[Change]:
+        if gap := self.gap:
+            yield from self._reach_gap(time_ms - 1)
+            self.gap, gap.episode.ended_ms = None, time_ms
+            if gap.episode.raised_ms is not None:
+                yield Change(self._gap_record(gap), time_ms)
 
     def _judge(self, time_ms: int) -> Iterator[Change]:
         """Apply the rules to the last value, which has this time."""
-        for rule in self.plan.rules:
+        for rule in () if self.raw is None else self.plan.rules:
             episode = self.episodes.get(rule.name)
             is_raised = episode is not None and episode.raised_ms is not None
             is_alarming = None if rule.silent_ms else rule.is_alarming(self.raw, self.number, is_raised=is_raised)
             if is_alarming:
                 if episode is None:
-                    own_id = self._id(rule, time_ms, self.position)
+                    own_id = self._id(rule.name, time_ms, self.position)
                     episode = self.episodes[rule.name] = Episode(own_id, time_ms, time_ms + rule.lasts_ms)
                 elif is_raised:
                     episode.due_ms = episode.ended_ms = None
@@ -207,13 +296,20 @@ class Series:
             elif is_alarming is False and episode is not None:
                 if not is_raised:
                     del self.episodes[rule.name]
-                elif episode.ended_ms is None:
+                elif episode.ended_ms is None and self.gap is None:
                     episode.ended_ms, episode.due_ms = time_ms, time_ms + rule.clear_after_ms
         yield from self._reach(time_ms)
 
     def advance(self, complete_ms: int, uptime: Uptime) -> Iterator[Change]:
         """Take the site's progress."""
+        if self.retired_ms:
+            return
+        if self.clock and (skipped := self.clock.skipped) and self._believed_at_ms() <= complete_ms:
+            yield from self._apply(self.clock.restart([skipped]), skipped[1], 0)
+        if (dead_ms := self._dead_at_ms(uptime)) <= complete_ms:
+            self.gap = Gap(Episode(self._id(STATUS_RULE, self.heard_ms), self.heard_ms, round(dead_ms)), SILENT)
         yield from self._reach(complete_ms - self.lag_ms)
+        yield from self._reach_gap(complete_ms)
         for rule in self.plan.rules:
             if not rule.silent_ms or self.is_passing:
                 continue
@@ -222,7 +318,7 @@ class Series:
                     name == rule.name
                     and (due_ms := uptime.silent_at_ms(began_ms, rule.silent_ms)) < ended_ms <= complete_ms
                 ):
-                    episode = Episode(self._id(rule, began_ms), began_ms, raised_ms=due_ms, ended_ms=ended_ms)
+                    episode = Episode(self._id(rule.name, began_ms), began_ms, raised_ms=due_ms, ended_ms=ended_ms)
                     yield Change(self._record(rule, episode), due_ms)
                     yield Change(self._record(rule, episode, is_clear=True), ended_ms)
             if (
@@ -230,51 +326,84 @@ class Series:
                 and (due_ms := uptime.silent_at_ms(self.heard_ms, rule.silent_ms)) < complete_ms
             ):
                 episode = self.episodes[rule.name] = Episode(
-                    self._id(rule, self.heard_ms), self.heard_ms, raised_ms=due_ms, is_silence=True
+                    self._id(rule.name, self.heard_ms), self.heard_ms, raised_ms=due_ms, is_silence=True
                 )
                 yield Change(self._record(rule, episode), due_ms)
         self.silences = tuple(one for one in self.silences if one[2] > complete_ms)
 
-    def due_times_ms(self, uptime: Uptime) -> Iterator[int]:
+    def due_times_ms(self, uptime: Uptime) -> Iterator[float]:
         """The times of the site's progress at which `advance` has something to do."""
+        if self.retired_ms:
+            return
         yield from (one.due_ms + self.lag_ms for one in self.episodes.values() if one.due_ms is not None)
-        yield from (ended_ms for _, _, ended_ms in self.silences[:1])
+        yield from (self._believed_at_ms(), self._dead_at_ms(uptime), self.silences[0][2] if self.silences else inf)
+        if self.gap and self.gap.episode.due_ms and self._has_condition:
+            yield self.gap.episode.due_ms
         for rule in self.plan.rules:
             if rule.silent_ms and rule.name not in self.episodes and not self.is_passing:
                 yield uptime.silent_at_ms(self.heard_ms, rule.silent_ms) + 1
+
+    def _believed_at_ms(self) -> float:
+        """A lone sample that seemed to be an old one counts after all, if it is alarming and nothing follows it."""
+        if not (self.clock and self.clock.skipped) or self.clock.is_backfilling:
+            return inf
+        (_, raw, number, flaw), heard_ms = self.clock.skipped
+        wait_ms = 2 * self.pause_ms if self.habit >= REGULAR else min(2 * self.pause_ms, BACKFILL_MS)
+        return heard_ms + max(wait_ms, TOLERANCE_MS) if flaw or self.plan.is_alarming(raw, number) else inf
+
+    def _dead_at_ms(self, uptime: Uptime) -> float:
+        """When a sensor that used to send regularly is reported, although no rule has `silent_for`."""
+        is_covered = self.gap and (self.gap.episode.due_ms or self.gap.episode.raised_ms)
+        if is_covered or not self.plan.reports_silence or self.habit < HABIT_MAX:
+            return inf
+        return uptime.silent_at_ms(self.arrived_ms, max(SILENT_MS_MIN, 2 * self.pause_ms))
+
+    def all_episodes(self) -> list[Episode]:
+        """Those of its rules, and that of its gap."""
+        return [*self.episodes.values(), *([self.gap.episode] if self.gap else [])]
 
     def raised(self) -> Iterator[Alarm]:
         """The raises of the open alarms."""
         for rule in self.plan.rules if self.episodes else ():
             if (episode := self.episodes.get(rule.name)) and episode.raised_ms is not None:
                 yield self._record(rule, episode)
+        if self.gap and self.gap.episode.raised_ms is not None:
+            yield self._gap_record(self.gap)
 
     def subject(self) -> Alarm:
         """Return a record that only names the sensor."""
-        names = {"site": self.site, "topic": self.topic[:TEXT_CHARS_MAX], "field": self.name}
-        names["device"] = path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX]
-        return Alarm(id="", state="raised", rule="", text="", began_ms=0, raised_ms=0, **names)
+        return self._alarm(Episode("", 0), is_clear=False, rule="", text="", field=self.name)
 
     def _record(self, rule: Rule, episode: Episode, *, is_clear: bool = False) -> Alarm:
         """Return the raise or the clear of an episode."""
+        value = None if rule.silent_ms else reading_of(self.raw, self.number)
+        unit = storable(self.unit) if self.unit and value is not None else ""
+        text = rule.describe(self.name)
+        return self._alarm(
+            episode, is_clear=is_clear, rule=rule.name, text=text, field=self.name, value=value, unit=unit
+        )
+
+    def _gap_record(self, gap: Gap) -> Alarm:
+        rules = [rule.name for rule in self.plan.limits + self.plan.states]
+        words, is_clear = gap.describe(self.name, rules), gap.episode.ended_ms is not None
+        return self._alarm(gap.episode, is_clear=is_clear, rule=STATUS_RULE, unapplied_rules=rules, **words)
+
+    def _alarm(self, episode: Episode, *, is_clear: bool, **fields: Any) -> Alarm:
         return Alarm(
             id=episode.id,
             state="cleared" if is_clear else "raised",
-            rule=rule.name,
-            text=rule.describe(self.name),
             site=self.site,
             topic=self.topic[:TEXT_CHARS_MAX],
             device=path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX],
-            field=self.name,
-            value=None if rule.silent_ms else reading_of(self.raw, self.number),
             peak=episode.peak,
             began_ms=episode.began_ms,
             raised_ms=episode.raised_ms or 0,
             ended_ms=episode.ended_ms if is_clear else None,
+            **fields,
         )
 
-    def _id(self, rule: Rule, *when: object) -> str:
-        return alarm_id(rule.name, self.site, self.topic, self.client, self.device, self.source, self.name, *when)
+    def _id(self, rule: str, *when: object) -> str:
+        return alarm_id(rule, self.site, self.topic, self.client, self.device, self.source, self.name, *when)
 
     def _hear(self, heard_ms: int) -> Iterator[Change]:
         for rule in self.plan.rules:
@@ -284,26 +413,6 @@ class Series:
             elif self.heard_ms and 0 < rule.silent_ms < heard_ms - self.heard_ms:
                 self.silences = (*self.silences[-_SILENCES_MAX:], (rule.name, self.heard_ms, heard_ms))
         self.heard_ms = heard_ms
-
-    def _new_values(self, values: Sequence[Value], heard_ms: int) -> list[Value]:
-        """Leave out the samples that an earlier message had, and old ones that a device uploads between live ones."""
-        ordered = sorted(values, key=lambda value: value.time_ms)
-        last = ordered[-1]
-        if last.time_ms > self.time_ms:
-            return [value for value in ordered if value.time_ms > self.time_ms]
-        is_backfill = heard_ms - (self.time_ms + self.lag_ms) < _BACKFILL_MS < heard_ms - last.time_ms
-        passed_ms, (before_ms, before_heard_ms) = heard_ms - self.heard_ms, self.skipped
-        self.skipped = last.time_ms, heard_ms
-        if before_heard_ms == self.heard_ms and 2 * abs(last.time_ms - before_ms - passed_ms) < passed_ms:
-            is_backfill = False  # two messages in a row keep pace with the edge's clock, so the device's has stepped
-        is_historical = last.metric is not None and last.metric.is_historical
-        return [] if is_historical or (is_backfill and last.time_ms < self.time_ms) else [last]
-
-    def _shift(self, step_ms: int) -> None:
-        """The values' clock has stepped back, which must not delay an alarm."""
-        for episode in self.episodes.values():
-            if episode.due_ms is not None:
-                episode.due_ms += step_ms
 
     def _reach(self, time_ms: int) -> Iterator[Change]:
         """The last value has held until this time."""
@@ -315,9 +424,3 @@ class Series:
                 else:
                     episode.raised_ms, episode.due_ms = due_ms, None
                 yield Change(self._record(rule, episode, is_clear=is_clear), due_ms + self.lag_ms)
-
-
-def _storable(raw: Raw) -> Raw:
-    if isinstance(raw, str):
-        return raw[:TEXT_CHARS_MAX].encode(errors="replace").decode()
-    return raw if raw is None or abs(raw) < 1e300 else "not a number"

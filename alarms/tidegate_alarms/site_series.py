@@ -6,7 +6,9 @@ A series remembers its last sender. When the verdict on that sender changes, the
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from dataclasses import replace
+from itertools import chain
 from typing import Final
 
 from tidegate import Event
@@ -32,12 +34,24 @@ class SiteSeries:
 
     def __init__(self) -> None:
         self.sensors = Sensors()
-        self.by_key: dict[Key, Series] = {}
+        self.by_sensor: dict[tuple[str, str], dict[str, Series]] = {}
+        """By the sensor's topic and label, and then by the field's name."""
+        self._count = 0
         self.revision = 0
         """The revision of `sensors` to which the keys belong."""
         self.unclaimed: dict[str, list[Series]] = {}
         """By topic: the series that version 0.4.0 has saved. They have no sender until their next event."""
         self._claimers: set[Sender] = set()
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[Series]:
+        return chain.from_iterable(map(dict.values, self.by_sensor.values()))
+
+    def get(self, key: Key) -> Series | None:
+        """Return the series with this key."""
+        return self.by_sensor.get(key[:2], {}).get(key[2])
 
     def key_of(self, series: Series) -> Key:
         """Return the key that a series has by the present verdict."""
@@ -49,13 +63,17 @@ class SiteSeries:
     def add(self, series: Series) -> None:
         """Add a series whose key is free."""
         series.key = self.key_of(series)
-        self.by_key[series.key] = series
+        self.by_sensor.setdefault(series.key[:2], {})[series.name] = series
+        self._count += 1
         if series.sender is None:
             self.unclaimed.setdefault(series.topic, []).append(series)
 
     def remove(self, series: Series) -> None:
         """Forget a series."""
-        del self.by_key[series.key]
+        del self.by_sensor[series.key[:2]][series.name]
+        if not self.by_sensor[series.key[:2]]:
+            del self.by_sensor[series.key[:2]]
+        self._count -= 1
         if series in (others := self.unclaimed.get(series.key[0], [])):
             others.remove(series)
             if not others:
@@ -64,14 +82,14 @@ class SiteSeries:
     def moved(self, topic: str | None = None) -> list[Series]:
         """Return the series whose key is outdated. A verdict concerns only the topic that has led to it."""
         self.revision, node = self.sensors.revision, topic and node_topic(topic)
-        concerned = (one for one in self.by_key.values() if node in (None, node_topic(one.topic)))
+        concerned = (one for one in self if node in (None, node_topic(one.topic)))
         return [one for one in concerned if self.key_of(one) != one.key]
 
     def claim(self, sender: Sender) -> list[Series]:
         """Give a sender the series that version 0.4.0 had for it, and return those. What it kept apart stays apart."""
         if sender in self._claimers:
             return []
-        if len(self._claimers) > 2 * len(self.by_key):
+        if len(self._claimers) > 2 * len(self):
             self._claimers.clear()
         self._claimers.add(sender)
         earlier, names = self.unclaimed[sender.topic], {"", *sender.device.split(CLIENT_SEPARATOR)}
@@ -91,7 +109,7 @@ class SiteSeries:
         """Return the series that had this sensor's field before a mapping declared its device or source."""
         bare = replace(event, mappings=None)
         sender = Sender.of(bare, read_values(bare))._replace(topic=sensor.sender.topic)
-        own = self.by_key.get((sender.topic, self.sensors.sensor_of(sender).label, name))
+        own = self.get((sender.topic, self.sensors.sensor_of(sender).label, name))
         if own is not None and own.is_declared:
             return []
         mapping, parts = (
@@ -103,7 +121,7 @@ class SiteSeries:
             return [own] if own else []
         return [
             one
-            for one in self.by_key.values()
+            for one in self
             if one is own
             or (
                 (one.topic, one.name, one.is_declared) == (sender.topic, name, False)

@@ -14,7 +14,7 @@ from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate.watches import write_watch
 from tidegate_admin.desired.label_reader import LabelReader
 from tidegate_alarms.engine import Engine
-from tidegate_alarms.series import Change
+from tidegate_alarms.episodes import Change
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError, Watch
 

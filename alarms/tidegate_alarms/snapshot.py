@@ -10,7 +10,7 @@ import structlog
 from pydantic import TypeAdapter, ValidationError
 
 from tidegate import StreamPartition
-from tidegate_alarms.engine import SiteState
+from tidegate_alarms.site_watch import SiteState
 
 _log = structlog.get_logger()
 
@@ -21,7 +21,7 @@ class Snapshot:
 
     version: Literal[1]
     rules: str
-    """A digest of the rules and the streams."""
+    """A digest of the rules, the streams, and the sites that labels choose."""
     positions: list[tuple[StreamPartition, int, str]]
     sites: dict[str, SiteState]
 

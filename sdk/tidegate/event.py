@@ -498,6 +498,11 @@ def origin_and_position(event: Event) -> tuple[tuple[object, ...], tuple[int, in
     return origin, None
 
 
+def has_optional_headers(event: Event) -> bool:
+    """Whether an edge's event may be retained, be a will, or have a clock offset. It is faster than the properties."""
+    return len(event._by_name or event._index_by_name()) != 4
+
+
 def metadata_bytes(event: Event) -> int:
     """Return the size of an event's key and headers. A device can make them as large as a payload."""
     by_name = event._by_name or event._index_by_name()

@@ -10,58 +10,11 @@ import sys
 import pytest
 
 from tests.alarms.oracle import excursions, silences
+from tests.alarms.rig import DOOR, SILENT, WARM, Rig, at
 from tests.sdk.sensor_events import mappings_of
 from tests.support.commits import V0_4_0
-from tidegate import Event
-from tidegate_alarms.engine import Engine
-from tidegate_alarms.evaluation import SNAPSHOT_FORMAT, Snapshot
-from tidegate_alarms.rules import Rule
 from tidegate_alarms.topic_index import TopicIndex
 from tidegate_wire.mqtt.topics import filter_matches
-
-START_MS, MINUTE_MS = 1_790_000_000_000, 60_000
-WARM = {"name": "warm", "topic": "freezers/+", "field": "celsius", "above": -15, "for": "10m"}
-SILENT = {"name": "silent", "topic": "freezers/+", "silent_for": "30m"}
-DOOR = {"name": "door", "topic": "#", "state": "open"}
-
-
-def at(minute):
-    return START_MS + round(minute * MINUTE_MS)
-
-
-class Rig:
-    def __init__(self, *rules, series_max=1000):
-        self.rules, self.series_max, self.sequence, self.earlier = rules, series_max, 0, []
-        self.engine = self._engine()
-
-    def _engine(self):
-        rules = [Rule.model_validate(rule) for rule in self.rules]
-        return Engine(rules, forget_after_ms=100_000 * MINUTE_MS, series_max=self.series_max)
-
-    def save(self):
-        return SNAPSHOT_FORMAT.dump_json(Snapshot(1, "", [], self.engine.state()))
-
-    def restart(self, *rules, saved=None):
-        saved, self.rules, self.earlier = saved or self.save(), rules or self.rules, self.records()
-        self.engine = self._engine()
-        self.engine.load(SNAPSHOT_FORMAT.validate_json(saved).sites)
-
-    def send(self, minute, payload, **fields):
-        self.sequence += 1
-        payload = {"celsius": payload} if isinstance(payload, int | float) else payload
-        fields = {"topic": "freezers/1", "edge": "shop", "sequence": self.sequence, "received": at(minute)} | fields
-        self.engine.take([Event.of(payload, **fields)], at(10**6))
-
-    def advance(self, minute, site="shop"):
-        self.engine.advance(site, at(minute))
-
-    def records(self):
-        return [*self.earlier, *(change.alarm for change in self.engine.changes)]
-
-    def alarms(self, **fields):
-        last = {one.id: one for one in self.records() if fields.items() <= one.model_dump().items()}
-        times = [(one.began_ms, one.raised_ms, one.ended_ms) for one in last.values()]
-        return sorted(tuple(ms and (ms - START_MS) / MINUTE_MS for ms in one) for one in times)
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -192,7 +145,7 @@ def test_live_values_count_soon_after_a_clock_has_stepped_back():
     rig.send(0, -20)
     for minute in (0.5, 1, 1.5, 2):
         rig.send(minute, 5, time=at(minute - 60))
-    assert rig.alarms() == [(-59, -58, None)]
+    assert rig.alarms() == [(0.5, 1.5, None)]
 
 
 def test_client_ids_can_be_ignored():
@@ -275,7 +228,7 @@ def test_labels_choose_sites_also_after_a_change():
     rig.engine.relabel({"other": {"region": "east"}})
     rig.send(1, "open", edge="other")
     assert [(one.site, one.began_ms) for one in rig.records()] == [("shop", at(0)), ("other", at(1))]
-    assert [one.site for one in rig.engine.series()] == ["other"]
+    assert [one.site for one in rig.engine.series() if one.plan.rules] == ["other"]
 
 
 def test_a_changed_limit_applies_to_the_last_value():

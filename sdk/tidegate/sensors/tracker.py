@@ -69,7 +69,8 @@ class Sensors:
 
     def identify(self, event: Event, found: PayloadValues, device: str | None = None) -> Sensor:
         """Return the sensor of an event's values, and learn from the event. `device` is a value's `device`."""
-        return self.recognise(event, found, device) or self.note(Sender.of(event, found, device), event, found, device)
+        known = self.recognise(event, found, device, *origin_and_position(event))
+        return known or self.note(Sender.of(event, found, device), event, found, device)
 
     def by_device(self, event: Event, found: PayloadValues) -> dict[str | None, Sensor]:
         """Return the sensors of all values of an event, by the values' `device`."""
@@ -77,9 +78,10 @@ class Sensors:
             return {None: self.identify(event, found)} if found.values else {}
         return {one: self.identify(event, found, one) for one in dict.fromkeys(value.device for value in found.values)}
 
-    def recognise(self, event: Event, found: PayloadValues, device: str | None) -> Sensor | None:
+    def recognise(
+        self, event: Event, found: PayloadValues, device: str | None, origin: object, at: tuple[int, int] | None
+    ) -> Sensor | None:
         """The quick half of `identify`: take an event that only continues what is known, or else return None."""
-        origin, at = origin_and_position(event)
         known = self._by_origin.get((origin, found.source_fields[0], device))
         if known is None or at is None or found.doubt or found.lag_ms or event.mappings is not self._mappings:
             return None

@@ -1,0 +1,155 @@
+"""Converts the times of sites and devices to the bridge's time, in which rules count. It does no I/O.
+
+A late sample comes from a buffer or from a slow clock, and only the next message tells which. A buffer is emptied at
+once and has no holes. A slow clock keeps pace with the edge's, until it is corrected in one step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from tidegate_alarms.plan import Sample
+from tidegate_wire.uplink.device_time import SKEW_MS_MAX
+from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX
+
+TOLERANCE_MS: Final = CLOCK_OFFSET_MS_MAX
+"""Clocks that differ by no more than this agree."""
+BACKFILL_MS: Final = 300_000
+"""A device uploads old samples within this time after a live one."""
+_SET_CLOCK_MS_MIN: Final = 1_577_836_800_000
+"""The start of 2020."""
+
+Position = tuple[int, int]
+"""The receive time and the sequence of an event."""
+
+
+class Arrival(NamedTuple):
+    """When an edge has received an event."""
+
+    position: Position
+    time_ms: int
+    """The receive time, less what the edge knew its clock to be ahead."""
+    complete_ms: int
+    now_ms: int
+    """The true time lies between the site's progress and the present."""
+    alive_ms: int
+    """The site's last sign of life."""
+    is_will: bool
+
+    def after(self, position: Position, arrived_ms: int) -> int | None:
+        """Return the true time, given the sensor's last event. Return None for a replay or an overtaken event."""
+        passed_ms, latest_ms = self.position[0] - position[0], self.now_ms + SKEW_MS_MAX
+        is_new_edge = arrived_ms < self.position[0] <= latest_ms < position[0]  # the old one's clock was far ahead
+        if passed_ms <= 0 and self.position[1] <= position[1] and not is_new_edge:
+            return None
+        earliest_ms = max(arrived_ms, self.complete_ms)
+        if max(earliest_ms - TOLERANCE_MS, _SET_CLOCK_MS_MIN) <= self.time_ms <= latest_ms:
+            return max(earliest_ms, self.time_ms)
+        # The edge's clock is wrong, but still measures how much time has passed.
+        if arrived_ms and arrived_ms + passed_ms <= self.now_ms:
+            return max(earliest_ms, arrived_ms + passed_ms)
+        return earliest_ms or (self.alive_ms if self.alive_ms > _SET_CLOCK_MS_MIN else self.now_ms)
+
+
+class Placed(NamedTuple):
+    """The new samples of a message in the bridge's time."""
+
+    samples: list[Sample]
+    shift_ms: int = 0
+    after_ms: int = 0
+    """What seemed to happen after this time has turned out to be `shift_ms` later."""
+
+
+@dataclass(slots=True)
+class DeviceClock:
+    """What is known of a clock whose samples are not on time."""
+
+    time_ms: int
+    heard_ms: int
+    """The device's time in its last new sample, and when that arrived."""
+    sure_ms: int
+    """The time of the last sample that was on time."""
+    keeps_pace: bool
+    offset_ms: int = 0
+    """What to add to the device's times."""
+    spacing_ms: int = 0
+    """The device's time between its last two samples."""
+    skipped: tuple[Sample, int] | None = None
+    """The last message's sample if it seemed to be an old one, and when it arrived."""
+    is_backfilling: bool = False
+    """Whether more than one message in a row has been skipped."""
+
+    @classmethod
+    def after(cls, time_ms: int, lag_ms: int) -> DeviceClock:
+        """Begin with the last sample of a series, whose time is negative if there is none."""
+        is_on_time = time_ms >= 0 and abs(lag_ms) <= TOLERANCE_MS
+        return cls(time_ms, time_ms + lag_ms, time_ms if is_on_time else -1, is_on_time)
+
+    @property
+    def is_right(self) -> bool:
+        """Whether there is nothing left to remember."""
+        return self.keeps_pace and not (self.offset_ms or self.skipped) and abs(self._lag_ms) <= TOLERANCE_MS
+
+    @property
+    def _lag_ms(self) -> int:
+        return self.heard_ms - self.time_ms - self.offset_ms
+
+    def place(self, samples: Sequence[Sample], heard_ms: int) -> Placed:
+        """Take the samples of one message, oldest first. Those that an earlier message had are left out."""
+        last = samples[-1]
+        if last.time_ms > self.time_ms and not self._has_stepped_back(last, heard_ms):
+            return self._go_on(samples, heard_ms)
+        if last.time_ms == self.time_ms:  # a duplicate, or a clock that stands still
+            if len(samples) > 1 or heard_ms - self.heard_ms <= TOLERANCE_MS:
+                return Placed([last._replace(time_ms=heard_ms - self._lag_ms)])
+        elif self.skipped and self._has_stepped_back(last, heard_ms):
+            return self.restart([self.skipped, (last, heard_ms)])
+        elif heard_ms - self.heard_ms < BACKFILL_MS and min(heard_ms, self.time_ms) - last.time_ms > TOLERANCE_MS:
+            self.skipped, self.is_backfilling = (last, heard_ms), self.skipped is not None
+            return Placed([])
+        return self.restart([(last, heard_ms)])
+
+    def restart(self, live: Sequence[tuple[Sample, int]]) -> Placed:
+        """Take samples that were measured as they arrived, each with that time."""
+        placed = Placed([one._replace(time_ms=heard_ms) for one, heard_ms in live], self._lag_ms, self.sure_ms)
+        self.time_ms, self.heard_ms = live[-1][0].time_ms, live[-1][1]
+        self.sure_ms, self.keeps_pace, self.skipped = self.heard_ms, True, None
+        self._set_right()
+        return placed
+
+    def _has_stepped_back(self, last: Sample, heard_ms: int) -> bool:
+        if self.skipped is None:
+            return False
+        before, before_ms = self.skipped
+        return _is_same_pace(last.time_ms - before.time_ms, heard_ms - before_ms)
+
+    def _go_on(self, samples: Sequence[Sample], heard_ms: int) -> Placed:
+        new = [one for one in samples if one.time_ms > self.time_ms]
+        listed_ms = new[-1].time_ms - samples[-2].time_ms if len(samples) > 1 else 0
+        spacing_ms, before_ms = new[0].time_ms - self.time_ms, self._lag_ms
+        may_be_step = 2 * spacing_ms > 3 * (listed_ms or self.spacing_ms) or (self.keeps_pace and not listed_ms)
+        is_first = self.time_ms < 0
+        self.keeps_pace = not is_first and _is_same_pace(new[-1].time_ms - self.time_ms, heard_ms - self.heard_ms)
+        self.time_ms, self.heard_ms, self.skipped = new[-1].time_ms, heard_ms, None
+        self.spacing_ms = 0 if is_first else spacing_ms
+        lag_ms, shift_ms, sure_ms = self._lag_ms, 0, self.sure_ms
+        if may_be_step and lag_ms < min(before_ms - TOLERANCE_MS, listed_ms + TOLERANCE_MS):  # it was set forward
+            shift_ms = before_ms - max(0, lag_ms)
+            if lag_ms < 0:
+                self._set_right()
+        elif self.keeps_pace and (lag_ms < -TOLERANCE_MS or (lag_ms > SKEW_MS_MAX and not listed_ms)):
+            shift_ms = lag_ms
+            self._set_right()
+        if abs(self._lag_ms) <= TOLERANCE_MS:
+            self.sure_ms = self.time_ms + self.offset_ms
+        return Placed([one._replace(time_ms=one.time_ms + self.offset_ms) for one in new], shift_ms, sure_ms)
+
+    def _set_right(self) -> None:
+        offset_ms = self.heard_ms - self.time_ms
+        self.offset_ms = offset_ms if abs(offset_ms) > TOLERANCE_MS else 0
+
+
+def _is_same_pace(device_ms: int, edge_ms: int) -> bool:
+    return abs(device_ms - edge_ms) <= min(edge_ms / 2, TOLERANCE_MS)

@@ -1,0 +1,66 @@
+"""Defines an episode: a period in which something is wrong with a sensor. It does no I/O."""
+
+from __future__ import annotations
+
+import hashlib
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tidegate.alarms import Alarm
+from tidegate_alarms.rules import Raw, Rule
+
+
+class Change(NamedTuple):
+    """A raise or a clear, and the time at which the edge could first know of it."""
+
+    alarm: Alarm
+    known_ms: int
+
+
+def alarm_id(*parts: object) -> str:
+    """Derive an id from what identifies an alarm, so that a replay gives the same one."""
+    return hashlib.blake2b(ascii(parts).encode(), digest_size=10).hexdigest()
+
+
+@dataclass(slots=True)
+class Episode:
+    """It becomes an alarm once it has lasted."""
+
+    id: str
+    began_ms: int
+    due_ms: int | None = None
+    """When it is raised, or if it is raised already, when it is cleared."""
+    raised_ms: int | None = None
+    ended_ms: int | None = None
+    peak: float | None = None
+    is_silence: bool = False
+
+    def shift(self, shift_ms: int, after_ms: int) -> None:
+        """Move its beginning or its end, if that has not been reported, and a wrong clock has put it after a time."""
+        if self.due_ms is None or (self.ended_ms or self.began_ms) <= after_ms:
+            return
+        self.due_ms += shift_ms
+        if self.ended_ms is None:
+            self.began_ms += shift_ms
+        else:
+            self.ended_ms += shift_ms
+
+    def under(self, rule: Rule, raw: Raw, number: float | None, now_ms: int) -> Episode | None:
+        """Return what is left of it under a rule that may have been edited, given the last value."""
+        if self.is_silence != bool(rule.silent_ms):
+            return None
+        due_ms = self.began_ms + (rule.silent_ms or rule.lasts_ms)
+        is_early = self.raised_ms is not None and max(self.raised_ms, now_ms) < due_ms
+        if self.is_silence:
+            return None if is_early else self
+        if self.ended_ms is not None:
+            self.due_ms = self.ended_ms + rule.clear_after_ms
+            return self
+        is_inside = self.peak is not None and rule.state is None and rule.excess(self.peak) <= 0
+        if rule.is_alarming(raw, number, is_raised=not (is_inside or is_early)) is False:
+            return None
+        if is_early:
+            return Episode(alarm_id(self.id), self.began_ms, due_ms, peak=self.peak)
+        if self.raised_ms is None and self.began_ms <= now_ms:
+            self.due_ms = due_ms
+        return self

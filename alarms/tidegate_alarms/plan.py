@@ -1,0 +1,126 @@
+"""Sums up the rules of one field, and says which values they can use. It does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf
+from typing import Final, NamedTuple
+
+from tidegate.values import PayloadValues, Value
+from tidegate.values.meanings import with_device
+from tidegate_alarms.rules import Raw, Rule, is_placeholder
+
+TEXT_CHARS_MAX: Final = 256
+NULL: Final = "it is null"
+_DOUBTFUL: Final = "its message says that the quality is bad; a mapping's quality or guess settles what that means"
+_QUOTED_CHARS_MAX: Final = 40
+
+
+class Sample(NamedTuple):
+    """A value as a series keeps it."""
+
+    time_ms: int
+    raw: Raw
+    number: float | None
+    flaw: str = ""
+    """Why the rules can't use it."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Plan:
+    """The rules of a series. Series with the same rules share one."""
+
+    rules: tuple[Rule, ...] = ()
+    limits: tuple[Rule, ...] = ()
+    states: tuple[Rule, ...] = ()
+    """Those of the rules that have a limit, and those that have a state."""
+    low: float = -inf
+    high: float = inf
+    """No rule minds a number between these two."""
+    silent_ms: float = inf
+    """The shortest `silent_for`."""
+    needs_number: bool = False
+    """Whether a rule has a limit, or a state such as `open` or `true`."""
+    is_required: bool | None = None
+    """The setting `field_required`."""
+    reports_silence: bool = False
+    """Whether a limit has no `silent_for` beside it, so that nothing else would report a dead sensor."""
+    status_after_ms: int = 0
+
+    @classmethod
+    def of(cls, rules: tuple[Rule, ...], status_after_ms: int, *, watches_messages: bool) -> Plan:
+        """Return the plan for these rules. With `watches_messages`, another rule reports the sensor's silence."""
+        states = tuple(rule for rule in rules if rule.state is not None)
+        limits = tuple(rule for rule in rules if rule.state is None and not rule.silent_ms)
+        silent_ms = min((rule.silent_ms for rule in rules if rule.silent_ms), default=inf)
+        is_required = max((rule.field_required for rule in rules if rule.field_required is not None), default=None)
+        return cls(
+            rules,
+            limits,
+            states,
+            low=inf if states else max((rule.below for rule in limits if rule.below is not None), default=-inf),
+            high=min((rule.above for rule in limits if rule.above is not None), default=inf),
+            silent_ms=silent_ms,
+            needs_number=bool(limits) or any(rule.has_numeric_states for rule in states),
+            is_required=is_required,
+            reports_silence=bool(limits) and silent_ms == inf and not watches_messages and is_required is not False,
+            status_after_ms=status_after_ms,
+        )
+
+    def flaw_of(self, value: Value, *, was_measured: bool) -> str:
+        """Say why the rules can't use a value, if so. `was_measured`: the field's last value was written in digits."""
+        raw, number = storable(value.raw), value.number
+        if value.quality != "good":
+            if number is None:
+                return f"it is {_quoted(raw)}, whose quality is {value.quality}"
+            return "" if self.is_alarming(raw, number) else _DOUBTFUL
+        if raw is None:
+            return NULL
+        if self.states and any(rule.is_alarming(raw, number, is_raised=False) for rule in self.states):
+            return ""
+        if number is not None:
+            is_flawed = was_measured and self.limits and number == 0 and str(raw).lower() in {"false", "offline"}
+        elif is_placeholder(raw) or (raw == "" and self.needs_number):
+            is_flawed = True
+        elif self.states:
+            is_flawed = was_measured and self.limits
+        else:
+            is_flawed = was_measured or any(rule.field == value.name for rule in self.limits)
+        return f"it is {_quoted(raw)}" if is_flawed else ""
+
+    def is_alarming(self, raw: Raw, number: float | None) -> bool:
+        """Whether a value meets the condition of any rule."""
+        return any(rule.is_alarming(raw, number, is_raised=False) for rule in self.limits + self.states)
+
+
+def with_doubts(found: PayloadValues) -> Sequence[Value]:
+    """`"quality": "bad"` may describe the air or the probe. A number beside it can raise an alarm, and clears none."""
+    objects = tuple(
+        value.name[: -len("quality")]
+        for value in found.values
+        if value.name.rpartition(".")[2].lower() == "quality"
+        and isinstance(value.raw, str)
+        and value.raw.lower().startswith(("bad", "err", "invalid"))
+    )
+    if not objects or all(problem.kind != "hint" for problem in found.problems):
+        return found.values
+    return [
+        with_device(value._replace(quality="uncertain"), value.device)
+        if value.number is not None and value.name.startswith(objects)
+        else value
+        for value in found.values
+    ]
+
+
+def storable(raw: Raw) -> Raw:
+    """Return a value in a form that JSON can hold."""
+    if isinstance(raw, str):
+        return raw[:TEXT_CHARS_MAX].encode(errors="replace").decode()
+    return raw if raw is None or abs(raw) < 1e300 else "not a number"
+
+
+def _quoted(raw: Raw) -> str:
+    if raw is None or raw in ("", "not a number"):
+        return str(raw or "empty")
+    return repr(raw[:_QUOTED_CHARS_MAX]) if isinstance(raw, str) else str(raw).lower()[:_QUOTED_CHARS_MAX]

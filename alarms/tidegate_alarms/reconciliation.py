@@ -1,0 +1,52 @@
+"""Makes the journal's open alarms those that the engine has, after edits and crashes. It does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping
+
+from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate_alarms.engine import Engine
+from tidegate_alarms.episodes import Change, alarm_id
+from tidegate_alarms.ledger import Ledger
+
+
+def closures(engine: Engine, ledger: Ledger, sites: Container[str], complete_ms: Mapping[str, int]) -> list[Alarm]:
+    """Close the open alarms that no series has, unless the events that are read again may still raise them.
+
+    The ledger must have all of the engine's changes. `sites` are those that exist.
+    """
+    dropped, engine.dropped = engine.dropped, {}
+    alarms = [alarm for alarm in ledger.open.values() if alarm.rule != STATUS_RULE or alarm.topic]
+    troubled = (one for one in (engine.series() if alarms else ()) if one.episodes or one.gap)
+    held = {episode.id for one in troubled for episode in one.all_episodes()}
+    rules, closed = {rule.name for rule in engine.rules}, []
+    for alarm in alarms:
+        if alarm.id in held:
+            continue
+        if rules.isdisjoint(alarm.unapplied_rules or [alarm.rule]):
+            reason = "its rule was removed"
+        elif alarm.id in dropped:
+            reason = dropped[alarm.id]
+        elif alarm.site not in sites:
+            reason = "its site was removed"
+        elif complete_ms.get(alarm.site, 0) > alarm.written_ms:
+            reason = "the present rules do not call for it"
+        else:
+            continue
+        closed.append(alarm.model_copy(update={"state": "cleared", "reason": reason, "late": False}))
+    return closed
+
+
+def reopenings(engine: Engine, ledger: Ledger, sites: Container[str]) -> Iterator[Change]:
+    """Raise again, under a new id, what is still wrong although its alarm was closed under other rules.
+
+    The engine must have had all events that an earlier instance had, because one of them may have ended the alarm.
+    """
+    for series in engine.series():
+        if (series.episodes or series.gap) and series.site in sites:
+            closed = [one for one in series.all_episodes() if one.id in ledger.cleared and one.ended_ms is None]
+            for episode in closed:
+                while episode.id in ledger.cleared:
+                    episode.id = alarm_id(episode.id)
+            if closed:
+                yield from (Change(alarm, alarm.raised_ms) for alarm in series.raised())

@@ -1,0 +1,320 @@
+"""Leads one site's values to their series, and its progress to their timers. It does no I/O."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, Final
+
+from tidegate import Event
+from tidegate.mappings import TopicMappings
+from tidegate.sensors import Sensor
+from tidegate.sensors.sender import Sender
+from tidegate.sensors.tracker import Memory
+from tidegate.values import PayloadValues, Value
+from tidegate.values.collector import new
+from tidegate_alarms.clocks import Arrival
+from tidegate_alarms.episodes import Change
+from tidegate_alarms.mutes import Retirement
+from tidegate_alarms.rule_set import RuleIndex, RuleSet
+from tidegate_alarms.series import CLIENT_SEPARATOR, Series
+from tidegate_alarms.site_series import SiteSeries, data_topic
+from tidegate_alarms.uptime import Uptime
+
+_NAMES_CHARS_MAX: Final = 2048
+_MISSED_FIELDS_MAX: Final = 64
+"""A message that lacks more of its sensor's fields is from a device that sends them in turns."""
+_EDITED: Final = "its rule or its site's labels have changed"
+_MERGED: Final = "its sensor has turned out to be one that has its own alarm, or no rule"
+_FORGOTTEN: Final = "its sensor has been silent for longer than forget_after"
+_RETIRED: Final = "its sensor was retired"
+
+_Message = tuple[Event, PayloadValues, str | None]
+"""An event, its values, and the device that a mapping gives some of them."""
+
+
+@dataclass(slots=True)
+class Shared:
+    """What all sites have in common: the settings, and the results."""
+
+    index: RuleIndex
+    forget_ms: int
+    series_max: int
+    retirements: dict[str, list[Retirement]] = field(default_factory=dict)
+    changes: list[Change] = field(default_factory=list)
+    dropped: dict[str, str] = field(default_factory=dict)
+    """By id: why a series may have lost an alarm without its end."""
+    series_count: int = 0
+    full_sites: set[str] = field(default_factory=set)
+    """These have sensors that are not watched, because of `series_max` or an absurdly long name."""
+
+
+@dataclass(slots=True)
+class SiteState:
+    """What is saved of a site."""
+
+    uptime: Uptime
+    clients: dict[str, dict[str, Any]]
+    """Whether the clients of each topic take turns. It is only written, for a standby of version 0.4.0."""
+    series: list[Series]
+    sensors: Memory = field(default_factory=Memory)
+
+
+@dataclass(slots=True)
+class SiteWatch:
+    """One site's part of the engine."""
+
+    _shared: Shared
+    name: str
+    rules: int
+    """A bit for each rule that applies here."""
+    uptime: Uptime = field(default_factory=Uptime)
+    complete_ms: int = 0
+    series: SiteSeries = field(default_factory=SiteSeries)
+    topics: dict[str, RuleSet] = field(default_factory=dict)
+    """The topics that have series."""
+    timers: list[tuple[float, int, Series]] = field(default_factory=list)
+    """A heap. A timer may be too early, and is then set again, so that most events need not touch it."""
+
+    def rules_of(self, topic: str) -> RuleSet:
+        """Return the rules for one of its topics."""
+        return self._shared.index.of_topic(self.rules, topic)
+
+    def route(
+        self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value], arrival: Arrival
+    ) -> None:
+        """Give one device's values to their series, and tell its other series that they have got none."""
+        held, (event, found, device) = self.series, message
+        sensor = held.sensors.recognise(event, found, device, origin, arrival.position)
+        if sensor is None:
+            is_wanted = rules.watches_messages or rules.required or event.topic in self.topics
+            if not ((is_wanted and not arrival.is_will) or any(map(rules.may_watch, values))):
+                return
+            sensor = self._identify(rules, event, found, device)
+        fields = held.by_sensor.get(sensor[1:3], {})
+        if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
+            values = [*values, new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))]
+        grouped: dict[Series, list[Value]] = {}
+        for value in values:
+            series = fields.get(name := value[0])
+            if series is None or series.sensor is not sensor:
+                if series is None and not ((rules[name].rules or rules.prefixes) and rules.may_watch(value)):
+                    continue
+                series = self._meet(event, found, sensor, name)
+                fields = held.by_sensor.get(sensor[1:3], {})
+            if series is not None:
+                grouped.setdefault(series, []).append(value)
+        if len(grouped) < len(fields) or rules.required:
+            self._note_missing(rules, message, sensor, values, arrival)
+        # A message that names no sensor, such as a hub's greeting, stands for the whole topic.
+        if has_message and sensor.label and (whole := held.get((sensor.topic, "", ""))):
+            grouped[whole] = [values[-1]]
+        for series, own in grouped.items():
+            if (changes := series.take(own, arrival)) is not None:
+                self._shared.changes += changes
+                self._set_timer(series)
+
+    def advance(self, complete_ms: int) -> None:
+        """Take its progress."""
+        self.complete_ms = complete_ms
+        for series in self._pop_timers(complete_ms):
+            self._shared.changes += series.advance(complete_ms, self.uptime)
+            if complete_ms < series.needed_ms + self._shared.forget_ms:
+                self._set_timer(series)
+            else:
+                self._drop(series, _FORGOTTEN)
+                self._forget(series)
+
+    def awaits(self, time_ms: int) -> bool:
+        """Whether a timer is due by this time."""
+        for series in self._pop_timers(time_ms):
+            self._set_timer(series)
+            if series.wake_ms <= time_ms:
+                return True
+        return False
+
+    def use(self, mappings: TopicMappings | None) -> None:
+        """Take the gateway's mappings."""
+        self.series.sensors.use(mappings)
+        self._follow(self.series.moved())
+
+    def use_rules(self, rules: int) -> None:
+        """Take the rules that its new labels give it."""
+        self.rules, self.topics = rules, {}
+        self._follow(list(self.series), _EDITED)
+
+    def apply_retirements(self) -> None:
+        """Call this when its retirements have changed."""
+        for series in self.series:
+            self._retire(series)
+
+    def state(self) -> SiteState:
+        """Return what `load` takes, and forget what no series needs."""
+        series = list(self.series)
+        clients = {one.topic: {"take_turns": True} if one.client else {} for one in series}
+        self.topics = {topic: rules for topic, rules in self.topics.items() if topic in clients}
+        self.series.sensors.keep_only(one.sender for one in series)
+        return SiteState(self.uptime, clients, series, self.series.sensors.memory())
+
+    def load(self, state: SiteState) -> None:
+        """Add the series that are not here yet."""
+        self.uptime = self.uptime if self.series else state.uptime
+        self.series.sensors.recall(state.sensors)
+        unclaimed = set(self.series.unclaimed)
+        for series in state.series:
+            is_forgotten = series.needed_ms + self._shared.forget_ms < self.uptime.alive_ms
+            self._drop(series, _FORGOTTEN if is_forgotten else _EDITED)
+            if is_forgotten or not _fits(series, self.rules_of(series.topic)):
+                continue
+            if series.sender and series.topic in unclaimed and series.topic in self.series.unclaimed:
+                self._follow(self.series.claim(series.sender))
+            if known := self.series.get(self.series.key_of(series)):
+                known.learn(series)
+                self._set_timer(known)
+            else:
+                self._resume(series)
+
+    def _note_missing(
+        self, rules: RuleSet, message: _Message, sensor: Sensor, values: Sequence[Value], arrival: Arrival
+    ) -> None:
+        if arrival.is_will or sensor.sender.topic.startswith("spBv1.0/"):  # Sparkplug B reports by exception
+            return
+        names = {value.name for value in values}
+        for name in rules.required:
+            if self.series.get((sensor.topic, sensor.label, name)) is None:
+                self._meet(message[0], message[1], sensor, name)
+        fields = self.series.by_sensor.get(sensor[1:3], {})
+        for name, series in fields.items() if len(fields) <= len(names) + _MISSED_FIELDS_MAX else ():
+            # A named sensor may have other fields on other topics.
+            if name and name not in names and series.topic == sensor.sender.topic:
+                self._shared.changes += series.miss(values, arrival)
+                if series.gap and series.gap.episode.due_ms:
+                    self._set_timer(series)
+
+    def _identify(self, rules: RuleSet, event: Event, found: PayloadValues, device: str | None) -> Sensor:
+        sender, held = Sender.of(event, found, device), self.series
+        if sender.topic not in self.topics:
+            sender = sender._replace(topic=data_topic(sender.topic))
+        if rules.per_client is not None and sender.is_own is None:
+            sender = sender._replace(is_own=rules.per_client)
+        elif rules.per_client:
+            sender = sender._replace(device=sender.device + CLIENT_SEPARATOR + event.client_id)
+        claimed = held.claim(sender) if sender.topic in held.unclaimed else None
+        sensor = held.sensors.note(sender, event, found, device)
+        if held.revision != held.sensors.revision:
+            self._follow(held.moved(sender.topic))
+        elif claimed:
+            self._follow(claimed)
+        return sensor
+
+    def _meet(self, event: Event, found: PayloadValues, sensor: Sensor, name: str) -> Series | None:
+        """Return the series for a value whose sender is new to it."""
+        held, key, sender = self.series, (sensor.topic, sensor.label, name), sensor.sender
+        series, rules = held.get(key), self.rules_of(sender.topic)
+        if series is None and not rules.plan(name, sensor).rules:
+            return None
+        if series and series.is_alarming and series.sender != sender and held.sensors.may_be_other_sensor(sender):
+            return None  # if it is the same sensor, its next value clears the alarm
+        mapping = event.mappings.find(event.topic) if event.mappings else None
+        is_declared = mapping is not None and bool(mapping.source or mapping.device or not mapping.guess)
+        earlier = held.undeclared(event, sensor, name) if is_declared else []
+        if series and series.topic != sender.topic and series not in earlier:  # a replacement has taken over the name
+            earlier.append(series)
+        for one in earlier:
+            one.sender = sender
+        self._follow(earlier)
+        if held.get(key) is None:
+            is_passing = (
+                not (name or is_declared or sensor.is_named)
+                and bool(sender.source_id)
+                and held.sensors.has_neighbours(sender)
+            )
+            self._add(Series(self.name, sender.topic, "", "", "", name, sender=sender, is_passing=is_passing))
+        if series := held.get(key):
+            series.belong_to(sensor, per_client=rules.per_client)
+            series.is_declared, series.doubt, self.topics[series.topic] = is_declared, found.doubt, rules
+        return series
+
+    def _follow(self, moved: Sequence[Series], reason: str = _MERGED) -> None:
+        """Put series under their new keys. Where two turn out to be one, the newer goes on with the alarms of both."""
+        for series in moved:
+            self._drop(series, reason)
+            self._forget(series)
+        for one in moved:
+            series = one
+            if other := self.series.get(self.series.key_of(one)):
+                self._drop(other, _MERGED)
+                self._forget(other)
+                older, series = sorted([one, other], key=lambda series: series.position)
+                self._shared.changes += series.inherit(older)
+            self._resume(series)
+
+    def _resume(self, series: Series) -> None:
+        if self._add(series):
+            self._shared.changes += series.resume(self.uptime.alive_ms)
+            self._set_timer(series)
+
+    def _add(self, series: Series) -> bool:
+        sensor = series.sender and self.series.sensors.sensor_of(series.sender)
+        rules = self.rules_of(sensor.sender.topic if sensor else series.topic)
+        if sensor:
+            series.belong_to(sensor, per_client=rules.per_client)
+        series.plan, series.wake_ms = rules.plan(series.name, sensor), inf
+        series.is_left_out = not series.plan.rules and (
+            series.is_left_out or any(one.raised_ms for one in series.all_episodes())
+        )
+        if not (series.plan.rules or series.is_left_out):
+            return False
+        is_full = max(self._shared.series_count, 2 * len(self.series)) >= self._shared.series_max
+        names = series.topic, sensor.sender.device if sensor else "", series.source, series.name
+        if is_full or sum(map(len, names)) > _NAMES_CHARS_MAX:
+            self._shared.full_sites.add(self.name)
+            return False
+        self.series.add(series)
+        self.topics[series.topic] = rules
+        self._shared.series_count += 1
+        self._retire(series)
+        return True
+
+    def _retire(self, series: Series) -> None:
+        if retirements := self._shared.retirements.get(self.name):
+            subject = series.subject()
+            if times_ms := [one.time_ms for one in retirements if one.covers(subject)]:
+                self._drop(series, _RETIRED)
+                series.retire(max(times_ms))
+
+    def _drop(self, series: Series, reason: str) -> None:
+        for episode in series.all_episodes():
+            self._shared.dropped[episode.id] = reason
+
+    def _forget(self, series: Series) -> None:
+        self.series.remove(series)
+        series.wake_ms = inf
+        self._shared.series_count -= 1
+        self._shared.full_sites.discard(self.name)
+
+    def _set_timer(self, series: Series) -> None:
+        wake_ms = min([series.needed_ms + self._shared.forget_ms, *series.due_times_ms(self.uptime)])
+        if wake_ms < series.wake_ms:
+            series.wake_ms = wake_ms
+            heapq.heappush(self.timers, (wake_ms, id(series), series))
+            if len(self.timers) > 4 * len(self.series):  # most have been replaced by earlier ones
+                self.timers = sorted({timer for timer in self.timers if timer[0] == timer[2].wake_ms})
+
+    def _pop_timers(self, time_ms: int) -> Iterator[Series]:
+        while self.timers and self.timers[0][0] <= time_ms:
+            wake_ms, _, series = heapq.heappop(self.timers)
+            if wake_ms == series.wake_ms:
+                series.wake_ms = inf
+                yield series
+
+
+def _fits(series: Series, rules: RuleSet) -> bool:
+    """Give a saved series today's `per_client`, which may have changed. Return whether it can continue."""
+    if series.sender is None:
+        return rules.per_client in (None, bool(series.client))
+    if rules.rules and not series.device:
+        series.sender = series.sender._replace(is_own=rules.per_client)
+    return True
