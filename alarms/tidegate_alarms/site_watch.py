@@ -80,7 +80,7 @@ class SiteWatch:
 
     def rules_of(self, topic: str) -> RuleSet:
         """Return the rules for one of its topics."""
-        return self._shared.index.of_topic(self.rules, topic)
+        return self.topics[topic] if topic in self.topics else self._shared.index.of_topic(self.rules, topic)
 
     def route(
         self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value], arrival: Arrival
