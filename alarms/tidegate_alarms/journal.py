@@ -24,8 +24,8 @@ from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.settings.reader_settings import ReaderSettings
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.ledger import Ledger
-from tidegate_alarms.messages import describe
 from tidegate_alarms.mutes import Mute, Retirement
+from tidegate_alarms.wording import describe
 from tidegate_runtime.desired.records import split
 from tidegate_wire.internal_streams import INTERNAL_STREAMS, streams_of
 from tidegate_wire.kafka.messages import ErrorCode

@@ -1,19 +1,30 @@
-"""Words notifications. It does no I/O."""
+"""Composes a notification that can be read on a phone. It does no I/O.
+
+A message has a paragraph for each alarm, or for each storm of alarms of one kind. While the message is too long, its
+longest paragraph is replaced by a shorter version. So a storm gives way, and the other alarms stay.
+"""
 
 from __future__ import annotations
 
 import re
-from collections import Counter
-from collections.abc import Container, Sequence
+from collections import defaultdict
+from collections.abc import Container, Iterator, Sequence
 from datetime import UTC, tzinfo
 from typing import Final, NamedTuple
 
-from tidegate.alarms import ALARMS_GROUP, STATUS_RULE, Alarm
-from tidegate_admin.units import span, utc
+from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate_alarms.storms import kind_of, summaries
+from tidegate_alarms.wording import Wording, printable
 
+BODY_BYTES_MAX: Final = 1800
+"""Nobody reads more on a phone, whatever the destination takes."""
+_TITLE_BYTES_MAX: Final = 250
+_STORM_MIN: Final = 5
+_PARAGRAPHS_MAX: Final = 40
 _ACTIVE: Final = re.compile(r"@(?=\S)|<(?=\S)|:(?=//)|\](?=\()")
 """In a chat, these start a mention, a tag or a link. A zero-width space after them prevents that."""
-_SUMMARY_CHARS: Final = 300
+_SENTENCE_END: Final = re.compile(r"(?<=\.) ")
+_DESTRUCTIVE: Final = "tidegate site remove"
 
 
 class Message(NamedTuple):
@@ -25,64 +36,112 @@ class Message(NamedTuple):
 
 
 def compose(records: Sequence[Alarm], bytes_max: int, *, zone: tzinfo = UTC, reminded: Container[str] = ()) -> Message:
-    """Word the last record of each alarm. Open alarms come first, and of those the ones of the rarest rule."""
-    latest = {alarm.id: alarm for alarm in records}.values()
+    """Word the last record of each alarm, in a body of at most `bytes_max` bytes. `reminded` has the reminders' ids."""
     raised = {alarm.id for alarm in records if alarm.state == "raised"}
-    counts = Counter(alarm.rule for alarm in latest)
-    alarms = sorted(latest, key=lambda alarm: (alarm.state != "raised", alarm.id not in raised, counts[alarm.rule]))
-    lines: list[str] = []
-    room = bytes_max - _SUMMARY_CHARS
-    for alarm in alarms:
-        line = describe(alarm, is_new=alarm.id in raised)
-        if (room := room - len(line) - 1) < 0 and lines:
-            rest = Counter(one.rule for one in alarms[len(lines) :])
-            rules = ", ".join(f"{rule}: {count:,}" for rule, count in rest.most_common(3))
-            lines.append(f"And {rest.total():,} more ({rules}). `tidegate alarms list --since 1d` shows them.")
-            break
-        lines.append(line)
-    title = _heading(alarms[0], is_new=alarms[0].id in raised)
-    if len(alarms) > 1:
-        title += f", and {len(alarms) - 1:,} more"
-    return Message(_inert(title), _inert("\n".join(lines)), bool(raised))
-
-
-def describe(alarm: Alarm, *, is_new: bool = False) -> str:
-    """Word a record on one line, without control characters. With `is_new`, the reader has not seen its raise."""
-    if alarm.rule != STATUS_RULE:
-        figures = [f"peak {alarm.peak:.10g}"] if alarm.peak not in (None, alarm.value) else []
-        value = str(alarm.value).lower() if isinstance(alarm.value, bool) else alarm.value
-        figures += [] if value is None else [f"{'last value' if alarm.ended_ms is None else 'then'} {value}"]
-        what = f"{alarm.sensor}: {alarm.text}" + (f" ({', '.join(figures)})." if figures else ".")
-    else:
-        what = (
-            alarm.text if alarm.state == "raised" else f"No longer true: {alarm.text.partition('. ')[0].rstrip('.')}."
+    alarms = [
+        Wording(
+            _without_hint(alarm),
+            zone,
+            is_new=alarm.id in raised and alarm.id not in reminded,
+            is_reminder=alarm.state == "raised" and alarm.id in reminded,
         )
-    if alarm.ended_ms is not None:
-        length = span(max(0, alarm.ended_ms - alarm.began_ms) / 1000)
-        when = f"It lasted {length}, from {_time(alarm.began_ms)} to {_time(alarm.ended_ms)}."
+        for alarm in {alarm.id: alarm for alarm in records}.values()
+    ]
+    groups, bytes_max = _grouped(alarms), min(bytes_max, BODY_BYTES_MAX)
+    body = _body(groups, bytes_max)
+    hints = (group[0].alarm.hint for group in groups if group[0].alarm.state == "raised")
+    if hint := next(filter(None, hints), ""):
+        with_hint = f"{body}\nFor the operator: {_inert(hint)}"
+        body = with_hint if _size(with_hint) <= bytes_max else body
+    return Message(_truncated(_inert(_title(groups[0], alarms)), _TITLE_BYTES_MAX), body, bool(raised))
+
+
+def _without_hint(alarm: Alarm) -> Alarm:
+    """Take the hint out of the text, and drop the advice to remove a site, which is wrong in nearly every outage."""
+    if alarm.rule != STATUS_RULE:
+        return alarm
+    text = _SENTENCE_END.split(alarm.text.removesuffix(alarm.hint).strip())
+    hint = _SENTENCE_END.split(alarm.hint)
+    if not (alarm.hint or alarm.topic) and alarm.field.startswith("edge:"):  # a record of 0.4.0 does not mark its hint
+        hint = [one for one in text[1:] if "run `" in one.lower()]
+        text = [one for one in text if one not in hint]
+    kept = {
+        name: " ".join(one for one in sentences if _DESTRUCTIVE not in one)
+        for name, sentences in (("text", text), ("hint", hint))
+    }
+    return alarm.model_copy(update=kept)
+
+
+def _grouped(alarms: Sequence[Wording]) -> list[list[Wording]]:
+    """Return each paragraph's alarms, newest first. The rarest kind of news leads, and the newest alarm follows it."""
+    newest_first = sorted(alarms, key=lambda one: (one.alarm.written_ms, one.alarm.raised_ms))[::-1]
+    kinds: defaultdict[str, list[Wording]] = defaultdict(list)
+    for one in newest_first:
+        kinds[kind_of(one)].append(one)
+    groups: list[list[Wording]] = []
+    for kind in sorted(kinds.values(), key=lambda kind: (_rank(kind[0]), len(kind), not kind[0].is_about_sensor)):
+        groups += [kind] if len(kind) >= _STORM_MIN else [[one] for one in kind]
+    newest = min(newest_first, key=_rank)
+    return [groups[0], *sorted(groups[1:], key=lambda group: group[0] is not newest)]
+
+
+def _rank(one: Wording) -> tuple[bool, bool]:
+    return not one.is_new, one.alarm.state != "raised"
+
+
+def _title(first: Sequence[Wording], alarms: Sequence[Wording]) -> str:
+    sites = {one.alarm.site for one in first}
+    if len(sites) > 1 and not first[0].is_about_sensor:
+        title, others = f"{kind_of(first[0])} at {len(sites):,} sites", len(alarms) - len(first)
     else:
-        when = f"It began at {_time(alarm.began_ms)}." + (f" No end was seen: {alarm.reason}." if alarm.reason else "")
-    return f"{_heading(alarm, is_new=is_new)}. {printable(f'{what} {when}')}"
+        title, others = first[0].subject(), len(alarms) - 1
+    return f"{title}, and {others:,} more" if others else title
 
 
-def printable(text: str) -> str:
-    """Escape line breaks and control characters."""
-    return text if text.isprintable() else "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
+def _body(groups: Sequence[Sequence[Wording]], bytes_max: int) -> str:
+    shorter = dict(enumerate(map(_versions, groups[:_PARAGRAPHS_MAX])))
+    paragraphs = [next(versions) for versions in shorter.values()]
+    while True:
+        left_out = sum(map(len, groups[len(paragraphs) :]))
+        ending = f"\nAnd {left_out:,} more." if left_out else ""
+        text, room = "\n".join(paragraphs), bytes_max - len(ending)
+        if _size(text) <= room:
+            return text + ending
+        if shorter:
+            longest = max(shorter, key=lambda index: _size(paragraphs[index]))
+            if version := next(shorter[longest], ""):
+                paragraphs[longest] = min(paragraphs[longest], version, key=_size)
+            else:
+                del shorter[longest]
+        elif len(paragraphs) > 2:
+            paragraphs.pop()
+        else:  # the title has the first paragraph's subject, so the second one gets the room
+            last = _truncated(paragraphs[-1], room if len(paragraphs) == 1 else room * 3 // 4)
+            return "\n".join([*(_truncated(one, room - _size(last) - 1) for one in paragraphs[:-1]), last]) + ending
 
 
-def _heading(alarm: Alarm, *, is_new: bool) -> str:
-    word = "ALARM" if alarm.state == "raised" else "Closed" if alarm.ended_ms is None else "Cleared"
-    if is_new and alarm.ended_ms is not None:
-        word = "ALARM, now over"
-    name = alarm.rule
-    if name == STATUS_RULE:
-        name = alarm.field.removeprefix(f"edge:{alarm.site} ").removeprefix(f"group:{ALARMS_GROUP} ")
-    return printable(f"{word}{' (late)' if alarm.late else ''}: {name}" + (f" at {alarm.site}" if alarm.site else ""))
+def _versions(group: Sequence[Wording]) -> Iterator[str]:
+    """Yield a paragraph in shorter and shorter versions."""
+    if len(group) > 1:
+        yield from ("\n".join(map(_inert, lines)) for lines in summaries(group))
+        return
+    (one,) = group
+    yield _inert(one.line())
+    if one.unwatched(0):
+        for names_max in (12, 6, 3, 1):
+            yield _inert(one.subject(names_max))
+    else:
+        yield _inert(f"{one.subject()}. {one.period()}")
+    yield _inert(one.subject())
 
 
-def _time(time_ms: int) -> str:
-    return utc(time_ms, "%Y-%m-%d %H:%M:%S UTC")
+def _size(text: str) -> int:
+    return len(text.encode())
 
 
-def _inert(text: str) -> str:
-    return _ACTIVE.sub("\\g<0>\u200b", text)
+def _truncated(text: str, bytes_max: int) -> str:
+    return text if _size(text) <= bytes_max else text.encode()[: bytes_max - _size("…")].decode(errors="ignore") + "…"
+
+
+def _inert(line: str) -> str:
+    return _ACTIVE.sub("\\g<0>\u200b", printable(line))

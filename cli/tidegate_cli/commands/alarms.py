@@ -138,7 +138,7 @@ def _time(text: str) -> datetime:
 
 
 def _print(alarms: Iterable[Alarm], *, as_json: bool) -> None:
-    from tidegate_alarms.messages import describe
+    from tidegate_alarms.wording import describe
 
     for alarm in sorted(alarms, key=lambda alarm: alarm.began_ms):
         typer.echo(json.dumps(alarm.model_dump()) if as_json else describe(alarm))

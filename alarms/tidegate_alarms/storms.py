@@ -1,0 +1,92 @@
+"""Sums up many alarms of one kind by site. It does no I/O."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from tidegate.alarms import STATUS_RULE
+from tidegate_admin.units import number_of
+from tidegate_alarms.wording import Wording, listing, local_time, shortened
+
+_SITES_MAX: Final = 60
+_NAMES_MAX: Final = (40, 24, 16, 12, 8, 5, 3, 2, 1)
+"""How many sensors of each site, and then how many sites, the shorter and shorter summaries name."""
+
+
+def kind_of(one: Wording) -> str:
+    """Return the heading under which an alarm is summed up with others."""
+    return f"{one.state}: {shortened(one.problem) if one.is_about_sensor or one.alarm.site else 'gateway problems'}"
+
+
+def summaries(storm: Sequence[Wording]) -> Iterator[list[str]]:
+    """Yield the lines of shorter and shorter summaries. Each names the first alarm, which should be the newest."""
+    by_site: defaultdict[str, list[Wording]] = defaultdict(list)
+    for one in storm:
+        by_site[one.alarm.site].append(one)
+    first, *others = by_site.values()
+    sites = [first, *sorted(others, key=len)]  # a site with one alarm probably has a cause of its own
+    heading = _heading(storm, len(sites))
+    yield [heading, *_site_lines(sites, _SITES_MAX, _NAMES_MAX[0], with_values=True)]
+    for names_max in _NAMES_MAX:
+        yield [heading, *_site_lines(sites, _SITES_MAX, names_max)]
+    for sites_max in _NAMES_MAX:
+        rest = [site[0].alarm.site for site in sites[sites_max:_SITES_MAX]]
+        also = [f"Also at {listing(rest, len(sites) - sites_max)}."] if rest else []
+        yield [heading, *_site_lines(sites[:sites_max], sites_max, 1), *also]
+    for sites_max in _NAMES_MAX:
+        yield [heading, *_site_lines(sites, sites_max, 1)]
+    yield [f"{storm[0].subject()}, and {len(storm) - 1:,} more"]
+
+
+def _heading(storm: Sequence[Wording], site_count: int) -> str:
+    alarms, zone = [one.alarm for one in storm], storm[0].zone
+    text = kind_of(storm[0]) + (f", {len(storm):,} alarms" if len(storm) > site_count else "")
+    if alarms[0].site:
+        text += f" at {alarms[0].site if site_count == 1 else number_of(site_count, 'sites')}"
+    text += f". The first began at {local_time(min(one.began_ms for one in alarms), zone)}"
+    if ends_ms := [one.ended_ms for one in alarms if one.ended_ms is not None]:
+        return f"{text}, and the last ended at {local_time(max(ends_ms), zone)}."
+    if reasons := sorted({one.reason for one in alarms if one.reason}):
+        return f"{text}. No end was seen: {listing(reasons[:2], len(reasons))}."
+    if rules := sorted({rule for one in alarms for rule in one.unapplied_rules}):
+        return f"{text}. These rules are not applied: {listing(rules[:3], len(rules))}."
+    if alarms[0].rule != STATUS_RULE and len({one.text for one in alarms}) == 1:
+        return f"{text}: {shortened(alarms[0].text)}."
+    return f"{text}."
+
+
+def _site_lines(
+    sites: Sequence[Sequence[Wording]], sites_max: int, names_max: int, *, with_values: bool = False
+) -> Iterator[str]:
+    """Sites of which the same is said share a line."""
+    by_text: defaultdict[str, list[str]] = defaultdict(list)
+    for site in sites[:sites_max]:
+        by_text[_of_site(site, names_max, with_values=with_values)].append(site[0].alarm.site)
+    for text, names in by_text.items():
+        where = ", ".join(sorted(names, key=lambda name: (len(name), name)))
+        yield ": ".join(filter(None, [f"At each of {where}" if text and len(names) > 1 else where, text]))
+    if len(sites) > sites_max:
+        yield f"And {number_of(len(sites) - sites_max, 'more sites')}."
+
+
+def _of_site(alarms: Sequence[Wording], names_max: int, *, with_values: bool) -> str:
+    if alarms[0].alarm.site and not alarms[0].is_about_sensor:
+        return alarms[0].unwatched(names_max)
+    names: Counter[str] = Counter()
+    for one in alarms:
+        name = shortened(one.alarm.sensor or one.problem) + (_details(one) if with_values else "")
+        if name not in names and len(names) == names_max:
+            break
+        names[name] += 1
+    entries = [name if count == 1 else f"{name} ({count:,} times)" for name, count in names.items()]
+    return listing(entries, len(entries) + len(alarms) - names.total())
+
+
+def _details(one: Wording) -> str:
+    details = [one.reading] if one.reading else []
+    if one.is_new and one.alarm.ended_ms is not None:
+        times_ms = one.alarm.began_ms, one.alarm.ended_ms
+        details.append(" to ".join(local_time(time_ms, one.zone, "%a %H:%M") for time_ms in times_ms))
+    return f" ({', '.join(details)})" if details else ""

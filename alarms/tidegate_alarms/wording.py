@@ -1,0 +1,161 @@
+"""Words one alarm record, for a notification, a listing or the log. It does no I/O."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Final
+
+from tidegate.alarms import ALARMS_GROUP, STATUS_RULE, Alarm
+from tidegate_admin.units import number_of, span
+
+_NAME_CHARS_MAX: Final = 80
+_UNWATCHED_MAX: Final = 24
+_UTC_TIME: Final = re.compile(
+    r"(?:(?P<date>\d{4}-\d\d-\d\d) |(?P<weekday>[A-Z][a-z]+day) )?(?P<clock>\d\d:\d\d(?::\d\d)?)"
+    r"(?: UTC|(?= to \S+ \S+ UTC))"
+)
+"""The forms in which `tidegate status` writes a time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wording:
+    """A record, and what its reader knows. The texts may contain a device's control characters."""
+
+    alarm: Alarm
+    zone: tzinfo = UTC
+    is_new: bool = False
+    """Whether the reader has not seen the raise."""
+    is_reminder: bool = False
+
+    @property
+    def is_about_sensor(self) -> bool:
+        """False for a problem of a whole site, or of the gateway."""
+        return self.alarm.rule != STATUS_RULE or bool(self.alarm.topic)
+
+    @property
+    def state(self) -> str:
+        """The leading words, by which programs and mail filters recognise a message."""
+        alarm = self.alarm
+        if self.is_reminder:
+            return "ALARM, still open (reminder)"
+        word = "ALARM" if alarm.state == "raised" else "Closed" if alarm.ended_ms is None else "Cleared"
+        if self.is_new and alarm.ended_ms is not None:
+            word = "ALARM, now over"
+        return f"{word} (late)" if alarm.late else word
+
+    @property
+    def problem(self) -> str:
+        """The rule's name, or the kind of a `status` alarm."""
+        alarm = self.alarm
+        name = alarm.field if alarm.rule == STATUS_RULE else alarm.rule
+        for subject in (f"edge:{alarm.site} ", f"alarms:{alarm.site} ", f"group:{ALARMS_GROUP} "):
+            name = name.removeprefix(subject)
+        return name
+
+    @property
+    def reading(self) -> str:
+        """The one value that matters most, with its unit. A reminder has only the value at the raise."""
+        alarm = self.alarm
+        if self.is_new and alarm.ended_ms is not None:
+            return "" if alarm.peak is None else f"peak {self._with_unit(alarm.peak)}"
+        if alarm.value is None:
+            return ""
+        return ("was " if self.is_reminder else "") + shortened(self._with_unit(alarm.value), 30)
+
+    def subject(self, unwatched_max: int = 0) -> str:
+        """Name the problem, the site, and the sensor with its value, or the sensors that an outage hides."""
+        sensor = ": ".join(filter(None, [shortened(self.alarm.sensor), self.reading]))
+        what = sensor or self.unwatched(unwatched_max)
+        return ", ".join(filter(None, [self._heading(shortened(self.problem)), what]))
+
+    def line(self) -> str:
+        """Say all that is known."""
+        unwatched = self.unwatched(_UNWATCHED_MAX)
+        parts = self._heading(self.problem), self._what(), unwatched, self.period()
+        return " ".join(f"{part.removesuffix('.')}." for part in parts if part)
+
+    def period(self) -> str:
+        """Say when the alarm began and ended."""
+        alarm, began = self.alarm, local_time(self.alarm.began_ms, self.zone)
+        if alarm.ended_ms is None:
+            return f"It began at {began}." + (f" No end was seen: {alarm.reason}." if alarm.reason else "")
+        length = span((alarm.ended_ms - alarm.began_ms) / 1000)
+        return f"It lasted {length}, from {began} to {local_time(alarm.ended_ms, self.zone)}."
+
+    def unwatched(self, names_max: int) -> str:
+        """Say which sensors an open outage hides, if any."""
+        alarm = self.alarm
+        count = max(alarm.unwatched_count, len(alarm.unwatched_sensors))
+        if alarm.state != "raised" or not count:
+            return ""
+        names = [shortened(name) for name in alarm.unwatched_sensors[:names_max]]
+        text = f"{number_of(count, 'sensors')} {'is' if count == 1 else 'are'} not watched"
+        return f"{text}: {listing(names, count)}" if names else text
+
+    def _heading(self, problem: str) -> str:
+        return f"{self.state}: {problem}" + (f" at {self.alarm.site}" if self.alarm.site else "")
+
+    def _what(self) -> str:
+        alarm, text = self.alarm, self.alarm.text
+        if not self.is_about_sensor:
+            text = _UTC_TIME.sub(self._in_zone, text)
+        elif alarm.sensor:
+            text = f"{alarm.sensor}: {text}"
+        if alarm.rule == STATUS_RULE:
+            first = text if self.is_about_sensor else text.partition(". ")[0]
+            return text if alarm.state == "raised" else first if alarm.ended_ms is None else f"No longer true: {first}"
+        figures = [] if alarm.peak is None or alarm.peak == alarm.value else [f"peak {self._with_unit(alarm.peak)}"]
+        if alarm.value is not None:
+            which = "first reported with" if self.is_reminder else "last value" if alarm.ended_ms is None else "then"
+            figures.append(f"{which} {self._with_unit(alarm.value)}")
+        return f"{text} ({', '.join(figures)})" if figures else text
+
+    def _with_unit(self, value: float | str) -> str:
+        if isinstance(value, bool):
+            return str(value).lower()
+        text = f"{value:.10g}" if isinstance(value, float) else str(value)
+        return f"{text} {self.alarm.unit}" if self.alarm.unit and not isinstance(value, str) else text
+
+    def _in_zone(self, found: re.Match[str]) -> str:
+        """Convert a time in a finding's text. Without a date, it lies within six days of the raise."""
+        step = timedelta(days=1 if found.string.endswith("until about ", 0, found.start()) else -1)
+        try:
+            raised = datetime.fromtimestamp(self.alarm.raised_ms / 1000, UTC)
+            days = (raised + number * step for number in range(7))
+            day = next((one for one in days if f"{one:%A}" == found["weekday"]), raised)
+            time = datetime.fromisoformat(f"{found['date'] or day.date()}T{found['clock']}Z").astimezone(self.zone)
+        except (OverflowError, ValueError, OSError):
+            return found[0]
+        layout = "%F " if found["date"] else "%A " if found["weekday"] else ""
+        return time.strftime(layout + ("%T %Z" if found["clock"].count(":") == 2 else "%H:%M %Z"))
+
+
+def describe(alarm: Alarm, zone: tzinfo = UTC) -> str:
+    """Word a record for an operator, on one line without control characters."""
+    return printable(Wording(alarm, zone).line())
+
+
+def local_time(time_ms: int, zone: tzinfo, layout: str = "%F %T %Z") -> str:
+    """Format a time, or return its number if no calendar has it."""
+    try:
+        return datetime.fromtimestamp(time_ms / 1000, zone).strftime(layout)
+    except (OverflowError, ValueError, OSError):
+        return f"{time_ms} ms"
+
+
+def listing(names: Sequence[str], count: int) -> str:
+    """Join the first of `count` names, and count the others."""
+    return ", ".join(names) + (f" and {count - len(names):,} more" if count > len(names) else "")
+
+
+def shortened(name: str, chars_max: int = _NAME_CHARS_MAX) -> str:
+    """Leave out the middle of a long name, because its end often tells it from its neighbours."""
+    return name if len(name) <= chars_max else f"{name[: chars_max // 2 - 1]}…{name[-(chars_max // 2) :]}"
+
+
+def printable(text: str) -> str:
+    """Escape line breaks and control characters."""
+    return text if text.isprintable() else "".join(one if one.isprintable() else ascii(one)[1:-1] for one in text)
