@@ -11,6 +11,8 @@ from tidegate_admin.units import number_of
 from tidegate_alarms.wording import Wording, listing, local_time, shortened
 
 _SITES_MAX: Final = 60
+_LINES_MAX: Final = 50
+_OUTAGE_LINES_MAX: Final = 8
 _NAMES_MAX: Final = (40, 24, 16, 12, 8, 5, 3, 2, 1)
 """How many sensors of each site, and then how many sites, the shorter and shorter summaries name."""
 
@@ -22,6 +24,11 @@ def kind_of(one: Wording) -> str:
 
 def summaries(storm: Sequence[Wording]) -> Iterator[list[str]]:
     """Yield the lines of shorter and shorter summaries. Each names the first alarm, which should be the newest."""
+    lines_max = _LINES_MAX if storm[0].is_about_sensor else _OUTAGE_LINES_MAX
+    return (lines for lines in _summaries(storm) if len(lines) <= lines_max)
+
+
+def _summaries(storm: Sequence[Wording]) -> Iterator[list[str]]:
     by_site: defaultdict[str, list[Wording]] = defaultdict(list)
     for one in storm:
         by_site[one.alarm.site].append(one)
@@ -50,6 +57,8 @@ def _heading(storm: Sequence[Wording], site_count: int) -> str:
         return f"{text}, and the last ended at {local_time(max(ends_ms), zone)}."
     if reasons := sorted({one.reason for one in alarms if one.reason}):
         return f"{text}. No end was seen: {listing(reasons[:2], len(reasons))}."
+    if (unwatched := sum(one.unwatched_count for one in alarms)) > 1:
+        return f"{text}. In all, {unwatched:,} sensors are not watched."
     if rules := sorted({rule for one in alarms for rule in one.unapplied_rules}):
         return f"{text}. These rules are not applied: {listing(rules[:3], len(rules))}."
     if alarms[0].rule != STATUS_RULE and len({one.text for one in alarms}) == 1:

@@ -15,7 +15,7 @@ _NAME_CHARS_MAX: Final = 80
 _UNWATCHED_MAX: Final = 24
 _UTC_TIME: Final = re.compile(
     r"(?:(?P<date>\d{4}-\d\d-\d\d) |(?P<weekday>[A-Z][a-z]+day) )?(?P<clock>\d\d:\d\d(?::\d\d)?)"
-    r"(?: UTC|(?= to \S+ \S+ UTC))"
+    r"(?: UTC|(?= and \S+ \S+ UTC))"
 )
 """The forms in which `tidegate status` writes a time."""
 

@@ -31,7 +31,8 @@ def probe(number, **fields):
 
 
 def outage(site, **fields):
-    hint = f"At the site, run `sudo tidegate doctor edge`. If the site is gone for good, run `tidegate site remove {site}`."
+    hint = "At the site, run `sudo tidegate doctor edge`. "
+    hint += f"If the site is gone for good, run `tidegate site remove {site}`."
     usual = {"rule": "status", "topic": "", "value": None, "field": f"edge:{site} offline", "hint": hint}
     usual |= {"text": f"Edge {site} has been offline since {when(NOW_MS, NOW_MS)}. {hint}"}
     usual |= {"unwatched_sensors": ("freezers/1", "freezers/2"), "unwatched_count": 5}
@@ -104,10 +105,18 @@ def test_a_storm_that_is_over_has_its_true_times():
 def test_a_power_cut_is_short_and_names_what_is_not_watched(count, fields):
     sites = [f"shop-{number}" for number in range(count)]
     body = compose([outage(site, **fields) for site in sites], UNLIMITED, zone=BERLIN).body
-    assert len(body) < 700
+    assert len(body) < 750
     assert set(sites) <= words(body)
     assert "5 sensors are not watched: freezers/1, freezers/2 and 3 more" in body
     assert [body.count(text) for text in ("doctor edge", "site remove", "UTC")] == [1, 0, 0]
+
+
+def test_a_power_cut_stays_short_if_each_shop_has_other_sensors():
+    records = [outage(f"shop-{number}", unwatched_sensors=(f"probes/{number}",)) for number in range(42)]
+    body = compose(records, UNLIMITED).body
+    assert len(body) < 1000
+    assert {one.site for one in records} <= words(body)
+    assert "In all, 210 sensors are not watched." in body
 
 
 def test_an_operators_listing_keeps_the_whole_hint():
@@ -119,7 +128,7 @@ def test_an_operators_listing_keeps_the_whole_hint():
     [
         (when(NOW_MS - 3 * DAY_MS, NOW_MS), "Wednesday 00:30 CET"),
         (f"until about {when(NOW_MS + 4 * DAY_MS, NOW_MS)}", "Wednesday 01:30 CEST"),
-        (period_text(NOW_MS, NOW_MS + 1000), "2026-03-28 00:30:00 CET to 2026-03-28 00:30:01 CET"),
+        (period_text(NOW_MS, NOW_MS + 1000), "2026-03-28 00:30:00 CET and 2026-03-28 00:30:01 CET"),
         ("99:99 UTC", "99:99 UTC"),
     ],
 )
