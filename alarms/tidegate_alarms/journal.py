@@ -24,14 +24,14 @@ from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.settings.reader_settings import ReaderSettings
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.ledger import Ledger
-from tidegate_alarms.mutes import Mute, Retirement
+from tidegate_alarms.mutes import Mute, Retirement, with_mute
+from tidegate_alarms.stored_state import SNAPSHOT_KEY, TIME_ZONE_KEY, StoredState, snapshot_in
 from tidegate_alarms.wording import describe
 from tidegate_runtime.desired.records import split
 from tidegate_wire.internal_streams import INTERNAL_STREAMS, streams_of
 from tidegate_wire.kafka.messages import ErrorCode
 
-_SNAPSHOT: Final = "snapshot"
-"""The key of the record that lists the parts of the current snapshot. It is written after them."""
+_FOLLOW_S: Final = 1.0
 _RECORDS_AT_ONCE: Final = 1000
 _WRITE_S: Final = 8.0
 """Less than the group's session timeout, so that an instance that was frozen does not finish its write."""
@@ -54,20 +54,29 @@ async def list_alarms(settings: ReaderSettings, since: datetime | None) -> tuple
     """Return the last record of each alarm that is open or has changed since a time, and whether the service runs."""
     cluster = Cluster(settings)
     async with cluster.admin as admin:
-        alarms = await _read_open(cluster)
+        alarms = await read_open(cluster)
         if since is not None:
             async with cluster.consumer(ALARMS_STREAM, start=since, until_end=True) as history:
                 async for event in history:
                     with suppress(PayloadError):
                         alarms[event.device] = Alarm.decode(event.payload)
-        groups = await admin.list_groups()
-    return list(alarms.values()), any(one.name == ALARMS_GROUP and one.state not in ("Empty", "Dead") for one in groups)
+        return list(alarms.values()), await is_service_running(admin)
 
 
-async def _read_open(cluster: Cluster) -> dict[str, Alarm]:
+async def is_service_running(admin: KafkaAdmin) -> bool:
+    """Return whether the service's group has a member."""
+    return any(one.name == ALARMS_GROUP and one.state not in ("Empty", "Dead") for one in await admin.list_groups())
+
+
+async def read_open(cluster: Cluster) -> dict[str, Alarm]:
     """Return the open alarms by id."""
-    alarms = {}
-    for key, payload in (await _read_compacted(cluster, OPEN_ALARMS_STREAM)).items():
+    payloads, alarms = {}, {}
+    async with cluster.consumer(OPEN_ALARMS_STREAM, until_end=True) as consumer:
+        async for event in consumer:
+            payloads[event.device] = event.payload
+            if event.deleted:
+                del payloads[event.device]
+    for key, payload in payloads.items():
         with suppress(PayloadError):
             alarms[key] = Alarm.decode(payload)
     return alarms
@@ -90,12 +99,17 @@ class Journal:
         self.loaded_end = "earliest"
         """The checkpoint of the stream of alarms after `load`."""
         self._cluster, self._confirm_active = cluster, confirm_active
+        self._stored = StoredState(cluster.admin)
+        self._listed_muted_ms: dict[str, int] = {}
+        """The `muted_until_ms` that the list of open alarms has, by id."""
         self._lock = asyncio.Lock()
 
     async def load(self) -> None:
         """Read the streams, and repair the list of open alarms if the last instance failed between two writes."""
-        self.state, listed = await _read_compacted(self._cluster, ALARMS_STATE_STREAM), await _read_open(self._cluster)
-        self.open.update(listed)
+        await self._read_mutes()
+        self.state, listed = dict(self._stored.values), await read_open(self._cluster)
+        self._listed_muted_ms = {key: one.muted_until_ms for key, one in listed.items() if one.muted_until_ms}
+        self.open.update(listed | {key: with_mute(listed[key], None) for key in self._listed_muted_ms})
         async with self._cluster.consumer(ALARMS_STREAM, until_end=True) as history:
             async for event in history:
                 with suppress(PayloadError):
@@ -103,20 +117,32 @@ class Journal:
             self.loaded_end = history.checkpoints.get(StreamPartition(ALARMS_STREAM, 0), "earliest")
         await self._list(listed.keys() ^ self.open.keys())
 
+    async def follow(self, time_zone: str) -> None:
+        """Keep `mutes` and `retirements` current until cancelled, and mark the muted alarms for the monitor."""
+        if self.state.get(TIME_ZONE_KEY) != time_zone.encode():
+            await self.store({TIME_ZONE_KEY: time_zone.encode()})
+        while True:
+            async with self._lock:
+                await self._read_mutes()
+                muted_ms = self._stored.table.muted_until_ms(self.open.values() if self.mutes else (), wall_ms())
+                changed = list({key for key, _ in muted_ms.items() ^ self._listed_muted_ms.items()})
+                self._listed_muted_ms = muted_ms
+                for first in range(0, len(changed), _RECORDS_AT_ONCE):
+                    await self._write([], changed[first : first + _RECORDS_AT_ONCE])
+                if outdated := self._stored.table.prune(wall_ms()):
+                    await self.store(outdated)
+            await asyncio.sleep(_FOLLOW_S)
+
     async def publish(self, alarms: Iterable[Alarm]) -> None:
         """Write those of the raises and clears that are new."""
         async with self._lock:
             stamped = [alarm.model_copy(update={"written_ms": wall_ms()}) for alarm in alarms]
+            if stamped:
+                await self._read_mutes()  # a mute that its command has confirmed applies to these
             new = [alarm for alarm in stamped if self.ledger.apply(alarm)]
             for first in range(0, len(new), _RECORDS_AT_ONCE):
                 records = [(alarm.id, alarm.encode()) for alarm in new[first : first + _RECORDS_AT_ONCE]]
-                try:
-                    async with asyncio.timeout(_WRITE_S):
-                        await self._confirm_active()
-                        await append_records(self._cluster.admin, ALARMS_STREAM, records, may_repeat=False)
-                        await self._list(dict(records))
-                except TimeoutError as error:
-                    raise UnreachableError(f"alarms were not stored within {_WRITE_S:.0f} s") from error
+                await self._write(records, dict(records))
             for alarm in new:
                 _log.info(f"alarm_{alarm.state}", id=alarm.id, text=describe(alarm))
 
@@ -128,25 +154,31 @@ class Journal:
 
     def snapshot(self) -> bytes | None:
         """Return what `save_snapshot` was last given."""
-        keys = self.state.get(_SNAPSHOT, b"").decode(errors="replace").split()
-        return b"".join(self.state.get(key, b"") for key in keys) if keys else None
+        return snapshot_in(self.state)
 
     async def save_snapshot(self, content: bytes) -> None:
         """Replace the snapshot as a whole, or not at all."""
-        parts = split(f"{_SNAPSHOT}/{uuid.uuid4().hex[:12]}", content)
-        outdated = dict.fromkeys(key for key in self.state if key.startswith(f"{_SNAPSHOT}/"))
-        await self.store({**parts, _SNAPSHOT: " ".join(parts).encode(), **outdated})
+        parts = split(f"{SNAPSHOT_KEY}/{uuid.uuid4().hex[:12]}", content)
+        outdated = dict.fromkeys(key for key in self.state if key.startswith(f"{SNAPSHOT_KEY}/"))
+        await self.store({**parts, SNAPSHOT_KEY: " ".join(parts).encode(), **outdated})
+
+    async def _read_mutes(self) -> None:
+        await self._stored.read_on()
+        table = self._stored.table
+        self.mutes, self.retirements = tuple(table.mutes.values()), tuple(table.retirements.values())
+
+    async def _write(self, records: Collection[tuple[str, bytes]], listed_ids: Collection[str]) -> None:
+        try:
+            async with asyncio.timeout(_WRITE_S):
+                await self._confirm_active()
+                await append_records(self._cluster.admin, ALARMS_STREAM, records, may_repeat=False)
+                await self._list(listed_ids)
+        except TimeoutError as error:
+            raise UnreachableError(f"alarms were not stored within {_WRITE_S:.0f} s") from error
 
     async def _list(self, ids: Collection[str]) -> None:
-        records = [(one, self.open[one].encode() if one in self.open else None) for one in ids]
+        records = [
+            (one, with_mute(self.open[one], self._listed_muted_ms.get(one)).encode() if one in self.open else None)
+            for one in ids
+        ]
         await append_records(self._cluster.admin, OPEN_ALARMS_STREAM, records)
-
-
-async def _read_compacted(cluster: Cluster, stream: str) -> dict[str, bytes]:
-    values = {}
-    async with cluster.consumer(stream, until_end=True) as consumer:
-        async for event in consumer:
-            values[event.device] = event.payload
-            if event.deleted:
-                del values[event.device]
-    return values

@@ -135,7 +135,8 @@ class Wording:
 
 def describe(alarm: Alarm, zone: tzinfo = UTC) -> str:
     """Word a record for an operator, on one line without control characters."""
-    return printable(Wording(alarm, zone).line())
+    muted = f" It is muted until {local_time(alarm.muted_until_ms, zone)}." if alarm.muted_until_ms else ""
+    return printable(Wording(alarm, zone).line() + muted)
 
 
 def local_time(time_ms: int, zone: tzinfo, layout: str = "%F %T %Z") -> str:

@@ -14,7 +14,7 @@ ALARMS_STREAM: Final = "tidegate.alarms"
 OPEN_ALARMS_STREAM: Final = "tidegate.alarms.open"
 """A compacted stream with the raise of each open alarm. A clear deletes the key."""
 ALARMS_STATE_STREAM: Final = "tidegate.alarms.state"
-"""Only the service reads this."""
+"""Only the service and the commands of `tidegate alarms` use this."""
 ALARMS_GROUP: Final = "tidegate-alarms"
 """The consumer group of the service's instances. The member that is assigned `ALARMS_STREAM` is the active one."""
 STATUS_RULE: Final = "status"
@@ -62,6 +62,8 @@ class Alarm(BaseModel):
     """The first of the sensors that are not watched during a site's outage."""
     unwatched_count: int = 0
     """How many there are in all."""
+    muted_until_ms: int | None = None
+    """When the alarm's mute ends. It is set only in `OPEN_ALARMS_STREAM` and by `tidegate alarms list`."""
 
     @property
     def sensor(self) -> str:

@@ -75,6 +75,8 @@ def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_
         wait_until(lambda: logged(server, "alarm_raised", "the disk is full"), PATIENCE_S, "the backup is reported")
         assert logged(server, "access_refused", unit="core") == logged(server, "ACL") == []
         assert "may not" not in server.must("doctor", "alarms").stdout
+        assert server.must("alarms", "mute", "plant-1", "freezers/1", "--until=2h").stderr == ""
+        assert "It is muted until" in server.must("alarms", "list").stdout
 
         own = Login.from_properties(server.etc / "alarms.properties")
         secret = ["tidegate.commands", "tidegate.desired.accounts", "tidegate.producers"]
@@ -95,6 +97,7 @@ def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_
         assert ["other", "deny", "read", "group", "tidegate-alarms", "*"] in acls
         with pytest.raises(RefusedError, match=r"may not read tidegate\.desired"):
             ask(server, other, lambda admin: LabelReader(admin).read_on())
+        assert "may not read" in server.run("alarms", "mutes", "--client-properties=other.properties").stderr
         doctor = ("doctor", "alarms", "--client-properties=other.properties")
         assert "acl add other --role alarms" in server.run(*doctor).stdout
         server.must("acl", "add", "other", "--role=alarms")
@@ -107,6 +110,8 @@ def test_the_installed_service_raises_alarms_by_label_with_just_the_rights_that_
 def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path):
     with gateway_with_an_alarm(tmp_path) as (server, plant), Gateway(tmp_path) as new:
         (raised,) = logged(server, "alarm_raised", "freezers/1")
+        server.must("alarms", "mute", "plant-1", "--until=2h")
+        server.must("alarms", "retire", "plant-1", "freezers/2", "--force")
         (backups := server.root / "mnt/backup").mkdir(parents=True)
         server.must("server", "backup", backups)
         assert "tidegate-alarms is running" in server.must("server", "restore", backups, "--replace").stderr
@@ -118,6 +123,8 @@ def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path
         assert "run `sudo tidegate alarms install`" in moved.stdout
         server.must("server", "install", "--client-properties=new.properties")
         server.must("alarms", "install")
+        kept = server.must("alarms", "mutes", "--json").stdout.splitlines()
+        assert [json.loads(line)["kind"] for line in kept] == ["mute", "retirement"]
         measure(plant, -20)
         wait_until(lambda: logged(server, "alarm_cleared", "freezers/1"), PATIENCE_S, "the alarm is cleared")
         records = [json.loads(line) for line in logged(server, '"alarm_', "freezers/1")]

@@ -6,7 +6,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, cast
 
@@ -14,6 +14,7 @@ import typer
 
 from tidegate_admin.components import Component
 from tidegate_admin.units import number_of, parse_time
+from tidegate_cli.commands import alarms_mutes
 from tidegate_cli.commands.components import add_component_command
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.notices import show_notices
@@ -58,6 +59,7 @@ def add_commands(group: typer.Typer, component: Component, *, at_once: bool) -> 
         ("try", "Apply rules to stored events, without raising alarms.", partial(_make, _try, TRY_HELP, "1d")),
         ("test", "Send a test message to each destination.", partial(_make, _test, TEST_HELP, None)),
         ("list", "Print the open alarms, or their history.", partial(_make, _list, LIST_HELP, "")),
+        *alarms_mutes.COMMANDS,
     ):
         completed = [component.name] if at_once else []
         add_component_command(group, component, summary, make, prefix="tidegate alarms", completed=completed, name=name)
@@ -76,13 +78,14 @@ def _make(act: Callable[..., None], help_text: str, since: str | None, component
 
 
 def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
+    from tidegate_alarms.control import zone_named
     from tidegate_alarms.history import try_rules
 
     if not (settings := _settings(call)).alarm:
         raise ConfigError("there is no rule to try", hint="give --config a file with [[alarm]] tables")
     engine, events, *_ = asyncio.run(try_rules(settings, _time(since)))
     alarms = {change.alarm.id: change.alarm for change in engine.changes}.values()
-    _print(alarms, as_json=as_json)
+    _print(alarms, zone_named(settings.time_zone), as_json=as_json)
     raised = Counter(alarm.rule for alarm in alarms)
     watched = Counter(rule.name for series in engine.series() for rule in series.plan.rules)
     say(f"Read {number_of(events, 'events')}.")
@@ -114,10 +117,11 @@ def _test(call: ComponentCall) -> None:
 
 
 def _list(call: ComponentCall, *, since: str, as_json: bool) -> None:
+    from tidegate_alarms.control import mark_muted
     from tidegate_alarms.journal import list_alarms
 
-    alarms, is_running = asyncio.run(list_alarms(_settings(call), _time(since) if since else None))
-    _print(alarms, as_json=as_json)
+    alarms, is_running = asyncio.run(list_alarms(settings := _settings(call), _time(since) if since else None))
+    _print(*asyncio.run(mark_muted(settings, alarms)), as_json=as_json)
     if not is_running:
         hint = "run `systemctl status tidegate-alarms`, or install it with `sudo tidegate alarms install`"
         raise UnreachableError("the alarm service is not running, so alarms may be missing", hint=hint)
@@ -137,8 +141,8 @@ def _time(text: str) -> datetime:
     return time
 
 
-def _print(alarms: Iterable[Alarm], *, as_json: bool) -> None:
+def _print(alarms: Iterable[Alarm], zone: tzinfo, *, as_json: bool) -> None:
     from tidegate_alarms.wording import describe
 
     for alarm in sorted(alarms, key=lambda alarm: alarm.began_ms):
-        typer.echo(json.dumps(alarm.model_dump()) if as_json else describe(alarm))
+        typer.echo(json.dumps(alarm.model_dump()) if as_json else describe(alarm, zone))

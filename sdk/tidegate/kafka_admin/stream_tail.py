@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
@@ -24,9 +24,19 @@ _FETCH_BYTES_MAX: Final = 1024 * 1024
 class StreamTail:
     """Follows a stream. After a rollback, it yields the stream's records from the beginning again."""
 
-    def __init__(self, admin: KafkaAdmin, stream: str, *, newest_max: int | None = None) -> None:
-        """With `newest_max`, a read skips all but that many of each partition's newest records."""
-        self._admin, self._follower, self._newest_max = admin, StreamFollower(stream), newest_max
+    def __init__(
+        self,
+        admin: KafkaAdmin,
+        stream: str,
+        *,
+        newest_max: int | None = None,
+        on_restart: Callable[[], None] = lambda: None,
+    ) -> None:
+        """With `newest_max`, a read skips all but that many of each partition's newest records.
+
+        `on_restart` is called after a rollback, before the stream is read again.
+        """
+        self._admin, self._follower, self._newest_max = admin, StreamFollower(stream, on_restart), newest_max
 
     async def read_on(self, topic: TopicInfo | None = None) -> AsyncIterator[Record]:
         """Yield the unread records. There are none if this client does not see the stream.

@@ -1,0 +1,170 @@
+"""The commands of `tidegate alarms` that mute sites and sensors, and retire sensors."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import json
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Final, cast
+
+import typer
+
+from tidegate_admin.components import Component
+from tidegate_cli.commands.failures import say
+from tidegate_cli.commands.notices import show_notices
+from tidegate_wire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from tidegate_admin.settings.component_call import ComponentCall
+    from tidegate_alarms.control import Control
+    from tidegate_alarms.mutes import Target
+    from tidegate_alarms.settings import AlarmSettings
+
+# ruff: noqa: PLC0415 # `--help` needs neither pydantic nor the service
+
+MUTE_HELP: Final = """\b
+Examples:
+  tidegate alarms mute shop-7 --until 2h
+  tidegate alarms mute shop-7 freezers/3 --until 18:00 --reason "being cleaned"
+
+Send no notifications about a site, or one of its sensors, until a given time. Alarms are still recorded, and those that
+are open at the end are sent then. To change the end, run the command again.
+"""
+
+UNMUTE_HELP: Final = """\b
+Examples:
+  tidegate alarms unmute shop-7 freezers/3
+  tidegate alarms unmute shop-7
+
+End a sensor's mute now, or all mutes at a site. The alarms that are still open are sent.
+"""
+
+MUTES_HELP: Final = """\b
+Examples:
+  tidegate alarms mutes
+  tidegate alarms mutes --json
+
+Print the mutes that have not ended, and the sensors that were retired within the last year.
+"""
+
+RETIRE_HELP: Final = """\b
+Examples:
+  tidegate alarms retire shop-7 freezers/3
+
+Stop watching a sensor that is gone, and close its alarms. If it sends a usable value later, it is watched again.
+"""
+
+_TEXT_CHARS_MAX: Final = 600
+_SENSOR: Final = typer.Argument(metavar="SENSOR", help="The sensor as its alarms name it, or its topic or its device.")
+
+Site = Annotated[str, typer.Argument(metavar="SITE", help="The site's name.")]
+Sensor = Annotated[str, _SENSOR]
+AnySensor = Annotated[str | None, typer.Argument(metavar="SENSOR", help=f"{_SENSOR.help} Unset: the whole site.")]
+Until = Annotated[
+    str,
+    typer.Option(metavar="TIME", help="A duration such as 2h, or a time of day or a date in the service's time_zone."),
+]
+Reason = Annotated[str, typer.Option(metavar="TEXT", help="A note that `tidegate alarms mutes` shows.")]
+Force = Annotated[bool, typer.Option("--force", help="Accept a site or sensor that the service does not know yet.")]
+AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object for each mute and each retirement.")]
+
+
+async def _mute(
+    control: Control, *, site: Site, sensor: AnySensor = None, until: Until, reason: Reason = "", force: Force = False
+) -> None:
+    from tidegate_alarms.cluster import wall_ms
+    from tidegate_alarms.mute_end import parse_end_ms
+    from tidegate_alarms.mutes import Mute
+    from tidegate_alarms.wording import local_time
+
+    target, now_ms = _target(site, sensor, reason), wall_ms()
+    mute = Mute(**dict(target), from_ms=now_ms, until_ms=parse_end_ms(until, now_ms, control.zone))
+    name = target.name if force else await _checked_name(control, target)
+    await control.store(control.table.mute(mute))
+    typer.echo(f"Muted {name} until {local_time(mute.until_ms, control.zone)}. What is still wrong then is sent.")
+
+
+async def _unmute(control: Control, *, site: Site, sensor: AnySensor = None) -> None:
+    from tidegate_alarms.cluster import wall_ms
+
+    lasting = control.table.lasting(now_ms := wall_ms())
+    await control.store(ended := control.table.unmute(_target(site, sensor), now_ms))
+    for key in ended:
+        typer.echo(f"Ended the mute of {lasting.pop(key).name}.")
+    if others := [one.sensor or "the whole site" for one in lasting.values() if one.site == site]:
+        say(f"Still muted at {site}: {', '.join(others)}.")
+
+
+async def _retire(control: Control, *, site: Site, sensor: Sensor, reason: Reason = "", force: Force = False) -> None:
+    from tidegate_alarms.cluster import wall_ms
+    from tidegate_alarms.mutes import Retirement
+
+    target = _target(site, sensor, reason)
+    name = target.name if force else await _checked_name(control, target)
+    await control.store(control.table.retire(Retirement(**dict(target), time_ms=wall_ms())))
+    typer.echo(f"Retired {name}. The service closes its alarms, and watches it again if it sends a usable value.")
+
+
+async def _list(control: Control, *, as_json: AsJson = False) -> None:
+    from tidegate_alarms.cluster import wall_ms
+    from tidegate_alarms.wording import local_time, printable
+
+    rows: list[tuple[str, Target, str, int]] = [
+        *(("mute", one, "is muted until", one.until_ms) for one in control.table.lasting(wall_ms()).values()),
+        *(("retirement", one, "was retired at", one.time_ms) for one in control.table.retirements.values()),
+    ]
+    for kind, entry, verb, time_ms in rows:
+        line = f"{entry.name} {verb} {local_time(time_ms, control.zone)}{entry.reason and f' ({entry.reason})'}."
+        typer.echo(json.dumps({"kind": kind, **dict(entry)}) if as_json else printable(line))
+    if not rows:
+        say("Nothing is muted or retired.")
+
+
+def _target(site: str, sensor: str | None, reason: str = "") -> Target:
+    from tidegate_alarms.mutes import Target
+
+    if "" in (site, sensor):  # an unset variable in a script must not silence a whole site
+        raise ConfigError("the name of the site or sensor is empty", hint="give it as `tidegate alarms list` shows it")
+    for name, text in (("SITE", site), ("SENSOR", sensor or ""), ("--reason", reason)):
+        if len(text) > _TEXT_CHARS_MAX or text.encode(errors="replace").decode() != text:
+            raise ConfigError(f"{name} can't be stored", hint=f"give at most {_TEXT_CHARS_MAX} characters, in UTF-8")
+    return Target(site=site, sensor=sensor or "", reason=reason)
+
+
+async def _checked_name(control: Control, target: Target) -> str:
+    """A topic or a device may stand for more sensors than the operator thinks."""
+    from tidegate_alarms.wording import listing, printable
+
+    sensors = await control.sensors_of(target)
+    is_plain = not target.sensor or sensors == [target.sensor]
+    return printable(target.name if is_plain else f"{target.name} ({listing(sensors[:10], len(sensors))})")
+
+
+def _make(act: Callable[..., Awaitable[None]], help_text: str, component: Component) -> Callable[..., None]:
+    """Build a command with the service's settings, and the keyword parameters of `act`."""
+    from tidegate_alarms.control import Control, open_control
+    from tidegate_cli.commands.component_command import make_function
+
+    async def run(settings: AlarmSettings, options: dict[str, object]) -> None:
+        async with open_control(settings) as control:
+            await act(control, **options)
+        if not control.is_running:
+            say("warning: the alarm service is not running; it applies the mutes and retirements when it starts")
+
+    def command(call: ComponentCall, **options: object) -> None:
+        gathered = call.gather()
+        show_notices(gathered.notices)
+        asyncio.run(run(cast("AlarmSettings", gathered.valid()), options))
+
+    _, *own = inspect.signature(act, eval_str=True, locals={"Control": Control}).parameters.values()
+    return make_function(component, command, help_text=help_text, own={f"--{one.name}": one for one in own})
+
+
+COMMANDS: Final = (
+    ("mute", "Send nothing about a site or a sensor until a given time.", partial(_make, _mute, MUTE_HELP)),
+    ("unmute", "End a mute now.", partial(_make, _unmute, UNMUTE_HELP)),
+    ("mutes", "Print the mutes and the retired sensors.", partial(_make, _list, MUTES_HELP)),
+    ("retire", "Stop watching a sensor that is gone.", partial(_make, _retire, RETIRE_HELP)),
+)
