@@ -47,7 +47,7 @@ async def test_unknown_is_never_shown_as_none():
 
 
 async def test_the_overview_has_the_services_own_problems_and_repeats_no_alert():
-    unmatched = alarm(9, rule="status", field="rule:door matches nothing")
+    unmatched = alarm(9, rule="status", topic="", field="rule:door matches nothing")
     app = monitor(with_alarms(healthy_picture(), [ALARMS[-1], unmatched]))
     async with app.run_test(size=SMALL):
         await shows(app, "1 open alarm (key a): rule:door matches nothing")
@@ -59,6 +59,17 @@ async def test_the_overview_does_not_repeat_what_the_topic_says():
     async with app.run_test(size=SMALL):
         await shows(app, "hot at a s/boiler-1/temperature")
         assert screen_text(app).count("boiler-1") == 1
+
+
+async def test_a_failed_probe_is_shown_with_its_sensor_and_its_mute():
+    problem = "core temperature has no usable value"
+    probe = alarm(0, rule="status", site="a", topic="ovens/1", field=problem, text=problem, muted_until_ms=2 * 10**12)
+    app = monitor(with_alarms(healthy_picture(), [probe]))
+    async with app.run_test(size=ROOMY) as pilot:
+        await shows(app, f"{problem} at a ovens/1 (muted)")
+        await pilot.press("a")
+        await shows(app, f"Muted until 2033-05-18 03:33:20 UTC. a ovens/1: {problem}")
+        await shows(app, "muted: status")
 
 
 async def test_a_devices_text_stays_text():

@@ -23,7 +23,7 @@ class AlarmsView:
 
     open: tuple[Alarm, ...] = ()
     beyond_alerts: tuple[Alarm, ...] = ()
-    """Those of users' rules, and the service's own problems. The others repeat the snapshot's alerts."""
+    """Those of users' rules, failed probes, and the service's own problems. The others repeat the snapshot's alerts."""
     unknown_because: str = "the alarms have not been read yet"
     """Why other alarms may be open, or these may have ended. It is empty if the list is current and whole."""
 
@@ -65,7 +65,7 @@ class AlarmTracker:
 
 
 def _is_beyond_alerts(alarm: Alarm) -> bool:
-    return alarm.rule != STATUS_RULE or not alarm.field.startswith(_ALERT_SUBJECTS)
+    return alarm.rule != STATUS_RULE or bool(alarm.topic) or not alarm.field.startswith(_ALERT_SUBJECTS)
 
 
 def _decode(payload: bytes) -> Alarm | None:

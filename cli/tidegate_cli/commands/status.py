@@ -49,17 +49,19 @@ def status(
     from tidegate_admin.cluster.stream_catalog import read_returned
     from tidegate_admin.machine.backup.report import backup_report
     from tidegate_admin.machine.server.lost_data import cluster_alerts, diagnose
+    from tidegate_admin.state.failed_probes import failed_probe_notes
     from tidegate_admin.state.once import take_snapshot
     from tidegate_cli import status_report
 
     ca_dir = login.context.ca_dir if login.context else None
 
-    async def read(admin: KafkaAdmin) -> tuple[Snapshot, ReturnedStreams]:
+    async def read(admin: KafkaAdmin) -> tuple[Snapshot, ReturnedStreams, list[str]]:
         snapshot = await take_snapshot(admin, core=core, login=login.resolve(), ca_dir=ca_dir)
-        return snapshot, await read_returned(admin, snapshot.now_ms)
+        returned = await read_returned(admin, snapshot.now_ms)
+        return snapshot, returned, [*returned.notes, *await failed_probe_notes(admin)]
 
     try:
-        snapshot, returned = ask_core(core, login, read, _ANSWER_S)
+        snapshot, returned, notes = ask_core(core, login, read, _ANSWER_S)
     except TidegateError as error:
         if lost := diagnose(core, answers=False):
             raise UnreachableError(str(lost), hint=lost.hint) from error
@@ -68,9 +70,9 @@ def status(
     if backup := backup_report(login.context):
         snapshot = replace(snapshot, alerts=(*snapshot.alerts, *backup.alerts(snapshot.now_ms)))
     if as_json:
-        typer.echo(json.dumps(status_report.to_fields(snapshot, backup) | {"notes": returned.notes}))
+        typer.echo(json.dumps(status_report.to_fields(snapshot, backup) | {"notes": notes}))
     else:
         name = cluster_name(core, login)
-        typer.echo(status_report.to_text(snapshot, name, backup, everything=everything, notes=returned.notes))
+        typer.echo(status_report.to_text(snapshot, name, backup, everything=everything, notes=notes))
     if check and snapshot.alerts:
         raise typer.Exit(UnreachableError.exit_code)

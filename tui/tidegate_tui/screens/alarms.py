@@ -9,7 +9,7 @@ from textual.app import ComposeResult
 from textual.content import Content
 from textual.widgets import Static
 
-from tidegate.alarms import ALARMS_STREAM, STATUS_RULE, Alarm
+from tidegate.alarms import ALARMS_STREAM, Alarm
 from tidegate_admin import units
 from tidegate_admin.state.feed import TailFrom
 from tidegate_admin.state.model import Snapshot, Source
@@ -41,7 +41,8 @@ class AlarmsScreen(TableScreen):
     help_text: ClassVar[str] = (
         "These are the alarms that the alarm service has raised and not cleared. Began is when the condition began, "
         "and Value is the sensor's value when the alarm was raised. The service learned of a late alarm only "
-        "afterwards, usually because the site was offline. Alarms of the rule 'status' are about the gateway itself. "
+        "afterwards, usually because the site was offline. Alarms of the rule 'status' are about the gateway itself, "
+        "or about a sensor without a usable value. Nobody is notified of a muted alarm. "
         "To set up the service and its rules, see `tidegate manual data/alarms`."
     )
     noun: ClassVar[str] = "alarms"
@@ -103,6 +104,7 @@ class AlarmsScreen(TableScreen):
             "began": units.utc(alarm.began_ms, _TIME),
             "raised": units.utc(alarm.raised_ms, _TIME),
             "late": f"reported at {units.utc(alarm.written_ms, _TIME)}" if alarm.late else "",
+            "muted": _muted(alarm),
             "id": alarm.id,
         }
         lines = [(name, safe_text(text)) for name, text in facts.items() if text]
@@ -124,18 +126,27 @@ class AlarmsScreen(TableScreen):
     def _show_selected(self) -> None:
         text = ""
         if (alarm := self._selected()) is not None:
-            where = "" if alarm.rule == STATUS_RULE else f"{alarm.site} {safe_text(alarm.sensor, 80)}: "
+            where = f"{alarm.site} {safe_text(alarm.sensor, 80)}: " if alarm.topic else ""
+            muted = f"Muted {_muted(alarm)}. " if alarm.muted_until_ms else ""
             began = f"It began {units.age(alarm.began_ms, self.shown.now_ms)} ago"
             late = ", and was reported late" if alarm.late else ""
-            text = safe_text(f"{where}{alarm.text.removesuffix('.')}. {began}{late}.")
+            text = safe_text(f"{muted}{where}{alarm.text.removesuffix('.')}. {began}{late}.")
         line = self.query_one("#alarm-text", Static)
         if text != str(line.content):
             line.update(Content(text), layout=False)
 
 
 def _row(alarm: Alarm) -> Row:
-    words = (alarm.rule, alarm.site, alarm.topic, alarm.device, alarm.field, alarm.text, _value(alarm))
+    words = (_rule(alarm), alarm.site, alarm.topic, alarm.device, alarm.field, alarm.text, _value(alarm))
     return Row(alarm.id, LazyCells(alarm, _CELLS), "\n".join((*words, "late" if alarm.late else "")))
+
+
+def _rule(alarm: Alarm) -> str:
+    return f"muted: {alarm.rule}" if alarm.muted_until_ms else alarm.rule
+
+
+def _muted(alarm: Alarm) -> str:
+    return f"until {units.utc(alarm.muted_until_ms, _TIME)}" if alarm.muted_until_ms else ""
 
 
 def _value(alarm: Alarm) -> str:
@@ -157,7 +168,7 @@ def _text(text: str, tone: Tone = Tone.PLAIN) -> Cell:
 
 _CELLS: Final[tuple[Callable[[Alarm], Cell], ...]] = (
     lambda alarm: Cell(units.utc(alarm.began_ms, "%m-%d %H:%M"), alarm.began_ms),
-    lambda alarm: _text(alarm.rule, Tone.MUTED if alarm.rule == STATUS_RULE else Tone.WARNING),
+    lambda alarm: _text(_rule(alarm), Tone.WARNING if alarm.topic and not alarm.muted_until_ms else Tone.MUTED),
     lambda alarm: _text(alarm.site, Tone.STRONG),
     lambda alarm: _text(alarm.sensor or alarm.field),
     _value_cell,

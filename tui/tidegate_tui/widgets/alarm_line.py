@@ -14,7 +14,9 @@ from tidegate_tui.text import safe_text
 
 
 def _brief(alarm: Alarm) -> str:
-    return alarm.field if alarm.rule == STATUS_RULE else f"{alarm.rule} at {alarm.site} {alarm.sensor}"
+    problem = alarm.field if alarm.rule == STATUS_RULE else alarm.rule
+    where = f" at {alarm.site} {alarm.sensor}" if alarm.topic else ""
+    return f"{problem}{where}{' (muted)' if alarm.muted_until_ms else ''}"
 
 
 class AlarmLine(Static):
