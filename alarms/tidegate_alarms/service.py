@@ -130,6 +130,7 @@ class Service:
         cluster, journal = self._cluster, Journal(self._cluster, confirm_active)
         _log.info("alarms_active", rules=len(self._settings.alarm), destinations=len(self._notifiers))
         await journal.load()
+        tasks.create_task(journal.follow(self._settings.time_zone))
         known = {notifier.key for notifier in self._notifiers}
         await journal.store({key: None for key in journal.state.keys() - known if key.startswith(SENT_KEY)})
         evaluation = Evaluation(cluster, self._settings, journal)
