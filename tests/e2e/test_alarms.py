@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 import shutil
 import signal
 import subprocess
@@ -140,9 +141,18 @@ def test_two_instances_give_the_ledgers_alarms_through_kill_9_a_freeze_rebalance
     wait_until(lambda: outcome(rig.hook.records()) == expected, 60, "the webhook has all alarms")
 
     def is_mailed():
-        lines = rig.box.text().splitlines()
-        wanted = [(f"{rule} at {site}. {topic}:", utc(began, "%H:%M:%S")) for rule, site, topic, began, *_ in expected]
-        return all(any(what in line and when in line for line in lines) for what, when in wanted)
+        """An alarm has its own line with its time, or it is on its site's line in a storm that began by then."""
+        text = "\n".join(rig.box.text().splitlines())
+        storm = r": (\w+), \d+ alarms at .*? The first began at (\S+ \S+).*((?:\n(?!ALARM|Cleared).+)+)"
+        summed = [(*head, line) for *head, lines in re.findall(storm, text) for line in lines.splitlines()]
+        return all(
+            re.search(rf"{rule} at {site}[.,] {topic}\b.*{utc(began, '%T')}", text)
+            or any(
+                name == rule and first <= utc(began, "%F %T") and site in line and topic in line
+                for name, first, line in summed
+            )
+            for rule, site, topic, began, *_ in expected
+        )
 
     wait_until(is_mailed, 60, "the mail server has all alarms")
     raises = [one for one in stored if one["site"] == "far" and one["state"] == "raised"]
