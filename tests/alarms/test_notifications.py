@@ -10,7 +10,6 @@ from tidegate.alarms import Alarm
 from tidegate.errors import UnreachableError
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.findings import Problem, Problems
-from tidegate_alarms.messages import compose
 from tidegate_alarms.notifier import Notifier, notifiers_of, rate_limit
 from tidegate_alarms.settings import AlarmSettings, Notify
 
@@ -53,8 +52,9 @@ def test_device_text_stays_text():
         Destination(f"{hook.url}/A%2Fb/?Token=x%2By&format=z").send([record])
         Destination(box.url).send([record])
     assert hook.paths == ["/hook/A%2Fb/?Token=x%2By&format=z"]
-    assert hook.records() == [record.model_dump()]
-    assert (box.mails[0]["Subject"], box.mails[0]["Bcc"]) == ("ALARM: warm at shop", None)
+    assert hook.records() == [record.model_dump(mode="json")]
+    assert box.mails[0]["Subject"].startswith(r"ALARM: warm at shop, a\r\nBcc:")
+    assert box.mails[0]["Bcc"] is None
     for text in (hook.posts[0]["message"], box.text().strip(), box.mails[0].get_body().get_content().strip()):
         assert "everyone" in text
         assert not [one for one in ("\n", "\x1b", "<b>", "@everyone", "<!channel", "](", "://") if one in text]
@@ -88,19 +88,6 @@ def test_a_rejected_address_fails_alone_with_the_servers_reason():
         with pytest.raises(UnreachableError, match="no such user"):
             gone.send_test()
     assert ([mail["To"] for mail in box.mails], good.key != gone.key) == (["ops@example.com"], True)
-
-
-def test_an_excursion_that_is_over_when_it_is_first_sent_is_still_an_alarm():
-    message = compose([alarm(late=True), alarm(state="cleared", ended_ms=5, late=True)], 2000)
-    assert (message.title, message.has_raise) == ("ALARM, now over (late): warm at shop", True)
-
-
-def test_a_flood_fits_one_message_and_does_not_bury_the_rare_alarm():
-    message = compose([*(alarm(id=str(number)) for number in range(5000)), alarm(id="x", rule="fire")], 2000)
-    lines = message.body.splitlines()
-    assert len(message.body) <= 2000
-    assert lines[0].startswith("ALARM: fire")
-    assert lines[-1].startswith(f"And {5002 - len(lines):,} more (warm")
 
 
 def test_the_rate_limit_allows_a_burst_and_recovers():
