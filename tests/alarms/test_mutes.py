@@ -171,12 +171,15 @@ def test_the_commands_know_the_services_sensors_and_zone_also_while_it_is_down(g
             ("freezers/new", ""),
             ("freezers/warm", "cleaning"),
         ]
+        assert "watches it again" in alarms("retire edge-1 freezers/warm")
+        wait_until(lambda: "Closed: warm" in service.output(), 60, "the alarm is closed")
+        publish.single("freezers/warm", "-2", 1, hostname="127.0.0.1", port=gateway.ports["edge"])
+        wait_until(lambda: "last value -2)" in service.output(), 60, "the sensor is watched again")
         assert service.terminate() == 0
     assert "did you mean edge-1?" in alarms("mute egde-1 --until 1h", 4)
     assert "did you mean freezers/cold?" in alarms("retire edge-1 freezer/cold", 4)
     assert "did you mean freezers/warm?" in alarms("unmute edge-1 freezer/warm", 4)
     assert "is empty" in run(gateway, "alarms", "mute", "edge-1", "", "--until=1h", code=2)
     assert "18:00:00 JST" in alarms("mute edge-1 freezers/cold --until 18:00")
-    assert "watches it again" in alarms("retire edge-1 freezers/cold")
     alarms("unmute edge-1")
-    assert alarms("mutes").startswith("freezers/cold at edge-1 was retired at")
+    assert alarms("mutes").startswith("freezers/warm at edge-1 was retired at")
