@@ -1,77 +1,81 @@
-"""Sends one message to a webhook, a mail server or a chat, through Apprise."""
+"""Sends one message to one recipient: a webhook, a mailbox, a chat, a pager or Alertmanager."""
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Sequence
-from urllib.parse import parse_qsl, urlsplit
+import ssl
+import threading
+from collections.abc import Callable
+from datetime import UTC, tzinfo
+from functools import partial
+from typing import Any, Final
 
-from apprise import Apprise, AppriseAsset, NotifyBase, NotifyFormat, NotifyType
+from apprise import NotifyFormat, NotifyType
 from apprise.plugins.custom_json import NotifyJSON
 from apprise.plugins.email import NotifyEmail
 
-from tidegate.alarms import Alarm
-from tidegate.errors import UnreachableError
-from tidegate_alarms.messages import compose
+from tidegate_alarms import alertmanager
+from tidegate_alarms.cluster import wall_ms
+from tidegate_alarms.diagnosis import observed
+from tidegate_alarms.outbox import Batch
+from tidegate_alarms.pacing import Failure, Fault, Limits
+from tidegate_alarms.recipients import Recipient, is_pager
+from tidegate_alarms.rendering import bytes_max_of, render, size_bytes
 
-logging.getLogger("apprise").propagate = False  # its lines can quote a URL, and `send` reports the failures
-logging.getLogger("apprise").setLevel(logging.DEBUG)
+_ANSWER_S_MAX: Final = 300.0
+_UNKNOWN_CA: Final = (2, 7, 18, 19, 20, 21)
+"""The codes of OpenSSL for a certificate that another trust store may accept."""
 
 
 class Destination:
-    """One URL, or one of the recipients of a mail URL. Raises `ValueError` if it can't be used."""
+    """One recipient of a URL."""
 
-    def __init__(self, url: str, recipient: int = 0) -> None:
-        asset = AppriseAsset(
-            app_id="Tidegate", app_desc="Tidegate", app_url="", image_url_mask="", image_url_logo="", async_mode=False
-        )
-        try:
-            service = Apprise.instantiate(url, asset) or _webhook(url, asset)
-        except ValueError:  # its text can quote the URL
-            service = None
-        if service is None:
-            raise ValueError(
-                "this is neither a webhook (https://HOST/PATH) nor a complete Apprise URL, such as "
-                "mailtos://USER:PASSWORD@SERVER?from=ADDRESS&to=ADDRESS; percent-encode a password's special characters"
-            )
-        self._service, self.recipients = service, 1
-        if isinstance(service, NotifyEmail) and service.targets:
-            self.recipients, service.targets = len(service.targets), [service.targets[recipient]]
-        self.is_webhook = isinstance(service, NotifyJSON)
-        self.kind = "webhook" if self.is_webhook else str(service.service_name)
+    def __init__(self, recipient: Recipient, zone: tzinfo = UTC) -> None:
+        self._service = service = recipient.service
+        self._zone, self._lock = zone, threading.Lock()
+        self.problem = "" if recipient.is_valid else "This recipient is invalid, and gets nothing. Correct the URL."
+        self.kind = str(service.service_name)
         """A name that holds no secret. Any part of a URL may be one."""
+        # Only with the action `map` does a pager take a clear for the end of an incident.
+        takes_clears = not is_pager(service) or getattr(service, "action", "") == "map"
+        self.limits = Limits(bytes_max=bytes_max_of(service), takes_clears=takes_clears)
+        if isinstance(service, alertmanager.NotifyAlertmanager):
+            self.limits = alertmanager.LIMITS
+        elif isinstance(service, NotifyJSON):
+            self.kind = "webhook"
+            self.limits = self.limits._replace(records_max=100, messages_per_hour_max=3600, carries_records=True)
+        self._trust_stores: list[Any] = [service.verify_certificate]
+        if service.verify_certificate and not isinstance(service, NotifyEmail):
+            # Mail trusts the machine's CAs. The library requests has its own, and takes one store at a time.
+            paths = ssl.get_default_verify_paths()
+            self._trust_stores += filter(None, [paths.cafile, paths.capath])
 
-    def send(self, alarms: Sequence[Alarm]) -> None:
-        """Send one message about these records. It blocks.
-
-        Raises:
-            UnreachableError: the destination has not confirmed the message.
-        """
+    def send(self, batch: Batch) -> Failure | None:
+        """Send one message, and return None if the recipient has confirmed it. It blocks."""
+        if self.problem:
+            return Failure(Fault.DOWN, self.problem)
         service = self._service
-        if isinstance(service, NotifyJSON):
-            service.payload_extras["alarms"] = [alarm.model_dump() for alarm in alarms]
-        message = compose(alarms, service.body_maxlen)
-        kind = NotifyType.FAILURE if message.has_raise else NotifyType.SUCCESS
-        # Only a debug line has a mail server's reason. For other services, such a line can quote the URL.
-        level = logging.DEBUG if isinstance(service, NotifyEmail) else logging.WARNING
-        sender = Apprise(service, asset=service.asset)
-        with sender.notify(message.body, message.title, kind, NotifyFormat.TEXT, log_level=level) as result:
-            if not result:
-                reasons = dict.fromkeys(
-                    one.message
-                    for one in result.logs()
-                    if one.level in ("WARNING", "ERROR") or "Exception:" in one.message
-                )
-                raise UnreachableError(" ".join(reasons)[:300] or "It did not confirm the message.")
+        with self._lock:
+            if isinstance(service, alertmanager.NotifyAlertmanager):
+                return self._call(partial(service.post, batch, self._zone, wall_ms()))
+            if isinstance(service, NotifyJSON):
+                service.payload_extras["alarms"] = [alarm.model_dump() for alarm in batch.records]
+            message = render(batch, service, self._zone)
+            kind = NotifyType.FAILURE if message.has_raise else NotifyType.SUCCESS
+            notify = partial(service.notify, message.body, message.title, kind, body_format=NotifyFormat.TEXT)
+            failure = self._call(notify)
+            return failure._replace(size_bytes=size_bytes(message, service)) if failure else None
 
-
-def _webhook(url: str, asset: AppriseAsset) -> NotifyBase | None:
-    """Apprise calls a webhook json://, and would take its query for options."""
-    if not url.startswith(("http://", "https://")):
-        return None
-    parts = urlsplit(url)
-    # A redirect would turn the POST into a GET, whose success proves nothing.
-    service = Apprise.instantiate(f"{parts.scheme.replace('http', 'json')}://{parts.netloc}?redirect=no", asset)
-    if isinstance(service, NotifyJSON):
-        service.fullpath, service.params = parts.path, dict(parse_qsl(parts.query, keep_blank_values=True))
-    return service
+    def _call(self, send: Callable[[], bool]) -> Failure | None:
+        service, stores = self._service, self._trust_stores
+        for _ in range(len(stores)):
+            service.verify_certificate = stores[0]
+            with observed() as evidence:
+                if send():
+                    return None
+            cause = evidence.cause
+            if not (isinstance(cause, ssl.SSLCertVerificationError) and cause.verify_code in _UNKNOWN_CA):
+                break
+            stores.append(stores.pop(0))
+        if isinstance(cause, TimeoutError) and service.socket_read_timeout < _ANSWER_S_MAX:
+            service.socket_read_timeout = min(2 * service.socket_read_timeout, _ANSWER_S_MAX)
+        return evidence.failure([service.password])

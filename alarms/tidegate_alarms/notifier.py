@@ -1,118 +1,205 @@
-"""Sends the journal's records to one destination: in order, at least once, and within a rate limit."""
+"""Does the I/O for each recipient's outbox: reads the journal, sends the messages, and stores what is left."""
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
+import threading
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from concurrent.futures import Future
+from datetime import UTC, tzinfo
 from typing import Final
 
 import structlog
 
-from tidegate import StreamPartition
-from tidegate.alarms import ALARMS_STREAM, STATUS_RULE, Alarm
-from tidegate.errors import PayloadError, UnreachableError
+from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate.errors import UnreachableError
+from tidegate_admin.desired.label_reader import LabelReader
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.notify import Notify
-from tidegate_runtime.backoff import Backoff
-from tidegate_runtime.token_bucket import TokenBucket
+from tidegate_alarms.outbox import Batch, Entry, Outbox
+from tidegate_alarms.outbox_store import PARTITION, Saved, Slot, hand_over, reader, records_in
+from tidegate_alarms.pacing import Failure
+from tidegate_alarms.recipients import ANSWER_S, recipients_of
+from tidegate_alarms.routing import Route
+from tidegate_alarms.rules import duration_ms
 
-BURST_MESSAGES: Final = 10
-RETRY_S: Final = Backoff(first=1.0, longest=60.0)
-SENT_KEY: Final = "sent/"
+_TICK_S: Final = 1.0
+_LABELS_S: Final = 10.0
+_SENDING_S_MAX: Final = 10.0
+_RECORDS_AT_ONCE: Final = 10_000
+_TEST_FIRES_S: Final = 2.0
+_TEST_AGE_MS: Final = 600_000
+"""Alertmanager skips its group_wait for an alert that is older than that wait."""
 
 _log = structlog.get_logger()
 
 
-def rate_limit(per_hour: int) -> TokenBucket:
-    """Return a bucket with a token for each message. Its clock counts seconds."""
-    return TokenBucket(burst=min(BURST_MESSAGES, per_hour), rate=per_hour / 3600)
+def notifiers_of(tables: Sequence[Notify], zone: tzinfo = UTC) -> list[Notifier]:
+    """Return a notifier for each recipient, so that one that fails neither blocks nor floods the others."""
+    notifiers = []
+    for number, table in enumerate(tables, 1):
+        recipients = recipients_of(table.url.get_secret_value())
+        for place, recipient in enumerate(recipients, 1):
+            destination, which = Destination(recipient, zone), f", recipient {place}" if len(recipients) > 1 else ""
+            name = f"destination {number} ({destination.kind}{which})"
+            notifiers.append(Notifier(name, destination, Route(table, tables), Slot(table, recipient, number, place)))
+    return notifiers
 
 
-def notifiers_of(tables: Sequence[Notify]) -> list[Notifier]:
-    """Each recipient of mail is a destination, so that a rejected address neither blocks nor floods the others."""
-    return [
-        Notifier(number, table, recipient)
-        for number, table in enumerate(tables, 1)
-        for recipient in range(Destination(table.url.get_secret_value()).recipients)
-    ]
+async def start_notifiers(
+    notifiers: Sequence[Notifier], cluster: Cluster, journal: Journal, tasks: asyncio.TaskGroup
+) -> None:
+    """Start a task for each notifier. Call it after `journal.load`, before anything is published."""
+    outboxes = await hand_over(cluster, journal, [one.slot for one in notifiers])
+    for notifier, saved in zip(notifiers, outboxes, strict=True):
+        tasks.create_task(notifier.run(cluster, journal, saved, dict(journal.open)))
 
 
 class Notifier:
-    """One destination. Each has its own place in the journal, so one that is down delays no other."""
+    """One recipient."""
 
-    def __init__(self, number: int, settings: Notify, recipient: int = 0) -> None:
-        url = settings.url.get_secret_value()
-        self._destination = Destination(url, recipient)
-        which = f", recipient {recipient + 1}" if self._destination.recipients > 1 else ""
-        self.name = f"destination {number} ({self._destination.kind}{which})"
-        # The URL may hold a weak password, so its digest is slow to guess.
-        self.key = (
-            SENT_KEY + hashlib.pbkdf2_hmac("sha256", (url + which).encode(), b"tidegate-alarms", 100_000, 8).hex()
-        )
-        self.sent = 0
-        self.failure = ""
-        self._settings = settings
-        self._records_max, per_hour = (100, 3600) if self._destination.is_webhook else (10_000, 60)
-        self._limit = rate_limit(settings.messages_per_hour_max or per_hour)
-        self._lock = asyncio.Lock()
+    def __init__(self, name: str, destination: Destination, route: Route, slot: Slot) -> None:
+        self.name, self.slot, self.sent = name, slot, 0
+        self._destination, self._route = destination, route
+        per_hour = route.table.messages_per_hour_max or destination.limits.messages_per_hour_max
+        limits = destination.limits._replace(messages_per_hour_max=per_hour)
+        self._limits = limits._replace(remind_ms=duration_ms(route.table.remind_every))
+        self._direct = Outbox(limits._replace(hold_ms=0), route.wants_directly, (), wall_ms())
+        self._direct_lock = asyncio.Lock()
+        self._outbox: Outbox | None = None
+        self._stored: tuple[str, bool] | None = None
+        self._hanging = self._logged = ""
 
-    async def run(self, cluster: Cluster, journal: Journal, open_alarms: Sequence[Alarm]) -> None:
-        """Work until cancelled. A new destination first gets the alarms that were open at `journal.load`."""
-        if self.key not in journal.state:
-            for first in range(0, len(open_alarms), self._records_max):
-                await self.send(open_alarms[first : first + self._records_max])
-            await journal.store({self.key: journal.loaded_end.encode()})
-        partition, start = StreamPartition(ALARMS_STREAM, 0), journal.state[self.key].decode()
-        async with cluster.consumer(ALARMS_STREAM, on_assign=lambda _: {partition: start}) as consumer:
-            async for events in consumer.batches(self._records_max, wait_s=1.0):
-                alarms = []
-                for event in events:
-                    with suppress(PayloadError):
-                        alarms.append(Alarm.decode(event.payload))
-                await self.send(alarms)
-                await journal.store({self.key: consumer.checkpoints[partition].encode()})
-                await asyncio.sleep(self._limit.wait(time.monotonic()))  # meanwhile, the next message collects records
+    @property
+    def failure(self) -> str:
+        """Why messages don't get out, or the empty text."""
+        failure = self._outbox.failure if self._outbox else ""
+        return self._destination.problem or failure or self._direct.failure or self._hanging
+
+    async def run(self, cluster: Cluster, journal: Journal, saved: Saved, open_alarms: dict[str, Alarm]) -> None:
+        """Work until cancelled. `open_alarms` is a copy of those at `journal.load`. Raises `TidegateError`."""
+        outbox = Outbox(self._limits, self._route.wants, saved.entries, wall_ms())
+        needs_labels = self._limits.refresh_ms or any(one.labels for one in self._route.tables)
+        labels, labels_at_s = LabelReader(cluster.admin) if needs_labels else None, 0.0
+        position, self._outbox, self._stored = saved.position, outbox, None
+        try:
+            if labels:
+                outbox.relabel(await labels.read_on())
+            if position != journal.loaded_end:
+                position = await self._catch_up(cluster, journal, outbox, position, open_alarms)
+            outbox.reconcile(open_alarms, wall_ms())
+            async with reader(cluster, position, until_end=False) as consumer:
+                async for events in consumer.batches(_RECORDS_AT_ONCE, wait_s=_TICK_S, yield_empty=True):
+                    if labels and (events or time.monotonic() > labels_at_s):
+                        outbox.relabel(await labels.read_on())
+                        labels_at_s = time.monotonic() + _LABELS_S
+                    outbox.take(records_in(events), wall_ms())
+                    position = consumer.checkpoints[PARTITION] if events else position
+                    await self._deliver(journal, outbox, position)
+        finally:
+            self._outbox = None
 
     async def send(self, alarms: Sequence[Alarm]) -> None:
-        """Send one message about the records that this destination wants, and try until it is confirmed."""
-        if not (wanted := [alarm for alarm in alarms if self._settings.wants(alarm.rule)]):
-            return
-        async with self._lock:
-            await asyncio.sleep(self._limit.wait(time.monotonic()))
-            delay_s = RETRY_S.first
-            while not await self._attempt(wanted):
-                await asyncio.sleep(delay_s)
-                delay_s = RETRY_S.after(delay_s)
-            self._limit.refill(time.monotonic())
-            self._limit.take(1)
+        """Send records that are not in the journal, if this recipient gets them, and try until they are confirmed."""
+        async with self._direct_lock:
+            self._direct.take(alarms, wall_ms())
+            while (batch := self._direct.next_batch(wall_ms())) or not self._direct.is_idle:
+                await (self._attempt(self._direct, batch) if batch else asyncio.sleep(_TICK_S))
+            self._direct.changes()  # nothing stores them
 
     def send_test(self) -> None:
         """Try once to send a test message. Raises `UnreachableError`."""
         text, now_ms = "This is a test of Tidegate's notifications. Nothing is wrong.", wall_ms()
+        stays_open = self._limits.refresh_ms > 0
         test = Alarm(
             id=f"test-{now_ms}",
             state="raised",
             rule=STATUS_RULE,
             field="test",
             text=text,
-            began_ms=now_ms,
+            began_ms=now_ms - _TEST_AGE_MS if stays_open else now_ms,
             raised_ms=now_ms,
         )
-        self._destination.send([test])
+        entry = Entry(raised=test)
+        failure = self._destination.send(Batch([entry], self._limits.bytes_max))
+        if stays_open and not failure:
+            try:
+                time.sleep(_TEST_FIRES_S)
+            finally:
+                entry.cleared = test.model_copy(update={"state": "cleared", "ended_ms": now_ms})
+                failure = self._destination.send(Batch([entry], self._limits.bytes_max))
+        if failure:
+            raise UnreachableError(failure.reason)
 
-    async def _attempt(self, alarms: Sequence[Alarm]) -> bool:
+    async def _catch_up(
+        self, cluster: Cluster, journal: Journal, outbox: Outbox, position: str, open_alarms: dict[str, Alarm]
+    ) -> str:
+        """Read to the journal's end, keep `open_alarms` in sync with that, and return the new position."""
+        async with reader(cluster, position, until_end=True) as consumer:
+            async for events in consumer.batches(_RECORDS_AT_ONCE):
+                outbox.take(records := records_in(events), wall_ms())
+                for record in records:
+                    open_alarms[record.id] = record
+                    if record.state == "cleared":
+                        del open_alarms[record.id]
+                position = consumer.checkpoints[PARTITION]
+                if outbox.is_full:
+                    await self._deliver(journal, outbox, position)
+        return position
+
+    async def _deliver(self, journal: Journal, outbox: Outbox, position: str) -> None:
+        """Send what may go now, and go on until the outbox has room. Repetitions don't keep new records waiting."""
+        until_s = time.monotonic() + _SENDING_S_MAX
+        while True:
+            batch = outbox.next_batch(wall_ms(), journal.mutes)
+            await self._store(journal, outbox, position)
+            if batch:
+                await self._attempt(outbox, batch)
+            if not outbox.is_full and (not batch or time.monotonic() > until_s):
+                await self._store(journal, outbox, position)
+                return
+            if not batch:
+                await asyncio.sleep(_TICK_S)
+
+    async def _store(self, journal: Journal, outbox: Outbox, position: str) -> None:
+        if (changes := outbox.changes()) or self._stored not in ((position, True), (position, outbox.is_idle)):
+            await journal.store(self.slot.values(changes, position, is_idle=outbox.is_idle))
+            self._stored = position, outbox.is_idle
+
+    async def _attempt(self, outbox: Outbox, batch: Batch) -> None:
+        if (failure := await self._send_on_thread(batch)) is None:
+            self._logged, records = "", len(batch.records)
+            if outbox.confirm(batch, wall_ms()):
+                self.sent += 1
+                _log.info("notification_sent", to=self.name, records=records)
+            return
+        if lost := outbox.fail(batch, failure, wall_ms()):
+            _log.error("notification_given_up", to=self.name, id=lost.id, rule=lost.rule, site=lost.site)
+        if self._logged != (reason := outbox.failure or failure.reason):
+            _log.warning("notification_failed", to=self.name, reason=reason)
+            self._logged = reason
+
+    async def _send_on_thread(self, batch: Batch) -> Failure | None:
+        """In the loop's pool, a destination that hangs would take a thread from others, and delay the exit."""
+        outcome: Future[Failure | None] = Future()
+        outcome.set_running_or_notify_cancel()
+
+        def send() -> None:
+            try:
+                outcome.set_result(self._destination.send(batch))
+            except Exception as error:
+                outcome.set_exception(error)
+
+        threading.Thread(target=send, name="tidegate-notify", daemon=True).start()
+        answer = asyncio.wrap_future(outcome)
         try:
-            await asyncio.to_thread(self._destination.send, alarms)
-        except UnreachableError as error:
-            if self.failure != str(error):
-                _log.warning("notification_failed", to=self.name, reason=str(error))
-            self.failure = str(error)
-            return False
-        self.sent, self.failure = self.sent + 1, ""
-        _log.info("notification_sent", to=self.name, records=len(alarms))
-        return True
+            await asyncio.wait([answer], timeout=ANSWER_S)
+            if not answer.done():
+                self._hanging = f"It has not answered for over {ANSWER_S:.0f} s."
+            return await answer
+        finally:
+            self._hanging = ""
+            answer.cancel()

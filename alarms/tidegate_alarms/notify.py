@@ -3,30 +3,60 @@
 from __future__ import annotations
 
 from fnmatch import fnmatchcase
+from functools import cached_property
+from typing import Any, Self
 
-from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
+from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator, model_validator
 
-from tidegate_alarms.destination import Destination
-from tidegate_alarms.rules import Texts
+from tidegate.errors import ConfigError
+from tidegate_admin.sites.labels import Selector
+from tidegate_alarms.alertmanager import is_alertmanager
+from tidegate_alarms.recipients import recipients_of
+from tidegate_alarms.rules import Duration, Texts
+from tidegate_runtime.desired.scope import Labels, Match
 
 
 class Notify(BaseModel):
     """One `[[notify]]` table."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
 
     url: SecretStr = Field(
-        examples=["https://ops.example/alarms"], description="A webhook, or an Apprise URL for mail or chat."
+        examples=["https://ops.example/alarms"],
+        description="A webhook, alertmanager://HOST:PORT, or an Apprise URL for mail or chat.",
     )
     rules: Texts = Field(
         default=("*",), description="The rules whose alarms it gets. * matches any text. The gateway's own is status."
+    )
+    sites: Texts = Field(
+        default=("*",), min_length=1, description="The sites whose alarms it gets. * matches any text."
+    )
+    labels: dict[str, Any] = Field(
+        default={}, examples=[{"region": "north"}], description="The labels that those sites must have."
+    )
+    remind_every: Duration | None = Field(
+        default=None, examples=["4h"], description="How often an open alarm is sent again. Unset: never."
     )
     messages_per_hour_max: int | None = Field(
         default=None,
         ge=1,
         examples=[60],
-        description="Beyond this rate, alarms wait and share a message. Unset: 3,600 for a webhook, otherwise 60.",
+        description="Beyond this rate, alarms wait and share a message. Unset: 3,600 for a webhook or Alertmanager, "
+        "otherwise 60.",
     )
+
+    @cached_property
+    def _sites(self) -> Match:
+        return Match(frozenset(self.sites), Selector.from_table(self.labels).values if self.labels else {})
+
+    @property
+    def has_all_sites(self) -> bool:
+        """Whether neither `sites` nor `labels` limits this destination."""
+        return "*" in self.sites and not self.labels
+
+    def has_site(self, site: str, labels: Labels) -> bool:
+        """Whether this destination gets the alarms of a site."""
+        return self._sites.has(site, labels)
 
     def wants(self, rule: str) -> bool:
         """Whether this destination gets the alarms of a rule."""
@@ -35,8 +65,24 @@ class Notify(BaseModel):
     @field_validator("url")
     @classmethod
     def _check_url(cls, url: SecretStr) -> SecretStr:
-        Destination(url.get_secret_value())
+        recipients_of(url.get_secret_value())
         return url
+
+    @field_validator("labels")
+    @classmethod
+    def _check_labels(cls, labels: dict[str, Any]) -> dict[str, Any]:
+        try:
+            if labels:
+                Selector.from_table(labels)
+        except ConfigError as error:
+            raise ValueError(str(error)) from error
+        return labels
+
+    @model_validator(mode="after")
+    def _check_reminders(self) -> Self:
+        if self.remind_every and is_alertmanager(self.url.get_secret_value()):
+            raise ValueError("Alertmanager sends its own reminders: remove remind_every, and set its repeat_interval")
+        return self
 
 
 def is_named(rule: str, pattern: str) -> bool:

@@ -1,21 +1,50 @@
-"""A webhook and a mail server on loopback, which keep what they get."""
+"""Destinations on loopback, which keep what they get, and alarms to send to them."""
 
 import email
 import email.policy
 import json
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
+from urllib.request import ProxyHandler, build_opener
 
 from aiosmtpd.controller import Controller
 
+from tests.support.peers import require_peer
 from tests.support.ports import free_port
+from tests.support.processes import Process, wait_until
+from tidegate.alarms import Alarm
+
+
+def raised(name="1", at_ms=1000, **fields):
+    usual = {"rule": "warm", "text": "celsius is above -15", "site": "shop", "topic": f"freezers/{name}", "value": -3.5}
+    return Alarm(id=name, state="raised", began_ms=at_ms, raised_ms=at_ms, **usual | fields)
+
+
+def cleared(alarm, at_ms=2000):
+    return alarm.model_copy(update={"state": "cleared", "ended_ms": at_ms})
+
+
+def get(url):
+    with build_opener(ProxyHandler({})).open(url, timeout=30) as response:
+        return response.read().decode()
 
 
 @contextmanager
-def webhook():
-    hook = SimpleNamespace(status=200, posts=[], paths=[])
+def peer_server(directory, ready_url, program, *arguments):
+    def is_ready():
+        with suppress(OSError):
+            return get(ready_url)
+
+    with Process([require_peer(program), *arguments], directory / f"{program}.log"):
+        wait_until(is_ready, 60, f"{program} is ready")
+        yield
+
+
+@contextmanager
+def webhook(tls=None):
+    hook = SimpleNamespace(status=200, posts=[], paths=[], before_answer=lambda: None)
     hook.records = lambda: [record for post in hook.posts for record in post["alarms"]]
 
     class Handler(BaseHTTPRequestHandler):
@@ -24,6 +53,7 @@ def webhook():
             hook.paths.append(self.path)
             if status == 200:
                 hook.posts.append(post)
+            hook.before_answer()
             self.send_response(status)
             self.send_header("Location", "/login")
             self.end_headers()
@@ -36,7 +66,10 @@ def webhook():
             pass
 
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        hook.url = f"http://127.0.0.1:{server.server_port}/hook"
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+        hook.at = f"127.0.0.1:{server.server_port}"
+        hook.url = f"{'https' if tls else 'http'}://{hook.at}/hook"
         threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
         try:
             yield hook
@@ -45,9 +78,11 @@ def webhook():
 
 
 @contextmanager
-def mail_server():
+def mail_server(tls=None):
     port = free_port()
-    box = SimpleNamespace(mails=[], url=f"mailto://127.0.0.1:{port}?from=tidegate@example.com&to=ops@example.com")
+    box = SimpleNamespace(
+        mails=[], port=port, url=f"mailto://127.0.0.1:{port}?from=tidegate@example.com&to=ops@example.com"
+    )
     box.text = lambda: "\n".join(mail.get_body(("plain",)).get_content() for mail in box.mails)
 
     async def receive(_server, _session, envelope):
@@ -57,7 +92,12 @@ def mail_server():
         return "250 OK"
 
     server = Controller(
-        SimpleNamespace(handle_DATA=receive), "127.0.0.1", port, ready_timeout=60, server_hostname="localhost"
+        SimpleNamespace(handle_DATA=receive),
+        "127.0.0.1",
+        port,
+        ready_timeout=60,
+        server_hostname="localhost",
+        ssl_context=tls,
     )
     server.start()
     try:

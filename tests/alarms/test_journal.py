@@ -1,18 +1,22 @@
 """Tests what the next instance of the alarm service makes of the journal, on a real core."""
 
 import asyncio
+import hashlib
+import re
+from contextlib import asynccontextmanager, nullcontext
 
 import pytest
 
-from tests.alarms.receivers import webhook
+from tests.alarms.receivers import cleared, raised, webhook
 from tests.support.gateway import Gateway
 from tests.support.waiting import until
 from tidegate.alarms import ALARMS_STREAM, Alarm
 from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.settings.reader_settings import ReaderSettings
-from tidegate_alarms.cluster import Cluster
+from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.journal import Journal, create_streams, list_alarms
-from tidegate_alarms.notifier import Notifier
+from tidegate_alarms.mutes import Mute
+from tidegate_alarms.notifier import notifiers_of, start_notifiers
 from tidegate_alarms.settings import Notify
 
 pytestmark = pytest.mark.slow
@@ -65,21 +69,94 @@ async def test_a_replay_does_not_raise_an_alarm_that_has_ended(cluster):
     assert [(one.id, one.state) for one in written] == [(one.id, one.state) for one in records]
 
 
-async def test_the_next_instance_sends_what_was_unconfirmed_at_a_crash(cluster):
-    async def notify_until(condition, new):
-        journal = await next_instance(cluster)
-        await journal.publish([alarm(new, "raised")])
-        async with asyncio.TaskGroup() as group:
-            notifying = group.create_task(Notifier(1, Notify(url=hook.url)).run(cluster, journal, []))
-            await until(condition)
-            notifying.cancel()
+@asynccontextmanager
+async def notifying(cluster, *urls):
+    journal, notifiers = await next_instance(cluster), notifiers_of([Notify(url=url) for url in urls])
+    async with asyncio.TaskGroup() as group:
 
-    def received():
-        return [record["id"] for record in hook.records()]
+        async def run():
+            async with asyncio.TaskGroup() as tasks:
+                await start_notifiers(notifiers, cluster, journal, tasks)
+                started.set()
+
+        started, running = asyncio.Event(), group.create_task(run())
+        await started.wait()
+        yield journal, notifiers
+        running.cancel()
+
+
+def excursion(name):
+    return [alarm(name, "raised"), alarm(name, "cleared")]
+
+
+def received(hook):
+    return [record["id"] for record in hook.records()]
+
+
+def released_key(url):
+    return "sent/" + hashlib.pbkdf2_hmac("sha256", url.encode(), b"tidegate-alarms", 100_000, 8).hex()
+
+
+@pytest.mark.parametrize("repair", ["", "?token=corrected"])
+async def test_the_next_instance_sends_what_was_unconfirmed_at_a_crash(cluster, repair):
+    with webhook() as hook:
+        async with notifying(cluster, hook.url) as (journal, (notifier,)):
+            await journal.publish([alarm("open", "raised"), *excursion("sent")])
+            await until(lambda: len(received(hook)) == 3)
+            hook.status = 401
+            await journal.publish(excursion("unconfirmed"))
+            await until(lambda: notifier.failure)
+        await journal.publish(excursion("unread"))
+        with webhook() if repair else nullcontext(hook) as repaired:
+            repaired.status, repaired.posts = 200, []
+            async with notifying(cluster, repaired.url + repair) as (journal, _):
+                await journal.publish([alarm("open", "cleared")])
+                await until(lambda: "open" in received(repaired))
+    assert received(repaired) == ["unconfirmed", "unconfirmed", "unread", "unread", "open"]
+
+
+@pytest.mark.parametrize("repair", ["", "?token=corrected"])
+async def test_a_position_of_release_0_4_0_is_taken_over_and_kept_current_for_it(cluster, repair):
+    await Journal(cluster, stay_active).publish([alarm("open", "raised"), alarm("ends", "raised"), *excursion("sent")])
+    with webhook() as hook:
+        journal = await next_instance(cluster)
+        await journal.store({released_key(hook.url): journal.loaded_end.encode()})
+        await journal.publish([alarm("ends", "cleared"), *excursion("waits")])
+        async with notifying(cluster, hook.url + repair) as (journal, _):
+            key = released_key(hook.url + repair)
+            await until(lambda: received(hook) and journal.state.get(key, b"").startswith(b"7"))
+        await journal.publish(excursion("sent by the release"))
+        await journal.store({key: (await next_instance(cluster)).loaded_end.encode()})
+        async with notifying(cluster, hook.url + repair) as (journal, _):
+            await journal.publish([alarm("open", "cleared")])
+            await until(lambda: "open" in received(hook))
+    assert received(hook) == ["ends", "waits", "waits", "open"]
+
+
+async def test_an_added_recipient_gets_the_open_alarms_and_the_other_one_what_has_waited(cluster):
+    def got(topic):
+        return set(re.findall("freezers/([a-z]+)", str([one for one in hook.posts if one["topic"] == topic])))
 
     with webhook() as hook:
-        hook.status = 503
-        await notify_until(lambda: hook.paths, "unconfirmed")
-        hook.status = 200
-        await notify_until(lambda: "later" in received(), "later")
-    assert received() == ["unconfirmed", "later"]
+        async with notifying(cluster, f"ntfy://{hook.at}/old") as (journal, (notifier,)):
+            await journal.publish([raised("open")])
+            await until(lambda: b'"sent_ms":1' in journal.state.get(f"{notifier.slot.key}/open", b""))
+        hook.posts.clear()
+        await journal.publish([raised("waits"), cleared(raised("waits"))])
+        async with notifying(cluster, f"ntfy://{hook.at}/added/old"):
+            await until(lambda: got("old") and got("added"))
+    assert (got("old"), got("added")) == ({"waits"}, {"open"})
+
+
+async def test_a_muted_alarm_is_sent_by_the_instance_that_sees_the_mute_end(cluster):
+    def alerts():
+        return {alert["labels"]["alarm_id"] for post in hook.posts for alert in post}
+
+    with webhook() as hook:
+        async with notifying(cluster, f"alertmanager://{hook.at}") as (journal, _):
+            journal.mutes = (Mute(site="shop", from_ms=0, until_ms=2 * wall_ms()),)
+            await journal.publish([raised("muted"), raised("other", site="other")])
+            await until(alerts)
+        assert alerts() == {"other"}
+        async with notifying(cluster, f"alertmanager://{hook.at}"):
+            await until(lambda: "muted" in alerts())

@@ -1,22 +1,40 @@
-"""Settings, messages, and real destinations."""
+"""Settings, recipients, and real destinations."""
 
 import asyncio
+import json
+import re
+import socket
+import ssl
+import subprocess
+import threading
+from datetime import UTC
 
 import pytest
+from apprise.plugins import pagerduty
 from pydantic import ValidationError
 
-from tests.alarms.receivers import mail_server, webhook
-from tidegate.alarms import Alarm
+from tests.alarms.receivers import cleared, get, mail_server, peer_server, raised, webhook
+from tests.support.peers import require_peer
+from tests.support.ports import free_port
+from tests.support.waiting import until
 from tidegate.errors import UnreachableError
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.findings import Problem, Problems
-from tidegate_alarms.notifier import Notifier, notifiers_of, rate_limit
+from tidegate_alarms.notifier import notifiers_of
+from tidegate_alarms.outbox import Batch, Entry
+from tidegate_alarms.pacing import Fault
+from tidegate_alarms.recipients import recipients_of
+from tidegate_alarms.rendering import render
 from tidegate_alarms.settings import AlarmSettings, Notify
 
 
-def alarm(**fields):
-    usual = {"id": "1", "state": "raised", "rule": "warm", "text": "celsius is above -15", "site": "shop"}
-    return Alarm(**usual | fields, began_ms=0, raised_ms=1)
+def notifiers(url, **settings):
+    return notifiers_of([Notify(url=url, **settings)])
+
+
+def send(url, *alarms):
+    destination = Destination(recipients_of(url)[0])
+    return destination.send(Batch([Entry(raised=one) for one in alarms or [raised()]], destination.limits.bytes_max))
 
 
 @pytest.mark.parametrize(
@@ -47,17 +65,16 @@ def test_a_bad_rule_is_explained(rule, error):
 
 
 def test_device_text_stays_text():
-    record = alarm(topic="a\r\nBcc: x@example.com\x1b[2J", value="<b>@everyone</b> <!channel> [x](http://example.com)")
+    record = raised(topic="a\r\nBcc: x@example.com\x1b[2J", value="<b>@everyone</b> <!channel> [x](http://example.com)")
     with webhook() as hook, mail_server() as box:
-        Destination(f"{hook.url}/A%2Fb/?Token=x%2By&format=z").send([record])
-        Destination(box.url).send([record])
+        send(f"{hook.url}/A%2Fb/?Token=x%2By&format=z", record)
+        send(box.url, record)
     assert hook.paths == ["/hook/A%2Fb/?Token=x%2By&format=z"]
     assert hook.records() == [record.model_dump(mode="json")]
-    assert box.mails[0]["Subject"].startswith(r"ALARM: warm at shop, a\r\nBcc:")
-    assert box.mails[0]["Bcc"] is None
+    assert ("shop" in box.mails[0]["Subject"], box.mails[0]["Bcc"]) == (True, None)
     for text in (hook.posts[0]["message"], box.text().strip(), box.mails[0].get_body().get_content().strip()):
         assert "everyone" in text
-        assert not [one for one in ("\n", "\x1b", "<b>", "@everyone", "<!channel", "](", "://") if one in text]
+        assert not [one for one in ("\nBcc", "\x1b", "<b>", "@everyone", "<!channel", "](", "://") if one in text]
 
 
 @pytest.mark.parametrize("status", [302, 401, 500])
@@ -65,14 +82,14 @@ def test_only_a_confirmation_counts_as_sent(status):
     with webhook() as hook:
         hook.status = status
         with pytest.raises(UnreachableError, match=str(status)) as caught:
-            Destination(f"{hook.url}/secret").send([alarm()])
+            notifiers(f"{hook.url}/secret")[0].send_test()
     assert "secret" not in str(caught.value)
 
 
 async def test_a_failing_destination_is_reported_and_retried():
     with webhook() as hook:
-        hook.status, notifier = 503, Notifier(1, Notify(url=hook.url, rules="w*"))
-        sending = asyncio.create_task(notifier.send([alarm(), alarm(id="2", rule="other")]))
+        hook.status, notifier = 503, notifiers(hook.url, rules="w*")[0]
+        sending = asyncio.create_task(notifier.send([raised(), raised("2", rule="other")]))
         while not notifier.failure:
             assert not sending.done()
             await asyncio.sleep(0.02)
@@ -87,19 +104,7 @@ def test_a_rejected_address_fails_alone_with_the_servers_reason():
         good.send_test()
         with pytest.raises(UnreachableError, match="no such user"):
             gone.send_test()
-    assert ([mail["To"] for mail in box.mails], good.key != gone.key) == (["ops@example.com"], True)
-
-
-def test_the_rate_limit_allows_a_burst_and_recovers():
-    limit = rate_limit(60)
-
-    def wait_after_message(now_s):
-        limit.refill(now_s)
-        limit.take(1)
-        return limit.wait(now_s)
-
-    assert [wait_after_message(100) for _ in range(10)] == [0] * 9 + [60]
-    assert (wait_after_message(160), wait_after_message(5000)) == (60, 0)
+    assert ([mail["To"] for mail in box.mails], good.slot.key != gone.slot.key) == (["ops@example.com"], True)
 
 
 def test_a_problem_must_last_and_is_cleared_only_when_it_is_seen_to_be_gone():
@@ -113,3 +118,150 @@ def test_a_problem_must_last_and_is_cleared_only_when_it_is_seen_to_be_gone():
     assert [one.began_ms for one in raised] == [600]
     assert update(2000, found, raised) == update(3000, [], raised, True) == update(4000, [], raised) == []
     assert [(one.id, one.ended_ms) for one in update(4100, [], raised)] == [(raised[0].id, 4000)]
+
+
+def test_each_copy_of_a_mail_goes_once_and_an_invalid_address_is_reported():
+    with mail_server() as box:
+        found = notifiers(f"{box.url},oops,Al B <al@example.com>&cc=cc@example.com&bcc=bcc@example.com&reply=bad")
+        assert ["invalid" in one.failure for one in found] == [False, False, True, False, False]
+        for one in found[:2] + found[3:]:
+            one.send_test()
+    assert [(mail["To"].addresses[0].username, mail["Cc"]) for mail in box.mails] == [
+        (name, None) for name in ("ops", "al", "cc", "bcc")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("url", "valid"),
+    [
+        ("ntfy://127.0.0.1:1/a/b!/c", [True, False, True]),
+        ("tgram://123456789:token/12/-13/!!", [True, True, False]),
+        ("mmost://127.0.0.1:1/token?channels=a,b", [True, True]),
+        ("slack://T1/B1/C1/#a/#b", [True, True]),
+        ("opsgenie://key/@ann/@bob", [True]),
+    ],
+)
+def test_a_url_is_split_into_its_recipients(url, valid):
+    assert [one.is_valid for one in recipients_of(url)] == valid
+
+
+@pytest.mark.parametrize("url", ["what://secret", "http://[secret/", "alertmanager://", "mailto://:secret@"])
+def test_an_unusable_url_is_not_quoted(url):
+    with pytest.raises(ValidationError, match="neither a webhook") as caught:
+        Notify(url=url)
+    assert "secret" not in str(caught.value)
+
+
+@pytest.mark.parametrize("scheme", ["http", "ntfy", "mmost", "mailto", "alertmanager"])
+def test_a_failure_names_its_cause_and_no_part_of_the_url(scheme, monkeypatch, caplog):
+    def unknown(*_, **__):
+        raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+
+    path = "?from=secret@example.com" if scheme == "mailto" else "secret"
+    url = f"{scheme}://secret:secret@127.0.0.1:{free_port()}/{path}"
+    assert send(url)[:2] == (Fault.DOWN, "The connection failed: Connection refused.")
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+    assert send(url)[:2] == (Fault.DOWN, "The DNS lookup of its host name failed: Name or service not known.")
+    assert "secret" not in caplog.text
+
+
+@pytest.mark.peer("openssl")
+def test_the_machines_cas_are_trusted_by_https_and_by_mail_on_port_465(tmp_path, monkeypatch):
+    request = "req -x509 -newkey ed25519 -nodes -keyout key -out crt -subj /CN=x -addext subjectAltName=IP:127.0.0.1"
+    subprocess.run([require_peer("openssl"), *request.split()], cwd=tmp_path, check=True, capture_output=True)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
+
+    def mail():
+        (recipient,) = recipients_of("mailtos://127.0.0.1:465?from=tidegate@example.com")
+        recipient.service.port = box.port
+        return Destination(recipient).send(Batch([Entry(raised=raised())], 1000))
+
+    with webhook(tls) as hook, mail_server(tls) as box:
+        for failure in (send(hook.url), mail()):
+            assert re.search("certificate is not trusted: self.signed", failure.reason)
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "crt"))
+        assert (send(hook.url), mail(), len(hook.posts), len(box.mails)) == (None, None, 1, 1)
+
+
+def test_hanging_destinations_hold_up_neither_other_threads_nor_the_loops_end():
+    async def hang():
+        topics = "/".join(f"t{number}" for number in range(33))
+        sending = [asyncio.create_task(one.send([raised()])) for one in notifiers(f"ntfy://{hook.at}/{topics}")]
+        await until(lambda: len(hook.posts) == len(sending))
+        await asyncio.wait_for(asyncio.to_thread(int), 30)
+
+    with webhook() as hook:
+        hook.before_answer = (answer := threading.Event()).wait
+        try:
+            asyncio.run(hang())
+            assert [one.daemon for one in threading.enumerate() if one.name == "tidegate-notify"] == [True] * 33
+        finally:
+            answer.set()
+
+
+def test_a_slow_webhook_gets_more_time_after_a_timeout():
+    with webhook() as hook:
+        hook.before_answer = lambda: threading.Event().wait(0.5)
+        destination = Destination(recipients_of(f"json://{hook.at}/?rto=0.05")[0])
+        batch = Batch([Entry(raised=raised())], 1000)
+        assert "timed out" in destination.send(batch).reason
+        assert any(destination.send(batch) is None for _ in range(8))
+
+
+@pytest.mark.parametrize("url", [f"discord://{'1' * 18}/{'t' * 64}", "mmost://127.0.0.1:1/token", "slack://T1/B1/C1"])
+def test_device_text_is_no_markup_in_a_chat_and_fits_after_escaping(url):
+    service = recipients_of(url)[0].service
+    for markup in ("**x**", "`x`", "~x~", "_x_", "@all", "<!here>", "www.example.com", "example.com/x", "http://x"):
+        message = render(Batch([Entry(raised=raised(topic=markup, value=markup))], 2000), service, UTC)
+        assert markup not in message.title + message.body
+        assert markup in re.sub("[\\\\\u200b]", "", message.body)
+    storm = [Entry(raised=raised(f"{'*ä' * 20}{number}", site=f"shop-{number}")) for number in range(100)]
+    assert len(render(Batch(storm, 2000), service, UTC).body.encode()) <= 2000
+
+
+def test_a_topic_can_be_searched_for_in_mail_and_webhooks():
+    alarm = raised(topic="cold_room.north/a_1")
+    with webhook() as hook, mail_server() as box:
+        assert (send(hook.url, alarm), send(box.url, alarm)) == (None, None)
+    assert alarm.topic in box.text()
+    assert alarm.topic in hook.posts[0]["message"]
+
+
+@pytest.mark.parametrize(("options", "actions"), [("", ["trigger"]), ("?action=map", ["trigger", "resolve"])])
+async def test_a_clear_opens_no_incident(options, actions, monkeypatch):
+    with webhook() as hook:
+        monkeypatch.setattr(pagerduty, "PAGERDUTY_API_LOOKUP", dict.fromkeys(pagerduty.PAGERDUTY_API_LOOKUP, hook.url))
+        monkeypatch.setattr(pagerduty.NotifyPagerDuty, "request_rate_per_sec", 0)
+        (notifier,) = notifiers(f"pagerduty://integration@key{options}")
+        await notifier.send([raised()])
+        await notifier.send([cleared(raised())])
+    assert [post["event_action"] for post in hook.posts] == actions
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "pagertree://int_xxxxxxxxxxx",
+        "signl4://secret",
+        "opsgenie://key?action=new",
+        "splunk://r@key?action=critical",
+        f"spike://{'a' * 32}",
+    ],
+)
+def test_other_pagers_get_no_clears_either(url):
+    assert not Destination(recipients_of(url)[0]).limits.takes_clears
+
+
+@pytest.mark.peer("ntfy")
+@pytest.mark.parametrize("limit", ["4096", "700"])
+async def test_a_real_ntfy_gets_a_storm_and_the_alarm_after_it(tmp_path, limit):
+    at = f"127.0.0.1:{free_port()}"
+    (config := tmp_path / "server.yml").write_text(f'listen-http: "{at}"\nmessage-size-limit: "{limit}"\n')
+    with peer_server(tmp_path, f"http://{at}/v1/health", "ntfy", "serve", f"--config={config}"):
+        (notifier,) = notifiers(f"ntfy://{at}/shops")
+        async with asyncio.timeout(60):
+            await notifier.send([raised(f"морозильник-{n}", site=f"shop-{n % 40}") for n in range(400)])
+            await notifier.send([raised("later")])
+        storm, later = (json.loads(line)["message"] for line in get(f"http://{at}/shops/json?poll=1").splitlines())
+    assert ("shop-" in storm, "freezers/later" in later, notifier.failure) == (True, True, "")

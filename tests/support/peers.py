@@ -8,7 +8,7 @@ import pytest
 
 _PACKAGES = (
     "mosquitto mosquitto-clients kcat strace iproute2 nftables xfsprogs e2fsprogs faketime prometheus tmux chromium "
-    "zsh fish systemd sqlite3 openssl curl default-jdk-headless maven"
+    "zsh fish systemd sqlite3 openssl curl default-jdk-headless maven prometheus-alertmanager"
 )
 """Of Debian, with all the programs that tests ask for."""
 

@@ -1,0 +1,132 @@
+"""Reads a destination's URL, and makes an Apprise service for each of its recipients."""
+
+from __future__ import annotations
+
+import re
+from copy import deepcopy
+from typing import Any, Final, NamedTuple
+from urllib.parse import parse_qsl, urlsplit
+
+from apprise import Apprise, AppriseAsset, NotifyBase
+from apprise.plugins import url_to_dict
+from apprise.plugins.custom_json import NotifyJSON
+from apprise.plugins.email import NotifyEmail
+from apprise.utils.parse import parse_emails
+
+from tidegate_alarms.alertmanager import NotifyAlertmanager, is_alertmanager
+from tidegate_alarms.diagnosis import observed
+
+_ASSET: Final = AppriseAsset(
+    app_id="Tidegate", app_desc="Tidegate", app_url="", image_url_mask="", image_url_logo="", async_mode=False
+)
+_PAGERS: Final = re.compile(
+    "Notify(BetterStack|FireHydrant|Flowtriq|GoAlert|ILert|IncidentIO|Jira|Opsgenie|OpsiMate|PagerDuty|PagerTree"
+    "|SIGNL4|Spike|Splunk|Squadcast|XMatters)"
+)
+_DROPPED: Final = re.compile("invalid|drop|ignor", re.IGNORECASE)
+_IMPLICIT_TLS_PORT: Final = 465
+_CONNECT_S: Final = 15.0
+ANSWER_S: Final = 60.0
+
+
+class Recipient(NamedTuple):
+    """One address, topic, chat or channel of a URL."""
+
+    service: NotifyBase
+    address: str = ""
+    """It may be a secret. It is empty if the URL lists no recipients."""
+    is_valid: bool = True
+    released_suffix: str = ""
+    """What release 0.4.0 appends to the URL to derive the key of this recipient's position."""
+
+
+def is_pager(service: NotifyBase) -> bool:
+    """Whether a message to this service opens an incident."""
+    return _PAGERS.fullmatch(type(service).__name__) is not None
+
+
+def recipients_of(url: str) -> list[Recipient]:
+    """Return at least one recipient. Raises `ValueError` if the URL can't be used at all."""
+    with observed():
+        if is_alertmanager(url) and (options := _options(re.sub("(?i)^alertmanager", "json", url))):
+            return [Recipient(NotifyAlertmanager(**options, asset=_ASSET))]  # type: ignore[no-untyped-call]
+        if (options := _options(url)) and (found := _split(options)):
+            return found
+        if url.startswith(("http://", "https://")) and (service := _webhook(url)):
+            return [Recipient(service)]
+    raise ValueError(
+        "this is neither a webhook (https://HOST/PATH), nor alertmanager://HOST:PORT, nor a complete Apprise URL, such "
+        "as mailtos://USER:PASSWORD@SERVER?from=ADDRESS&to=ADDRESS; percent-encode a password's special characters"
+    )
+
+
+def _options(url: str) -> dict[str, Any]:
+    if not (options := url_to_dict(url)):
+        return {}
+    defaults: dict[str, Any] = {"cto": _CONNECT_S, "rto": ANSWER_S}
+    if options["schema"].startswith("mailto"):
+        defaults["cto"] = ANSWER_S  # mail has only this timeout
+        if options.get("port") == _IMPLICIT_TLS_PORT:
+            defaults["secure_mode"] = "ssl"
+    return {**defaults, **options}
+
+
+def _instantiate(options: dict[str, Any]) -> tuple[NotifyBase | None, set[str]]:
+    """Return the service, and Apprise's warnings about what it has left out."""
+    service = None
+    with observed() as evidence:
+        service = Apprise.instantiate(deepcopy(options), _ASSET, suppress_exceptions=False)
+    return service, set(filter(_DROPPED.search, evidence.warnings))
+
+
+def _split(options: dict[str, Any]) -> list[Recipient]:
+    whole, dropped = _instantiate(options)
+    if whole is None:
+        return []
+    targets = options.get("targets") or []
+    if is_mail := "bcc" in whole.template_args:
+        # Without a `to`, mail goes to its sender.
+        targets = (_addresses(targets) or [""]) + _addresses(options.pop("cc", [])) + _addresses(options.pop("bcc", []))
+    if not (targets and isinstance(targets, list)):
+        return [Recipient(whole)]
+    unrelated = _instantiate(options | {"targets": []})[1]
+    found = []
+    for target in dict.fromkeys(targets):
+        service, warnings = _instantiate(options | {"targets": [target] if target else []})
+        is_dropped = any(str(target) in one or "Drop" in one for one in warnings - unrelated)
+        if is_dropped or (service is None and (dropped or is_mail)):
+            found.append(Recipient(whole, str(target), False, _released_suffix(whole, whole)))
+        elif service is None:  # its targets only work together
+            return [Recipient(whole)]
+        else:
+            found.append(Recipient(service, str(target), True, _released_suffix(whole, service)))
+    if is_pager(whole):  # its targets are the responders of one incident
+        return [Recipient(whole), *(one for one in found if not one.is_valid)]
+    return found
+
+
+def _addresses(given: str | list[str]) -> list[str]:
+    """Return the mail addresses, and also the words between them, which Apprise skips without a warning."""
+    found = []
+    for text in [given] if isinstance(given, str) else given:
+        addresses, rest = parse_emails(text), text
+        for address in addresses:
+            rest = rest.replace(address, ",", 1)
+        found += addresses + [one.strip() for one in re.split("[,;]", rest) if re.search(r"\w", one)]
+    return found
+
+
+def _released_suffix(whole: NotifyBase, part: NotifyBase) -> str:
+    if not (isinstance(whole, NotifyEmail) and isinstance(part, NotifyEmail) and len(whole.targets) > 1):
+        return ""
+    return f", recipient {next((number for number, one in enumerate(whole.targets, 1) if one in part.targets), 1)}"
+
+
+def _webhook(url: str) -> NotifyBase | None:
+    """Apprise calls a webhook json://, and would take its query for options."""
+    parts = urlsplit(url)
+    # A redirect would turn the POST into a GET, whose success proves nothing.
+    service, _ = _instantiate(_options(f"{parts.scheme.replace('http', 'json')}://{parts.netloc}?redirect=no"))
+    if isinstance(service, NotifyJSON):
+        service.fullpath, service.params = parts.path, dict(parse_qsl(parts.query, keep_blank_values=True))
+    return service

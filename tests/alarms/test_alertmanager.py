@@ -1,0 +1,122 @@
+"""Tests what a real Alertmanager, with the manual's configuration, passes on to a pager."""
+
+import json
+import re
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+from tests.alarms.receivers import cleared, get, peer_server, raised, webhook
+from tests.support.ports import free_port
+from tests.support.processes import wait_until
+from tidegate_alarms.alertmanager import LIMITS
+from tidegate_alarms.cluster import wall_ms
+from tidegate_alarms.destination import Destination
+from tidegate_alarms.notifier import notifiers_of
+from tidegate_alarms.notify import Notify
+from tidegate_alarms.outbox import Batch, Entry, Outbox
+from tidegate_alarms.recipients import recipients_of
+
+pytestmark = pytest.mark.peer("prometheus-alertmanager")
+PAGE = Path(__file__).parents[2] / "docs/data/alertmanager.md"
+HOUR_MS = 3_600_000
+
+
+class Rig:
+    def __init__(self, directory, pager):
+        self.directory, self.pager, self.at = directory, pager, f"127.0.0.1:{free_port()}"
+        self.destination = Destination(recipients_of(f"alertmanager://{self.at}")[0])
+        self.now_ms, self.began_ms = wall_ms(), wall_ms() - HOUR_MS
+        self.outbox = Outbox(LIMITS, lambda *_: True, (), self.now_ms)
+
+    def running(self, *, is_defrosting=False):
+        hour = datetime.now(UTC).hour + (0 if is_defrosting else 12)
+        times = [{"start_time": f"{h % 24:02}:00", "end_time": f"{h % 24 + 1:02}:00"} for h in (hour, hour + 1)]
+        config = re.search("```yaml\n(.*?)```", PAGE.read_text(), re.DOTALL)[1]
+        changes = {
+            "times": times,
+            "location": "UTC",
+            "group_interval": "200ms",
+            "pagerduty_configs": [{"routing_key": "key", "url": self.pager.url}],
+        }
+        for key, value in changes.items():
+            config, count = re.subn(f" {key}: .*", f" {key}: {json.dumps(value)}", config)
+            assert count == 1
+        (path := self.directory / "alertmanager.yml").write_text(config)
+        flags = [f"--config.file={path}", f"--storage.path={self.directory}/data", f"--web.listen-address={self.at}"]
+        ready = f"http://{self.at}/-/ready"
+        return peer_server(self.directory, ready, "prometheus-alertmanager", *flags, "--cluster.listen-address=")
+
+    def send(self, *records, after_ms=0):
+        self.now_ms += after_ms
+        self.outbox.take(records, self.now_ms)
+        while batch := self.outbox.next_batch(self.now_ms):
+            assert self.destination.send(batch) is None
+            self.outbox.confirm(batch, self.now_ms)
+
+    def alerts(self):
+        return {one["labels"]["alarm_id"]: one for one in json.loads(get(f"http://{self.at}/api/v2/alerts"))}
+
+    def pages(self, count):
+        wait_until(lambda: len(self.pager.posts) >= count, 60, "the pager is called")
+        return sorted((re.search(r"alarm_id = (\w+)", str(one))[1], one["event_action"]) for one in self.pager.posts)
+
+
+@pytest.fixture
+def rig(tmp_path):
+    with webhook() as pager:
+        yield Rig(tmp_path, pager)
+
+
+def ms(text):
+    return round(1000 * datetime.fromisoformat(text).timestamp())
+
+
+def test_an_incident_is_resolved_after_new_labels_and_the_sensors_next_alarm_is_another(rig):
+    first, second = (raised(name, rig.began_ms, topic="freezers/1") for name in "ab")
+    with rig.running():
+        rig.outbox.relabel({"shop": {"sales-region": "north", "site": "mall"}})
+        rig.send(first)
+        alert = rig.alerts()["a"]
+        assert alert["labels"].items() >= {"site": "shop", "sales_region": "north", "site_site": "mall"}.items()
+        assert ms(alert["startsAt"]) == rig.began_ms
+        assert ms(alert["endsAt"]) > rig.now_ms + 72 * HOUR_MS
+        rig.pages(1)
+        rig.outbox.relabel({})
+        rig.send(cleared(first, rig.began_ms + 1000), second)
+        assert rig.pages(3) == [("a", "resolve"), ("a", "trigger"), ("b", "trigger")]
+        assert (len({one["dedup_key"] for one in rig.pager.posts}), list(rig.alerts())) == (2, ["b"])
+
+
+def test_a_defrost_window_hides_only_what_ends_in_it_and_a_restart_loses_nothing(rig):
+    defrost, broken, late = (raised(name, rig.began_ms, rule="freezer too warm") for name in ("a", "broken", "late"))
+    with rig.running(is_defrosting=True):
+        rig.send(defrost, broken)
+        rig.send(late, cleared(late, rig.began_ms + 1000))
+        rig.pages(1)
+        rig.send(cleared(defrost, rig.now_ms), after_ms=LIMITS.hold_ms)
+        assert rig.pages(2) == [("late", "resolve"), ("late", "trigger")]
+    rig.pager.posts.clear()
+    with rig.running():
+        assert rig.alerts() == {}
+        rig.send(after_ms=LIMITS.refresh_ms)
+        assert (rig.pages(1), list(rig.alerts())) == ([("broken", "trigger")], ["broken"])
+
+
+def test_alertmanager_ignores_an_ended_alert_so_a_late_excursion_fires_for_a_while(rig):
+    ignored, late, ended_ms = raised("x", rig.began_ms), raised("late", rig.began_ms, late=True), rig.began_ms + 1000
+    with rig.running():
+        assert rig.destination.send(Batch([Entry(raised=ignored, cleared=cleared(ignored, ended_ms))], 1000)) is None
+        rig.send(late)
+        rig.send(cleared(late, ended_ms), after_ms=LIMITS.refresh_ms)
+        assert ms(rig.alerts()["late"]["annotations"]["ended_at"]) == ended_ms
+        rig.pages(1)
+        rig.send(after_ms=LIMITS.hold_ms)
+        assert rig.pages(2) == [("late", "resolve"), ("late", "trigger")]
+
+
+def test_a_test_message_leaves_no_incident_open(rig):
+    with rig.running():
+        notifiers_of([Notify(url=f"alertmanager://{rig.at}/api/v2/alerts")])[0].send_test()
+        assert (rig.pages(2), rig.alerts()) == ([("test", "resolve"), ("test", "trigger")], {})
