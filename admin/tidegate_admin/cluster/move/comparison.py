@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import json
 import pickle
+import re
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -36,6 +37,7 @@ class Side(IntEnum):
     NEW = 1
 
 
+_ALARM_POSITION: Final = re.compile(rb"(sent|sent-copy|outbox)/[^/]+")
 _SCHEMA: Final = """
 PRAGMA journal_mode = OFF;
 PRAGMA cache_size = -32768;
@@ -67,7 +69,7 @@ class Comparison:
         for record in map(_with_id, records) if kind is Kind.COMMANDS else records:
             if (record.key if kind.is_table else record.value) is None:  # no reader uses such a record
                 continue
-            if (side, stream) == (Side.OLD, ALARMS_STATE_STREAM) and (record.key or b"").startswith(b"sent/"):
+            if (side, stream) == (Side.OLD, ALARMS_STATE_STREAM) and _ALARM_POSITION.fullmatch(record.key or b""):
                 continue  # with its offset in the old cluster, a destination would get all past alarms again
             digest = _digest(kind, record)
             slot = record.key if kind.is_table else digest
