@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from typing import Final
+from zoneinfo import ZoneInfo
 
 import structlog
 
@@ -26,7 +27,7 @@ from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.evaluation import Evaluation
 from tidegate_alarms.findings import Problem, Problems, watch_status
 from tidegate_alarms.journal import Journal, create_streams
-from tidegate_alarms.notifier import SENT_KEY, Notifier, notifiers_of
+from tidegate_alarms.notifier import Notifier, notifiers_of, start_notifiers
 from tidegate_alarms.rules import duration_ms
 from tidegate_alarms.settings import AlarmSettings
 from tidegate_runtime.observability.metric import Readiness, Reading
@@ -67,7 +68,7 @@ class Service:
 
     def __init__(self, settings: AlarmSettings) -> None:
         self._settings, self._cluster = settings, Cluster(settings)
-        self._notifiers = notifiers_of(settings.notify)
+        self._notifiers = notifiers_of(settings.notify, ZoneInfo(settings.time_zone))
         self._problems = Problems(duration_ms(settings.status_after))
         self._active: tuple[Journal, Evaluation] | None = None
         self._was_open: dict[str, Alarm] = {}
@@ -131,12 +132,9 @@ class Service:
         _log.info("alarms_active", rules=len(self._settings.alarm), destinations=len(self._notifiers))
         await journal.load()
         tasks.create_task(journal.follow(self._settings.time_zone))
-        known = {notifier.key for notifier in self._notifiers}
-        await journal.store({key: None for key in journal.state.keys() - known if key.startswith(SENT_KEY)})
+        await start_notifiers(self._notifiers, cluster, journal, tasks)
         evaluation = Evaluation(cluster, self._settings, journal)
         self._active = journal, evaluation
-        for notifier in self._notifiers:
-            tasks.create_task(notifier.run(cluster, journal, list(journal.open.values())))
         await journal.publish(self._was_open.values())  # a restored core lacks some, which would never be cleared
         self._was_open = journal.open
         tasks.create_task(evaluation.run())
