@@ -15,7 +15,7 @@ from tidegate_admin.cluster.stream_append import append_records
 from tidegate_admin.settings.reader_settings import ReaderSettings
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.journal import Journal, create_streams, list_alarms
-from tidegate_alarms.mutes import Mute
+from tidegate_alarms.mutes import Mute, MuteTable
 from tidegate_alarms.notifier import notifiers_of, start_notifiers
 from tidegate_alarms.settings import Notify
 
@@ -110,9 +110,9 @@ async def test_the_next_instance_sends_what_was_unconfirmed_at_a_crash(cluster, 
         with webhook() if repair else nullcontext(hook) as repaired:
             repaired.status, repaired.posts = 200, []
             async with notifying(cluster, repaired.url + repair) as (journal, _):
-                await journal.publish([alarm("open", "cleared")])
-                await until(lambda: "open" in received(repaired))
-    assert received(repaired) == ["unconfirmed", "unconfirmed", "unread", "unread", "open"]
+                await journal.publish([alarm("open", "cleared"), alarm("later", "raised")])
+                await until(lambda: "later" in received(repaired))
+    assert received(repaired) == ["unconfirmed", "unconfirmed", "unread", "unread", "open", "later"]
 
 
 @pytest.mark.parametrize("repair", ["", "?token=corrected"])
@@ -154,9 +154,14 @@ async def test_a_muted_alarm_is_sent_by_the_instance_that_sees_the_mute_end(clus
 
     with webhook() as hook:
         async with notifying(cluster, f"alertmanager://{hook.at}") as (journal, _):
-            journal.mutes = (Mute(site="shop", from_ms=0, until_ms=2 * wall_ms()),)
+            await journal.store(MuteTable().mute(Mute(site="shop", from_ms=0, until_ms=2 * wall_ms())))
             await journal.publish([raised("muted"), raised("other", site="other")])
             await until(alerts)
         assert alerts() == {"other"}
-        async with notifying(cluster, f"alertmanager://{hook.at}"):
+        async with notifying(cluster, f"alertmanager://{hook.at}") as (journal, _):
+            hook.posts.clear()
+            await until(alerts)
+            assert alerts() == {"other"}
+            await journal.store(MuteTable().mute(Mute(site="shop", from_ms=0, until_ms=wall_ms())))
+            await journal.publish([raised("next")])  # it reads the mutes again
             await until(lambda: "muted" in alerts())
