@@ -18,6 +18,7 @@ from tidegate_edge.devices.policy_check import PolicyReport
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import EventLog
 from tidegate_edge.settings import EdgeSettings
+from tidegate_runtime.boot_clock import BootClock
 from tidegate_runtime.causes import VOLATILE_STORAGE
 from tidegate_runtime.volatile_storage import why_writes_vanish
 from tidegate_wire.errors import ConfigError
@@ -65,7 +66,8 @@ class EdgeStatus:
         self._volatile_storage = _volatile_storage(settings)
         self._endpoint = endpoint
         self._devices = devices
-        self._started_ms = _now_ms()
+        self._started_ms, self._boot = _now_ms(), BootClock()
+        self._booted_ms = self._started_ms - self._boot.now_ms()
         self._evicted, self._evicted_s = (0, 0), -math.inf
 
     async def online(self, session: str) -> StatusReport:
@@ -88,6 +90,7 @@ class EdgeStatus:
         return replace(
             report,
             online=True,
+            clock_step_ms=round(_now_ms() - self._boot.now_ms() - self._booted_ms, -3),
             oldest_event_time_ms=None if age_ms is None else report.time_ms - age_ms,
             complete_ms=0 if self.log.failure else min(complete_ms, unstored_ms),
             streams=tuple(replace(stream, complete_ms=oldest_ms.get(stream.name)) for stream in report.streams),

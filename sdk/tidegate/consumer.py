@@ -15,7 +15,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Final, Self, TypeVar, get_args
+from typing import TYPE_CHECKING, Final, Literal, Self, TypeVar, get_args
 
 from tidegate import kafka_settings
 from tidegate.errors import CommitRefusedError, ConfigError, TidegateError, UnreachableError
@@ -94,6 +94,7 @@ class Consumer:
             log a warning and set `mappings_problem`. `"required"`: raise the error. `"ignored"`: never read mappings.
         wait_for_streams: Treat a stream that does not exist yet as empty, and read it once it is created.
         completeness: Follow the sites' status reports for `complete_up_to`, and ask unmetered sites for fresh ones.
+            With `"bridge_clock"`, its times are limits for `receive_time_ms` minus `clock_offset_ms`.
         handler_timeout_s: In a group, give up the partitions if the application spends this long on one event.
             With None, keep them however long it takes, and log the event every `max.poll.interval.ms`.
         timeout_s: How long the core may take to answer at the start, and to a commit. Later the consumer waits for a
@@ -126,7 +127,7 @@ class Consumer:
         sparkplug: bool = False,
         mappings: MappingUse = "optional",
         wait_for_streams: bool = False,
-        completeness: bool = False,
+        completeness: bool | Literal["bridge_clock"] = False,
         handler_timeout_s: float | None = None,
         timeout_s: float = 10.0,
         limits: ConsumerLimits | None = None,
@@ -191,7 +192,8 @@ class Consumer:
             if self._wants_completeness:
                 from tidegate.watermarks.completeness_thread import CompletenessThread  # noqa: PLC0415 # slow to load
 
-                self._completeness = CompletenessThread(self._options)
+                by_bridge_clock = self._wants_completeness == "bridge_clock"
+                self._completeness = CompletenessThread(self._options, by_bridge_clock=by_bridge_clock)
                 thread.suspicions = self._completeness.suspicions
                 await self._completeness.open()
         except BaseException:

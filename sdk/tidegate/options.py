@@ -1,7 +1,7 @@
 """Declares the keyword arguments that are passed on as `**options`, so that a type checker rejects a misspelt one."""
 
 from collections.abc import Mapping
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 from tidegate.hooks import AssignHook, RevokeHook, RewindHook
 from tidegate.kafka_settings import ConsumerLimits, Start
@@ -35,7 +35,7 @@ class ConsumerOptions(TableOptions, total=False):
     auto_commit: bool
     until_end: bool
     on_rewind: RewindHook | None
-    completeness: bool
+    completeness: bool | Literal["bridge_clock"]
 
 
 class BatchOptions(TypedDict, total=False):

@@ -256,6 +256,9 @@ class EventLog:
     def doubt(self) -> Doubt | None:
         """Return the bridge's clock while it disagrees with the edge's, and the true time is unknown."""
         header, clock = self.clock(), self._backlog_clock
+        if not header and self.true_time is None:  # without repair, nothing else marks events from before a step
+            doubt = Doubt(clock.boot_id, clock.wall_ahead_ms())
+            return doubt if any(map(doubt.offset_ms, self.stats.clock_spans)) else None
         if header in {"", CLOCK_UNSET} or (self.true_time is not None and self.true_time() is not None):
             return None
         return Doubt(clock.boot_id, clock.wall_ahead_ms() - int(header))

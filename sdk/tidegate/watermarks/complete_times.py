@@ -11,7 +11,7 @@ The rule fails if the core loses events in between. So a loss withdraws every ti
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple, TypeVar
 
 from tidegate.event import StreamPartition
@@ -81,15 +81,19 @@ class CompleteTimes:
 
     Pass reports to `note`, then end offsets to `checkpoint`, and get the result from `in_core` or `at`. With
     `streams=None`, all streams that an edge reports are included. An edge's time stops before an unknown period, unless
-    the caller reports `unknown_periods` itself and sets `passes_unknown`.
+    the caller reports `unknown_periods` itself and sets `passes_unknown`. With `by_bridge_clock`, the times are limits
+    for the events' receive times minus their `edge-clock` offsets.
     """
 
-    def __init__(self, streams: Sequence[str] | None, *, passes_unknown: bool = False) -> None:
+    def __init__(
+        self, streams: Sequence[str] | None, *, passes_unknown: bool = False, by_bridge_clock: bool = False
+    ) -> None:
         self.delivered_streams: set[str] = set()
         """The streams in which at least one edge has delivered events."""
         self.lost_periods: list[LostPeriod] = []
         self._streams = streams
         self._passes_unknown = passes_unknown
+        self._by_bridge_clock = by_bridge_clock
         self._edges: dict[str, _Edge] = {}
         self.removed: dict[str, tuple[_Edge, int]] = {}
         """The removed edges that had reported, each with the time of its removal."""
@@ -120,7 +124,7 @@ class CompleteTimes:
             if edge.reported_ms > lost.from_ms:
                 edge.before_ms.setdefault(lost, edge.complete_ms)
         if not any(_may_predate(edge, report, lost) for lost in self.lost_periods):
-            _prove(edge, report, written_ms)
+            _prove(edge, _set_forward(report) if self._by_bridge_clock else report, written_ms)
 
     def lose(self, lost: LostPeriod) -> None:
         """Take note of a period in which the core may have lost events, before or after the reports about it."""
@@ -232,6 +236,20 @@ def _may_predate(edge: _Edge, report: StatusReport, lost: LostPeriod) -> bool:
         return True
     is_affected = any(one.name == lost.stream and one.freed for one in report.streams)
     return is_affected and not edge.history.has_noticed(lost) and edge.reported_ms < lost.to_ms + DELETION_NOTICED_MS
+
+
+def _set_forward(report: StatusReport) -> StatusReport:
+    """Convert the times of a clock that is behind. `_prove` allows for one that is ahead. A 0 still proves nothing."""
+    if (behind_ms := -report.clock_error_ms) <= 0:
+        return report
+    return replace(
+        report,
+        time_ms=report.time_ms + behind_ms,
+        complete_ms=report.complete_ms and report.complete_ms + behind_ms,
+        streams=tuple(
+            replace(one, complete_ms=one.complete_ms and one.complete_ms + behind_ms) for one in report.streams
+        ),
+    )
 
 
 def _prove(edge: _Edge, report: StatusReport, written_ms: int) -> None:

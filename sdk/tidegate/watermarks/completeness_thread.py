@@ -48,8 +48,8 @@ _log = logging.getLogger("tidegate.completeness")
 class CompletenessThread:
     """The consumer's side. Its methods run on the application's event loop."""
 
-    def __init__(self, options: ReaderOptions) -> None:
-        self._rounds = _Rounds(options)
+    def __init__(self, options: ReaderOptions, *, by_bridge_clock: bool) -> None:
+        self._rounds = _Rounds(options, by_bridge_clock=by_bridge_clock)
         self._loop = asyncio.new_event_loop()
         self._called_s = 0.0
         self._timeout_s = options.timeout_s
@@ -102,11 +102,11 @@ class CompletenessThread:
 class _Rounds:
     """The thread's side."""
 
-    def __init__(self, options: ReaderOptions) -> None:
+    def __init__(self, options: ReaderOptions, *, by_bridge_clock: bool) -> None:
         self._streams = options.streams
-        self._times = CompleteTimes(options.streams, passes_unknown=True)
+        self._times = CompleteTimes(options.streams, passes_unknown=True, by_bridge_clock=by_bridge_clock)
         self._follower = ReportFollower(options, self._times, FreshRequests)
-        self._unread = UnreadTimes()
+        self._unread = UnreadTimes(by_bridge_clock=by_bridge_clock)
         self._ends: PartitionEnds | None = None
         self._edges: list[str] = []
         """As of the last round, so that no edge seems removed while the reports are read again."""

@@ -31,6 +31,8 @@ STEPS_MAX: Final = 1_000_000
 # The headers `edge` and `received` as they are encoded: each name and each value follows its doubled length.
 _EDGE: Final = b"\x08edge"
 _RECEIVED: Final = re.compile(rb"\x10received(?:\x1a(\d{13}))?")
+_CLOCK: Final = b"\x14edge-clock"
+_OFFSET: Final = re.compile(rb"-?\d{1,18}")
 _DIGITS_MAX: Final = 18
 
 
@@ -48,7 +50,8 @@ class _Scan:
 class UnreadTimes:
     """Fetch from `resume_at`, pass the batches to `add`, and get the result from `earliest`."""
 
-    def __init__(self, steps_max: int = STEPS_MAX) -> None:
+    def __init__(self, steps_max: int = STEPS_MAX, *, by_bridge_clock: bool = False) -> None:
+        self._by_bridge_clock = by_bridge_clock
         self._scans: dict[StreamPartition, _Scan] = {}
         self._steps_max = self._room = steps_max
 
@@ -77,7 +80,7 @@ class UnreadTimes:
                 header = check_batch(batch)
                 if (end := header.last_offset + 1) > scan.end:
                     scan.end = end
-                    for edge, time_ms in _earliest_in(header, batch).items():
+                    for edge, time_ms in _earliest_in(header, batch, by_bridge_clock=self._by_bridge_clock).items():
                         self._add_step(scan, edge, time_ms)
         except TornBatch:
             pass  # A Fetch response may end inside a batch.
@@ -140,7 +143,7 @@ def _merged(offsets: array[int], times_ms: array[int], share: float) -> tuple[ar
     return new_offsets, new_times_ms
 
 
-def _earliest_in(header: BatchHeader, batch: memoryview) -> dict[str, int]:
+def _earliest_in(header: BatchHeader, batch: memoryview, *, by_bridge_clock: bool) -> dict[str, int]:
     """Return a lower bound of each edge's receive times in a batch.
 
     A batch normally has one edge's events, and is then searched without decoding its records. A payload that looks
@@ -149,7 +152,8 @@ def _earliest_in(header: BatchHeader, batch: memoryview) -> dict[str, int]:
     records = bytes(decompress(header.compression, batch[HEADER_BYTES:], RECORDS_BYTES_MAX))
     if (at := records.find(_EDGE)) < 0:
         return {}
-    times = _RECEIVED.findall(records)
+    has_offsets = by_bridge_clock and _CLOCK in records
+    times = [] if has_offsets else _RECEIVED.findall(records)
     name_at = at + len(_EDGE) + 1
     if len(times) == header.record_count and name_at < len(records) and records[name_at - 1] < 0x80:
         name_end = name_at + records[name_at - 1] // 2
@@ -161,5 +165,7 @@ def _earliest_in(header: BatchHeader, batch: memoryview) -> dict[str, int]:
         name, received = headers.get(b"edge"), headers.get(b"received")
         if name and received and received.isdigit() and len(received) <= _DIGITS_MAX:
             edge = name.decode(errors="replace")
-            found[edge] = min(int(received), found.get(edge, int(received)))
+            offset = _OFFSET.fullmatch(headers.get(b"edge-clock") or b"") if has_offsets else None
+            time_ms = max(0, int(received) - (int(offset[0]) if offset else 0))
+            found[edge] = min(time_ms, found.get(edge, time_ms))
     return found

@@ -19,6 +19,7 @@ from dataclasses import asdict, dataclass, field
 from typing import Any, Final, Self
 
 from tidegate_wire.uplink.card_life import WEAR_KNOWN_AFTER_MS, card_life_years
+from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX
 from tidegate_wire.uplink.json_fields import UplinkMessageError, from_json, get, get_optional, strings, to_json
 from tidegate_wire.uplink.receipts import Resend
 from tidegate_wire.uplink.upgrade import UpgradeReport
@@ -35,7 +36,7 @@ DEVICES_MAX: Final = 200
 _LEFT_OUT_IF_EMPTY: Final = (
     *("policy_trouble", "policy_note", "refused_streams"),
     *("budget_delay_ms", "disk_trouble", "volatile_storage", "evicted_messages", "evicted_sessions"),
-    *("checks", "check_trouble", "resends", "brief"),
+    *("checks", "check_trouble", "resends", "brief", "clock_step_ms"),
 )
 
 
@@ -147,6 +148,8 @@ class StatusReport:
     """When its certificate expires, or None if it has none."""
     clock_offset_ms: int | None = None
     """How far its clock is ahead of the bridge's, at least; negative: behind."""
+    clock_step_ms: int = 0
+    """How far its clock has been set forward since `started_ms`, in whole seconds; negative: back."""
     address: str = ""
     """Where its uplink comes from."""
     twin_address: str = ""
@@ -187,6 +190,12 @@ class StatusReport:
     def card_life_years(self) -> float | None:
         """How long a new SD card would last at the edge's rate of writes, or None if it reports no card."""
         return card_life_years(self.disk_written_bytes_day, self.card_bytes)
+
+    @property
+    def clock_error_ms(self) -> int:
+        """`clock_offset_ms` if it is so large that the edge marks or corrects its events, and otherwise 0."""
+        offset_ms = self.clock_offset_ms or 0
+        return offset_ms if abs(offset_ms) > CLOCK_OFFSET_MS_MAX else 0
 
     @property
     def is_wear_known(self) -> bool:
@@ -262,6 +271,7 @@ class StatusReport:
             evicted_sessions=get(fields, "evicted_sessions", int, 0),
             certificate_ends_ms=get_optional(fields, "certificate_ends_ms", int),
             clock_offset_ms=get_optional(fields, "clock_offset_ms", int),
+            clock_step_ms=get(fields, "clock_step_ms", int, 0),
             address=get(fields, "address", str, ""),
             twin_address=get(fields, "twin_address", str, ""),
             settings_version=get(fields, "settings_version", int, 0),
