@@ -12,13 +12,14 @@ from typing import Final
 
 from tidegate import Consumer, ConsumerLimits, StreamPartition
 from tidegate.errors import TidegateError
-from tidegate.kafka_admin.jumps import read_spans
+from tidegate.kafka_admin.jumps import read_bounds, read_spans
 from tidegate.mapping_store import read_mappings
 from tidegate.sensors import Doubt
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.episodes import Change, alarm_id
 from tidegate_alarms.findings import Problem
+from tidegate_alarms.health import LAG_S_MAX, Lag
 from tidegate_alarms.history import new_engine, replay
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.plan import TEXT_CHARS_MAX
@@ -51,6 +52,14 @@ class Evaluation:
         self._consumer: Consumer | None = None
         self._save_at_s = 0.0
         self._saved = asyncio.Event()
+        self._lag = Lag()
+
+    @property
+    def lag_s(self) -> float | None:
+        """How far the rules are behind the events, or None while the instance is starting."""
+        if not self.working.is_set():
+            return None
+        return self._lag.seconds(time.monotonic()) if self._settings.alarm else 0.0
 
     async def run(self) -> None:
         """Work until cancelled. Raises `TidegateError`."""
@@ -83,6 +92,8 @@ class Evaluation:
             yield Problem(
                 f"rule:{name} matches nothing", f"The rule {name!r} matches nothing: {reason}.", rules=(name,)
             )
+        if (lag_s := self.lag_s) is not None and lag_s <= LAG_S_MAX:  # otherwise no site is to blame
+            yield from self._sites.stalls(wall_ms())
         for site in self.engine.full_sites:
             text = f"Some sensors of {site} are not watched. Raise series_max, or narrow the rules' topics and fields."
             yield Problem(f"alarms:{site} too many series", text, site)
@@ -145,7 +156,7 @@ class Evaluation:
         async with self._cluster.consumer(
             *streams.names,
             on_assign=lambda assigned: {one: self._checkpoints[one] for one in assigned if one in self._checkpoints},
-            completeness=True,
+            completeness="bridge_clock",
             sparkplug=self._settings.may_match_sparkplug,
             limits=LIMITS,
         ) as consumer:
@@ -166,6 +177,9 @@ class Evaluation:
                 if (ticks := ticks + 1) % 5 == 0 or self.engine.dropped:
                     await self._reconcile()
                 await self._save(consumer)
+                partitions = [one for one in self._offsets if one.stream in streams.names]
+                _, ends = await read_bounds(self._cluster.admin, partitions)
+                self._lag.note(self._offsets, ends, time.monotonic())
                 self.working.set()
                 if ticks % 5 == 0:
                     await self._sites.ask_metered(wall_ms())
