@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, NamedTuple
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_admin.cluster.stream_catalog import read_returned
 from tidegate_admin.machine.backup.report import backup_alerts
+from tidegate_admin.state.alarm_causes import SERVICE_STUCK
 from tidegate_admin.state.alerts import all_findings
-from tidegate_admin.state.model import Alert, LinkState, Snapshot
+from tidegate_admin.state.model import Alert, Health, LinkState, Snapshot
 from tidegate_admin.state.once import take_snapshot
 from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.engine import Engine
 from tidegate_alarms.episodes import alarm_id
 from tidegate_alarms.journal import Journal
 from tidegate_runtime import causes
@@ -22,6 +24,18 @@ INTERVAL_S_MAX: Final = 30.0
 _PAUSE_FACTOR: Final = 5
 """The status of a large fleet takes seconds to read, so it is read less often."""
 _TEXT_CHARS_MAX: Final = 1000
+_SENSORS_MAX: Final = 20
+_SENSOR_CHARS_MAX: Final = 200
+_RULES_MAX: Final = 100
+RECONNECT_MS_MAX: Final = 300_000
+"""The most time that sites get to reconnect after the bridges have started."""
+_CONFIRM_MS_MAX: Final = 60_000
+STALLED: Final = "progress stalled"
+"""The kind of problem of an online site whose alarms can't be judged."""
+_EXPLAIN_A_STALL: Final = (
+    *(causes.DUPLICATE_ID, causes.HEARS_NO_BRIDGE, causes.DISK_FAILED, causes.BACKLOG, causes.STUCK_BATCH),
+    *(causes.RESENDING, causes.CHECK_PENDING, causes.CHECK_UNKNOWN),
+)
 
 
 class Problem(NamedTuple):
@@ -34,6 +48,10 @@ class Problem(NamedTuple):
     since_ms: int | None = None
     rules: tuple[str, ...] = ()
     """Those that are not being applied because of it."""
+    hint: str = ""
+    """What an operator should do. The alarm's text ends with it."""
+    reachable_ms: int | None = None
+    """Only for an outage, which counts from `since_ms`: since when the server has been there to connect to."""
 
 
 class Problems:
@@ -59,24 +77,40 @@ class Problems:
             for key, gone_ms in self._gone_ms.items()
             if 5 * (now_ms - gone_ms) >= self._after_ms
         ] + [
-            Alarm(
-                id=alarm_id(STATUS_RULE, key, now_ms),
-                state="raised",
-                rule=STATUS_RULE,
-                text=problem.text[:_TEXT_CHARS_MAX],
-                site=problem.site,
-                field=key,
-                began_ms=min(problem.since_ms or now_ms, self._seen_ms[key]),
-                raised_ms=now_ms,
-                unapplied_rules=problem.rules,
-            )
+            _raise(problem, self._seen_ms[key], now_ms)
             for key, problem in problems.items()
-            if key not in alarms and now_ms - self._seen_ms[key] >= self._after_ms
+            if key not in alarms and now_ms >= self._due_ms(problem)
         ]
+
+    def _due_ms(self, problem: Problem) -> int:
+        """An old outage is watched briefly too, because the reports are out of date when the core has just started."""
+        seen_ms, after_ms = self._seen_ms[problem.key], self._after_ms
+        if problem.since_ms is None or problem.reachable_ms is None:
+            return seen_ms + after_ms
+        confirmed_ms = seen_ms + min(after_ms // 5, _CONFIRM_MS_MAX)
+        reconnected_ms = problem.reachable_ms + min(after_ms, RECONNECT_MS_MAX)
+        return min(seen_ms + after_ms, max(problem.since_ms + after_ms, confirmed_ms, reconnected_ms))
+
+
+def _raise(problem: Problem, seen_ms: int, now_ms: int) -> Alarm:
+    hint = problem.hint[: _TEXT_CHARS_MAX // 2].strip()
+    ending = hint and f" {hint}"
+    return Alarm(
+        id=alarm_id(STATUS_RULE, problem.key, now_ms),
+        state="raised",
+        rule=STATUS_RULE,
+        text=problem.text[: _TEXT_CHARS_MAX - len(ending)] + ending,
+        hint=hint,
+        site=problem.site,
+        field=problem.key,
+        began_ms=min(problem.since_ms or now_ms, seen_ms),
+        raised_ms=now_ms,
+        unapplied_rules=problem.rules,
+    )
 
 
 async def watch_status(
-    cluster: Cluster, journal: Journal, problems: Problems, own: Callable[[], Iterable[Problem]]
+    cluster: Cluster, journal: Journal, problems: Problems, own: Callable[[], Iterable[Problem]], engine: Engine
 ) -> None:
     """Work until cancelled. Raises `TidegateError`."""
     while True:
@@ -85,18 +119,47 @@ async def watch_status(
         alerts = [finding.as_alert(snapshot.now_ms) for finding in all_findings(snapshot)]
         alerts += (await read_returned(cluster.admin, snapshot.now_ms)).alerts
         alerts += backup_alerts(cluster.login, snapshot.now_ms)
-        found = [*map(_problem, alerts), *own()]
-        await journal.publish(problems.update(found, journal.open.values(), wall_ms(), _hidden_in(snapshot, alerts)))
+        found = problems_in(snapshot, alerts, own())
+        changes = problems.update(found, journal.open.values(), wall_ms(), _hidden_in(snapshot, alerts))
+        await journal.publish(with_unwatched(alarm, engine) for alarm in changes)
         await asyncio.sleep(max(problems.interval_s, _PAUSE_FACTOR * (time.process_time() - began_s)))
 
 
-def _problem(alert: Alert) -> Problem:
-    """A site is often silent before it is known to be offline, and that is one outage."""
-    kind = causes.OFFLINE.kind if alert.cause is causes.SILENT else alert.kind
-    site = alert.subject.removeprefix("edge:") if alert.subject.startswith("edge:") else ""
-    return Problem(
-        f"{alert.subject} {kind}", f"{alert.text.removesuffix('.')}. {alert.hint}".strip(), site, alert.since_ms
+def problems_in(snapshot: Snapshot, alerts: Sequence[Alert], own: Iterable[Problem]) -> list[Problem]:
+    """Return each problem once. The service reports its own failure directly, and an alert may explain a stall."""
+    starts_ms = [one.started_at_ms for one in snapshot.bridges if one.started_at_ms and one.health is not Health.DOWN]
+    explained = {alert.subject for alert in alerts if alert.cause in _EXPLAIN_A_STALL}
+    explained |= {f"edge:{edge.name}" for edge in snapshot.edges if not edge.online}
+    duplicates = {f"{subject} {STALLED}" for subject in explained}
+    found = [_problem(alert, min(starts_ms, default=None)) for alert in alerts if alert.kind != SERVICE_STUCK]
+    return found + [problem for problem in own if problem.key not in duplicates]
+
+
+def with_unwatched(alarm: Alarm, engine: Engine) -> Alarm:
+    """Add a site's sensors and rules to the raise of its outage, or of its stall."""
+    kind = alarm.field.removeprefix(f"edge:{alarm.site} ")
+    if alarm.state != "raised" or kind not in (causes.OFFLINE.kind, causes.HEARS_NO_BRIDGE.kind, STALLED):
+        return alarm
+    sensors, rules = engine.watched(alarm.site)
+    return alarm.model_copy(
+        update={
+            "unwatched_sensors": tuple(name[:_SENSOR_CHARS_MAX] for name in sensors[:_SENSORS_MAX]),
+            "unwatched_count": len(sensors),
+            "unapplied_rules": tuple(rules[:_RULES_MAX]),
+        }
     )
+
+
+def _problem(alert: Alert, bridges_started_ms: int | None) -> Problem:
+    """A site is often silent before it is known to be offline, and that is one outage."""
+    kind, reachable_ms = alert.kind, None
+    if alert.cause in (causes.OFFLINE, causes.SILENT):
+        kind, reachable_ms = causes.OFFLINE.kind, bridges_started_ms
+    elif alert.cause in (causes.NO_BRIDGE, causes.BRIDGE_GONE):  # it stands for the outages of all its sites
+        reachable_ms = alert.since_ms
+    site = alert.subject.removeprefix("edge:") if alert.subject.startswith("edge:") else ""
+    text = f"{alert.text.removesuffix('.')}."
+    return Problem(f"{alert.subject} {kind}", text, site, alert.since_ms, hint=alert.hint, reachable_ms=reachable_ms)
 
 
 def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert]) -> Callable[[Alarm], bool]:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from tidegate import StreamPartition
+from tidegate import Consumer, Event, StreamPartition
 from tidegate.kafka_admin.jumps import read_spans
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
@@ -18,6 +19,8 @@ from tidegate_alarms.sites import Sites
 from tidegate_wire.kafka.offset_jumps import offset_before
 
 RECENT_EVENTS_MAX: Final = 1_000_000
+PROGRESS_WAIT_S: Final = 30.0
+_ASK_AGAIN_S: Final = 6.0
 
 
 class Replay(NamedTuple):
@@ -27,6 +30,24 @@ class Replay(NamedTuple):
     events: int
     offsets: dict[StreamPartition, int]
     checkpoints: dict[StreamPartition, str]
+    sites: Sites
+
+
+class Unjudged(NamedTuple):
+    """A period in which a site may have had further alarms."""
+
+    site: str
+    from_ms: int
+    to_ms: int
+    is_online: bool
+
+
+class Trial(NamedTuple):
+    """The engine after `try_rules`, the number of events, and what could not be judged."""
+
+    engine: Engine
+    events: int
+    unjudged: list[Unjudged]
 
 
 def new_engine(cluster: Cluster, settings: AlarmSettings) -> tuple[Engine, Sites]:
@@ -40,11 +61,43 @@ def new_engine(cluster: Cluster, settings: AlarmSettings) -> tuple[Engine, Sites
     return engine, Sites(cluster.admin, engine, needs_labels=any(rule.labels for rule in settings.alarm))
 
 
-async def try_rules(settings: AlarmSettings, since: datetime) -> Replay:
-    """Apply the rules to the events since a time. Raises `TidegateError`."""
-    cluster = Cluster(settings)
-    async with cluster.admin, aclosing(StreamSelection(settings)) as streams:
-        return await replay(cluster, settings, await streams.find(), since=since)
+async def try_rules(settings: AlarmSettings, since: datetime) -> Trial:
+    """Apply the rules from a time until now, and wait for the online sites' progress. Raises `TidegateError`."""
+    cluster, since_ms, until_ms = Cluster(settings), round(1000 * since.timestamp()), wall_ms()
+    async with cluster.admin, aclosing(StreamSelection(settings)) as selection:
+        streams = await selection.find()
+        engine, count, _, checkpoints, sites = await replay(cluster, settings, streams, since=since)
+        covered = [
+            site
+            for site in sorted(sites.known)
+            if any(rule.has_site(site, sites.labels.get(site, {})) for rule in settings.alarm)
+        ]
+
+        def unjudged() -> list[Unjudged]:
+            judged_ms = {site: max(since_ms, sites.complete_ms.get(site, 0)) for site in covered}
+            return [
+                Unjudged(site, ms, until_ms, sites.is_online(site)) for site, ms in judged_ms.items() if ms < until_ms
+            ]
+
+        async with cluster.consumer(
+            *streams,
+            start=since,
+            on_assign=lambda assigned: {one: checkpoints[one] for one in assigned if one in checkpoints},
+            sparkplug=settings.may_match_sparkplug,
+            completeness="bridge_clock",
+        ) as consumer:
+            ask_at_s, end_s = 0.0, time.monotonic() + PROGRESS_WAIT_S
+            async for batch in consumer.batches(wait_s=0.2, yield_empty=True):
+                engine.take(events := _received_since(batch, since), wall_ms())
+                count += len(events)
+                await _advance(sites, consumer)
+                awaited = [one.site for one in unjudged() if one.is_online]
+                if not awaited or time.monotonic() > end_s:
+                    break
+                if time.monotonic() > ask_at_s:
+                    await sites.ask(awaited, wall_ms())
+                    ask_at_s = time.monotonic() + _ASK_AGAIN_S
+        return Trial(engine, count, unjudged())
 
 
 async def replay(
@@ -71,7 +124,7 @@ async def replay(
         on_assign=lambda _: starts,
         until_end=True,
         sparkplug=settings.may_match_sparkplug,
-        completeness=before is None,
+        completeness="bridge_clock" if before is None else False,
     ) as consumer:
         async for batch in consumer.batches():
             events = batch
@@ -80,12 +133,24 @@ async def replay(
                     one for one in batch if one.offset < before.get(StreamPartition(one.stream, one.partition), 0)
                 ]
             elif since is not None:
-                events = [one for one in batch if (one.receive_time_ms or 0) >= 1000 * since.timestamp()]
+                events = _received_since(batch, since)
             engine.take(events, wall_ms())
             count += len(events)
         if before is None:
-            sites.advance(await consumer.complete_up_to())
-        return Replay(engine, count, consumer.next_offsets, consumer.checkpoints)
+            await _advance(sites, consumer)
+        return Replay(engine, count, consumer.next_offsets, consumer.checkpoints, sites)
+
+
+def _received_since(events: Sequence[Event], since: datetime) -> list[Event]:
+    since_ms = 1000 * since.timestamp()
+    return [one for one in events if (one.receive_time_ms or 0) - (one.clock_offset_ms or 0) >= since_ms]
+
+
+async def _advance(sites: Sites, consumer: Consumer) -> None:
+    """The engine must know of a site's restart before it gets the progress after that."""
+    progress = await consumer.complete_up_to()
+    await sites.read_reports()
+    sites.advance(progress)
 
 
 async def _recent_offsets(

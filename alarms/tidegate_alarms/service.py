@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
@@ -20,12 +20,16 @@ import structlog
 
 from tidegate import Consumer, StreamPartition
 from tidegate.alarms import ALARMS_GROUP, ALARMS_STREAM, Alarm
-from tidegate.errors import CommitRefusedError, TidegateError, UnreachableError
+from tidegate.errors import CommitRefusedError, TidegateError
+from tidegate.kafka_admin import RequestRefused
+from tidegate.kafka_admin.requests import committed_request, read_committed
 from tidegate.sink_report import PROBLEM_LENGTH_MAX, SinkNotice, SinkReport
 from tidegate_alarms import metrics
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.evaluation import Evaluation
-from tidegate_alarms.findings import Problem, Problems, watch_status
+from tidegate_alarms.findings import Problems, watch_status
+from tidegate_alarms.health import Health
+from tidegate_alarms.heartbeat import Heartbeat
 from tidegate_alarms.journal import Journal, create_streams
 from tidegate_alarms.notifier import Notifier, notifiers_of, start_notifiers
 from tidegate_alarms.rules import duration_ms
@@ -39,7 +43,9 @@ from tidegate_runtime.tls.identity import certificate_expiries
 STOP_S: Final = 5.0
 RETRY_S: Final = 2.0
 REPORT_S: Final = 10.0
-STALLED_S: Final = 30
+STANDBY_CHECK_S: Final = 2.0
+_TICK_S: Final = 0.2
+_NOTICES_MAX: Final = 100
 _LEASE: Final = StreamPartition(ALARMS_STREAM, 0)
 _GROUP_OPTIONS: Final = {"client.id": ALARMS_GROUP, "session.timeout.ms": 10_000, "heartbeat.interval.ms": 1_000}
 
@@ -72,9 +78,9 @@ class Service:
         self._problems = Problems(duration_ms(settings.status_after))
         self._active: tuple[Journal, Evaluation] | None = None
         self._was_open: dict[str, Alarm] = {}
-        self._failure = "it is starting"
-        self._failed_ms: int | None = None
-        self._waited_s = 0
+        self._health = Health(duration_ms(settings.status_after), wall_ms())
+        self._notices = {one: deque[Alarm](maxlen=_NOTICES_MAX) for one in self._notifiers}
+        self._heartbeat = Heartbeat(settings.heartbeat_url.get_secret_value()) if settings.heartbeat_url else None
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -84,12 +90,15 @@ class Service:
             asyncio.TaskGroup() as tasks,
         ):
             announce = cache(partial(announce_ready, self._settings.ready_file, listen=None, metrics=metrics_at))
-            tasks.create_task(self._watch_for_stalls())
+            tasks.create_task(self._watch_health(announce))
+            if self._heartbeat:
+                interval_s = duration_ms(self._settings.heartbeat_interval) / 1000
+                tasks.create_task(self._heartbeat.run(interval_s, self._is_well))
             for notifier in self._notifiers:
                 tasks.create_task(self._report_failures(notifier))
             while True:
                 try:
-                    await self._take_part(announce)
+                    await self._take_part()
                 except* TidegateError as errors:
                     self._note_failure(errors.exceptions[0])
                 self._active = None
@@ -100,7 +109,7 @@ class Service:
         if self._active:
             await self._active[1].save_now()
 
-    async def _take_part(self, announce: Callable[[], None]) -> None:
+    async def _take_part(self) -> None:
         await create_streams(self._cluster.admin)
         member = self._cluster.consumer(
             ALARMS_STREAM,
@@ -112,20 +121,30 @@ class Service:
             client_options=_GROUP_OPTIONS,
         )
         async with member, asyncio.TaskGroup() as tasks:
-            is_active, report_at_s = False, time.monotonic() + REPORT_S
-            async for _ in member.batches(wait_s=0.2, yield_empty=True):
-                self._waited_s = 0
+            is_active, due_s, reported = False, 0.0, self._health.problem
+            async for _ in member.batches(wait_s=_TICK_S, yield_empty=True):
                 if not is_active and (is_active := _LEASE in member.next_offsets):
                     tasks.create_task(self._lead(tasks, partial(self._confirm_active, member)))
-                is_due = time.monotonic() > report_at_s
-                if is_due:
-                    await (self._confirm_active(member) if is_active else self._cluster.admin.describe_cluster())
-                    report_at_s = time.monotonic() + REPORT_S
-                if self._failure and (self._active and self._active[1].working.is_set() if is_active else is_due):
-                    self._failure, self._failed_ms = "", None
-                    _log.info("alarms_ready", role="active" if is_active else "standby")
-                    self._was_open = self._was_open if is_active else {}
-                    announce()
+                    due_s = time.monotonic() + REPORT_S
+                if is_active:
+                    self._health.note_lag(self._active[1].lag_s if self._active else None, wall_ms())
+                    if time.monotonic() > due_s or (reported and not self._health.problem):
+                        await self._confirm_active(member)
+                        due_s = time.monotonic() + REPORT_S
+                    reported = self._health.problem
+                elif time.monotonic() > due_s:
+                    await self._check_active_instance()
+                    due_s = time.monotonic() + STANDBY_CHECK_S
+
+    async def _check_active_instance(self) -> None:
+        """A member without the partition may also be one that the group can't admit."""
+        with suppress(RequestRefused):  # the group has no coordinator now, so the evidence runs out
+            response = await self._cluster.admin.call_coordinator(ALARMS_GROUP, committed_request(ALARMS_GROUP))
+            read_committed(response, ALARMS_GROUP)
+            texts = (part.metadata or "" for topic in response.topics or () for part in topic.partitions)
+            self._health.note_group_report(SinkReport.decode(next(texts, "")), wall_ms())
+        if self._health.role == "standby":
+            self._was_open = {}
 
     async def _lead(self, tasks: asyncio.TaskGroup, confirm_active: Callable[[], Awaitable[None]]) -> None:
         cluster, journal = self._cluster, Journal(self._cluster, confirm_active)
@@ -139,20 +158,22 @@ class Service:
         self._was_open = journal.open
         tasks.create_task(evaluation.run())
         await evaluation.working.wait()  # otherwise the alarms about its own problems would clear
-        await watch_status(cluster, journal, self._problems, evaluation.problems)
+        await watch_status(cluster, journal, self._problems, evaluation.problems, evaluation.engine)
 
     async def _confirm_active(self, member: Consumer) -> None:
         """Store the report that `tidegate status` reads. The group refuses it from a member that it has replaced."""
-        problem = self._failure[:PROBLEM_LENGTH_MAX] if self._failed_ms else ""
-        failing = [one for one in self._notifiers if one.failure]
+        failing = [(one.name, one.failure) for one in self._notifiers if one.failure]
+        if self._heartbeat and self._heartbeat.failure:
+            failing.append((self._heartbeat.name, self._heartbeat.failure))
         report = SinkReport(
             sink="alarms",
             time_ms=wall_ms(),
-            stuck_since_ms=self._failed_ms,
-            problem=problem,
+            stuck_since_ms=self._health.failing_since_ms,
+            problem=self._health.problem[:PROBLEM_LENGTH_MAX],
             certificates=certificate_expiries(),
-            notices=tuple(SinkNotice(one.name, "", "", one.failure) for one in failing),
+            notices=tuple(SinkNotice(name, "", "", failure) for name, failure in failing),
         )
+        self._health.note_own_report(report)
         if not await member.annotate(report.encode()):
             raise CommitRefusedError("another instance has taken over")
 
@@ -160,31 +181,37 @@ class Service:
         if self._active:
             raise CommitRefusedError("another instance has taken over, or the core was restored")
 
-    async def _watch_for_stalls(self) -> None:
-        """If the core dies during a commit, librdkafka raises no error, and waits until the core is back."""
+    async def _watch_health(self, announce: Callable[[], None]) -> None:
+        """This task never waits for the core, so it also notices a request that hangs."""
+        health = self._health
+        logged = health.role, health.problem
         while True:
-            await asyncio.sleep(1)
-            self._waited_s += 1
-            if self._waited_s > STALLED_S and not self._failed_ms:
-                self._note_failure(UnreachableError(f"the core at {self._cluster.core} does not answer"))
+            if notice := health.update(wall_ms()):
+                for waiting in self._notices.values():
+                    waiting.append(notice)
+            if logged != (health.role, health.problem):
+                logged = health.role, health.problem
+                if health.role:
+                    _log.info("alarms_ready", role=health.role)
+                    announce()
+                elif health.failing_since_ms:
+                    _log.warning("alarms_interrupted", reason=health.problem)
+            await asyncio.sleep(_TICK_S)
 
     def _note_failure(self, error: Exception) -> None:
-        failure = "; ".join(filter(None, [str(error), getattr(error, "hint", "")]))
-        if failure != self._failure:
-            _log.warning("alarms_interrupted", reason=failure)
-        self._failure, self._failed_ms = failure, self._failed_ms or wall_ms()
+        self._health.note_failure("; ".join(filter(None, [str(error), getattr(error, "hint", "")])), wall_ms())
 
     async def _report_failures(self, notifier: Notifier) -> None:
         """Notify a destination directly, because nothing reaches the journal while the core is down."""
-        problems = Problems(duration_ms(self._settings.status_after))
-        raised: list[Alarm] = []
         while True:
-            text = f"The alarm service can't work, so no other alarm is sent ({self._failure})."
-            found = [Problem("alarm service fails", text, since_ms=self._failed_ms)] if self._failed_ms else []
-            for alarm in problems.update(found, raised, wall_ms(), lambda _: False):
-                raised = [alarm] if alarm.state == "raised" else []
-                await notifier.send([alarm])
+            while self._notices[notifier]:
+                await notifier.send([self._notices[notifier].popleft()])
             await asyncio.sleep(1.0)
+
+    def _is_well(self) -> bool:
+        """Whether this instance applies the rules, and its messages get out."""
+        is_working = self._health.role == "active" and self._health.notice is None
+        return is_working and not any(one.failure for one in self._notifiers)
 
     async def read(self) -> Sequence[Reading]:
         """The current metrics."""
@@ -199,5 +226,5 @@ class Service:
         ]
 
     async def readiness(self) -> Readiness:
-        """An instance is ready while it applies the rules, or stands by."""
-        return Readiness(missing=(self._failure,) if self._failure else ())
+        """An instance is ready while it applies the rules, or has evidence that another one does."""
+        return Readiness(missing=(self._health.problem,) if self._health.problem else ())

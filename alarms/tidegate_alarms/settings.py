@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from typing import Self
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from pydantic import Field, model_validator
+from pydantic import Field, SecretStr, field_validator, model_validator
 
 from tidegate.alarms import STATUS_RULE
 from tidegate_admin.settings.reader_settings import ALL_STREAMS, ReaderSettings
 from tidegate_admin.sites.labels import nearest
+from tidegate_alarms.heartbeat import Heartbeat
 from tidegate_alarms.notify import Notify, is_named
-from tidegate_alarms.rules import Duration, Rule
+from tidegate_alarms.rules import Duration, Rule, duration_ms
 
 
 class AlarmSettings(ReaderSettings):
@@ -30,6 +32,12 @@ class AlarmSettings(ReaderSettings):
         default="30d", description="A sensor that is silent this long, beyond its rules' times, has its alarms closed."
     )
     time_zone: str = Field(default="UTC", description="The zone of the times in messages, such as Europe/Berlin.")
+    heartbeat_url: SecretStr | None = Field(
+        default=None,
+        examples=["https://monitor.example/ping/TOKEN"],
+        description="An outside monitor's URL. It is called only while rules are applied and messages get out.",
+    )
+    heartbeat_interval: Duration = Field(default="30s", description="The pause between two calls of heartbeat_url.")
     series_max: int = Field(
         default=1_000_000, ge=2, description="The most fields of sensors that are watched. One site may have half."
     )
@@ -40,6 +48,28 @@ class AlarmSettings(ReaderSettings):
     def may_match_sparkplug(self) -> bool:
         """Whether the service must follow Sparkplug B births, which costs time for every event."""
         return any(rule.topic.startswith(("spBv1.0/", "+", "#")) for rule in self.alarm)
+
+    @field_validator("time_zone")
+    @classmethod
+    def _check_zone(cls, name: str) -> str:
+        try:
+            return ZoneInfo(name).key
+        except (ZoneInfoNotFoundError, ValueError, OSError):
+            raise ValueError(f"{name!r} is not a time zone, such as Europe/Berlin or UTC") from None
+
+    @field_validator("heartbeat_url")
+    @classmethod
+    def _check_heartbeat_url(cls, url: SecretStr | None) -> SecretStr | None:
+        if url is not None:
+            Heartbeat(url.get_secret_value())
+        return url
+
+    @field_validator("heartbeat_interval")
+    @classmethod
+    def _check_heartbeat_interval(cls, interval: str) -> str:
+        if duration_ms(interval) < 1000:
+            raise ValueError(f'{interval!r} is too short: give at least "1s"')
+        return interval
 
     @model_validator(mode="after")
     def _check_names(self) -> Self:

@@ -15,12 +15,16 @@ import pytest
 from paho.mqtt import publish
 
 from tests.alarms.oracle import excursions, silences
+from tests.alarms.push_monitor import push_monitor
 from tests.alarms.receivers import mail_server, webhook
 from tests.support.apache_kafka import ApacheKafka
+from tests.support.clock import CACHED_S, JumpingClock
+from tests.support.commits import V0_4_0
 from tests.support.forking.client import COMMAND
 from tests.support.gateway import Gateway, Wiring
 from tests.support.processes import TidegatePart, wait_until
 from tests.support.relay import Relay
+from tests.support.tmpfs import small_disk
 from tidegate.alarms import ALARMS_STREAM
 from tidegate.reading.group_offsets import GroupOffsets
 from tidegate_admin.units import utc
@@ -46,8 +50,12 @@ class Rig:
         )
         self.config.write_text(f'core = "{self.gateway.address("core")}"\nstatus_after = "3s"\n{rules}{notify}')
 
-    def start(self, name):
-        return self.stack.enter_context(TidegatePart(["alarms", "--config", str(self.config)], self.folder, name=name))
+    def start(self, name, *options, env=None):
+        arguments = ["alarms", "--config", str(self.config), *options]
+        return self.stack.enter_context(TidegatePart(arguments, self.folder, name=name, env=env))
+
+    def send(self, topic, payload):
+        publish.single(topic, payload, 1, hostname="127.0.0.1", port=self.gateway.ports["edge"])
 
     def run(self, *words):
         command = [*COMMAND, "alarms", *words, "--config", str(self.config)]
@@ -258,3 +266,116 @@ async def test_a_core_that_dies_during_a_commit_is_reported(rig, monkeypatch):
         rig.wait_for(id=down["id"], state="cleared")
 
     await first_of(Service(settings).run(), asyncio.to_thread(story))
+
+
+def wait_for_quiet(monitor):
+    def is_quiet():
+        monitor.paths.clear()
+        time.sleep(3)
+        return not monitor.paths
+
+    wait_until(is_quiet, 60, "the heartbeats stop")
+
+
+def test_only_an_active_instance_whose_messages_get_out_sends_heartbeats(rig):
+    monitor = rig.stack.enter_context(push_monitor())
+    rig.gateway.start("core", "bridge", "edge")
+    rig.configure(f'heartbeat_url = "{monitor.url}/s3cret"\nheartbeat_interval = "1s"\n{WARM}')
+    assert rig.run("test").stdout.endswith("heartbeat: sent\n")
+    monitor.status = 404
+    (active := rig.start("active")).wait_ready()
+    standby = rig.start("standby", "--heartbeat-url", f"{monitor.url}/standby")
+    assert "404" in rig.wait_for(field="group:tidegate-alarms the heartbeat URL fails")["text"]
+    standby.wait_ready()
+    monitor.status, rig.hook.status = 200, 503
+    rig.send("freezer", "-9")
+    assert set(monitor.paths) == {"/s3cret"}
+    wait_for_quiet(monitor)
+    rig.hook.status = 200
+    wait_until(lambda: monitor.paths, 90, "the heartbeats resume")
+    assert "s3cret" not in active.output() + rig.box.text()
+
+
+@pytest.mark.long
+def test_a_full_disk_is_reported_until_it_has_room(tmp_path):
+    with small_disk(tmp_path, 128 * 2**20) as disk, push_monitor() as monitor, ExitStack() as stack:
+        rig = Rig(tmp_path, stack)
+        rig.gateway.wiring.data_dirs["core"] = disk.path / "core"
+        rig.gateway.start("core", "bridge", "edge")
+        rig.configure(f'heartbeat_url = "{monitor.url}"\nheartbeat_interval = "1s"\n{WARM}')
+        (service := rig.start("only")).wait_ready()
+        disk.fill()
+        notice = rig.wait_for(field="alarm service fails")
+        monitor.paths.clear()
+        time.sleep(40)
+        assert (rig.notified(field="alarm service fails"), monitor.paths) == ([notice], [])
+        assert "standby" not in service.output()
+        disk.make_room()
+        rig.wait_for(id=notice["id"], state="cleared")
+        wait_until(lambda: monitor.paths, 60, "the heartbeats resume")
+
+
+@pytest.mark.long
+def test_it_stands_by_for_version_0_4_0(rig):
+    rig.gateway.start("core")
+    rig.configure("")
+    rig.start("old", env={"PYTHONPATH": V0_4_0.python_path()}).wait_ready()
+    (new := rig.start("new")).wait_ready()
+    assert "standby" in new.output()
+
+
+@pytest.mark.long
+def test_a_service_that_keeps_restarting_reports_an_outage_with_its_start(rig):
+    rig.gateway.start("core", "bridge", "edge")
+    rig.configure(WARM)
+    rig.send("freezer", "-20")
+    wait_until(lambda: rig.gateway.read("events") and rig.gateway.read("tidegate.edges"), 60, "the site has reported")
+    before_ms = 1000 * time.time()
+    rig.gateway.kill("edge")
+
+    def is_reported_by_a_short_run():
+        (service := rig.start(f"run-{time.monotonic_ns()}", "--status-after", "20s")).wait_ready()
+        time.sleep(10)
+        assert service.terminate() == 0
+        return rig.notified(field="edge:edge-1 offline")
+
+    wait_until(is_reported_by_a_short_run, 120, "the outage is reported")
+    notice = rig.wait_for(field="edge:edge-1 offline", unwatched_sensors=["freezer"], unapplied_rules=["warm"])
+    assert before_ms - 1 <= notice["began_ms"] < before_ms + 10_000
+    assert "tidegate site remove" in notice["hint"]
+
+
+@pytest.mark.peer("faketime")
+def test_try_asks_a_metered_site_with_a_slow_clock_and_names_what_it_cannot_judge(rig):
+    gateway, clock = rig.gateway, JumpingClock(rig.folder / "clock")
+    clock.jump(-3600)
+    gateway.wiring.environments["edge"] = clock.env
+    gateway.wiring.options["edge"] = ["--metered", "--uplink-linger-ms", "100"]
+    gateway.start("core", "bridge", "edge")
+    rig.configure(SILENT)
+    rig.send("freezer", "-20")
+    wait_until(lambda: gateway.read("events"), 60, "the event arrives")
+    time.sleep(8)
+    first = rig.run("try", "--json")
+    assert [json.loads(line)["rule"] for line in first.stdout.splitlines()] == ["silent"], first.stderr
+    assert "could not judge" not in first.stderr
+    gateway.stop("edge")
+    second = rig.run("try", "--json")
+    assert (second.returncode, second.stdout) == (0, first.stdout)
+    assert "could not judge edge-1 from " in second.stderr
+
+
+@pytest.mark.peer("faketime")
+def test_a_clock_that_is_set_before_the_first_contact_is_accounted_for_without_repair(rig):
+    gateway, clock, before_ms = rig.gateway, JumpingClock(rig.folder / "clock"), 1000 * time.time()
+    clock.jump(-3600)
+    gateway.wiring.environments["edge"], gateway.wiring.options["edge"] = clock.env, ["--no-clock-repair"]
+    gateway.start("core", "edge")
+    rig.send("freezer", "-20")
+    clock.jump(0)
+    time.sleep(2 * CACHED_S)
+    gateway.start("bridge")
+    wait_until(lambda: gateway.read("events") and gateway.read("tidegate.edges"), 60, "the site has reported")
+    (event,), report = gateway.read("events"), gateway.read("tidegate.edges")[-1].json()
+    started_ms = report["started_ms"] + report["clock_step_ms"]
+    assert before_ms < started_ms < event.receive_time_ms - event.clock_offset_ms + 1000 < report["time_ms"]

@@ -78,7 +78,8 @@ def fields_by_key(model: type[BaseModel]) -> dict[str, FieldInfo]:
 
 def holds_secret(field: FieldInfo) -> bool:
     """Whether the field, or one in its tables, has a value that must never be printed."""
-    return field.annotation is SecretStr or any(map(has_secrets, _models(field.annotation)))
+    is_secret = SecretStr in (field.annotation, *get_args(field.annotation))
+    return is_secret or any(map(has_secrets, _models(field.annotation)))
 
 
 def has_secrets(model: type[BaseModel]) -> bool:

@@ -11,6 +11,7 @@ from tidegate_admin.state.model import Freshness, GroupView, Health, LinkState, 
 from tidegate_admin.units import age
 from tidegate_runtime import causes
 
+SERVICE_STUCK: Final = "alarm service stuck"
 _SUBJECT: Final = f"group:{ALARMS_GROUP}"
 _JOURNAL: Final = "On its machine, run `journalctl -u tidegate-alarms`."
 
@@ -73,4 +74,4 @@ def _failure(group: GroupView, now_ms: int) -> Finding | None:
         text = f"The alarm service is stuck: it has not reported for {age(report.time_ms, now_ms)}."
     else:
         return None
-    return Finding(causes.SINK_STUCK, _SUBJECT, text, _JOURNAL, report.stuck_since_ms, "alarm service stuck")
+    return Finding(causes.SINK_STUCK, _SUBJECT, text, _JOURNAL, report.stuck_since_ms, SERVICE_STUCK)

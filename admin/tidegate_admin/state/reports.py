@@ -141,6 +141,7 @@ def _view(bridge: _Bridge, now_ms: int) -> BridgeView:
     return BridgeView(
         name=report.bridge,
         reported_at_ms=bridge.record.written_ms,
+        started_at_ms=report.started_ms,
         edges_online=0 if gone else report.edges_online,
         rate_per_s=0.0 if gone else bridge.rate.per_s,
         events=report.events,

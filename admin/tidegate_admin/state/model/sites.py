@@ -210,6 +210,7 @@ class BridgeView:
 
     name: str
     reported_at_ms: int
+    started_at_ms: int | None = None
     edges_online: int = 0
     rate_per_s: float = 0.0
     events: int = 0
