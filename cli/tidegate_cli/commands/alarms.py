@@ -33,14 +33,16 @@ Examples:
   tidegate alarms try --config alarms.toml --since 7d --json
 
 Apply the rules to stored events, and print the alarms that they would have raised. No alarm is stored or sent. The exit
-code is 4 if a rule matches nothing.
+code is 4 if a rule matches nothing. The command waits up to 30 s for the sites to confirm that their events have
+arrived, and names each period that it could not judge.
 """
 
 TEST_HELP: Final = """\b
 Examples:
   tidegate alarms test --config alarms.toml
 
-Send a test message to each destination. The exit code is 3 if one of them does not confirm it.
+Send a test message to each destination. If all confirm it, call heartbeat_url once. The exit code is 3 if a destination
+or the heartbeat fails.
 """
 
 LIST_HELP: Final = """\b
@@ -83,14 +85,19 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
 
     if not (settings := _settings(call)).alarm:
         raise ConfigError("there is no rule to try", hint="give --config a file with [[alarm]] tables")
-    engine, events, *_ = asyncio.run(try_rules(settings, _time(since)))
+    engine, events, unjudged = asyncio.run(try_rules(settings, _time(since)))
     alarms = {change.alarm.id: change.alarm for change in engine.changes}.values()
-    _print(alarms, zone_named(settings.time_zone), as_json=as_json)
+    zone = zone_named(settings.time_zone)
+    _print(alarms, zone, as_json=as_json)
     raised = Counter(alarm.rule for alarm in alarms)
     watched = Counter(rule.name for series in engine.series() for rule in series.plan.rules)
     say(f"Read {number_of(events, 'events')}.")
     for rule in settings.alarm:
         say(f"{rule.name}: {number_of(raised[rule.name], 'alarms')} from {number_of(watched[rule.name], 'sensors')}")
+    for site, from_ms, to_ms, is_online in unjudged:
+        period = " to ".join(f"{datetime.fromtimestamp(one / 1000, zone):%F %T %Z}" for one in (from_ms, to_ms))
+        reason = "has not confirmed that all of its events have arrived" if is_online else "is offline"
+        say(f"warning: could not judge {site} from {period}, because it {reason}. Alarms may be missing.")
     for site, topic, doubt in engine.doubts(recent_only=False):
         say(f"warning: {doubt.about(site, topic)}")
     problems = [f"the rule {name!r} matches nothing: {reason}" for name, reason in engine.unmatched().items()]
@@ -100,10 +107,11 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
 
 
 def _test(call: ComponentCall) -> None:
+    from tidegate_alarms.heartbeat import Heartbeat
     from tidegate_alarms.notifier import notifiers_of
 
-    notifiers = notifiers_of(_settings(call).notify)
-    if not notifiers:
+    notifiers = notifiers_of((settings := _settings(call)).notify)
+    if not notifiers and not settings.heartbeat_url:
         raise ConfigError("there is no destination to test", hint="give --config a file with [[notify]] tables")
     failures = []
     for notifier in notifiers:
@@ -114,6 +122,12 @@ def _test(call: ComponentCall) -> None:
             failures.append(f"{notifier.name}: {error}")
     if failures:
         raise UnreachableError("\n".join(failures), hint="check the url of that [[notify]] table, counted from 1")
+    if settings.heartbeat_url:
+        try:
+            Heartbeat(settings.heartbeat_url.get_secret_value()).call()
+        except UnreachableError as error:
+            raise UnreachableError(f"heartbeat: {error}", hint="check heartbeat_url") from error
+        typer.echo("heartbeat: sent")
 
 
 def _list(call: ComponentCall, *, since: str, as_json: bool) -> None:
