@@ -248,6 +248,8 @@ class Consumer:
         """End the loop when it next asks for an event. It is safe to call from a signal handler or another thread."""
         self._stopping = True
         self._refill_at_s = 0.0
+        if self._thread is not None:
+            self._thread.reader.limit_commits()
 
     def _open_thread(self) -> ReaderThread:
         if self._thread is None:
@@ -467,7 +469,9 @@ class Consumer:
     async def commit(self, event: Event | None = None) -> None:
         """Commit the group's offsets, and return when the core has stored them.
 
-        If the core goes down after the request was sent, the call waits until the core is back.
+        If the core goes down after the request was sent, the call waits until the core is back. Once the consumer is
+        stopped or closed, it waits only for `timeout_s`. If a commit hangs for 30 s more although the core works, it
+        fails, and the consumer joins its group again.
 
         Args:
             event: Commit this event's partition up to and including this event. None commits every event that the

@@ -13,6 +13,7 @@ from tidegate import kafka_errors
 from tidegate.checkpoint import Checkpoint
 from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions
+from tidegate.reading.commit_watch import CommitWatch
 from tidegate.reading.offset_lookup import OffsetLookup
 from tidegate.rollback.commit_record import CommitRecord
 
@@ -25,7 +26,10 @@ _log = logging.getLogger("tidegate.consumer")
 class GroupOffsets:
     """Makes blocking calls on a reader's client, from the reader's thread."""
 
-    def __init__(self, client: KafkaConsumer, options: ReaderOptions, offsets: OffsetLookup) -> None:
+    def __init__(
+        self, client: KafkaConsumer, options: ReaderOptions, offsets: OffsetLookup, watch: CommitWatch
+    ) -> None:
+        self._watch = watch
         self._client = client
         self._options = options
         self._offsets = offsets
@@ -107,13 +111,26 @@ class GroupOffsets:
         self, positions: Mapping[StreamPartition, Checkpoint], noted: Container[StreamPartition]
     ) -> None:
         """Commit for the application. The partitions in `noted` keep their note of what was delivered."""
+        self._commit(self._records_at(positions, noted))
+
+    def commit_revoked(
+        self, positions: Mapping[StreamPartition, Checkpoint], noted: Container[StreamPartition]
+    ) -> None:
+        """Commit from a callback, in which no wait could be given up. librdkafka finishes it before it rejoins."""
+        if offsets := self._encoded(self._records_at(positions, noted)):
+            self._client.commit(offsets=offsets, asynchronous=True)
+            self._watch.expect_answer()
+
+    def _records_at(
+        self, positions: Mapping[StreamPartition, Checkpoint], noted: Container[StreamPartition]
+    ) -> dict[StreamPartition, CommitRecord]:
         records = {}
         for partition, (offset, _, fingerprints) in positions.items():
             delivered = self.stored[partition].delivered if partition in noted and partition in self.stored else None
             records[partition] = CommitRecord(
                 offset, fingerprints, None if delivered is None else max(delivered, offset)
             )
-        self._commit(records)
+        return records
 
     def note_delivered(self, positions: Mapping[StreamPartition, Checkpoint], *, are_kept: bool | None) -> None:
         """Store how far a program with `on_assign` may read. An offset that it has committed stays.
@@ -145,9 +162,12 @@ class GroupOffsets:
             self.stored[partition] = CommitRecord(min(old.offset, offset), (), delivered, old.is_commit)
 
     def _store(self, records: Mapping[StreamPartition, CommitRecord]) -> None:
-        offsets = [TopicPartition(*key, one.offset, one.encode(self.annotation)) for key, one in records.items()]
-        if offsets:
-            kafka_errors.offsets_of(self._client.commit(offsets=offsets, asynchronous=False) or ())
+        if offsets := self._encoded(records):
+            answers = self._watch.call(lambda: self._client.commit(offsets=offsets, asynchronous=False))
+            kafka_errors.offsets_of(answers or ())
+
+    def _encoded(self, records: Mapping[StreamPartition, CommitRecord]) -> list[TopicPartition]:
+        return [TopicPartition(*key, one.offset, one.encode(self.annotation)) for key, one in records.items()]
 
     def annotate(self, metadata: str, owned: Sequence[StreamPartition], starts: Mapping[StreamPartition, int]) -> bool:
         """Store `metadata` with the committed offsets and with all later ones. Return whether there was any offset."""

@@ -12,12 +12,13 @@ import logging
 import sys
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 
 from confluent_kafka import OFFSET_BEGINNING, OFFSET_STORED, KafkaError, KafkaException, Message, TopicPartition
-from confluent_kafka import Consumer as KafkaConsumer
 
 from tidegate import kafka_errors, kafka_settings
 from tidegate.checkpoint import Checkpoint, Rewind
@@ -25,6 +26,7 @@ from tidegate.errors import TidegateError, UnreachableError
 from tidegate.event import Event, StreamPartition, to_event
 from tidegate.kafka_settings import Position, ReaderOptions
 from tidegate.reading.assignment import Assignment
+from tidegate.reading.commit_watch import StuckCommitError
 from tidegate.reading.reader_connection import ReaderConnection
 from tidegate.reading.recovery import Recovery
 from tidegate.reading.skips import Skips
@@ -116,8 +118,12 @@ class KafkaReader:
 
     def close(self) -> None:
         """Leave the group and close the connections; what was not committed stays uncommitted."""
-        self._connection.client.close()
+        self._connection.close_client()
         self._guard.close()
+
+    def limit_commits(self) -> None:
+        """Let no commit wait for longer than `timeout_s` from now on. Any thread or signal handler may call this."""
+        self._connection.is_stopping = True
 
     def read(self, events_max: int, timeout_s: float, revoke_commits: Mapping[StreamPartition, int]) -> Reading:
         """Wait at most `timeout_s` for events, and return those that are available.
@@ -157,7 +163,13 @@ class KafkaReader:
             if is_drained and not events:
                 self._recovery.reconnect_if_stuck(revoke_commits)
             self._recovery.resume_displaced()
-            self._connection.group_offsets.commit_start_offsets()
+            try:
+                with self._replacing_stuck_client():
+                    self._connection.commits.check()
+                    self._connection.group_offsets.commit_start_offsets()
+            except StuckCommitError as error:
+                _log.warning("left the group to join it again: %s", error)
+                events = []
         self._revoke_commits = {}  # leaving the group must not commit them again, over newer ones
         finished = self._assignment.is_finished()
         revoked, self._assignment.revoked = self._assignment.revoked, []
@@ -286,16 +298,30 @@ class KafkaReader:
         except UnreachableError:
             return  # librdkafka reconnects by itself, and the next check tries again
 
+    @contextmanager
+    def _replacing_stuck_client(self) -> Iterator[None]:
+        try:
+            yield
+        except StuckCommitError:
+            with kafka_errors.translated(self._connection.identity):
+                self._rejoin()
+            raise
+
+    def _rejoin(self) -> None:
+        self._connection.replace_client()
+        self._assignment.forget(list(self._assignment.positions))
+        if not self._connection.is_ending():
+            self._subscribe()
+
     def _replace_client(self, commits: Mapping[StreamPartition, int]) -> None:
         """Connect anew. A member leaves its group with `commits`, and joins again."""
         self._revoke_commits = commits
-        self._connection.replace_client()
-        self._revoke_commits = {}
         if self._options.group is None:
+            self._connection.replace_client()
             self._assignment.take(dict(self._assignment.positions))
         else:
-            self._assignment.forget(list(self._assignment.positions))
-            self._subscribe()
+            self._rejoin()
+        self._revoke_commits = {}
         if self._assignment.ends is not None:
             self._assignment.ends = {
                 partition: self._connection.offsets.watermarks(partition)[1] for partition in self._assignment.ends
@@ -332,32 +358,42 @@ class KafkaReader:
 
     def _subscribe(self) -> None:
         streams = [stream for stream in self._options.streams if stream not in self.discovery.awaited]
+        commits = self._connection.commits
+
+        def call(handle: Callable[[list[TopicPartition]], None], _client: object, some: list[TopicPartition]) -> None:
+            if not commits.is_stuck:  # an abandoned client closes on another thread, and owns nothing
+                handle(some)
+
         if streams:
             self._connection.client.subscribe(
-                streams, on_assign=self._on_assign, on_revoke=self._on_revoke, on_lost=self._on_lost
+                streams,
+                on_assign=partial(call, self._on_assign),
+                on_revoke=partial(call, self._on_revoke),
+                on_lost=partial(call, self._on_lost),
             )
 
-    def _on_assign(self, _client: KafkaConsumer, assigned: list[TopicPartition]) -> None:
+    def _on_assign(self, assigned: list[TopicPartition]) -> None:
         partitions = [StreamPartition(item.topic, item.partition) for item in assigned]
         # A partition stays at OFFSET_STORED until `_resume` gets its offset.
         offsets = dict.fromkeys(partitions, OFFSET_STORED)
         if partitions and not self.stop.is_set():  # a closing client answers no requests
+            self._connection.member_id = self._connection.client.memberid()
             with kafka_errors.unless_it_may_pass():
                 offsets = self._connection.group_offsets.resume_offsets(partitions)
         self._take_new(offsets)
         self._assignment.rebalanced_s = time.monotonic()
 
-    def _on_revoke(self, _client: KafkaConsumer, revoked: list[TopicPartition]) -> None:
+    def _on_revoke(self, revoked: list[TopicPartition]) -> None:
         partitions = [StreamPartition(item.topic, item.partition) for item in revoked]
         checked = [p for p in partitions if p in self._revoke_commits and p not in self._guard.open_checks]
         try:
             ours = self._assignment.still_ours({p: self._revoke_commits[p] for p in checked})
-            self._connection.group_offsets.commit_positions(self._guard.checkpoints(ours), self._assignment.noted)
+            self._connection.group_offsets.commit_revoked(self._guard.checkpoints(ours), self._assignment.noted)
         except KafkaException as error:
             _log.warning("a commit failed, so the last events of revoked partitions will be delivered again: %s", error)
         self._assignment.give_up(partitions)
 
-    def _on_lost(self, _client: KafkaConsumer, lost: list[TopicPartition]) -> None:
+    def _on_lost(self, lost: list[TopicPartition]) -> None:
         """Give up lost partitions without committing, because another member may already be reading them."""
         self._assignment.give_up([StreamPartition(item.topic, item.partition) for item in lost])
 
@@ -381,23 +417,25 @@ class KafkaReader:
             CommitRefusedError: the group has rebalanced without this member.
             UnreachableError: the core did not answer in time.
         """
-        return self._recovery.store(
-            positions,
-            handled,
-            lambda ours: self._connection.group_offsets.commit_positions(ours, self._assignment.noted),
-        )
+        with self._replacing_stuck_client():
+            return self._recovery.store(
+                positions,
+                handled,
+                lambda ours: self._connection.group_offsets.commit_positions(ours, self._assignment.noted),
+            )
 
     def note_delivered(
         self, positions: Mapping[StreamPartition, int], *, are_kept: bool | None
     ) -> Mapping[StreamPartition, int]:
         """Like `commit`, but only store how far the application may read. See `CommitRecord.delivered`."""
-        return self._recovery.store(
-            positions, (), lambda ours: self._connection.group_offsets.note_delivered(ours, are_kept=are_kept)
-        )
+        with self._replacing_stuck_client():
+            return self._recovery.store(
+                positions, (), lambda ours: self._connection.group_offsets.note_delivered(ours, are_kept=are_kept)
+            )
 
     def annotate(self, metadata: str, starts: Mapping[StreamPartition, int]) -> bool:
         """Store metadata with the offsets of the partitions that this reader owns. Return whether there was any."""
-        with kafka_errors.translated(self._connection.identity):
+        with self._replacing_stuck_client(), kafka_errors.translated(self._connection.identity):
             return self._connection.group_offsets.annotate(
                 metadata, list(self._assignment.still_ours(self._assignment.positions)), starts
             )

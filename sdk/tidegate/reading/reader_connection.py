@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from confluent_kafka import Consumer as KafkaConsumer
@@ -17,6 +18,7 @@ from tidegate import kafka_errors, kafka_settings
 from tidegate.errors import TidegateError
 from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions
+from tidegate.reading.commit_watch import CommitWatch, StuckCommitError, in_background
 from tidegate.reading.group_offsets import GroupOffsets
 from tidegate.reading.offset_lookup import OffsetLookup
 from tidegate.reading.stream_discovery import StreamDiscovery
@@ -36,6 +38,10 @@ class ReaderConnection:
     def __init__(self, options: ReaderOptions, stop: threading.Event, *, wait_for_streams: bool) -> None:
         self.options = options
         self.stop = stop
+        self.is_stopping = False
+        """Whether the application has asked its loop to end."""
+        self.member_id: str | None = None
+        """As of the last assignment. A client whose commit hangs can't be asked."""
         self.on_lost: Callable[[], None] = lambda: None
         self.is_reading = False
         """Whether any partition is assigned."""
@@ -50,18 +56,44 @@ class ReaderConnection:
         self._create_client()
         self.discovery = StreamDiscovery(self.client, options, self.identity, wait_for_streams=wait_for_streams)
 
+    def is_ending(self) -> bool:
+        """Whether the consumer will read no more events."""
+        return self.is_stopping or self.stop.is_set()
+
+    def close_client(self) -> None:
+        """Close the client. A member first waits for its commits, and finishes in the background if one hangs."""
+        if self.options.group is None:
+            self.client.close()
+            return
+        try:
+            self.commits.call(self.client.close)
+        except StuckCommitError:
+            _log.warning("the core at %s has not confirmed that this consumer has left its group", self.options.core)
+
     def replace_client(self) -> None:
         """Close the client, which leaves its group, and create one that knows nothing of the cluster."""
         annotation, partitions = self.group_offsets.annotation, self.offsets.first_partitions
-        member_id = self.client.memberid()
-        self.client.close()
-        can_log_in = not kafka_settings.sets_security(self.options.client_options)
-        if self.options.group is not None and member_id and can_log_in:
-            asyncio.run(self._end_session(self.options.group, member_id))
+        if self.commits.is_stuck:
+            in_background(partial(self._abandon, self.client, self.commits, self.member_id))
+        else:
+            member_id = self.client.memberid()
+            self.close_client()
+            self._remove_member(member_id)
         self.options = replace(self.options, start="earliest")  # the group's start offsets may be lost too
         self._create_client()
         self.group_offsets.annotation, self.offsets.first_partitions = annotation, partitions
         self.discovery.use(self.client)
+
+    def _abandon(self, client: KafkaConsumer, commits: CommitWatch, member_id: str | None) -> None:
+        """Removing the member frees its partitions, and makes the group refuse its commit."""
+        self._remove_member(member_id)
+        commits.wait_until_idle()
+        client.close()
+
+    def _remove_member(self, member_id: str | None) -> None:
+        can_log_in = not kafka_settings.sets_security(self.options.client_options)
+        if self.options.group is not None and member_id and can_log_in:
+            asyncio.run(self._end_session(self.options.group, member_id))
 
     async def _end_session(self, group: str, member_id: str) -> None:
         """Repeat a closed client's LeaveGroup. librdkafka sends it only once, even if the coordinator has moved."""
@@ -74,11 +106,13 @@ class ReaderConnection:
             _log.warning("the group may wait until this consumer's earlier session has expired: %s", error)
 
     def _create_client(self) -> None:
-        settings = kafka_settings.configuration(self.options) | {"error_cb": self._on_error}
+        self.commits: CommitWatch = CommitWatch(self.options, self.is_ending)
+        callbacks = {"error_cb": partial(self._on_error, self.commits), "on_commit": self.commits.on_commit}
+        settings = kafka_settings.configuration(self.options) | callbacks
         with kafka_errors.translated(self.identity):
             self.client = KafkaConsumer(settings, logger=kafka_settings.LibrdkafkaLog())
         self.offsets = OffsetLookup(self.client, self.options, self.stop, lambda: self.is_reading)
-        self.group_offsets: GroupOffsets = GroupOffsets(self.client, self.options, self.offsets)
+        self.group_offsets: GroupOffsets = GroupOffsets(self.client, self.options, self.offsets, self.commits)
 
     def connect(self) -> None:
         """Wait until the core answers. librdkafka reports a refused login only to a poll, and keeps retrying."""
@@ -110,7 +144,9 @@ class ReaderConnection:
         """The first and end offsets from the last Fetch, or negative numbers."""
         return self.client.get_watermark_offsets(TopicPartition(*partition), cached=True)
 
-    def _on_error(self, error: KafkaError) -> None:
+    def _on_error(self, commits: CommitWatch, error: KafkaError) -> None:
+        if commits.is_stuck:  # an abandoned client
+            return
         if error.code() in (KafkaError._ALL_BROKERS_DOWN, KafkaError._TRANSPORT):
             self.on_lost()
         if error.code() == KafkaError._ALL_BROKERS_DOWN and not self.is_down:

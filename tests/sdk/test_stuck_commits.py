@@ -1,0 +1,90 @@
+"""Commits that librdkafka does not finish."""
+
+import asyncio
+import signal
+import threading
+
+import pytest
+
+from tests.sdk.streams import Core, numbers
+from tests.support.gateway import Gateway, Wiring
+from tidegate import Consumer
+from tidegate.errors import UnreachableError
+from tidegate.reading import reader_connection
+
+
+@pytest.mark.parametrize("ending", ["stop", "close", pytest.param("the core returns", marks=pytest.mark.long)])
+async def test_a_commit_waits_for_a_dead_core_unless_the_consumer_ends(tmp_path, ending):
+    with Gateway(tmp_path, Wiring(options={"core": ["--group-initial-delay-ms", "0"]})) as gateway:
+        gateway.start("core")
+        core, sent = Core(gateway.address("core")), asyncio.Event()
+        core.produce(stream := core.new_stream(1), 1, partitions=1)
+        consumer = Consumer(stream, core=core.address, group="g", timeout_s=4)
+
+        async def program():
+            async with consumer:
+                await anext(consumer)
+                gateway.part("core").send_signal(signal.SIGSTOP)
+                sent.set()
+                await consumer.commit()
+
+        task = asyncio.create_task(program())
+        await asyncio.wait_for(sent.wait(), 60)
+        await asyncio.sleep(1)
+        gateway.kill("core")
+        if ending == "stop":
+            consumer.stop()
+        elif ending == "close":
+            task.cancel()
+        done, _ = await asyncio.wait([task], timeout=40)
+        gateway.start("core")
+        (outcome,) = await asyncio.gather(task, return_exceptions=True)
+        assert bool(done) == (ending != "the core returns")
+        assert isinstance(outcome, {"stop": UnreachableError, "close": asyncio.CancelledError}.get(ending, type(None)))
+
+
+@pytest.fixture
+def first_commit_hangs(monkeypatch):
+    """No core can cause this on purpose."""
+    lost, released = [], threading.Event()
+
+    class Client(reader_connection.KafkaConsumer):
+        def commit(self, *, offsets, asynchronous):
+            if lost:
+                return super().commit(offsets=offsets, asynchronous=asynchronous)
+            lost.append(offsets)
+            released.wait(0 if asynchronous else 60)
+            return None
+
+    monkeypatch.setattr(reader_connection, "KafkaConsumer", Client)
+    monkeypatch.setattr("tidegate.reading.commit_watch.STUCK_S", 0)
+    yield released
+    released.set()
+
+
+async def test_a_commit_that_hangs_although_the_core_works_fails_and_the_consumer_continues(core, first_commit_hangs):
+    core.produce(stream := core.new_stream(1), 1, partitions=1)
+    async with asyncio.timeout(90), Consumer(stream, core=core.address, group=stream, timeout_s=4) as consumer:
+        first = await anext(consumer)
+        with pytest.raises(UnreachableError, match="may or may not have been stored"):
+            await consumer.commit()
+        again = await anext(consumer)
+        assert numbers([again]) == numbers([first])
+        first_commit_hangs.set()  # the old client closes, and must not revoke the new one's partition
+        await asyncio.sleep(1)
+        await consumer.commit(again)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("first_commit_hangs")
+async def test_a_member_whose_commit_of_revoked_partitions_hangs_joins_again(core, monkeypatch, caplog):
+    monkeypatch.setattr("tidegate.consumer._AUTO_COMMIT_INTERVAL_S", 1000)
+    core.produce(stream := core.new_stream(2), 2, partitions=2)
+    options = {"core": core.address, "group": stream, "timeout_s": 4}
+    async with asyncio.timeout(90), Consumer(stream, auto_commit=True, **options) as first:
+        await anext(first)
+        await anext(first)
+        async with Consumer(stream, **options) as second:
+            while "has not finished a commit" not in caplog.text or not first.next_offsets:
+                for member in (first, second):
+                    await anext(member.batches(yield_empty=True))
