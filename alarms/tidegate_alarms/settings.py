@@ -53,7 +53,7 @@ class AlarmSettings(ReaderSettings):
     @classmethod
     def _check_zone(cls, name: str) -> str:
         try:
-            return ZoneInfo(name).key
+            return name if name == "UTC" else ZoneInfo(name).key  # UTC needs no zone database
         except (ZoneInfoNotFoundError, ValueError, OSError):
             raise ValueError(f"{name!r} is not a time zone, such as Europe/Berlin or UTC") from None
 
