@@ -37,7 +37,7 @@ def is_alertmanager(url: str) -> bool:
     return url.lower().startswith(("alertmanager://", "alertmanagers://"))
 
 
-class NotifyAlertmanager(NotifyJSON):
+class NotifyAlertmanager(NotifyJSON):  # type: ignore[no-untyped-call]
     """Its URL has the login, headers and options of Apprise's json://."""
 
     service_name = "Alertmanager"

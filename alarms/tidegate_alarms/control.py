@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from datetime import UTC, tzinfo
-from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+from datetime import tzinfo
 
 from tidegate.alarms import ALARMS_STATE_STREAM, Alarm
 from tidegate.kafka_admin.stream_tail import StreamTail
@@ -14,11 +13,11 @@ from tidegate_admin.sites.labels import nearest
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.journal import create_streams, is_service_running, read_open
 from tidegate_alarms.mutes import Changes, Target, with_mute
-from tidegate_alarms.settings import AlarmSettings
+from tidegate_alarms.settings import AlarmSettings, zone_named
 from tidegate_alarms.snapshot import decode_snapshot
 from tidegate_alarms.stored_state import TIME_ZONE_KEY, StoredState, snapshot_in
 from tidegate_alarms.wording import listing, printable
-from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
+from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.uplink.event import EDGES_STREAM
 
 
@@ -85,11 +84,4 @@ async def mark_muted(settings: AlarmSettings, alarms: list[Alarm]) -> tuple[list
         async with open_control(settings) as control:
             muted_ms = control.table.muted_until_ms((one for one in alarms if one.state == "raised"), wall_ms())
             return [with_mute(one, muted_ms.get(one.id)) for one in alarms], control.zone
-    return alarms, zone_named(settings.time_zone)
-
-
-def zone_named(name: str) -> tzinfo:
-    """Return a time zone. Raises `ConfigError`."""
-    with suppress(ZoneInfoNotFoundError, ValueError, OSError):
-        return UTC if name == "UTC" else ZoneInfo(name)
-    raise ConfigError(f"this machine knows no time zone {name!r}", hint="install tzdata, or give --time-zone UTC")
+    return alarms, settings.zone

@@ -56,7 +56,7 @@ class Evidence:
         if isinstance(cause, smtplib.SMTPResponseException):
             return _of_reply(cause, secrets)
         if isinstance(cause, OSError):
-            return _of_connection(cause)
+            return connection_failure(cause)
         if status := self.http_status:
             answer = f"{status} {http.client.responses.get(status, '')}".strip()
             doubt = ", but did not confirm the message" if status < http.client.MULTIPLE_CHOICES else ""
@@ -76,7 +76,8 @@ def _of_reply(error: smtplib.SMTPResponseException, secrets: Iterable[str | None
     return Failure(Fault.REFUSED if is_refused else Fault.DOWN, reason)
 
 
-def _of_connection(error: OSError) -> Failure:
+def connection_failure(error: OSError) -> Failure:
+    """Word an error of the network."""
     fault = Fault.DOWN
     match error:
         case socket.gaierror():

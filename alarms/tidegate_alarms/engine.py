@@ -145,6 +145,14 @@ class Engine(Shared):
         """Return why each rule that has nothing to judge has nothing, by the rule's name."""
         return unmatched_rules(self.index, {site.rules for site in self._sites.values()}, self.series())
 
+    def has_sensors(self, name: str) -> bool:
+        """Whether a rule covers any sensor of a site."""
+        return name in self._sites and bool(self._sites[name].series)
+
+    def rules_at(self, name: str = "") -> tuple[str, ...]:
+        """Return the names of a site's rules, or of all rules."""
+        return tuple(rule.name for rule in (self.index.chosen(self._site(name).rules) if name else self.rules))
+
     def rules_of(self, name: str, topic: str) -> tuple[str, ...]:
         """Return the names of the rules for a site's topic."""
         return tuple(rule.name for rule in self._site(name).rules_of(topic).rules)

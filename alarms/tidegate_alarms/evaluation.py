@@ -12,7 +12,7 @@ from typing import Final
 
 from tidegate import Consumer, ConsumerLimits, StreamPartition
 from tidegate.errors import TidegateError
-from tidegate.kafka_admin.jumps import read_bounds, read_spans
+from tidegate.kafka_admin.jumps import read_bounds
 from tidegate.mapping_store import read_mappings
 from tidegate.sensors import Doubt
 from tidegate_admin.cluster.stream_selection import StreamSelection
@@ -24,6 +24,7 @@ from tidegate_alarms.history import new_engine, replay
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.plan import TEXT_CHARS_MAX
 from tidegate_alarms.reconciliation import closures, reopenings
+from tidegate_alarms.routing import routing_gaps
 from tidegate_alarms.settings import AlarmSettings
 from tidegate_alarms.snapshot import SNAPSHOT_FORMAT, Snapshot, decode_snapshot
 
@@ -33,6 +34,7 @@ SNAPSHOT_BYTES_PER_S: Final = 5_000
 """A large snapshot is saved less often, and a new active instance then reads more events again."""
 LIMITS: Final = ConsumerLimits(partition_fetch_bytes_max=1024 * 1024)
 _DOUBTS_MAX: Final = 100
+_ROUTING_HINT: Final = "Check sites and labels in the [[notify]] tables."
 
 
 class Evaluation:
@@ -45,8 +47,6 @@ class Evaluation:
         """It is set once the rules are being applied."""
         self._cluster, self._settings, self._journal = cluster, settings, journal
         self._digest = ""
-        self._unread: dict[StreamPartition, int] = {}
-        """The end offsets from when this instance became active, until it has reached them."""
         self._offsets: dict[StreamPartition, int] = {}
         self._checkpoints: dict[StreamPartition, str] = {}
         self._consumer: Consumer | None = None
@@ -95,8 +95,12 @@ class Evaluation:
         if (lag_s := self.lag_s) is not None and lag_s <= LAG_S_MAX:  # otherwise no site is to blame
             yield from self._sites.stalls(wall_ms())
         for site in self.engine.full_sites:
-            text = f"Some sensors of {site} are not watched. Raise series_max, or narrow the rules' topics and fields."
-            yield Problem(f"alarms:{site} too many series", text, site)
+            text, rules = f"Some sensors of {site} are not watched.", self.engine.rules_at(site)
+            hint = "Raise series_max, or narrow the rules' topics and fields."
+            yield Problem(f"alarms:{site} too many series", text, site, rules=rules, hint=hint)
+        labels = {site: self._sites.labels.get(site, {}) for site in self._sites.known}
+        for key, text in routing_gaps(self._settings.notify, labels, self.engine.has_sensors):
+            yield Problem(f"alarms: {key}", text, rules=self.engine.rules_at(), hint=_ROUTING_HINT)
         doubted: dict[tuple[str, str], tuple[str, Doubt]] = {}
         for site, topic, doubt in self.engine.doubts(recent_only=True):  # one mapping settles a topic at all sites
             doubted.setdefault((topic, doubt.kind), (site, doubt))
@@ -111,7 +115,7 @@ class Evaluation:
             yield Problem("alarms: mappings", f"The alarm service does not have all mappings: {problem}")
         if missed := self._consumer.expired_events + self._consumer.skipped_events:
             text = f"The alarm service has missed {missed:,} expired or damaged events. Restart it to dismiss this."
-            yield Problem("alarms: missed events", text)
+            yield Problem("alarms: missed events", text, rules=self.engine.rules_at())
 
     async def _resume(self, streams: tuple[str, ...]) -> None:
         """Load the snapshot. New rules learn their sensors from recent events, and raise only what is still wrong."""
@@ -151,8 +155,6 @@ class Evaluation:
 
     async def _consume(self, streams: StreamSelection) -> None:
         """Return when a stream is created or deleted, or a site has got more rules."""
-        starts, ends, _ = await read_spans(self._cluster.admin, await self._cluster.partitions(streams.names))
-        self._unread = {one: end for one, end in ends.items() if end > starts.get(one, end)}
         async with self._cluster.consumer(
             *streams.names,
             on_assign=lambda assigned: {one: self._checkpoints[one] for one in assigned if one in self._checkpoints},
@@ -206,8 +208,7 @@ class Evaluation:
 
     async def _reconcile(self) -> None:
         ledger, sites = self._journal.ledger, self._sites
-        self._unread = {one: end for one, end in self._unread.items() if self._offsets.get(one, 0) < end}
-        if not self._unread and (reopened := list(reopenings(self.engine, ledger, sites.known))):
+        if self.lag_s is not None and (reopened := list(reopenings(self.engine, ledger, sites.known))):
             self.engine.changes += reopened
             self._save_at_s = 0.0
             await self._publish()

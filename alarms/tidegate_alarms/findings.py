@@ -105,7 +105,7 @@ def _raise(problem: Problem, seen_ms: int, now_ms: int) -> Alarm:
         field=problem.key,
         began_ms=min(problem.since_ms or now_ms, seen_ms),
         raised_ms=now_ms,
-        unapplied_rules=problem.rules,
+        unapplied_rules=problem.rules[:_RULES_MAX],
     )
 
 
@@ -136,7 +136,13 @@ def problems_in(snapshot: Snapshot, alerts: Sequence[Alert], own: Iterable[Probl
 
 
 def with_unwatched(alarm: Alarm, engine: Engine) -> Alarm:
-    """Add a site's sensors and rules to the raise of its outage, or of its stall."""
+    """Add a site's sensors and rules to the raise of its outage, or of its stall. A bridge's concerns all rules."""
+    if (
+        alarm.state == "raised"
+        and alarm.field.startswith("bridge:")
+        and alarm.field.endswith((causes.NO_BRIDGE.kind, causes.BRIDGE_GONE.kind))
+    ):
+        return alarm.model_copy(update={"unapplied_rules": engine.rules_at()[:_RULES_MAX]})
     kind = alarm.field.removeprefix(f"edge:{alarm.site} ")
     if alarm.state != "raised" or kind not in (causes.OFFLINE.kind, causes.HEARS_NO_BRIDGE.kind, STALLED):
         return alarm

@@ -16,6 +16,7 @@ from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandl
 import structlog
 
 from tidegate.errors import UnreachableError
+from tidegate_alarms.diagnosis import connection_failure
 
 TIMEOUT_S: Final = 10.0
 RETRY_S: Final = 10.0
@@ -81,10 +82,4 @@ def _is_http(url: str) -> bool:
 
 
 def _cause(error: object) -> str:
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return f"This machine does not trust its certificate: {error.verify_message.partition(',')[0]}."
-    if isinstance(error, TimeoutError):
-        return f"It did not answer within {TIMEOUT_S:.0f} s."
-    if isinstance(error, OSError) and error.strerror:
-        return f"The connection failed: {error.strerror}."
-    return "It gave no valid HTTP response."
+    return connection_failure(error).reason if isinstance(error, OSError) else "It gave no valid HTTP response."

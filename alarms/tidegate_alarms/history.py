@@ -13,7 +13,8 @@ from tidegate.kafka_admin.jumps import read_spans
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.engine import Engine
-from tidegate_alarms.rules import duration_ms
+from tidegate_alarms.notify import Notify
+from tidegate_alarms.rules import Rule, duration_ms
 from tidegate_alarms.settings import AlarmSettings
 from tidegate_alarms.sites import Sites
 from tidegate_wire.kafka.offset_jumps import offset_before
@@ -58,7 +59,8 @@ def new_engine(cluster: Cluster, settings: AlarmSettings) -> tuple[Engine, Sites
         series_max=settings.series_max,
         status_after_ms=duration_ms(settings.status_after),
     )
-    return engine, Sites(cluster.admin, engine, needs_labels=any(rule.labels for rule in settings.alarm))
+    tables: list[Rule | Notify] = [*settings.alarm, *settings.notify]
+    return engine, Sites(cluster.admin, engine, needs_labels=any(one.labels for one in tables))
 
 
 async def try_rules(settings: AlarmSettings, since: datetime) -> Trial:

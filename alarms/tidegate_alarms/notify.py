@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from fnmatch import fnmatchcase
 from functools import cached_property
-from typing import Any, Self
+from typing import Self
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator, model_validator
 
-from tidegate.errors import ConfigError
-from tidegate_admin.sites.labels import Selector
 from tidegate_alarms.alertmanager import is_alertmanager
 from tidegate_alarms.recipients import recipients_of
-from tidegate_alarms.rules import Duration, Texts
+from tidegate_alarms.rules import Duration, LabelTable, Texts, sites_with
 from tidegate_runtime.desired.scope import Labels, Match
 
 
@@ -31,7 +29,7 @@ class Notify(BaseModel):
     sites: Texts = Field(
         default=("*",), min_length=1, description="The sites whose alarms it gets. * matches any text."
     )
-    labels: dict[str, Any] = Field(
+    labels: LabelTable = Field(
         default={}, examples=[{"region": "north"}], description="The labels that those sites must have."
     )
     remind_every: Duration | None = Field(
@@ -47,7 +45,7 @@ class Notify(BaseModel):
 
     @cached_property
     def _sites(self) -> Match:
-        return Match(frozenset(self.sites), Selector.from_table(self.labels).values if self.labels else {})
+        return sites_with(self.sites, self.labels)
 
     @property
     def has_all_sites(self) -> bool:
@@ -67,16 +65,6 @@ class Notify(BaseModel):
     def _check_url(cls, url: SecretStr) -> SecretStr:
         recipients_of(url.get_secret_value())
         return url
-
-    @field_validator("labels")
-    @classmethod
-    def _check_labels(cls, labels: dict[str, Any]) -> dict[str, Any]:
-        try:
-            if labels:
-                Selector.from_table(labels)
-        except ConfigError as error:
-            raise ValueError(str(error)) from error
-        return labels
 
     @model_validator(mode="after")
     def _check_reminders(self) -> Self:

@@ -61,7 +61,7 @@ def recipients_of(url: str) -> list[Recipient]:
 
 
 def _options(url: str) -> dict[str, Any]:
-    if not (options := url_to_dict(url)):
+    if not (options := url_to_dict(url)):  # type: ignore[no-untyped-call]
         return {}
     defaults: dict[str, Any] = {"cto": _CONNECT_S, "rto": ANSWER_S}
     if options["schema"].startswith("mailto"):
@@ -109,7 +109,7 @@ def _addresses(given: str | list[str]) -> list[str]:
     """Return the mail addresses, and also the words between them, which Apprise skips without a warning."""
     found = []
     for text in [given] if isinstance(given, str) else given:
-        addresses, rest = parse_emails(text), text
+        addresses, rest = parse_emails(text), text  # type: ignore[no-untyped-call]
         for address in addresses:
             rest = rest.replace(address, ",", 1)
         found += addresses + [one.strip() for one in re.split("[,;]", rest) if re.search(r"\w", one)]

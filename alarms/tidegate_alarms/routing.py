@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_alarms.notify import Notify
+from tidegate_alarms.wording import listing
 from tidegate_runtime.desired.scope import Labels
 
 
@@ -27,6 +28,21 @@ class Route(NamedTuple):
         """Like `wants`, for the notice that the service can't work. If nobody asks for it, everybody gets it."""
         is_unclaimed = alarm.rule == STATUS_RULE and not any(one.wants(STATUS_RULE) for one in self.tables)
         return is_unclaimed or self.wants(alarm, labels)
+
+
+def routing_gaps(
+    tables: Sequence[Notify], sites: Mapping[str, Labels], has_sensors: Callable[[str], bool]
+) -> Iterator[tuple[str, str]]:
+    """Yield a key and a text for each sign of a typo in `sites` or `labels`, which would keep alarms from somebody."""
+    for number, table in enumerate(tables, 1):
+        if sites and not any(table.has_site(*site) for site in sites.items()):
+            yield f"destination {number} matches no site", f"Destination {number} gets the alarms of no site."
+    if tables and not any(table.has_all_sites for table in tables):
+        left = sorted(
+            site for site in filter(has_sensors, sites) if not any(one.has_site(site, sites[site]) for one in tables)
+        )
+        if left:
+            yield "sites without a destination", f"No destination gets the alarms of {listing(left[:10], len(left))}."
 
 
 def _rank(table: Notify, alarm: Alarm, labels: Labels) -> int | None:

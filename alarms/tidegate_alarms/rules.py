@@ -7,7 +7,7 @@ from functools import cached_property
 from math import inf
 from typing import Annotated, Any, Final, Self
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
+from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
 from tidegate.alarms import STATUS_RULE
 from tidegate.errors import ConfigError
@@ -43,6 +43,20 @@ def _checked_duration(given: object) -> object:
     )
 
 
+def sites_with(names: tuple[str, ...], labels: dict[str, Any]) -> Match:
+    """Return the sites that the settings `sites` and `labels` choose."""
+    return Match(frozenset(names), Selector.from_table(labels).values if labels else {})
+
+
+def _checked_labels(labels: dict[str, Any]) -> dict[str, Any]:
+    try:
+        sites_with((), labels)
+    except ConfigError as error:
+        raise ValueError(str(error)) from error
+    return labels
+
+
+LabelTable = Annotated[dict[str, Any], AfterValidator(_checked_labels)]
 Duration = Annotated[str, BeforeValidator(_checked_duration)]
 Texts = Annotated[tuple[str, ...], BeforeValidator(lambda given: [given] if isinstance(given, str) else given)]
 
@@ -86,7 +100,7 @@ class Rule(BaseModel):
         default=None, examples=["2m"], description="How long the value must be normal again. Unset: at once."
     )
     sites: Texts = Field(default=("*",), description="The sites' names, in which * matches any text.")
-    labels: dict[str, Any] = Field(
+    labels: LabelTable = Field(
         default={}, examples=[{"region": "north"}], description="The labels that a site must have."
     )
     per_client: bool | None = Field(
@@ -130,7 +144,7 @@ class Rule(BaseModel):
 
     @cached_property
     def _sites(self) -> Match:
-        return Match(frozenset(self.sites), Selector.from_table(self.labels).values if self.labels else {})
+        return sites_with(self.sites, self.labels)
 
     def has_site(self, site: str, labels: Labels) -> bool:
         """Whether the rule applies at this site."""
@@ -182,16 +196,6 @@ class Rule(BaseModel):
         for text in [given] if isinstance(given, str) else given:
             checked_topic_filter(text)
         return given
-
-    @field_validator("labels")
-    @classmethod
-    def _check_labels(cls, labels: dict[str, Any]) -> dict[str, Any]:
-        try:
-            if labels:
-                Selector.from_table(labels)
-        except ConfigError as error:
-            raise ValueError(str(error)) from error
-        return labels
 
     @model_validator(mode="after")
     def _check_condition(self) -> Self:

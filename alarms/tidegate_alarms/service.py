@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from typing import Final
-from zoneinfo import ZoneInfo
 
 import structlog
 
@@ -74,7 +73,7 @@ class Service:
 
     def __init__(self, settings: AlarmSettings) -> None:
         self._settings, self._cluster = settings, Cluster(settings)
-        self._notifiers = notifiers_of(settings.notify, ZoneInfo(settings.time_zone))
+        self._notifiers = notifiers_of(settings.notify, settings.zone)
         self._problems = Problems(duration_ms(settings.status_after))
         self._active: tuple[Journal, Evaluation] | None = None
         self._was_open: dict[str, Alarm] = {}
@@ -206,6 +205,7 @@ class Service:
         while True:
             while self._notices[notifier]:
                 await notifier.send([self._notices[notifier].popleft()])
+            await notifier.send([])  # an Alertmanager that has restarted needs an open notice again
             await asyncio.sleep(1.0)
 
     def _is_well(self) -> bool:

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
+from datetime import UTC, tzinfo
 from typing import Self
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from pydantic import Field, SecretStr, field_validator, model_validator
 
 from tidegate.alarms import STATUS_RULE
+from tidegate.errors import ConfigError
 from tidegate_admin.settings.reader_settings import ALL_STREAMS, ReaderSettings
 from tidegate_admin.sites.labels import nearest
 from tidegate_alarms.heartbeat import Heartbeat
@@ -26,7 +29,7 @@ class AlarmSettings(ReaderSettings):
     )
     status_after: Duration = Field(
         default="5m",
-        description="A problem that `tidegate status` finds becomes an alarm once it has lasted this long.",
+        description="A failed probe, or what `tidegate status` finds, becomes an alarm once it has lasted this long.",
     )
     forget_after: Duration = Field(
         default="30d", description="A sensor that is silent this long, beyond its rules' times, has its alarms closed."
@@ -45,6 +48,11 @@ class AlarmSettings(ReaderSettings):
     notify: tuple[Notify, ...] = Field(default=(), max_length=100, description="Where notifications go.")
 
     @property
+    def zone(self) -> tzinfo:
+        """The setting `time_zone`."""
+        return zone_named(self.time_zone)
+
+    @property
     def may_match_sparkplug(self) -> bool:
         """Whether the service must follow Sparkplug B births, which costs time for every event."""
         return any(rule.topic.startswith(("spBv1.0/", "+", "#")) for rule in self.alarm)
@@ -53,9 +61,10 @@ class AlarmSettings(ReaderSettings):
     @classmethod
     def _check_zone(cls, name: str) -> str:
         try:
-            return name if name == "UTC" else ZoneInfo(name).key  # UTC needs no zone database
-        except (ZoneInfoNotFoundError, ValueError, OSError):
+            zone_named(name)
+        except ConfigError:
             raise ValueError(f"{name!r} is not a time zone, such as Europe/Berlin or UTC") from None
+        return name
 
     @field_validator("heartbeat_url")
     @classmethod
@@ -84,3 +93,10 @@ class AlarmSettings(ReaderSettings):
                     f"[[notify]] names the rule {pattern!r}, which does not exist{nearest(pattern, names)}"
                 )
         return self
+
+
+def zone_named(name: str) -> tzinfo:
+    """Return a time zone. Raises `ConfigError`."""
+    with suppress(ZoneInfoNotFoundError, ValueError, OSError):
+        return UTC if name == "UTC" else ZoneInfo(name)
+    raise ConfigError(f"this machine knows no time zone {name!r}", hint="install tzdata, or give --time-zone UTC")

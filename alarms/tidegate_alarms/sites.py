@@ -76,7 +76,7 @@ class Sites:
 
     async def read_reports(self) -> None:
         """Take the new status reports."""
-        removed = set()
+        removed, has_labels = set(), False
         async for record in self._reports.read_on():
             site = (record.key or b"").decode(errors="replace")
             if record.value is None:
@@ -85,6 +85,9 @@ class Sites:
                 self._online.pop(site, None)
                 self._processes.pop(site, None)
                 continue
+            if site not in self.known and not has_labels:  # otherwise a site that joins would cause a replay
+                await self.read_labels()
+                has_labels = True
             with suppress(UplinkMessageError):
                 self.take_report(site, StatusReport.decode(record.value, with_devices=False), record.timestamp_ms)
         for site in removed - self.known:
@@ -135,7 +138,7 @@ class Sites:
     def record_of(self, change: Change, now_ms: int) -> Alarm:
         """Add what the site's reports say about a raise or a clear. A silence is the alarm without a value."""
         alarm = change.alarm
-        doubt = _FILTERED if alarm.value is None and alarm.site in self._filtering else ""
+        doubt = _FILTERED if alarm.value is None and not alarm.unapplied_rules and alarm.site in self._filtering else ""
         return alarm.model_copy(update={"late": self._is_late(change, now_ms), "text": alarm.text + doubt})
 
     def _is_late(self, change: Change, now_ms: int) -> bool:

@@ -29,7 +29,7 @@ def test_only_the_machines_cas_are_trusted(tmp_path, monkeypatch):
     identity, tls = Authority(tmp_path / "ca").identity("monitor"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(identity.certificate, identity.key)
     with push_monitor(tls) as monitor:
-        with pytest.raises(UnreachableError, match="does not trust its certificate"):
+        with pytest.raises(UnreachableError, match="certificate is not trusted"):
             Heartbeat(monitor.url).call()
         monkeypatch.setenv("SSL_CERT_FILE", str(identity.authorities))
         Heartbeat(monitor.url).call()

@@ -9,7 +9,7 @@ from tidegate_alarms.mutes import Mute
 from tidegate_alarms.notify import Notify
 from tidegate_alarms.outbox import Entry, Outbox
 from tidegate_alarms.pacing import Failure, Fault, Limits
-from tidegate_alarms.routing import Route
+from tidegate_alarms.routing import Route, routing_gaps
 from tidegate_alarms.succession import Traits, predecessors
 
 WEBHOOK = Limits(records_max=100, messages_per_hour_max=3600, carries_records=True)
@@ -190,3 +190,16 @@ def test_changed_urls_are_recognised_also_in_another_order():
         "A": Traits(kind="hook", host="1", path="y", table=3),
     }
     assert predecessors(current, stored) == {"A": "a", "B": "b"}
+
+
+def test_a_typo_in_the_sites_of_a_destination_is_reported():
+    def gaps(*choices):
+        tables = [Notify(url="http://127.0.0.1/", **choice) for choice in choices]
+        sites = {"shop-1": {"region": "north"}, "shop-2": {}, "office": {}}
+        return [text for _, text in routing_gaps(tables, sites, lambda site: site != "office")]
+
+    assert gaps({"labels": {"region": "north"}}, {"sites": "shop-2"}) == gaps({"sites": "shop-2"}, {}) == gaps() == []
+    assert gaps({"labels": {"region": "nort"}}, {"sites": "shop-2"}) == [
+        "Destination 1 gets the alarms of no site.",
+        "No destination gets the alarms of shop-1.",
+    ]

@@ -80,22 +80,25 @@ def _make(act: Callable[..., None], help_text: str, since: str | None, component
 
 
 def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
-    from tidegate_alarms.control import zone_named
     from tidegate_alarms.history import try_rules
+    from tidegate_alarms.wording import local_time
 
     if not (settings := _settings(call)).alarm:
         raise ConfigError("there is no rule to try", hint="give --config a file with [[alarm]] tables")
     engine, events, unjudged = asyncio.run(try_rules(settings, _time(since)))
     alarms = {change.alarm.id: change.alarm for change in engine.changes}.values()
-    zone = zone_named(settings.time_zone)
+    zone = settings.zone
     _print(alarms, zone, as_json=as_json)
     raised = Counter(alarm.rule for alarm in alarms)
+    failed = Counter(rule for alarm in alarms for rule in alarm.unapplied_rules)
     watched = Counter(rule.name for series in engine.series() for rule in series.plan.rules)
     say(f"Read {number_of(events, 'events')}.")
     for rule in settings.alarm:
-        say(f"{rule.name}: {number_of(raised[rule.name], 'alarms')} from {number_of(watched[rule.name], 'sensors')}")
+        counts = f"{number_of(raised[rule.name], 'alarms')} from {number_of(watched[rule.name], 'sensors')}"
+        gaps = f", and {number_of(failed[rule.name], 'periods')} without a usable value" if failed[rule.name] else ""
+        say(f"{rule.name}: {counts}{gaps}")
     for site, from_ms, to_ms, is_online in unjudged:
-        period = " to ".join(f"{datetime.fromtimestamp(one / 1000, zone):%F %T %Z}" for one in (from_ms, to_ms))
+        period = " to ".join(local_time(one, zone) for one in (from_ms, to_ms))
         reason = "has not confirmed that all of its events have arrived" if is_online else "is offline"
         say(f"warning: could not judge {site} from {period}, because it {reason}. Alarms may be missing.")
     for site, topic, doubt in engine.doubts(recent_only=False):
@@ -110,7 +113,7 @@ def _test(call: ComponentCall) -> None:
     from tidegate_alarms.heartbeat import Heartbeat
     from tidegate_alarms.notifier import notifiers_of
 
-    notifiers = notifiers_of((settings := _settings(call)).notify)
+    notifiers = notifiers_of((settings := _settings(call)).notify, settings.zone)
     if not notifiers and not settings.heartbeat_url:
         raise ConfigError("there is no destination to test", hint="give --config a file with [[notify]] tables")
     failures = []
