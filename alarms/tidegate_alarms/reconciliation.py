@@ -11,21 +11,21 @@ from tidegate_alarms.ledger import Ledger
 
 
 def closures(engine: Engine, ledger: Ledger, sites: Container[str], complete_ms: Mapping[str, int]) -> list[Alarm]:
-    """Close the open alarms that no series has, unless the events that are read again may still raise them.
+    """Close the open alarms that no series has raised, unless the events that are read again may still raise them.
 
     The ledger must have all of the engine's changes. `sites` are those that exist.
     """
     dropped, engine.dropped = engine.dropped, {}
     alarms = [alarm for alarm in ledger.open.values() if alarm.rule != STATUS_RULE or alarm.topic]
     troubled = (one for one in (engine.series() if alarms else ()) if one.episodes or one.gap)
-    held = {episode.id for one in troubled for episode in one.all_episodes()}
+    held = {episode.id: episode for one in troubled for episode in one.all_episodes()}
     rules, closed = {rule.name for rule in engine.rules}, []
     for alarm in alarms:
-        if alarm.id in held:
+        if alarm.id in held and held[alarm.id].raised_ms is not None:
             continue
         if rules.isdisjoint(alarm.unapplied_rules or [alarm.rule]):
             reason = "its rule was removed"
-        elif alarm.id in dropped:
+        elif alarm.id in dropped and alarm.id not in held:
             reason = dropped[alarm.id]
         elif alarm.site not in sites:
             reason = "its site was removed"

@@ -4,6 +4,7 @@ import pytest
 
 from tests.alarms.rig import SILENT, WARM, Rig, at
 from tidegate_alarms.mutes import Retirement
+from tidegate_alarms.reconciliation import closures
 
 
 def warm_and_silent(*rules):
@@ -88,3 +89,15 @@ def test_a_forgotten_sensor_is_closed_with_the_reason():
     rig = warm_and_silent(WARM, SILENT)
     rig.advance(200_000)
     assert (rig.open(), set(rig.closed)) == ([], {"its sensor has been silent for longer than forget_after"})
+
+
+def test_a_longer_for_closes_an_alarm_that_was_raised_after_the_snapshot():
+    rig = Rig(WARM)
+    rig.send(0, -9)
+    saved = rig.save()
+    rig.advance(10)
+    assert rig.open() == ["warm"]
+    rig.restart(WARM | {"for": "2h"}, saved=saved)
+    assert rig.open() == ["warm"]
+    rig.advance(11)
+    assert [one.rule for one in closures(rig.engine, rig.ledger, {"shop"}, {"shop": at(11)})] == ["warm"]
