@@ -6,6 +6,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 _KEPT_MAX: Final = 32
+_REPORT_MS: Final = 60_000
+"""An edge that is online gives a sign of life within this time."""
 _FRESH_STARTS_MAX: Final = 2
 """Later restarts only pause the count, so that a nightly reboot can't hide a dead sensor."""
 
@@ -17,14 +19,18 @@ class Uptime:
     alive_ms: int = 0
     """The last time at which it is known to have run."""
     pauses: list[tuple[int, int]] = field(default_factory=list)
-    """The recent periods without such evidence."""
+    """The recent periods without such evidence. A short one stays only if it is the last, or contains a start."""
     starts_ms: list[int] = field(default_factory=list)
 
     def note_alive(self, time_ms: int, pause_ms_min: float) -> None:
         """Take the time of an event, or of the site's progress."""
         if time_ms <= self.alive_ms:
             return
-        if self.alive_ms and time_ms - self.alive_ms > pause_ms_min:
+        pause_ms = time_ms - self.alive_ms
+        if (pause_ms > pause_ms_min or pause_ms > _REPORT_MS) and self.alive_ms:
+            for a, b in self.pauses[-1:]:
+                if b - a <= pause_ms_min and not any(a < start <= b for start in self.starts_ms):
+                    self.pauses.pop()
             self.pauses = [*self.pauses[-_KEPT_MAX:], (self.alive_ms, time_ms)]
         self.alive_ms = time_ms
 

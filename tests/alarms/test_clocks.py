@@ -73,3 +73,17 @@ def test_a_door_whose_clock_steps_back_as_it_opens_is_not_taken_for_history():
     rig.send(1, "open", time=at(-60))
     rig.advance(11)
     assert rig.alarms() == [(1, 11, None)]
+
+
+@pytest.mark.parametrize("is_report_first", [True, False])
+def test_a_short_power_cut_is_no_silence(is_report_first):
+    rig = Rig(SILENT)
+    rig.send(0, -20)
+    rig.advance(27)
+    if is_report_first:
+        rig.engine.note_start("shop", at(32))
+    rig.send(33, 1, topic="other")
+    rig.engine.note_start("shop", at(32))
+    for minute in range(35, 70, 2):
+        rig.advance(minute)
+    assert rig.alarms() == [(0, 62, None)]
