@@ -42,6 +42,8 @@ class Arrival(NamedTuple):
         """Return the true time, given the sensor's last event. Return None for a replay or an overtaken event."""
         passed_ms, latest_ms = self.position[0] - position[0], self.now_ms + SKEW_MS_MAX
         is_new_edge = arrived_ms < self.position[0] <= latest_ms < position[0]  # the old one's clock was far ahead
+        if self.time_ms != self.position[0]:  # the edge knows the error of its clock
+            is_new_edge = arrived_ms + TOLERANCE_MS < self.time_ms <= latest_ms
         if passed_ms <= 0 and self.position[1] <= position[1] and not is_new_edge:
             return None
         earliest_ms = max(arrived_ms, self.complete_ms)

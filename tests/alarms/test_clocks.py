@@ -87,3 +87,11 @@ def test_a_short_power_cut_is_no_silence(is_report_first):
     for minute in range(35, 70, 2):
         rig.advance(minute)
     assert rig.alarms() == [(0, 62, None)]
+
+
+def test_a_replaced_edge_whose_clock_is_slow_is_not_taken_for_a_replay():
+    rig = Rig(WARM)
+    rig.send(0, -20, sequence=1000)
+    for minute in (60, 70):
+        rig.send(minute, -9, received=at(minute - 600), headers={"edge-clock": "-36000000"})
+    assert rig.alarms() == [(60, 70, None)]
