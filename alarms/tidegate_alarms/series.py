@@ -243,7 +243,8 @@ class Series:
 
     def _note_habit(self, raw: Raw) -> None:
         # A state that comes back unchanged may be an event, such as the press of a button.
-        is_repeat = raw == self.raw and not (self.gap and self.plan.states)
+        # After an unusable value, the old number is a change.
+        is_repeat = raw == self.raw and not (self.gap and (self.plan.states or self.gap.why != MISSING))
         self.skips = self.skips * 9 // 10
         if self.gap:
             self.habit, self.skips = self.gap.lesson(self.habit, self.skips, has_changed=not is_repeat)
@@ -354,7 +355,7 @@ class Series:
     def _dead_at_ms(self, uptime: Uptime) -> float:
         """When a sensor that used to send regularly is reported, although no rule has `silent_for`."""
         is_covered = self.gap and (self.gap.episode.due_ms or self.gap.episode.raised_ms)
-        if is_covered or not self.plan.reports_silence or self.habit < HABIT_MAX:
+        if is_covered or not self.plan.reports_silence or (self.habit < HABIT_MAX and not self.plan.is_required):
             return inf
         return uptime.silent_at_ms(self.arrived_ms, max(SILENT_MS_MIN, 2 * self.pause_ms))
 

@@ -126,3 +126,17 @@ def test_deleting_a_retained_message_is_no_sign_of_life():
         rig.send(minute, b"", topic=topic, headers={"mqtt-retain": "1"})
     rig.advance(99)
     assert rig.alarms() == [(0, 30, None)]
+
+
+def test_the_old_number_after_a_failure_does_not_make_a_device_regular():
+    rig = Rig(WARM)
+    for minute, payload in enumerate([-20, {"celsius": None}, -20, *({"watts": watts} for watts in range(90))]):
+        rig.send(minute, payload)
+    assert rig.alarms() == []
+
+
+def test_field_required_reports_a_dead_sensor_that_has_never_repeated_a_number():
+    rig = Rig(WARM | {"field_required": True})
+    rig.send(0, -20)
+    rig.advance(2000)
+    assert rig.alarms() == [(0, 1440, None)]
