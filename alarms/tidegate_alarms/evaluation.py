@@ -143,6 +143,7 @@ class Evaluation:
             await asyncio.sleep(0)
         if before is None:
             self._offsets, self._checkpoints = recent.offsets, recent.checkpoints
+        self._save_at_s = 0.0  # a successor would replay other events, and give these alarms other ids
         self._raise_all()
 
     def _digest_of_rules(self) -> str:
@@ -199,6 +200,8 @@ class Evaluation:
         self._offsets |= consumer.next_offsets
         self._checkpoints |= consumer.checkpoints
         if time.monotonic() >= self._save_at_s:
+            if not self.engine.needs_replay:  # a site may have lost a label, and may get it back before the next start
+                self._digest = self._digest_of_rules()
             positions = [(one, self._offsets[one], text) for one, text in self._checkpoints.items()]
             text = SNAPSHOT_FORMAT.dump_json(Snapshot(1, self._digest, positions, self.engine.state()))
             content = await asyncio.to_thread(zlib.compress, text, 3)
