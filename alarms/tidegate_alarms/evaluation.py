@@ -135,7 +135,9 @@ class Evaluation:
 
     async def _replay(self, streams: tuple[str, ...], before: Mapping[StreamPartition, int] | None) -> None:
         self.engine.needs_replay, self._digest = False, self._digest_of_rules()
-        recent = await replay(self._cluster, self._settings, streams, before=before)
+        recent = await replay(
+            self._cluster, self._settings, streams, before=before, retirements=self._journal.retirements
+        )
         for series in recent.engine.series():
             series.silences = ()
         for name, state in recent.engine.state().items():

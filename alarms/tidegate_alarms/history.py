@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import aclosing
 from datetime import datetime
 from typing import Final, NamedTuple
@@ -13,6 +13,7 @@ from tidegate.kafka_admin.jumps import read_spans
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.engine import Engine
+from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.notify import Notify
 from tidegate_alarms.rules import Rule, duration_ms
 from tidegate_alarms.settings import AlarmSettings
@@ -109,6 +110,7 @@ async def replay(
     *,
     since: datetime | None = None,
     before: Mapping[StreamPartition, int] | None = None,
+    retirements: Iterable[Retirement] = (),
 ) -> Replay:
     """Read the events since a time, or else the most recent ones. With `before`, leave out those from these offsets on.
 
@@ -116,6 +118,7 @@ async def replay(
         TidegateError: the core does not answer, or refuses.
     """
     engine, sites = new_engine(cluster, settings)
+    engine.retire(retirements)
     await sites.read_labels()
     await sites.read_reports()
     starts = {} if since else await _recent_offsets(cluster, streams, before or {})
