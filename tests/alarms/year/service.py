@@ -1,0 +1,164 @@
+"""Runs the service's sans-IO classes in a world, wired as in `evaluation.py`. Lists stand for the streams."""
+
+from collections import deque
+from heapq import merge
+from operator import itemgetter
+
+from tests.alarms.year.world import DAY, MINUTE, START, UNUSABLE, during
+from tests.sdk.sensor_events import mappings_of
+from tidegate import Event
+from tidegate_alarms.engine import Engine
+from tidegate_alarms.episodes import Change
+from tidegate_alarms.ledger import Ledger
+from tidegate_alarms.mutes import Retirement
+from tidegate_alarms.reconciliation import closures, reopenings
+from tidegate_alarms.rules import Rule
+from tidegate_alarms.snapshot import SNAPSHOT_FORMAT, Snapshot
+
+MAPPINGS = mappings_of(topic="freezers/0", fields=[{"name": "celsius", "min": -60, "max": 60}])
+RECENT = 5 * DAY // 4
+"""The events of this time stand for the last million, from which a new rule learns."""
+
+
+def payload_of(freezer, message, number):
+    if message.reading in ("will", "deletion"):
+        return (b"offline", {"mqtt-will": "1"}) if message.reading == "will" else (b"", {"mqtt-retain": "1"})
+    members = [f'"watts": {100 + number % 50}']
+    if message.reading not in ("no field", "unchanged"):
+        members.append(UNUSABLE.get(message.reading) or f'"celsius": {message.reading}')
+    if freezer.kind == "with a clock":
+        members.append(f'"ts": {message.measured + message.clock_error}')
+    return "{" + ", ".join(members) + "}", {}
+
+
+def events_of(world):
+    """Yield each event after the time at which it reaches the core."""
+
+    def sent_by(freezer):
+        for number, message in enumerate(freezer.messages):
+            yield freezer.shop.forwarded(message.received), message.received, freezer, message, number
+
+    merged = merge(*map(sent_by, world.freezers), key=itemgetter(0, 1))
+    for sequence, (forwarded, received, freezer, message, number) in enumerate(merged, 1):
+        payload, headers = payload_of(freezer, message, number)
+        if wrong := during(freezer.shop.wrong_clocks, received):
+            headers["edge-clock"] = str(wrong.error)
+        event = Event.of(
+            payload,
+            topic=freezer.topic,
+            edge=freezer.shop.name,
+            device=freezer.topic.replace("s/", "-"),
+            received=received + (wrong.error if wrong else 0),
+            sequence=sequence,
+            headers=headers,
+            mappings=MAPPINGS,
+        )
+        yield forwarded, event
+
+
+def rule_of(name, keys):
+    times = {key: f"{keys[key] // MINUTE}m" for key in ("for", "silent_for") if key in keys}
+    return Rule.model_validate({"name": name, "topic": "freezers/+"} | keys | times)
+
+
+class Service:
+    def __init__(self, world):
+        self.records, self._world, self.ledger, self._tick = [], world, Ledger(), world.ticks[0]
+        self._events, self._stream = events_of(world), deque()
+        self._next = next(self._events)
+        self._engine, self._complete, self._saved = self._new_engine(), {}, None
+        self._retirements = [
+            Retirement(site=one.shop.name, sensor=one.topic, time_ms=time)
+            for one in world.freezers
+            for time in one.retirements
+        ]
+
+    def run(self, tick):
+        before, self._tick = self._tick, tick
+        if tick.restarts:
+            self._resume()
+        elif tick.labels is not before.labels:
+            self._engine.relabel(tick.labels)
+        if replays := self._engine.needs_replay:
+            self._replay(before.time)
+        for shop in self._world.shops:
+            self._report_start(self._engine, shop, before.time)
+        while self._next and self._next[0] <= tick.time:
+            forwarded, event = self._next
+            self._engine.take([event], tick.time if tick.restarts else forwarded)
+            self._stream.append(self._next)
+            self._next = next(self._events, None)
+        for shop in self._world.shops:
+            outage = during(shop.outages, tick.time)
+            self._complete[shop.name] = outage.start if outage else tick.time
+            self._engine.advance(shop.name, self._complete[shop.name])
+        self._retire(self._engine)
+        self._publish_changes()
+        # The service reconciles every five seconds, so a second round after a restart still belongs to this tick.
+        reopened = [self._reconcile() for _ in range(1 + tick.restarts)]
+        if tick.saves or tick.restarts or replays or any(reopened):
+            self._saved = tick.time, SNAPSHOT_FORMAT.dump_json(Snapshot(1, self._digest(), [], self._engine.state()))
+            while self._stream and self._stream[0][0] < tick.time - RECENT:
+                self._stream.popleft()
+
+    def _reconcile(self):
+        self._engine.changes += (reopened := list(reopenings(self._engine, self.ledger, self._tick.labels)))
+        self._publish_changes()
+        self._publish(closures(self._engine, self.ledger, self._tick.labels, self._complete))
+        return reopened
+
+    def _new_engine(self):
+        rules = [rule_of(*one) for one in self._tick.rules.items()]
+        engine = Engine(rules, forget_after_ms=30 * DAY, series_max=1_000_000)
+        engine.relabel(self._tick.labels)
+        engine.use(MAPPINGS)
+        return engine
+
+    def _report_start(self, engine, shop, since=0):
+        """A status report has only the edge's last start."""
+        starts = [one.end for one in shop.outages if since < one.end <= self._tick.time and one.kind == "power cut"]
+        if starts or not since:
+            engine.note_start(shop.name, max(starts, default=START))
+
+    def _retire(self, engine):
+        engine.retire(one for one in self._retirements if one.time_ms <= self._tick.time)
+
+    def _digest(self):
+        return repr((self._tick.rules, self._engine.choice_by_labels()))
+
+    def _resume(self):
+        position, text = self._saved
+        saved, self._engine = SNAPSHOT_FORMAT.validate_json(text), self._new_engine()
+        self._retire(self._engine)
+        self._engine.load(saved.sites)
+        if saved.rules != self._digest():
+            self._replay(position)
+        else:
+            self._raise_all()
+        for shop in self._world.shops:
+            self._report_start(self._engine, shop)
+        again = [event for time, event in self._stream if time > position]
+        self._engine.take(again, self._tick.time)
+        self._world.counts["events read again"] += len(again)
+
+    def _replay(self, position):
+        self._engine.needs_replay, recent = False, self._new_engine()
+        self._retire(recent)
+        for shop in self._world.shops:
+            self._report_start(recent, shop)
+        recent.take((event for time, event in self._stream if time <= position), self._tick.time)
+        for series in recent.series():
+            series.silences = ()
+        self._engine.load(recent.state())
+        self._raise_all()
+
+    def _raise_all(self):
+        self._engine.changes += [Change(one, one.raised_ms) for own in self._engine.series() for one in own.raised()]
+
+    def _publish_changes(self):
+        changes, self._engine.changes = self._engine.changes, []
+        self._publish(one.alarm for one in changes)
+
+    def _publish(self, alarms):
+        stamped = [one.model_copy(update={"written_ms": self._tick.time}) for one in alarms]
+        self.records += [one for one in stamped if self.ledger.apply(one)]

@@ -1,0 +1,53 @@
+"""No alarm is missed or false in a chain of shops where everything goes wrong, and every alarm is delivered."""
+
+from itertools import groupby
+
+import pytest
+
+from tests.alarms.year.oracle import Oracle
+from tests.alarms.year.recipient import FAULTS, Recipient, mutes_on
+from tests.alarms.year.service import Service
+from tests.alarms.year.world import DAY, EDITS, MINUTE, RECIPIENTS, SITE_TROUBLES, TROUBLES, World
+from tests.support.seeds import seeded
+
+KINDS = {
+    *EDITS,
+    *SITE_TROUBLES,
+    *(kind for own in TROUBLES.values() for kind in own),
+    *(f"message {outcome}" for outcome in FAULTS),
+    *(f"alarms of {rule}" for rule in ("warm", "thawing", "silent", "status")),
+    *("put back", "unchanged", "crash", "events read again", "alarms open after an edit", "muted", "sent after a mute"),
+}
+
+
+def simulate(world):
+    service, recipients = Service(world), [Recipient(world, name) for name in RECIPIENTS]
+    for day, ticks in groupby(world.ticks, lambda tick: tick.time // DAY):
+        of_day = mutes_on(world, day * DAY)
+        for tick in ticks:
+            service.run(tick)
+            mutes = [one for one in of_day if one.from_ms <= tick.time]
+            for recipient in recipients:
+                recipient.run(tick, service, mutes)
+    return service.records, {one.name: one.inbox for one in recipients}
+
+
+@pytest.mark.parametrize(
+    ("interval_minutes", "days", "calm_days"),
+    [
+        pytest.param([10, 20, 20, *[60] * 6], 16, 1, id="9 shops for 16 days"),
+        pytest.param(
+            [20, *[60] * 39], 365, 14, id="40 shops for a year", marks=[pytest.mark.long, pytest.mark.timeout(1800)]
+        ),
+    ],
+)
+def test_no_alarm_is_missed_false_or_undelivered(interval_minutes, days, calm_days):
+    world = World(seeded(), [one * MINUTE for one in interval_minutes], days, calm_days * DAY)
+    records, inboxes = simulate(world)
+    oracle = Oracle(world, records)
+    faults = [*oracle.wrong_alarms(), *oracle.wrong_messages(inboxes)]
+    counts = world.counts + oracle.counts
+    print(*(f"{number:>9,} {kind}" for kind, number in sorted(counts.items())), sep="\n")  # noqa: T201
+    assert faults == []
+    assert KINDS - counts.keys() == set()
+    assert counts["alarms with checked times, without tolerance"] > 0.8 * counts["alarms with checked times"]
