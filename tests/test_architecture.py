@@ -31,6 +31,8 @@ PACKAGES = (
 )
 
 SANS_IO = (
+    *(f"alarms/tidegate_alarms/{name}.py" for name in ("engine", "site_watch", "series", "clocks", "gaps", "health")),
+    *(f"alarms/tidegate_alarms/delivery/{name}.py" for name in ("outbox", "pacing", "routing")),
     "bridge/tidegate_bridge/errors.py",
     "bridge/tidegate_bridge/uplink/batch_checks.py",
     "bridge/tidegate_bridge/commands/ledger.py",

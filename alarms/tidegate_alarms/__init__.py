@@ -6,11 +6,15 @@
 
 These modules do no I/O:
 
-    rules.py settings.py    what the operator writes
-    series.py               when one sensor's field raises and clears alarms
-    uptime.py               when a site's edge could not hear its sensors
-    engine.py               leads each event to its series, and each site's progress to its timers
-    messages.py             words the notifications
+    settings.py rules.py    what the operator writes, with notify.py and mutes.py
+    engine.py               leads each event to its site, and site_watch.py each value to its series
+    rule_set.py plan.py     the rules of a topic and of a field, and which values they can use
+    series.py episodes.py   when one sensor's field raises and clears alarms
+    gaps.py                 when a field has lacked a usable value for too long
+    clocks.py uptime.py     the true time of a value, and when an edge could not hear its sensors
+    reconciliation.py       makes the open alarms in ledger.py those of the engine
+    health.py               whether this instance or another one applies the rules
+    messages.py             composes a notification, from wording.py and storms.py
 
 These modules talk to the cluster or to a destination:
 
@@ -19,5 +23,7 @@ These modules talk to the cluster or to a destination:
     sites.py                gives the engine the sites' labels, restarts and progress
     findings.py             turns the gateway's own problems into alarms
     journal.py              writes each raise and clear once, and saves the engine's state
-    notifier.py             sends the journal to one destination, with retries and a rate limit
+    notifier.py             sends the journal to one recipient, with the parts in delivery/
+    heartbeat.py            calls an outside monitor while all is well
+    control.py              stores the mutes and retirements of the commands
 """

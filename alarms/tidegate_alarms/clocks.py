@@ -7,12 +7,13 @@ once and has no holes. A slow clock keeps pace with the edge's, until it is corr
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
+from tidegate import Event
 from tidegate_alarms.plan import Sample
 from tidegate_wire.uplink.device_time import SKEW_MS_MAX
-from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX
+from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, HEADER_CLOCK, HEADER_RECEIVED
 
 TOLERANCE_MS: Final = CLOCK_OFFSET_MS_MAX
 """Clocks that differ by no more than this agree."""
@@ -25,12 +26,25 @@ Position = tuple[int, int]
 """The receive time and the sequence of an event."""
 
 
+def by_bridge_clock(event: Event) -> Event:
+    """Correct an event whose edge knew the error of its clock. That also lets the payload's times pass."""
+    if not (offset_ms := event.clock_offset_ms) or (received_ms := event.receive_time_ms) is None:
+        return event
+    true_ms = max(0, received_ms - offset_ms)
+    headers = [
+        (name, b"%d" % true_ms if name == HEADER_RECEIVED else value)
+        for name, value in event.headers
+        if name != HEADER_CLOCK
+    ]
+    return replace(
+        event, headers=headers, event_time_ms=true_ms if event.event_time_ms == received_ms else event.event_time_ms
+    )
+
+
 class Arrival(NamedTuple):
     """When an edge has received an event."""
 
     position: Position
-    time_ms: int
-    """The receive time, less what the edge knew its clock to be ahead."""
     complete_ms: int
     now_ms: int
     """The true time lies between the site's progress and the present."""
@@ -40,15 +54,14 @@ class Arrival(NamedTuple):
 
     def after(self, position: Position, arrived_ms: int) -> int | None:
         """Return the true time, given the sensor's last event. Return None for a replay or an overtaken event."""
-        passed_ms, latest_ms = self.position[0] - position[0], self.now_ms + SKEW_MS_MAX
-        is_new_edge = arrived_ms < self.position[0] <= latest_ms < position[0]  # the old one's clock was far ahead
-        if self.time_ms != self.position[0]:  # the edge knows the error of its clock
-            is_new_edge = arrived_ms + TOLERANCE_MS < self.time_ms <= latest_ms
+        time_ms = self.position[0]
+        passed_ms, latest_ms = time_ms - position[0], self.now_ms + SKEW_MS_MAX
+        is_new_edge = arrived_ms < time_ms <= latest_ms < position[0]  # the old one's clock was far ahead
         if passed_ms <= 0 and self.position[1] <= position[1] and not is_new_edge:
             return None
         earliest_ms = max(arrived_ms, self.complete_ms)
-        if max(earliest_ms - TOLERANCE_MS, _SET_CLOCK_MS_MIN) <= self.time_ms <= latest_ms:
-            return max(earliest_ms, self.time_ms)
+        if max(earliest_ms - TOLERANCE_MS, _SET_CLOCK_MS_MIN) <= time_ms <= latest_ms:
+            return max(earliest_ms, time_ms)
         # The edge's clock is wrong, but still measures how much time has passed.
         if arrived_ms and arrived_ms + passed_ms <= self.now_ms:
             return max(earliest_ms, arrived_ms + passed_ms)

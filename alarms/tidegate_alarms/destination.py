@@ -13,13 +13,13 @@ from apprise import NotifyFormat, NotifyType
 from apprise.plugins.custom_json import NotifyJSON
 from apprise.plugins.email import NotifyEmail
 
-from tidegate_alarms import alertmanager
 from tidegate_alarms.cluster import wall_ms
-from tidegate_alarms.diagnosis import observed
-from tidegate_alarms.outbox import Batch
-from tidegate_alarms.pacing import Failure, Fault, Limits
-from tidegate_alarms.recipients import Recipient, is_pager
-from tidegate_alarms.rendering import bytes_max_of, render, size_bytes
+from tidegate_alarms.delivery import alertmanager
+from tidegate_alarms.delivery.diagnosis import observed
+from tidegate_alarms.delivery.outbox import Batch
+from tidegate_alarms.delivery.pacing import Failure, Fault, Limits
+from tidegate_alarms.delivery.recipients import Recipient, is_pager
+from tidegate_alarms.delivery.rendering import bytes_max_of, render, size_bytes
 
 _ANSWER_S_MAX: Final = 300.0
 _UNKNOWN_CA: Final = (2, 7, 18, 19, 20, 21)

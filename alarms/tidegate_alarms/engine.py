@@ -13,7 +13,7 @@ from tidegate.sensors import Doubt
 from tidegate.values import Value, read_values
 from tidegate.values.collector import new
 from tidegate_admin.sites.labels import Labels
-from tidegate_alarms.clocks import Arrival
+from tidegate_alarms.clocks import Arrival, by_bridge_clock
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.plan import with_doubts
 from tidegate_alarms.rule_set import RuleIndex
@@ -42,17 +42,18 @@ class Engine(Shared):
 
     def take(self, events: Iterable[Event], now_ms: int) -> None:
         """Apply events. Records that no edge has written have no site, and are left out."""
-        for event in events:
+        for given in events:
+            event, is_will = given, False
+            if has_optional_headers(event):
+                if event.retained and not event.payload:
+                    continue  # somebody has deleted a retained message
+                event, is_will = by_bridge_clock(event), event.is_will
             edge, (origin, position) = event.edge, origin_and_position(event)
             if not edge or (position is None and event.receive_time_ms is None):
                 continue
             position = position or (event.receive_time_ms or 0, 0)
-            site, time_ms, is_will = self._sites.get(edge) or self._site(edge), position[0], False
-            if has_optional_headers(event):
-                if event.retained and not event.payload:
-                    continue  # somebody has deleted a retained message
-                time_ms, is_will = time_ms - (event.clock_offset_ms or 0), event.is_will
-            arrival = new(Arrival, (position, time_ms, site.complete_ms, now_ms, site.uptime.alive_ms, is_will))
+            site, time_ms = self._sites.get(edge) or self._site(edge), position[0]
+            arrival = new(Arrival, (position, site.complete_ms, now_ms, site.uptime.alive_ms, is_will))
             if time_ms <= now_ms:
                 site.uptime.note_alive(time_ms, self._pause_ms_min)
             if event.mappings is not self._mappings:

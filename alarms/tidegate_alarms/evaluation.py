@@ -17,6 +17,7 @@ from tidegate.mapping_store import read_mappings
 from tidegate.sensors import Doubt
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.delivery.routing import routing_gaps
 from tidegate_alarms.episodes import Change, alarm_id
 from tidegate_alarms.findings import Problem
 from tidegate_alarms.health import LAG_S_MAX, Lag
@@ -24,7 +25,6 @@ from tidegate_alarms.history import new_engine, replay
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.plan import TEXT_CHARS_MAX
 from tidegate_alarms.reconciliation import closures, reopenings
-from tidegate_alarms.routing import routing_gaps
 from tidegate_alarms.settings import AlarmSettings
 from tidegate_alarms.snapshot import SNAPSHOT_FORMAT, Snapshot, decode_snapshot
 

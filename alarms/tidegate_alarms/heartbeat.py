@@ -16,7 +16,7 @@ from urllib.request import HTTPHandler, HTTPSHandler, OpenerDirector, ProxyHandl
 import structlog
 
 from tidegate.errors import UnreachableError
-from tidegate_alarms.diagnosis import connection_failure
+from tidegate_alarms.delivery.diagnosis import connection_failure
 
 TIMEOUT_S: Final = 10.0
 RETRY_S: Final = 10.0

@@ -16,14 +16,14 @@ from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate.errors import UnreachableError
 from tidegate_admin.desired.label_reader import LabelReader
 from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.delivery.outbox import Batch, Entry, Outbox
+from tidegate_alarms.delivery.outbox_store import PARTITION, Saved, Slot, hand_over, reader, records_in
+from tidegate_alarms.delivery.pacing import Failure
+from tidegate_alarms.delivery.recipients import ANSWER_S, recipients_of
+from tidegate_alarms.delivery.routing import Route
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.notify import Notify
-from tidegate_alarms.outbox import Batch, Entry, Outbox
-from tidegate_alarms.outbox_store import PARTITION, Saved, Slot, hand_over, reader, records_in
-from tidegate_alarms.pacing import Failure
-from tidegate_alarms.recipients import ANSWER_S, recipients_of
-from tidegate_alarms.routing import Route
 from tidegate_alarms.rules import duration_ms
 
 _TICK_S: Final = 1.0

@@ -8,8 +8,8 @@ from typing import Self
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator, model_validator
 
-from tidegate_alarms.alertmanager import is_alertmanager
-from tidegate_alarms.recipients import recipients_of
+from tidegate_alarms.delivery.alertmanager import is_alertmanager
+from tidegate_alarms.delivery.recipients import recipients_of
 from tidegate_alarms.rules import Duration, LabelTable, Texts, sites_with
 from tidegate_runtime.desired.scope import Labels, Match
 

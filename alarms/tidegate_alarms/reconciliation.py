@@ -21,10 +21,10 @@ def closures(engine: Engine, ledger: Ledger, sites: Container[str], complete_ms:
     held = {episode.id: episode for one in troubled for episode in one.all_episodes()}
     rules, closed = {rule.name for rule in engine.rules}, []
     for alarm in alarms:
-        if alarm.id in held and held[alarm.id].raised_ms is not None:
-            continue
         if rules.isdisjoint(alarm.unapplied_rules or [alarm.rule]):
             reason = "its rule was removed"
+        elif alarm.id in held and held[alarm.id].raised_ms is not None:
+            continue
         elif alarm.id in dropped and alarm.id not in held:
             reason = dropped[alarm.id]
         elif alarm.site not in sites:

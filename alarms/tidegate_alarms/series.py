@@ -9,23 +9,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 from pydantic import Field
 
 from tidegate.alarms import STATUS_RULE, Alarm
-from tidegate.sensors.sender import Sender, Sensor, path_of
 from tidegate.values import Value
 from tidegate.values.meanings import reading_of
 from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClock, Placed, Position
 from tidegate_alarms.episodes import Change, Episode, alarm_id
 from tidegate_alarms.gaps import HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
-from tidegate_alarms.plan import NULL, TEXT_CHARS_MAX, Plan, Sample, storable
+from tidegate_alarms.plan import NULL, Plan, Sample, storable
 from tidegate_alarms.rules import Raw, Rule
+from tidegate_alarms.sensor_field import SensorField
 from tidegate_alarms.uptime import Uptime
 
-CLIENT_SEPARATOR: Final = "\0"
-"""With `per_client` in a rule, it joins a declared device and its client id."""
 _PASSING_MS_MAX: Final = 60_000
 _PASSING_PARTS: Final = 30
 """A source has stayed if it is heard again after a minute, or after this part of a shorter `silent_for`."""
@@ -33,16 +31,9 @@ _SILENCES_MAX: Final = 10_000
 
 
 @dataclass(slots=True, eq=False)
-class Series:
+class Series(SensorField):
     """The last value of a field, and its episodes by the names of their rules."""
 
-    site: str
-    topic: str
-    client: str
-    device: str
-    source: str
-    """The names in its alarms. The client and the device are empty unless they tell the topic's sensors apart."""
-    name: str
     raw: Raw = None
     number: float | None = None
     unit: str | None = None
@@ -68,15 +59,12 @@ class Series:
     episodes: dict[str, Episode] = field(default_factory=dict)
     silences: tuple[tuple[str, int, int], ...] = ()
     """A rule, and a silence that has ended. It is judged once the edge's restarts up to then are known."""
-    sender: Sender | None = None
-    """That of the last value."""
     is_declared: bool = False
     """Whether a mapping has said where the sender's device or source is."""
     doubt: str = ""
     """The fields beside the source that may name the sensor. A mapping may declare one of them later."""
     is_passing: bool = False
     """Whether its source has joined others only for a moment so far, like a car's tyre. Its silence is no alarm."""
-    sensor: Annotated[Sensor | None, Field(exclude=True)] = None
     key: Annotated[tuple[str, str, str], Field(exclude=True)] = ("", "", "")
     plan: Annotated[Plan, Field(exclude=True)] = field(default=Plan())
     wake_ms: Annotated[float, Field(exclude=True)] = inf
@@ -93,19 +81,11 @@ class Series:
         has_trouble = self.episodes or self.retired_ms or (self.gap and self.gap.episode.raised_ms)
         return max(self.heard_ms, self.arrived_ms) if has_trouble else self.heard_ms
 
-    def belong_to(self, sensor: Sensor, *, per_client: bool | None) -> None:
-        """Take the names of the sensor. `per_client` is the rules' setting."""
-        self.sensor, self.sender, self.topic = sensor, sensor.sender, sensor.sender.topic
-        name, self.source = sensor.stated
-        name, has_both, _ = name.partition(CLIENT_SEPARATOR)
-        is_client = not (sensor.is_named or has_both) and (per_client or not sensor.sender.is_own)
-        is_telling = sensor.label not in (sensor.sender.source, sensor.sender.source_id)
-        self.client, self.device = (name if is_telling else "", "") if is_client else ("", name)
-
     def take(self, values: list[Value], arrival: Arrival) -> list[Change] | None:
         """Take the values of one event. Return None if no timer can have become earlier."""
         if len(values) == 1 and not (self.episodes or self.gap or self.clock or self.skips or self.retired_ms):
-            position, heard_ms, complete_ms, now_ms, _, is_will = arrival
+            position, complete_ms, now_ms, _, is_will = arrival
+            heard_ms = position[0]
             _, number, time_ms, quality, raw, _, _ = values[0]
             plan, pause_ms, is_repeat = self.plan, heard_ms - self.arrived_ms, raw == self.raw
             if (  # the usual case: a normal value that is on time
@@ -371,10 +351,6 @@ class Series:
         if self.gap and self.gap.episode.raised_ms is not None:
             yield self._gap_record(self.gap)
 
-    def subject(self) -> Alarm:
-        """Return a record that only names the sensor."""
-        return self._alarm(Episode("", 0), is_clear=False, rule="", text="", field=self.name)
-
     def _record(self, rule: Rule, episode: Episode, *, is_clear: bool = False) -> Alarm:
         """Return the raise or the clear of an episode."""
         value = None if rule.silent_ms else reading_of(self.raw, self.number)
@@ -388,23 +364,6 @@ class Series:
         rules = [rule.name for rule in self.plan.limits + self.plan.states]
         words, is_clear = gap.describe(self.name, rules), gap.episode.ended_ms is not None
         return self._alarm(gap.episode, is_clear=is_clear, rule=STATUS_RULE, unapplied_rules=rules, **words)
-
-    def _alarm(self, episode: Episode, *, is_clear: bool, **fields: Any) -> Alarm:
-        return Alarm(
-            id=episode.id,
-            state="cleared" if is_clear else "raised",
-            site=self.site,
-            topic=self.topic[:TEXT_CHARS_MAX],
-            device=path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX],
-            peak=episode.peak,
-            began_ms=episode.began_ms,
-            raised_ms=episode.raised_ms or 0,
-            ended_ms=episode.ended_ms if is_clear else None,
-            **fields,
-        )
-
-    def _id(self, rule: str, *when: object) -> str:
-        return alarm_id(rule, self.site, self.topic, self.client, self.device, self.source, self.name, *when)
 
     def _hear(self, heard_ms: int) -> Iterator[Change]:
         for rule in self.plan.rules:

@@ -16,7 +16,8 @@ from tidegate.mappings import NO_PLACE
 from tidegate.sensors import Sensor, Sensors
 from tidegate.sensors.sender import Sender, node_topic
 from tidegate.values import read_values
-from tidegate_alarms.series import CLIENT_SEPARATOR, Series
+from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
+from tidegate_alarms.series import Series
 
 Key = tuple[str, str, str]
 """The topic and the label of a sensor, and the name of a field."""

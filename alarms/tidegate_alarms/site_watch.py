@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any, Final
@@ -19,7 +19,8 @@ from tidegate_alarms.clocks import Arrival
 from tidegate_alarms.episodes import Change
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.rule_set import RuleIndex, RuleSet
-from tidegate_alarms.series import CLIENT_SEPARATOR, Series
+from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
+from tidegate_alarms.series import Series
 from tidegate_alarms.site_series import SiteSeries, data_topic
 from tidegate_alarms.uptime import Uptime
 
@@ -88,11 +89,9 @@ class SiteWatch:
         """Give one device's values to their series, and tell its other series that they have got none."""
         held, (event, found, device) = self.series, message
         sensor = held.sensors.recognise(event, found, device, origin, arrival.position)
-        if sensor is None:
-            is_wanted = rules.watches_messages or rules.required or event.topic in self.topics
-            if not ((is_wanted and not arrival.is_will) or any(map(rules.may_watch, values))):
-                return
-            sensor = self._identify(rules, event, found, device)
+        if sensor is None and not self._is_wanted(rules, event, values):
+            return
+        sensor = sensor or self._identify(rules, event, found, device)
         fields = held.by_sensor.get(sensor[1:3], {})
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
             values = [*values, new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))]
@@ -112,7 +111,9 @@ class SiteWatch:
         if has_message and sensor.label and (whole := held.get((sensor.topic, "", ""))):
             grouped[whole] = [values[-1]]
         for series, own in grouped.items():
-            if (changes := series.take(own, arrival)) is not None:
+            if series.retired_ms and _is_dead_probe(series, fields.values()):
+                self._shared.changes += series.miss(own, arrival)
+            elif (changes := series.take(own, arrival)) is not None:
                 self._shared.changes += changes
                 self._set_timer(series)
 
@@ -175,6 +176,11 @@ class SiteWatch:
                 self._set_timer(known)
             else:
                 self._resume(series)
+
+    def _is_wanted(self, rules: RuleSet, event: Event, values: Sequence[Value]) -> bool:
+        """Whether a message may concern a series. The senders of other messages get no history."""
+        is_watched = rules.watches_messages or rules.required or event.topic in self.topics
+        return bool(is_watched and not event.is_will) or any(map(rules.may_watch, values))
 
     def _note_missing(
         self, rules: RuleSet, message: _Message, sensor: Sensor, values: Sequence[Value], arrival: Arrival
@@ -318,3 +324,8 @@ def _fits(series: Series, rules: RuleSet) -> bool:
     if rules.rules and not series.device:
         series.sender = series.sender._replace(is_own=rules.per_client)
     return True
+
+
+def _is_dead_probe(series: Series, fields: Collection[Series]) -> bool:
+    """A message brings a retired sensor back only with a usable value, unless no rule is about its values."""
+    return not series.name and len(fields) > 1 and all(one.retired_ms for one in fields)

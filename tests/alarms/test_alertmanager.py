@@ -10,13 +10,13 @@ import pytest
 from tests.alarms.receivers import cleared, get, peer_server, raised, webhook
 from tests.support.ports import free_port
 from tests.support.processes import wait_until
-from tidegate_alarms.alertmanager import LIMITS
 from tidegate_alarms.cluster import wall_ms
+from tidegate_alarms.delivery.alertmanager import LIMITS
+from tidegate_alarms.delivery.outbox import Batch, Entry, Outbox
+from tidegate_alarms.delivery.recipients import recipients_of
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.notifier import notifiers_of
 from tidegate_alarms.notify import Notify
-from tidegate_alarms.outbox import Batch, Entry, Outbox
-from tidegate_alarms.recipients import recipients_of
 
 pytestmark = pytest.mark.peer("prometheus-alertmanager")
 PAGE = Path(__file__).parents[2] / "docs/data/alertmanager.md"

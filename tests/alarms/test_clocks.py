@@ -95,3 +95,11 @@ def test_a_replaced_edge_whose_clock_is_slow_is_not_taken_for_a_replay():
     for minute in (60, 70):
         rig.send(minute, -9, received=at(minute - 600), headers={"edge-clock": "-36000000"})
     assert rig.alarms() == [(60, 70, None)]
+
+
+@pytest.mark.parametrize("error", [-600, 10**5])
+def test_a_buffer_keeps_its_times_under_a_wrong_site_clock(error):
+    rig, headers = Rig(WARM), {"edge-clock": str(error * 60_000)}
+    for minute in range(50):
+        rig.send(55 + minute / 1000 + error, {"celsius": freezer(minute), "ts": at(minute)}, headers=headers)
+    assert rig.alarms() == [(30, 40, 42)]

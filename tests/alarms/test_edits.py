@@ -101,3 +101,24 @@ def test_a_longer_for_closes_an_alarm_that_was_raised_after_the_snapshot():
     assert rig.open() == ["warm"]
     rig.advance(11)
     assert [one.rule for one in closures(rig.engine, rig.ledger, {"shop"}, {"shop": at(11)})] == ["warm"]
+
+
+def test_a_retired_probe_that_still_sends_nulls_may_be_unplugged():
+    rig = warm_and_silent(WARM, SILENT)
+    rig.engine.retire([Retirement(site="shop", sensor="freezers/1", time_ms=at(50))])
+    rig.send(51, {"celsius": None})
+    rig.advance(100)
+    assert rig.open() == []
+    rig.send(101, -20)
+    rig.advance(140)
+    assert rig.open() == ["silent"]
+
+
+def test_a_failed_probe_is_reported_again_under_the_new_name_of_its_rule():
+    rig = Rig(WARM)
+    rig.send(0, {"celsius": None})
+    rig.advance(10)
+    assert rig.open() == ["status"]
+    rig.restart(WARM | {"name": "thawing"})
+    assert [rig.open(), rig.open()] == [[], ["status"]]
+    assert [one.unapplied_rules for one in rig.ledger.open.values()] == [("thawing",)]

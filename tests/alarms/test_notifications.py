@@ -18,13 +18,13 @@ from tests.support.peers import require_peer
 from tests.support.ports import free_port
 from tests.support.waiting import until
 from tidegate.errors import UnreachableError
+from tidegate_alarms.delivery.outbox import Batch, Entry
+from tidegate_alarms.delivery.pacing import Fault
+from tidegate_alarms.delivery.recipients import recipients_of
+from tidegate_alarms.delivery.rendering import render
 from tidegate_alarms.destination import Destination
 from tidegate_alarms.findings import Problem, Problems
 from tidegate_alarms.notifier import notifiers_of
-from tidegate_alarms.outbox import Batch, Entry
-from tidegate_alarms.pacing import Fault
-from tidegate_alarms.recipients import recipients_of
-from tidegate_alarms.rendering import render
 from tidegate_alarms.settings import AlarmSettings, Notify
 
 

@@ -5,12 +5,12 @@ import random
 import pytest
 
 from tests.alarms.receivers import cleared, raised
+from tidegate_alarms.delivery.outbox import Entry, Outbox
+from tidegate_alarms.delivery.pacing import Failure, Fault, Limits
+from tidegate_alarms.delivery.routing import Route, routing_gaps
+from tidegate_alarms.delivery.succession import Traits, predecessors
 from tidegate_alarms.mutes import Mute
 from tidegate_alarms.notify import Notify
-from tidegate_alarms.outbox import Entry, Outbox
-from tidegate_alarms.pacing import Failure, Fault, Limits
-from tidegate_alarms.routing import Route, routing_gaps
-from tidegate_alarms.succession import Traits, predecessors
 
 WEBHOOK = Limits(records_max=100, messages_per_hour_max=3600, carries_records=True)
 CHAT = Limits(bytes_max=4000)

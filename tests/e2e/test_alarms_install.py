@@ -130,3 +130,24 @@ def test_an_open_alarm_survives_a_restore_and_a_move_to_another_cluster(tmp_path
         records = [json.loads(line) for line in logged(server, '"alarm_', "freezers/1")]
         assert [one["id"] for one in records] == [json.loads(raised)["id"]] * 2
         assert records[-1]["text"].startswith("Cleared")
+
+
+def test_new_labels_apply_a_rule_to_the_last_values_except_those_of_a_retired_sensor(tmp_path):
+    def is_probe_reported():
+        publish.single("freezers/4", "nan", 1, hostname="127.0.0.1", port=plant.ports["devices"], client_id="probe")
+        return logged(server, "alarm_raised", "freezers/4")
+
+    def is_open(*expected):
+        listed = map(json.loads, server.must("alarms", "list", "--json").stdout.splitlines())
+        return sorted((one["rule"], one["topic"]) for one in listed if one["topic"]) == list(expected)
+
+    with gateway_with_an_alarm(tmp_path) as (server, plant):
+        server.must("site", "label", "plant-1", "region=west")
+        wait_until(lambda: logged(server, "alarm_cleared", "labels have changed"), PATIENCE_S, "the alarm is closed")
+        messages = [("freezers/2", "-3", 1), ("freezers/3", "-3", 1)]
+        publish.multiple(messages, "127.0.0.1", plant.ports["devices"])
+        server.must("alarms", "retire", "plant-1", "freezers/3", "--force")
+        server.must("site", "label", "plant-1", "region=north")
+        wait_until(is_probe_reported, PATIENCE_S, "the failed probe is reported")
+        expected = ("north", "freezers/1"), ("north", "freezers/2"), ("status", "freezers/4")
+        wait_until(lambda: is_open(*expected), PATIENCE_S, "the open alarms are those of the rule")

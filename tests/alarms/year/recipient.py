@@ -1,12 +1,12 @@
 """Runs one recipient's outbox, wired as in `notifier.py`, against a destination that fails as the world says."""
 
 from tests.alarms.year.world import DAY, MINUTE, RECIPIENTS, during
+from tidegate_alarms.delivery.outbox import Entry, Outbox
+from tidegate_alarms.delivery.pacing import Failure, Fault, Limits
+from tidegate_alarms.delivery.routing import Route
 from tidegate_alarms.messages import compose
 from tidegate_alarms.mutes import Mute
 from tidegate_alarms.notify import Notify
-from tidegate_alarms.outbox import Entry, Outbox
-from tidegate_alarms.pacing import Failure, Fault, Limits
-from tidegate_alarms.routing import Route
 
 TABLES = {name: Notify(url="http://127.0.0.1/never-called", **wishes) for name, wishes in RECIPIENTS.items()}
 FAULTS = {"down": Fault.DOWN, "timeout": Fault.UNCLEAR, "refused": Fault.REFUSED, "too large": Fault.REFUSED}

@@ -1,6 +1,7 @@
 """No alarm is missed or false in a chain of shops where everything goes wrong, and every alarm is delivered."""
 
 from itertools import groupby
+from random import Random
 
 import pytest
 
@@ -8,7 +9,6 @@ from tests.alarms.year.oracle import Oracle
 from tests.alarms.year.recipient import FAULTS, Recipient, mutes_on
 from tests.alarms.year.service import Service
 from tests.alarms.year.world import DAY, EDITS, MINUTE, RECIPIENTS, SITE_TROUBLES, TROUBLES, World
-from tests.support.seeds import seeded
 
 KINDS = {
     *EDITS,
@@ -33,16 +33,16 @@ def simulate(world):
 
 
 @pytest.mark.parametrize(
-    ("interval_minutes", "days", "calm_days"),
+    ("interval_minutes", "days", "calm_days", "seed"),
     [
-        pytest.param([10, 20, 20, *[60] * 6], 16, 1, id="9 shops for 16 days"),
+        pytest.param([10, 20, 20, *[60] * 6], 16, 1, 1, id="9 shops for 16 days"),
         pytest.param(
-            [20, *[60] * 39], 365, 14, id="40 shops for a year", marks=[pytest.mark.long, pytest.mark.timeout(1800)]
+            [20, *[60] * 39], 365, 14, 2, id="40 shops for a year", marks=[pytest.mark.long, pytest.mark.timeout(1800)]
         ),
     ],
 )
-def test_no_alarm_is_missed_false_or_undelivered(interval_minutes, days, calm_days):
-    world = World(seeded(), [one * MINUTE for one in interval_minutes], days, calm_days * DAY)
+def test_no_alarm_is_missed_false_or_undelivered(interval_minutes, days, calm_days, seed):
+    world = World(Random(seed), [one * MINUTE for one in interval_minutes], days, calm_days * DAY)
     records, inboxes = simulate(world)
     oracle = Oracle(world, records)
     faults = [*oracle.wrong_alarms(), *oracle.wrong_messages(inboxes)]

@@ -21,11 +21,11 @@ from tidegate import Consumer, Event, StreamPartition
 from tidegate.alarms import ALARMS_STREAM, Alarm
 from tidegate.errors import PayloadError
 from tidegate_alarms.cluster import Cluster, wall_ms
+from tidegate_alarms.delivery.outbox import Entry
+from tidegate_alarms.delivery.recipients import Recipient
+from tidegate_alarms.delivery.succession import Traits, inherited, predecessors, with_open_unsent
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.notify import Notify
-from tidegate_alarms.outbox import Entry
-from tidegate_alarms.recipients import Recipient
-from tidegate_alarms.succession import Traits, inherited, predecessors, with_open_unsent
 
 PARTITION: Final = StreamPartition(ALARMS_STREAM, 0)
 _OUTBOX: Final = "outbox/"

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from pydantic import BaseModel
 
-from tidegate_alarms.outbox import Entry
+from tidegate_alarms.delivery.outbox import Entry
 
 
 class Traits(BaseModel):

@@ -14,9 +14,9 @@ from typing import Any, Final
 import requests
 from apprise.plugins.custom_json import NotifyJSON
 
+from tidegate_alarms.delivery.outbox import Batch, Entry
+from tidegate_alarms.delivery.pacing import Limits
 from tidegate_alarms.messages import compose
-from tidegate_alarms.outbox import Batch, Entry
-from tidegate_alarms.pacing import Limits
 
 LIMITS: Final = Limits(
     records_max=500,

@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Final
 
-from tidegate_alarms.pacing import Failure, Fault
+from tidegate_alarms.delivery.pacing import Failure, Fault
 
 _RESPONSE: Final = re.compile(r'" (\d{3}) \S+$')
 _HTTP_FAULTS: Final = {

@@ -13,8 +13,8 @@ from apprise.plugins.custom_json import NotifyJSON
 from apprise.plugins.email import NotifyEmail
 from apprise.utils.parse import parse_emails
 
-from tidegate_alarms.alertmanager import NotifyAlertmanager, is_alertmanager
-from tidegate_alarms.diagnosis import observed
+from tidegate_alarms.delivery.alertmanager import NotifyAlertmanager, is_alertmanager
+from tidegate_alarms.delivery.diagnosis import observed
 
 _ASSET: Final = AppriseAsset(
     app_id="Tidegate", app_desc="Tidegate", app_url="", image_url_mask="", image_url_logo="", async_mode=False

@@ -11,9 +11,9 @@ from apprise import NotifyBase, NotifyFormat
 from apprise.plugins.ntfy import NotifyNtfy
 from apprise.plugins.slack import NotifySlack
 
+from tidegate_alarms.delivery.outbox import Batch
+from tidegate_alarms.delivery.pacing import BYTES_MIN
 from tidegate_alarms.messages import Message, compose
-from tidegate_alarms.outbox import Batch
-from tidegate_alarms.pacing import BYTES_MIN
 
 _NTFY_BYTES_MAX: Final = 3900
 """A server takes 4,096 bytes of text by default, and Apprise makes an attachment of over 8,000 bytes of JSON."""

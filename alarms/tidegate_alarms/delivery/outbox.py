@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from pydantic import BaseModel
 
 from tidegate.alarms import Alarm
+from tidegate_alarms.delivery.pacing import RETRY_MS, Failure, Limits, Pacing
 from tidegate_alarms.mutes import Mute
-from tidegate_alarms.pacing import RETRY_MS, Failure, Limits, Pacing
 from tidegate_runtime.desired.scope import Labels
 
 ENDED_MAX: Final = 10_000

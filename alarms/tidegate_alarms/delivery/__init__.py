@@ -1,0 +1,11 @@
+"""The parts with which `tidegate_alarms.notifier` gets each alarm to each recipient.
+
+recipients.py     splits a URL into its recipients
+routing.py        which destinations get an alarm
+outbox.py         what one recipient is sent next, given mutes and reminders
+pacing.py         how large and how soon, after a failure
+outbox_store.py   saves the outboxes, and succession.py finds that of a changed URL
+rendering.py      fits a message to a service
+alertmanager.py   speaks Alertmanager's API, which Apprise does not
+diagnosis.py      words the cause of a failure, without secrets
+"""

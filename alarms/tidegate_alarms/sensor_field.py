@@ -1,0 +1,62 @@
+"""Names one field of one sensor, in the records and the ids of its alarms. It does no I/O."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Any, Final
+
+from pydantic import Field
+
+from tidegate.alarms import Alarm
+from tidegate.sensors.sender import Sender, Sensor, path_of
+from tidegate_alarms.episodes import Episode, alarm_id
+from tidegate_alarms.plan import TEXT_CHARS_MAX
+
+CLIENT_SEPARATOR: Final = "\0"
+"""With `per_client` in a rule, it joins a declared device and its client id."""
+
+
+@dataclass(slots=True, eq=False)
+class SensorField:
+    """What a series is about."""
+
+    site: str
+    topic: str
+    client: str
+    device: str
+    source: str
+    """The names in its alarms. The client and the device are empty unless they tell the topic's sensors apart."""
+    name: str
+    sender: Sender | None = None
+    """That of the last value."""
+    sensor: Annotated[Sensor | None, Field(exclude=True)] = None
+
+    def belong_to(self, sensor: Sensor, *, per_client: bool | None) -> None:
+        """Take the names of the sensor. `per_client` is the rules' setting."""
+        self.sensor, self.sender, self.topic = sensor, sensor.sender, sensor.sender.topic
+        name, self.source = sensor.stated
+        name, has_both, _ = name.partition(CLIENT_SEPARATOR)
+        is_client = not (sensor.is_named or has_both) and (per_client or not sensor.sender.is_own)
+        is_telling = sensor.label not in (sensor.sender.source, sensor.sender.source_id)
+        self.client, self.device = (name if is_telling else "", "") if is_client else ("", name)
+
+    def subject(self) -> Alarm:
+        """Return a record that only names the sensor."""
+        return self._alarm(Episode("", 0), is_clear=False, rule="", text="", field=self.name)
+
+    def _alarm(self, episode: Episode, *, is_clear: bool, **fields: Any) -> Alarm:
+        return Alarm(
+            id=episode.id,
+            state="cleared" if is_clear else "raised",
+            site=self.site,
+            topic=self.topic[:TEXT_CHARS_MAX],
+            device=path_of(self.device or self.client, self.source)[:TEXT_CHARS_MAX],
+            peak=episode.peak,
+            began_ms=episode.began_ms,
+            raised_ms=episode.raised_ms or 0,
+            ended_ms=episode.ended_ms if is_clear else None,
+            **fields,
+        )
+
+    def _id(self, rule: str, *when: object) -> str:
+        return alarm_id(rule, self.site, self.topic, self.client, self.device, self.source, self.name, *when)
