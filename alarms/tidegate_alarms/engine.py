@@ -146,6 +146,17 @@ class Engine(Shared):
         """Return why each rule that has nothing to judge has nothing, by the rule's name."""
         return unmatched_rules(self.index, {site.rules for site in self._sites.values()}, self.series())
 
+    def without_field(self) -> dict[str, list[str]]:
+        """Return by rule the sensors that a `silent_for` watches, and that have never had the rule's field."""
+        found: dict[str, list[str]] = {}
+        for site in self._sites.values():
+            for fields in site.series.by_sensor.values():
+                if (whole := fields.get("")) and not whole.is_passing:
+                    applied = {rule.name for one in fields.values() for rule in one.plan.rules}
+                    for name in set(self.rules_of(site.name, whole.topic)) - applied:
+                        found.setdefault(name, []).append(f"{whole.subject().sensor} at {site.name}")
+        return found
+
     def has_sensors(self, name: str) -> bool:
         """Whether a rule covers any sensor of a site."""
         return name in self._sites and bool(self._sites[name].series)

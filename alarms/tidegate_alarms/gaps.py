@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from tidegate.values import Value
+from tidegate.values import WHOLE_PAYLOAD, Value
 from tidegate_alarms.episodes import Episode
 from tidegate_alarms.plan import Plan, storable
 
@@ -67,7 +67,7 @@ class Gap:
         if habit < 0 or episode.raised_ms is not None:
             return
         if habit < REGULAR:
-            self._compare(others)
+            self._compare(others, habit)
             if self.repeats < _MESSAGES_MIN or not plan.limits:
                 return
         factor = _PATIENCE_FACTOR if skips else _NEWCOMER_FACTOR if habit < REGULAR else 1
@@ -83,7 +83,7 @@ class Gap:
 
     def describe(self, name: str, rules: Sequence[str]) -> dict[str, str]:
         """Return the texts of its alarm, given the names of the field and of its rules."""
-        problem = f"{name} has no usable value"
+        problem = f"{'the sensor' if name == WHOLE_PAYLOAD else name} has no usable value"
         which = f"the rule {rules[0]!r} is" if len(rules) == 1 else f"{len(rules)} rules are"
         hint = "If that is normal, give the rule field_required = false." if self.why in (MISSING, SILENT) else ""
         return {
@@ -92,10 +92,13 @@ class Gap:
             "hint": hint,
         }
 
-    def _compare(self, values: Sequence[Value]) -> None:
+    def _compare(self, values: Sequence[Value], habit: int) -> None:
+        """Messages without any number are alike if their texts are, or if the field used to be in every message."""
         numbers = [one for one in values if one.number is not None and one.name[-2:].lower() not in ("", "id")]
         others = [ascii((one.name, one.number)) for one in numbers[:_OTHERS_MAX]]
-        others = others or [ascii([storable(one.raw) for one in values[:_OTHERS_MAX]])]
+        others = others or [
+            "" if habit >= _MESSAGES_MIN else ascii([storable(one.raw) for one in values[:_OTHERS_MAX]])
+        ]
         shared = tuple(one for one in others if one in self.others)
         self.others, self.repeats = (shared, self.repeats + 1) if shared else (tuple(others), 1)
 
@@ -103,3 +106,10 @@ class Gap:
 def habit_after(habit: int, *, is_repeat: bool) -> int:
     """Return the habit after a usable value."""
     return min(HABIT_MAX, habit + REGULAR) if is_repeat else habit + (habit < REGULAR)
+
+
+def has_only_changes(topic: str, values: Sequence[Value]) -> bool:
+    """Whether a message is in a format that leaves unchanged fields out: Sparkplug B, or a Shelly's notification."""
+    return topic.startswith("spBv1.0/") or any(
+        one.name == "method" and one.raw in ("NotifyStatus", "NotifyEvent") for one in values
+    )

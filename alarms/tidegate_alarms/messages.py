@@ -13,6 +13,7 @@ from datetime import UTC, tzinfo
 from typing import Final, NamedTuple
 
 from tidegate.alarms import STATUS_RULE, Alarm
+from tidegate_admin.units import number_of
 from tidegate_alarms.storms import kind_of, summaries
 from tidegate_alarms.wording import Wording, printable
 
@@ -65,6 +66,8 @@ def _without_hint(alarm: Alarm) -> Alarm:
     if not (alarm.hint or alarm.topic) and alarm.field.startswith("edge:"):  # a record of 0.4.0 does not mark its hint
         hint = [one for one in text[1:] if "run `" in one.lower()]
         text = [one for one in text if one not in hint]
+    if alarm.unwatched_count and alarm.field.endswith(" offline"):  # the rest assumes that the edge has power
+        text = text[:1]
     kept = {
         name: " ".join(one for one in sentences if _DESTRUCTIVE not in one)
         for name, sentences in (("text", text), ("hint", hint))
@@ -80,9 +83,14 @@ def _grouped(alarms: Sequence[Wording]) -> list[list[Wording]]:
         kinds[kind_of(one)].append(one)
     groups: list[list[Wording]] = []
     for kind in sorted(kinds.values(), key=lambda kind: (_rank(kind[0]), len(kind), not kind[0].is_about_sensor)):
-        groups += [kind] if len(kind) >= _STORM_MIN else [[one] for one in kind]
+        groups += [[kind[0], *sorted(kind[1:], key=_mildness)]] if len(kind) >= _STORM_MIN else [[one] for one in kind]
     newest = min(newest_first, key=_rank)
     return [groups[0], *sorted(groups[1:], key=lambda group: group[0] is not newest)]
+
+
+def _mildness(one: Wording) -> float:
+    """After the newest alarm of a storm, the worst values come first."""
+    return (one.alarm.peak or 0) * (-1 if " is above " in one.alarm.text else 1)
 
 
 def _rank(one: Wording) -> tuple[bool, bool]:
@@ -95,7 +103,7 @@ def _title(first: Sequence[Wording], alarms: Sequence[Wording]) -> str:
         title, others = f"{kind_of(first[0])} at {len(sites):,} sites", len(alarms) - len(first)
     else:
         title, others = first[0].subject(), len(alarms) - 1
-    return f"{title}, and {others:,} more" if others else title
+    return f"{title}, and {number_of(others, 'more alarms')}" if others else title
 
 
 def _body(groups: Sequence[Sequence[Wording]], bytes_max: int) -> str:

@@ -15,6 +15,12 @@ TEXT_CHARS_MAX: Final = 256
 NULL: Final = "it is null"
 _DOUBTFUL: Final = "its message says that the quality is bad; a mapping's quality or guess settles what that means"
 _QUOTED_CHARS_MAX: Final = 40
+ERROR_CODES: Final = frozenset({-127.0, -196.6, -327.68, -999.0, -999.9, -3276.8, -9999.0, -32768.0})
+"""What a DS18B20 and other probes send when they fail. To an upper limit, these look like a very cold freezer."""
+_JUMP_MIN: Final = 40
+"""Such a number is a measurement if the value before it was nearer than this."""
+_ERROR_WORDS: Final = frozenset({"err", "error", "fault", "fail", "failed", "failure", "invalid", "timeout"})
+_AVAILABILITY: Final = frozenset({"online", "offline", "connected", "disconnected"})
 
 
 class Sample(NamedTuple):
@@ -68,8 +74,8 @@ class Plan:
             status_after_ms=status_after_ms,
         )
 
-    def flaw_of(self, value: Value, *, was_measured: bool) -> str:
-        """Say why the rules can't use a value, if so. `was_measured`: the field's last value was written in digits."""
+    def flaw_of(self, value: Value, last_raw: Raw, last_number: float | None) -> str:
+        """Say why the rules can't use a value, if so, given the last usable one."""
         raw, number = storable(value.raw), value.number
         if value.quality != "good":
             if number is None:
@@ -77,14 +83,22 @@ class Plan:
             return "" if self.is_alarming(raw, number) else _DOUBTFUL
         if raw is None:
             return NULL
-        if self.states and any(rule.is_alarming(raw, number, is_raised=False) for rule in self.states):
-            return ""
-        if number is not None:
-            is_flawed = was_measured and self.limits and number == 0 and str(raw).lower() in {"false", "offline"}
+        word, last_word = str(raw).strip().lower(), str(last_raw).strip().lower()
+        was_measured = last_number is not None and not last_word.isalpha()
+        if word in ("offline", "disconnected") and last_raw is not None and last_word not in _AVAILABILITY:
+            # It reads as 0, but this field is not about being online.
+            is_flawed: object = self.needs_number and not any(rule.names_any(_AVAILABILITY) for rule in self.states)
+        elif self.states and any(rule.is_alarming(raw, number, is_raised=False) for rule in self.states):
+            is_flawed = False
+        elif number is not None:
+            is_code = number in ERROR_CODES and (last_number is None or abs(number - last_number) > _JUMP_MIN)
+            is_flawed = self.limits and (
+                (is_code and not self.is_alarming(raw, number)) or (was_measured and word == "false")
+            )
         elif is_placeholder(raw) or (raw == "" and self.needs_number):
             is_flawed = True
         elif self.states:
-            is_flawed = was_measured and self.limits
+            is_flawed = word in _ERROR_WORDS or (was_measured and self.limits)
         else:
             is_flawed = was_measured or any(rule.field == value.name for rule in self.limits)
         return f"it is {_quoted(raw)}" if is_flawed else ""

@@ -157,6 +157,10 @@ class Rule(BaseModel):
         pattern = self.field_pattern.removeprefix(prefix)
         return fnmatchcase(name, pattern.replace("[", "[[]").replace("?", "[?]"))
 
+    def names_any(self, words: frozenset[str]) -> bool:
+        """Whether one of these lowercase words is among the alarming states."""
+        return any(str(one).lower() in words for one in self._states)
+
     def is_alarming(self, raw: Raw, number: float | None, *, is_raised: bool) -> bool | None:
         """Judge a value. Return None if it says nothing about the condition."""
         if self.state is not None:

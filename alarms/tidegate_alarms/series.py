@@ -19,7 +19,7 @@ from tidegate.values.meanings import reading_of
 from tidegate_alarms.clocks import BACKFILL_MS, TOLERANCE_MS, Arrival, DeviceClock, Placed, Position
 from tidegate_alarms.episodes import Change, Episode, alarm_id
 from tidegate_alarms.gaps import HABIT_MAX, MISSING, REGULAR, SILENT, SILENT_MS_MIN, Gap, habit_after
-from tidegate_alarms.plan import NULL, Plan, Sample, storable
+from tidegate_alarms.plan import ERROR_CODES, NULL, Plan, Sample, storable
 from tidegate_alarms.rules import Raw, Rule
 from tidegate_alarms.sensor_field import SensorField
 from tidegate_alarms.uptime import Uptime
@@ -97,7 +97,10 @@ class Series(SensorField):
                 and quality == "good"
                 and self.heard_ms == self.arrived_ms
                 and not (is_will or self.is_passing)
-                and ((number and plan.low <= number <= plan.high) or (is_repeat and number == self.number))
+                and (
+                    (number and plan.low <= number <= plan.high and number not in ERROR_CODES)
+                    or (is_repeat and number == self.number)
+                )
             ):
                 self.raw, self.number, self.time_ms, self.lag_ms = raw, number, time_ms, heard_ms - time_ms
                 self.position, self.heard_ms, self.arrived_ms = position, heard_ms, heard_ms
@@ -173,9 +176,8 @@ class Series(SensorField):
 
     def _take(self, values: Sequence[Value], arrival: Arrival, interval_ms: int) -> Iterator[Change]:
         plan, heard_ms = self.plan, self.arrived_ms
-        was_measured = self.number is not None and not str(self.raw).isalpha()
         samples = [
-            Sample(one.time_ms, storable(one.raw), one.number, plan.flaw_of(one, was_measured=was_measured))
+            Sample(one.time_ms, storable(one.raw), one.number, plan.flaw_of(one, self.raw, self.number))
             for one in (sorted(values, key=lambda value: value.time_ms) if len(values) > 1 else values)
         ]
         is_alive = not arrival.is_will and not all(one.flaw for one in samples)

@@ -17,6 +17,7 @@ from tidegate.values import PayloadValues, Value
 from tidegate.values.collector import new
 from tidegate_alarms.clocks import Arrival
 from tidegate_alarms.episodes import Change
+from tidegate_alarms.gaps import has_only_changes
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.rule_set import RuleIndex, RuleSet
 from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
@@ -185,7 +186,7 @@ class SiteWatch:
     def _note_missing(
         self, rules: RuleSet, message: _Message, sensor: Sensor, values: Sequence[Value], arrival: Arrival
     ) -> None:
-        if arrival.is_will or sensor.sender.topic.startswith("spBv1.0/"):  # Sparkplug B reports by exception
+        if arrival.is_will or has_only_changes(sensor.sender.topic, values):
             return
         names = {value.name for value in values}
         for name in rules.required:

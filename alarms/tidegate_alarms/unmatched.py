@@ -32,12 +32,12 @@ def unmatched_rules(index: RuleIndex, site_rules: Collection[int], series: Itera
         if rule.name in named:
             if rule.name not in numeric and rule.state is None and not rule.silent_ms:
                 reasons[rule.name] = f"its field {rule.field_pattern} holds no number"
+        elif site_rules and rule.name not in with_site:
+            reasons[rule.name] = "no site fits its sites and labels"
         elif rule.name in fields:
             names = ", ".join(sorted(fields[rule.name])[:_EXAMPLES_MAX])
             found = f"they have {names}" if names else "`tidegate mapping try` shows how they are read"
             reasons[rule.name] = f"no event on {rule.topic} has a good value named {rule.field_pattern}; {found}"
-        elif site_rules and rule.name not in with_site:
-            reasons[rule.name] = "no site fits its sites and labels"
         else:
             hint = "; a topic filter's wildcards are + and #" if "*" in rule.topic else ""
             reasons[rule.name] = f"no event has had a topic that matches {rule.topic}{hint}"

@@ -53,7 +53,7 @@ class Wording:
         name = alarm.field if alarm.rule == STATUS_RULE else alarm.rule
         for subject in (f"edge:{alarm.site} ", f"alarms:{alarm.site} ", f"group:{ALARMS_GROUP} "):
             name = name.removeprefix(subject)
-        return name
+        return name.replace("rule:", "the rule ", 1) if alarm.rule == STATUS_RULE else name
 
     @property
     def reading(self) -> str:

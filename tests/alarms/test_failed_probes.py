@@ -9,7 +9,7 @@ from tests.sdk.sensor_events import mappings_of
 
 RANGE = mappings_of(fields=[{"name": "celsius", "min": -60, "max": 60}])
 FAILURES = [
-    *({"celsius": raw} for raw in (None, "", "unavailable", "ERR", "offline", False, -127, 3.4e38, {})),
+    *({"celsius": raw} for raw in (None, "", "unavailable", "ERR", "offline", False, -100, 3.4e38, {})),
     *({"celsius": -20, "quality": word} for word in ("Bad", "bad", "uncertain")),
     *({"battery": 80}, {}, b'{"celsius": nan}', b'{"celsius":', b"unavailable", b""),
 ]
@@ -26,7 +26,7 @@ def test_a_failed_probe_is_reported_each_time_and_clears_nothing(payload):
     assert [rig.alarms(rule=name) for name in ("warm", "strict", "silent")] == [[(0, 10, None)], [(19, 49, 60)], []]
 
 
-@pytest.mark.parametrize("payload", ["unavailable", "unknown", "null", "nan", '""'])
+@pytest.mark.parametrize("payload", ["unavailable", "unknown", "null", "nan", '""', "error", "FAULT", "offline"])
 def test_one_placeholder_holds_and_does_not_close_a_door(payload):
     rig = Rig(DOOR)
     rig.send(0, "open")
@@ -140,3 +140,38 @@ def test_field_required_reports_a_dead_sensor_that_has_never_repeated_a_number()
     rig.send(0, -20)
     rig.advance(2000)
     assert rig.alarms() == [(0, 1440, None)]
+
+
+@pytest.mark.parametrize(("before", "expected"), [(-9, ["status", "warm"]), (-20, ["status"]), (-126, [])])
+def test_a_jump_to_a_probes_error_code_needs_no_mapping(before, expected):
+    rig = Rig(WARM)
+    for minute in range(30):
+        rig.send(minute, before if minute < 15 else -127)
+    assert rig.open() == expected
+
+
+@pytest.mark.parametrize(
+    ("before", "state", "rule"), [("online", False, "door"), ("ready", "offline", "door"), ("true", False, "status")]
+)
+def test_offline_is_a_state_only_in_a_field_about_being_online(before, state, rule):
+    rig = Rig(DOOR | {"state": state})
+    rig.send(0, before)
+    rig.send(1, "offline")
+    rig.advance(10)
+    assert rig.open() == [rule]
+
+
+def test_a_noisy_tasmota_probe_that_vanishes_is_reported_and_a_steady_shelly_is_not():
+    rig = Rig(WARM | {"field": "*.t"})
+    for minute in range(60):
+        probe = {"probe": {"t": -20 - minute % 3}} if minute < 10 else {}
+        rig.send(minute, {"Uptime": f"0T00:{minute}:00", "TempUnit": "C"} | probe)
+        rig.send(minute, {"method": "NotifyStatus", "params": probe or {"total": 12.5}}, topic="freezers/shelly")
+    assert rig.alarms() == rig.alarms(topic="freezers/1") == [(10, 25, None)]
+
+
+def test_a_sensor_that_has_never_had_the_field_is_listed():
+    rig = Rig(WARM, SILENT)
+    rig.send(0, -20)
+    rig.send(0, {"temp": -5}, topic="freezers/2")
+    assert rig.engine.without_field() == {"warm": ["freezers/2 at shop"]}

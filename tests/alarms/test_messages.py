@@ -80,7 +80,7 @@ def test_a_reminder_does_not_pass_for_news():
 def test_a_storm_buries_neither_the_rare_alarm_nor_the_newest(bytes_max):
     storm = [warm(number, f"shop-{number % 70}") for number in range(5000)]
     message = compose([warm("hall", rule="fire"), *storm, warm("later", "shop-33")], bytes_max)
-    assert message.title == "ALARM: fire at shop-1, freezers/hall: -3.5 °C, and 5,001 more"
+    assert message.title == "ALARM: fire at shop-1, freezers/hall: -3.5 °C, and 5,001 more alarms"
     assert {"freezers/hall", "freezers/later"} <= words(message.body)
     assert len(message.body.encode()) <= min(bytes_max, BODY_BYTES_MAX)
 
@@ -153,3 +153,8 @@ def test_any_message_fits_and_device_text_stays_text(seed):
         assert len(body.encode()) <= bytes_max
         assert body.startswith("ALARM")
         assert not re.search(r"\r|\nBcc|\x1b|<b|@e|<!|\]\(|://", title + body)
+
+
+def test_a_storm_names_its_newest_and_then_its_warmest_freezer():
+    storm = [warm(number, peak=12 if number == 7 else -9, written_ms=number) for number in range(100)]
+    assert re.findall(r"freezers/(\d+)", compose(storm, UNLIMITED).body)[:2] == ["99", "7"]

@@ -81,7 +81,7 @@ def _make(act: Callable[..., None], help_text: str, since: str | None, component
 
 def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
     from tidegate_alarms.history import try_rules
-    from tidegate_alarms.wording import local_time
+    from tidegate_alarms.wording import listing, local_time, printable
 
     if not (settings := _settings(call)).alarm:
         raise ConfigError("there is no rule to try", hint="give --config a file with [[alarm]] tables")
@@ -97,6 +97,11 @@ def _try(call: ComponentCall, *, since: str, as_json: bool) -> None:
         counts = f"{number_of(raised[rule.name], 'alarms')} from {number_of(watched[rule.name], 'sensors')}"
         gaps = f", and {number_of(failed[rule.name], 'periods')} without a usable value" if failed[rule.name] else ""
         say(f"{rule.name}: {counts}{gaps}")
+    for name, sensors in sorted(engine.without_field().items()):
+        names = printable(listing(sensors[:5], len(sensors)))
+        say(
+            f"warning: the field of {name!r} has never come from {names}. To get an alarm for that, set field_required."
+        )
     for site, from_ms, to_ms, is_online in unjudged:
         period = " to ".join(local_time(one, zone) for one in (from_ms, to_ms))
         reason = "has not confirmed that all of its events have arrived" if is_online else "is offline"
