@@ -41,16 +41,17 @@ def by_bridge_clock(event: Event) -> Event:
     )
 
 
-class Arrival(NamedTuple):
-    """When an edge has received an event."""
+@dataclass(slots=True)
+class Arrival:
+    """When an edge has received the event at hand. A site has one, which each event overwrites."""
 
-    position: Position
-    complete_ms: int
-    now_ms: int
+    position: Position = (0, 0)
+    is_will: bool = False
+    complete_ms: int = 0
+    now_ms: int = 0
     """The true time lies between the site's progress and the present."""
-    alive_ms: int
-    """The site's last sign of life."""
-    is_will: bool
+    alive_ms: int = 0
+    """The site's last sign of life before the event."""
 
     def after(self, position: Position, arrived_ms: int) -> int | None:
         """Return the true time, given the sensor's last event. Return None for a replay or an overtaken event."""

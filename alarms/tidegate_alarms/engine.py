@@ -11,9 +11,8 @@ from tidegate.event import has_optional_headers, origin_and_position
 from tidegate.mappings import TopicMappings
 from tidegate.sensors import Doubt
 from tidegate.values import Value, read_values
-from tidegate.values.collector import new
 from tidegate_admin.sites.labels import Labels
-from tidegate_alarms.clocks import Arrival, by_bridge_clock
+from tidegate_alarms.clocks import by_bridge_clock
 from tidegate_alarms.mutes import Retirement
 from tidegate_alarms.plan import with_doubts
 from tidegate_alarms.rule_set import RuleIndex
@@ -42,20 +41,23 @@ class Engine(Shared):
 
     def take(self, events: Iterable[Event], now_ms: int) -> None:
         """Apply events. Records that no edge has written have no site, and are left out."""
+        site, header = None, None
         for given in events:
             event, is_will = given, False
             if has_optional_headers(event):
                 if event.retained and not event.payload:
                     continue  # somebody has deleted a retained message
                 event, is_will = by_bridge_clock(event), event.is_will
-            edge, (origin, position) = event.edge, origin_and_position(event)
-            if not edge or (position is None and event.receive_time_ms is None):
+            origin, position = origin_and_position(event)
+            if origin[0] != header:  # a batch has one site's events
+                header, site = origin[0], self._site(event.edge) if event.edge else None
+            if site is None or (position is None and event.receive_time_ms is None):
                 continue
-            position = position or (event.receive_time_ms or 0, 0)
-            site, time_ms = self._sites.get(edge) or self._site(edge), position[0]
-            arrival = new(Arrival, (position, site.complete_ms, now_ms, site.uptime.alive_ms, is_will))
-            if time_ms <= now_ms:
-                site.uptime.note_alive(time_ms, self._pause_ms_min)
+            arrival, uptime = site.arrival, site.uptime
+            arrival.position = position = position or (event.receive_time_ms or 0, 0)
+            arrival.is_will, arrival.now_ms, arrival.alive_ms = is_will, now_ms, uptime.alive_ms
+            if uptime.alive_ms < position[0] <= now_ms:
+                uptime.note_alive(position[0], self._pause_ms_min)
             if event.mappings is not self._mappings:
                 self.use(event.mappings)
             rules = site.topics.get(event.topic)
@@ -63,8 +65,11 @@ class Engine(Shared):
                 continue
             found = read_values(event)
             values = with_doubts(found) if found.problems else found.values
-            for device, own in _by_device(values) if found.is_mapped else ((None, values),):
-                site.route(rules, (event, found, device), origin, own, arrival)
+            if found.is_mapped:
+                for device, own in _by_device(values):
+                    site.route(rules, (event, found, device), origin, own)
+            else:
+                site.route(rules, (event, found, None), origin, values)
 
     def use(self, mappings: TopicMappings | None) -> None:
         """Take the gateway's mappings. A sensor that has got a name keeps its alarms, also if it sends no more."""
@@ -129,6 +134,10 @@ class Engine(Shared):
         """All series."""
         return chain.from_iterable(site.series for site in self._sites.values())
 
+    def troubled(self) -> Iterator[Series]:
+        """The series that have an episode."""
+        return chain.from_iterable(site.troubled for site in self._sites.values())
+
     def watched(self, name: str) -> tuple[list[str], list[str]]:
         """Return the names of a site's sensors, and those of their rules."""
         own = self._sites[name].series if name in self._sites else ()
@@ -139,7 +148,7 @@ class Engine(Shared):
     def doubts(self, *, recent_only: bool) -> Iterator[tuple[str, str, Doubt]]:
         """Yield the site and topic of each doubt about the sensors that the rules cover."""
         for site in self._sites.values():
-            found = site.series.sensors.doubts(site.complete_ms if recent_only else None)
+            found = site.series.sensors.doubts(site.arrival.complete_ms if recent_only else None)
             yield from (one for one in found if site.rules_of(one[1]).rules)
 
     def unmatched(self) -> dict[str, str]:

@@ -154,7 +154,7 @@ class Evaluation:
         return alarm_id(self._settings.stream, rules, self.engine.choice_by_labels())
 
     def _raise_all(self) -> None:
-        raised = (alarm for series in self.engine.series() for alarm in series.raised())
+        raised = (alarm for series in self.engine.troubled() for alarm in series.raised())
         self.engine.changes += [Change(alarm, alarm.raised_ms) for alarm in raised]
 
     async def _consume(self, streams: StreamSelection) -> None:

@@ -17,8 +17,7 @@ def closures(engine: Engine, ledger: Ledger, sites: Container[str], complete_ms:
     """
     dropped, engine.dropped = engine.dropped, {}
     alarms = [alarm for alarm in ledger.open.values() if alarm.rule != STATUS_RULE or alarm.topic]
-    troubled = (one for one in (engine.series() if alarms else ()) if one.episodes or one.gap)
-    held = {episode.id: episode for one in troubled for episode in one.all_episodes()}
+    held = {episode.id: episode for one in engine.troubled() for episode in one.all_episodes()}
     rules, closed = {rule.name for rule in engine.rules}, []
     for alarm in alarms:
         if rules.isdisjoint(alarm.unapplied_rules or [alarm.rule]):
@@ -42,8 +41,8 @@ def reopenings(engine: Engine, ledger: Ledger, sites: Container[str]) -> Iterato
 
     The engine must have had all events that an earlier instance had, because one of them may have ended the alarm.
     """
-    for series in engine.series():
-        if (series.episodes or series.gap) and series.site in sites:
+    for series in engine.troubled():
+        if series.site in sites:
             closed = [one for one in series.all_episodes() if one.id in ledger.cleared and one.ended_ms is None]
             for episode in closed:
                 while episode.id in ledger.cleared:

@@ -19,11 +19,15 @@ _CACHED_MAX: Final = 100_000
 class RuleSet(dict[str, Plan]):
     """The rules of some topics, and the plan for each name that their payloads have had."""
 
+    __slots__ = ("_status_after_ms", "per_client", "prefixes", "required", "rules", "unwatched", "watches_messages")
+
     def __init__(self, rules: tuple[Rule, ...], status_after_ms: int) -> None:
         self.rules, self._status_after_ms = rules, status_after_ms
         self.per_client = max((rule.per_client for rule in rules if rule.per_client is not None), default=None)
         self.watches_messages = any(rule.has_field("") for rule in rules)
         self.prefixes = prefixes_in(rule.field_pattern for rule in rules)
+        self.unwatched: set[str] = set()
+        """The names so far that no rule applies to."""
         required = {rule.field_pattern for rule in rules if rule.field_required}
         self.required = sorted(name for name in required if "*" not in name and "/" not in name)
         """The fields that a sensor must have from its first message on."""
@@ -31,7 +35,10 @@ class RuleSet(dict[str, Plan]):
     def __missing__(self, name: str) -> Plan:
         if len(self) > _CACHED_MAX:
             self.clear()
+            self.unwatched.clear()
         plan = self[name] = self._plan_of(name, [""])
+        if not (plan.rules or self.prefixes):
+            self.unwatched.add(name)
         return plan
 
     def may_watch(self, value: Value) -> bool:

@@ -84,19 +84,18 @@ class Series(SensorField):
     def take(self, values: list[Value], arrival: Arrival) -> list[Change] | None:
         """Take the values of one event. Return None if no timer can have become earlier."""
         if len(values) == 1 and not (self.episodes or self.gap or self.clock or self.skips or self.retired_ms):
-            position, complete_ms, now_ms, _, is_will = arrival
+            position, (_, number, time_ms, quality, raw) = arrival.position, values[0][:5]
             heard_ms = position[0]
-            _, number, time_ms, quality, raw, _, _ = values[0]
             plan, pause_ms, is_repeat = self.plan, heard_ms - self.arrived_ms, raw == self.raw
             if (  # the usual case: a normal value that is on time
                 0 < pause_ms < plan.silent_ms
-                and complete_ms <= heard_ms <= now_ms
+                and arrival.complete_ms <= heard_ms <= arrival.now_ms
                 and position > self.position
                 and time_ms > self.time_ms >= 0
                 and -TOLERANCE_MS <= heard_ms - time_ms <= TOLERANCE_MS
                 and quality == "good"
                 and self.heard_ms == self.arrived_ms
-                and not (is_will or self.is_passing)
+                and not (arrival.is_will or self.is_passing)
                 and (
                     (number and plan.low <= number <= plan.high and number not in ERROR_CODES)
                     or (is_repeat and number == self.number)

@@ -73,7 +73,9 @@ class SiteWatch:
     rules: int
     """A bit for each rule that applies here."""
     uptime: Uptime = field(default_factory=Uptime)
-    complete_ms: int = 0
+    arrival: Arrival = field(default_factory=Arrival)
+    troubled: dict[Series, None] = field(default_factory=dict)
+    """The series that had an episode when their timer was last set."""
     series: SiteSeries = field(default_factory=SiteSeries)
     topics: dict[str, RuleSet] = field(default_factory=dict)
     """The topics that have series."""
@@ -84,11 +86,9 @@ class SiteWatch:
         """Return the rules for one of its topics."""
         return self.topics[topic] if topic in self.topics else self._shared.index.of_topic(self.rules, topic)
 
-    def route(
-        self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value], arrival: Arrival
-    ) -> None:
+    def route(self, rules: RuleSet, message: _Message, origin: object, values: Sequence[Value]) -> None:
         """Give one device's values to their series, and tell its other series that they have got none."""
-        held, (event, found, device) = self.series, message
+        held, arrival, (event, found, device) = self.series, self.arrival, message
         sensor = held.sensors.recognise(event, found, device, origin, arrival.position)
         if sensor is None and not self._is_wanted(rules, event, values):
             return
@@ -97,12 +97,13 @@ class SiteWatch:
         if has_message := (rules.watches_messages or "" in fields) and not arrival.is_will:
             values = [*values, new(Value, ("", 0.0, arrival.position[0], "good", 0, None, None))]
         grouped: dict[Series, list[Value]] = {}
+        unwatched = rules.unwatched
         for value in values:
-            series = fields.get(name := value[0])
+            if (name := value[0]) in unwatched and name not in fields:
+                continue
+            series = fields.get(name)
             if series is None or series.sensor is not sensor:
-                if series is None and not ((rules[name].rules or rules.prefixes) and rules.may_watch(value)):
-                    continue
-                series = self._meet(event, found, sensor, name)
+                series = self._meet(event, found, sensor, name) if series or rules.may_watch(value) else None
                 fields = held.by_sensor.get(sensor[1:3], {})
             if series is not None:
                 grouped.setdefault(series, []).append(value)
@@ -120,7 +121,7 @@ class SiteWatch:
 
     def advance(self, complete_ms: int) -> None:
         """Take its progress."""
-        self.complete_ms = complete_ms
+        self.arrival.complete_ms = complete_ms
         for series in self._pop_timers(complete_ms):
             self._shared.changes += series.advance(complete_ms, self.uptime)
             if complete_ms < series.needed_ms + self._shared.forget_ms:
@@ -196,8 +197,8 @@ class SiteWatch:
         for name, series in fields.items() if len(fields) <= len(names) + _MISSED_FIELDS_MAX else ():
             # A named sensor may have other fields on other topics.
             if name and name not in names and series.topic == sensor.sender.topic:
-                self._shared.changes += series.miss(values, arrival)
-                if series.gap and series.gap.episode.due_ms:
+                self._shared.changes += (changes := list(series.miss(values, arrival)))
+                if changes or (series.gap and series.gap.episode.due_ms):
                     self._set_timer(series)
 
     def _identify(self, rules: RuleSet, event: Event, found: PayloadValues, device: str | None) -> Sensor:
@@ -298,11 +299,16 @@ class SiteWatch:
 
     def _forget(self, series: Series) -> None:
         self.series.remove(series)
+        self.troubled.pop(series, None)
         series.wake_ms = inf
         self._shared.series_count -= 1
         self._shared.full_sites.discard(self.name)
 
     def _set_timer(self, series: Series) -> None:
+        if series.episodes or series.gap:
+            self.troubled[series] = None
+        else:
+            self.troubled.pop(series, None)
         wake_ms = min([series.needed_ms + self._shared.forget_ms, *series.due_times_ms(self.uptime)])
         if wake_ms < series.wake_ms:
             series.wake_ms = wake_ms
