@@ -156,14 +156,14 @@ class Engine(Shared):
         return unmatched_rules(self.index, {site.rules for site in self._sites.values()}, self.series())
 
     def without_field(self) -> dict[str, list[str]]:
-        """Return by rule the sensors that a `silent_for` watches, and that have never had the rule's field."""
+        """Return by rule some topics that it covers, and that have never had its field."""
         found: dict[str, list[str]] = {}
         for site in self._sites.values():
-            for fields in site.series.by_sensor.values():
-                if (whole := fields.get("")) and not whole.is_passing:
-                    applied = {rule.name for one in fields.values() for rule in one.plan.rules}
-                    for name in set(self.rules_of(site.name, whole.topic)) - applied:
-                        found.setdefault(name, []).append(f"{whole.subject().sensor} at {site.name}")
+            applied = {(one.topic, rule.name) for one in site.series for rule in one.plan.rules}
+            for topic in sorted(site.fieldless | {topic for topic, _ in applied}):
+                for rule in site.rules_of(topic).rules:
+                    if rule.field_pattern and (topic, rule.name) not in applied:
+                        found.setdefault(rule.name, []).append(f"{topic} at {site.name}")
         return found
 
     def has_sensors(self, name: str) -> bool:

@@ -25,6 +25,7 @@ _PARAGRAPHS_MAX: Final = 40
 _ACTIVE: Final = re.compile(r"@(?=\S)|<(?=\S)|:(?=//)|\](?=\()")
 """In a chat, these start a mention, a tag or a link. A zero-width space after them prevents that."""
 _SENTENCE_END: Final = re.compile(r"(?<=\.) ")
+_LIMIT: Final = re.compile(r" (above|below) (-?[0-9]+(?:\.[0-9]+)?(?:e[+-][0-9]+)?)")
 _DESTRUCTIVE: Final = "tidegate site remove"
 
 
@@ -89,8 +90,11 @@ def _grouped(alarms: Sequence[Wording]) -> list[list[Wording]]:
 
 
 def _mildness(one: Wording) -> float:
-    """After the newest alarm of a storm, the worst values come first."""
-    return (one.alarm.peak or 0) * (-1 if " is above " in one.alarm.text else 1)
+    """Return less for a value that is further beyond its limit. A record has the limits only in its text."""
+    if (peak := one.alarm.peak) is None:
+        return 0
+    limits = _LIMIT.findall(one.alarm.text)
+    return min(((float(limit) - peak) * (1 if side == "above" else -1) for side, limit in limits), default=0)
 
 
 def _rank(one: Wording) -> tuple[bool, bool]:
@@ -102,7 +106,7 @@ def _title(first: Sequence[Wording], alarms: Sequence[Wording]) -> str:
     if len(sites) > 1 and not first[0].is_about_sensor:
         title, others = f"{kind_of(first[0])} at {len(sites):,} sites", len(alarms) - len(first)
     else:
-        title, others = first[0].subject(), len(alarms) - 1
+        title, others = min(first, key=_mildness).subject(), len(alarms) - 1
     return f"{title}, and {number_of(others, 'more alarms')}" if others else title
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Final, NamedTuple
 
-from tidegate.values import PayloadValues, Value
+from tidegate.values import WHOLE_PAYLOAD, PayloadValues, Value
 from tidegate.values.meanings import with_device
 from tidegate_alarms.rules import Raw, Rule, is_placeholder
 
@@ -19,7 +20,9 @@ ERROR_CODES: Final = frozenset({-127.0, -196.6, -327.68, -999.0, -999.9, -3276.8
 """What a DS18B20 and other probes send when they fail. To an upper limit, these look like a very cold freezer."""
 _JUMP_MIN: Final = 40
 """Such a number is a measurement if the value before it was nearer than this."""
-_ERROR_WORDS: Final = frozenset({"err", "error", "fault", "fail", "failed", "failure", "invalid", "timeout"})
+_ERROR_WORD: Final = re.compile(
+    r"(?:(?:sensor|probe|read)[ _-]?)?(?:err|error|fault|fail|failed|failure|invalid|timeout)"
+)
 _AVAILABILITY: Final = frozenset({"online", "offline", "connected", "disconnected"})
 
 
@@ -85,9 +88,13 @@ class Plan:
             return NULL
         word, last_word = str(raw).strip().lower(), str(last_raw).strip().lower()
         was_measured = last_number is not None and not last_word.isalpha()
-        if word in ("offline", "disconnected") and last_raw is not None and last_word not in _AVAILABILITY:
-            # It reads as 0, but this field is not about being online.
-            is_flawed: object = self.needs_number and not any(rule.names_any(_AVAILABILITY) for rule in self.states)
+        if word in _AVAILABILITY and last_raw is not None and last_word not in _AVAILABILITY:
+            # It reads as 0 or 1, but so far this field was not about being online.
+            is_flawed: object = (self.needs_number or (self.states and number == 0)) and not any(
+                rule.names_any(_AVAILABILITY)
+                or (value.name == WHOLE_PAYLOAD and number == 0 and rule.is_alarming(raw, number, is_raised=False))
+                for rule in self.states
+            )
         elif self.states and any(rule.is_alarming(raw, number, is_raised=False) for rule in self.states):
             is_flawed = False
         elif number is not None:
@@ -98,7 +105,7 @@ class Plan:
         elif is_placeholder(raw) or (raw == "" and self.needs_number):
             is_flawed = True
         elif self.states:
-            is_flawed = word in _ERROR_WORDS or (was_measured and self.limits)
+            is_flawed = _ERROR_WORD.fullmatch(word) or (was_measured and self.limits)
         else:
             is_flawed = was_measured or any(rule.field == value.name for rule in self.limits)
         return f"it is {_quoted(raw)}" if is_flawed else ""

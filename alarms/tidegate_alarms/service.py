@@ -45,6 +45,7 @@ REPORT_S: Final = 10.0
 STANDBY_CHECK_S: Final = 2.0
 _TICK_S: Final = 0.2
 _NOTICES_MAX: Final = 100
+_DISPLACED: Final = "this machine is overloaded, or another instance has taken over"
 _LEASE: Final = StreamPartition(ALARMS_STREAM, 0)
 _GROUP_OPTIONS: Final = {"client.id": ALARMS_GROUP, "session.timeout.ms": 10_000, "heartbeat.interval.ms": 1_000}
 
@@ -174,11 +175,11 @@ class Service:
         )
         self._health.note_own_report(report)
         if not await member.annotate(report.encode()):
-            raise CommitRefusedError("another instance has taken over")
+            raise CommitRefusedError(_DISPLACED)
 
     def _step_down(self, _partitions: object) -> None:
         if self._active:
-            raise CommitRefusedError("another instance has taken over, or the core was restored")
+            raise CommitRefusedError(f"{_DISPLACED}, or the core was restored")
 
     async def _watch_health(self, announce: Callable[[], None]) -> None:
         """This task never waits for the core, so it also notices a request that hangs."""

@@ -19,6 +19,7 @@ from tidegate_alarms.clocks import Arrival
 from tidegate_alarms.episodes import Change
 from tidegate_alarms.gaps import has_only_changes
 from tidegate_alarms.mutes import Retirement
+from tidegate_alarms.plan import TEXT_CHARS_MAX
 from tidegate_alarms.rule_set import RuleIndex, RuleSet
 from tidegate_alarms.sensor_field import CLIENT_SEPARATOR
 from tidegate_alarms.series import Series
@@ -26,6 +27,7 @@ from tidegate_alarms.site_series import SiteSeries, data_topic
 from tidegate_alarms.uptime import Uptime
 
 _NAMES_CHARS_MAX: Final = 2048
+_FIELDLESS_MAX: Final = 20
 _MISSED_FIELDS_MAX: Final = 64
 """A message that lacks more of its sensor's fields is from a device that sends them in turns."""
 _EDITED: Final = "its rule or its site's labels have changed"
@@ -79,6 +81,8 @@ class SiteWatch:
     series: SiteSeries = field(default_factory=SiteSeries)
     topics: dict[str, RuleSet] = field(default_factory=dict)
     """The topics that have series."""
+    fieldless: set[str] = field(default_factory=set)
+    """The first topics whose messages have had no field of their rules."""
     timers: list[tuple[float, int, Series]] = field(default_factory=list)
     """A heap. A timer may be too early, and is then set again, so that most events need not touch it."""
 
@@ -182,7 +186,11 @@ class SiteWatch:
     def _is_wanted(self, rules: RuleSet, event: Event, values: Sequence[Value]) -> bool:
         """Whether a message may concern a series. The senders of other messages get no history."""
         is_watched = rules.watches_messages or rules.required or event.topic in self.topics
-        return bool(is_watched and not event.is_will) or any(map(rules.may_watch, values))
+        if (is_watched and not event.is_will) or any(map(rules.may_watch, values)):
+            return True
+        if len(self.fieldless) < _FIELDLESS_MAX and len(event.topic) <= TEXT_CHARS_MAX:
+            self.fieldless.add(data_topic(event.topic))
+        return False
 
     def _note_missing(
         self, rules: RuleSet, message: _Message, sensor: Sensor, values: Sequence[Value], arrival: Arrival

@@ -26,7 +26,9 @@ def test_a_failed_probe_is_reported_each_time_and_clears_nothing(payload):
     assert [rig.alarms(rule=name) for name in ("warm", "strict", "silent")] == [[(0, 10, None)], [(19, 49, 60)], []]
 
 
-@pytest.mark.parametrize("payload", ["unavailable", "unknown", "null", "nan", '""', "error", "FAULT", "offline"])
+@pytest.mark.parametrize(
+    "payload", ["unavailable", "unknown", "null", "nan", '""', "error", "SENSOR_FAULT", "offline", "online"]
+)
 def test_one_placeholder_holds_and_does_not_close_a_door(payload):
     rig = Rig(DOOR)
     rig.send(0, "open")
@@ -151,12 +153,18 @@ def test_a_jump_to_a_probes_error_code_needs_no_mapping(before, expected):
 
 
 @pytest.mark.parametrize(
-    ("before", "state", "rule"), [("online", False, "door"), ("ready", "offline", "door"), ("true", False, "status")]
+    ("before", "state", "field", "rule"),
+    [
+        ("online", False, "link", "door"),
+        ("ready", "offline", "link", "door"),
+        ("true", False, None, "door"),
+        ("true", False, "contact", "status"),
+    ],
 )
-def test_offline_is_a_state_only_in_a_field_about_being_online(before, state, rule):
-    rig = Rig(DOOR | {"state": state})
-    rig.send(0, before)
-    rig.send(1, "offline")
+def test_offline_is_a_state_only_where_it_can_be_meant_so(before, state, field, rule):
+    rig = Rig(DOOR | {"state": state, "field": field})
+    for minute, word in enumerate([before, "offline"]):
+        rig.send(minute, {field: word} if field else word)
     rig.advance(10)
     assert rig.open() == [rule]
 
@@ -170,8 +178,9 @@ def test_a_noisy_tasmota_probe_that_vanishes_is_reported_and_a_steady_shelly_is_
     assert rig.alarms() == rig.alarms(topic="freezers/1") == [(10, 25, None)]
 
 
-def test_a_sensor_that_has_never_had_the_field_is_listed():
-    rig = Rig(WARM, SILENT)
+@pytest.mark.parametrize("others", [[], [SILENT]])
+def test_a_sensor_that_has_never_had_the_field_is_listed(others):
+    rig = Rig(WARM, *others)
     rig.send(0, -20)
     rig.send(0, {"temp": -5}, topic="freezers/2")
     assert rig.engine.without_field() == {"warm": ["freezers/2 at shop"]}

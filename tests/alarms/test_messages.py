@@ -158,3 +158,4 @@ def test_any_message_fits_and_device_text_stays_text(seed):
 def test_a_storm_names_its_newest_and_then_its_warmest_freezer():
     storm = [warm(number, peak=12 if number == 7 else -9, written_ms=number) for number in range(100)]
     assert re.findall(r"freezers/(\d+)", compose(storm, UNLIMITED).body)[:2] == ["99", "7"]
+    assert "freezers/7:" in compose(storm, UNLIMITED).title

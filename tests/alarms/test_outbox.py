@@ -203,3 +203,4 @@ def test_a_typo_in_the_sites_of_a_destination_is_reported():
         "Destination 1 gets the alarms of no site.",
         "No destination gets the alarms of shop-1.",
     ]
+    assert gaps({"sites": ["shop-*", "ofice"]}) == ["Destination 1 names sites that do not exist: ofice."]

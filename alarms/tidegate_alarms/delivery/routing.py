@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -35,8 +36,11 @@ def routing_gaps(
 ) -> Iterator[tuple[str, str]]:
     """Yield a key and a text for each sign of a typo in `sites` or `labels`, which would keep alarms from somebody."""
     for number, table in enumerate(tables, 1):
-        if sites and not any(table.has_site(*site) for site in sites.items()):
-            yield f"destination {number} matches no site", f"Destination {number} gets the alarms of no site."
+        key = f"destination {number} matches no site"
+        if unknown := [one for one in table.sites if sites and one not in sites and not fnmatch.filter(sites, one)]:
+            yield key, f"Destination {number} names sites that do not exist: {listing(unknown[:10], len(unknown))}."
+        elif sites and not any(table.has_site(*site) for site in sites.items()):
+            yield key, f"Destination {number} gets the alarms of no site."
     if tables and not any(table.has_all_sites for table in tables):
         left = sorted(
             site for site in filter(has_sensors, sites) if not any(one.has_site(site, sites[site]) for one in tables)
