@@ -77,7 +77,7 @@ def test_the_alarm_service_works_in_its_sandbox_and_after_a_power_cut(lab, pump)
     server.path("alarms.toml").write_text(f'{rule}[[notify]]\nurl = "http://127.0.0.1:9103/metrics"\n')
     assert "tidegate-alarms is running" in server.run("sudo tidegate alarms install alarms.toml")
     log = "sudo journalctl --boot --unit tidegate-alarms"
-    wait_until(lambda: "error=405" in server.run(log), 120, "a notification is attempted")
+    wait_until(lambda: "HTTP status 405" in server.run(log), 120, "a notification is attempted")
     assert server.attempt("cat /etc/tidegate/alarms.toml").returncode
     server.run("sudo tidegate doctor alarms")
     lab.power_cycle("server")
