@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from concurrent.futures import Future
 from datetime import UTC, tzinfo
 from typing import Final
@@ -49,13 +49,14 @@ def notifiers_of(tables: Sequence[Notify], zone: tzinfo = UTC) -> list[Notifier]
     return notifiers
 
 
-async def start_notifiers(
-    notifiers: Sequence[Notifier], cluster: Cluster, journal: Journal, tasks: asyncio.TaskGroup
-) -> None:
-    """Start a task for each notifier. Call it after `journal.load`, before anything is published."""
+async def resumed(
+    notifiers: Sequence[Notifier], cluster: Cluster, journal: Journal
+) -> list[Coroutine[None, None, None]]:
+    """Return each notifier's work, for the caller to start. Call it after `journal.load`, before any publish."""
     outboxes = await hand_over(cluster, journal, [one.slot for one in notifiers])
-    for notifier, saved in zip(notifiers, outboxes, strict=True):
-        tasks.create_task(notifier.run(cluster, journal, saved, dict(journal.open)))
+    return [
+        one.run(cluster, journal, saved, dict(journal.open)) for one, saved in zip(notifiers, outboxes, strict=True)
+    ]
 
 
 class Notifier:

@@ -30,7 +30,7 @@ from tidegate_alarms.findings import Problems, watch_status
 from tidegate_alarms.health import Health
 from tidegate_alarms.heartbeat import Heartbeat
 from tidegate_alarms.journal import Journal, create_streams
-from tidegate_alarms.notifier import Notifier, notifiers_of, start_notifiers
+from tidegate_alarms.notifier import Notifier, notifiers_of, resumed
 from tidegate_alarms.rules import duration_ms
 from tidegate_alarms.settings import AlarmSettings
 from tidegate_runtime.observability.metric import Readiness, Reading
@@ -151,7 +151,8 @@ class Service:
         _log.info("alarms_active", rules=len(self._settings.alarm), destinations=len(self._notifiers))
         await journal.load()
         tasks.create_task(journal.follow(self._settings.time_zone))
-        await start_notifiers(self._notifiers, cluster, journal, tasks)
+        for work in await resumed(self._notifiers, cluster, journal):
+            tasks.create_task(work)
         evaluation = Evaluation(cluster, self._settings, journal)
         self._active = journal, evaluation
         await journal.publish(self._was_open.values())  # a restored core lacks some, which would never be cleared

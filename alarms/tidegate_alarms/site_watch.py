@@ -150,7 +150,7 @@ class SiteWatch:
     def use_rules(self, rules: int) -> None:
         """Take the rules that its new labels give it."""
         self.rules, self.topics = rules, {}
-        self._follow(list(self.series), _EDITED)
+        self._follow(list(self.series), is_edit=True)
 
     def apply_retirements(self) -> None:
         """Call this when its retirements have changed."""
@@ -181,7 +181,7 @@ class SiteWatch:
                 known.learn(series)
                 self._set_timer(known)
             else:
-                self._resume(series)
+                self._resume(series, is_edit=True)
 
     def _is_wanted(self, rules: RuleSet, event: Event, values: Sequence[Value]) -> bool:
         """Whether a message may concern a series. The senders of other messages get no history."""
@@ -253,10 +253,10 @@ class SiteWatch:
             series.is_declared, series.doubt, self.topics[series.topic] = is_declared, found.doubt, rules
         return series
 
-    def _follow(self, moved: Sequence[Series], reason: str = _MERGED) -> None:
+    def _follow(self, moved: Sequence[Series], *, is_edit: bool = False) -> None:
         """Put series under their new keys. Where two turn out to be one, the newer goes on with the alarms of both."""
         for series in moved:
-            self._drop(series, reason)
+            self._drop(series, _EDITED if is_edit else _MERGED)
             self._forget(series)
         for one in moved:
             series = one
@@ -265,22 +265,21 @@ class SiteWatch:
                 self._forget(other)
                 older, series = sorted([one, other], key=lambda series: series.position)
                 self._shared.changes += series.inherit(older)
-            self._resume(series)
+            self._resume(series, is_edit=is_edit)
 
-    def _resume(self, series: Series) -> None:
-        if self._add(series):
+    def _resume(self, series: Series, *, is_edit: bool) -> None:
+        if self._add(series, is_edit=is_edit):
             self._shared.changes += series.resume(self.uptime.alive_ms)
             self._set_timer(series)
 
-    def _add(self, series: Series) -> bool:
+    def _add(self, series: Series, *, is_edit: bool = False) -> bool:
         sensor = series.sender and self.series.sensors.sensor_of(series.sender)
         rules = self.rules_of(sensor.sender.topic if sensor else series.topic)
         if sensor:
             series.belong_to(sensor, per_client=rules.per_client)
         series.plan, series.wake_ms = rules.plan(series.name, sensor), inf
-        series.is_left_out = not series.plan.rules and (
-            series.is_left_out or any(one.raised_ms for one in series.all_episodes())
-        )
+        is_kept = series.is_left_out or (is_edit and any(one.raised_ms for one in series.all_episodes()))
+        series.is_left_out = is_kept and not series.plan.rules
         if not (series.plan.rules or series.is_left_out):
             return False
         is_full = max(self._shared.series_count, 2 * len(self.series)) >= self._shared.series_max

@@ -16,7 +16,7 @@ from tidegate_admin.settings.reader_settings import ReaderSettings
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.journal import Journal, create_streams, list_alarms
 from tidegate_alarms.mutes import Mute, MuteTable
-from tidegate_alarms.notifier import notifiers_of, start_notifiers
+from tidegate_alarms.notifier import notifiers_of, resumed
 from tidegate_alarms.settings import Notify
 
 pytestmark = pytest.mark.slow
@@ -76,7 +76,8 @@ async def notifying(cluster, *urls):
 
         async def run():
             async with asyncio.TaskGroup() as tasks:
-                await start_notifiers(notifiers, cluster, journal, tasks)
+                for work in await resumed(notifiers, cluster, journal):
+                    tasks.create_task(work)
                 started.set()
 
         started, running = asyncio.Event(), group.create_task(run())
