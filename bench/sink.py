@@ -1,6 +1,7 @@
 """The PostgreSQL sink draining a stream of flat JSON, beside a bare COPY of all the rows that it writes.
 
 100 sensors at four sites each send four numbers a minute. The stream has a tenth of TIDEGATE_BENCH_SINK_EVENTS.
+The tables already have an event for each day of the three years before, and so the partitions of those years.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ FIRST_EVENTS = EVENTS // 10
 SENSORS = 100
 SITES = 4
 RUNS = 5
+EARLIER_DAYS = 1096
 START_S = 1_700_006_400  # midnight in UTC
 
 LIMIT = """\
@@ -43,8 +45,9 @@ class _Took(NamedTuple):
 def run(directory: Path) -> list[Measurement]:
     with core_and_database(directory) as (core, postgres):
         stream, dsn = core.new_stream(), postgres.new_database()
+        store_earlier_years(core, stream, dsn, directory)
         produce(core, stream, range(FIRST_EVENTS))
-        drained = _drain(core, stream, dsn, directory, FIRST_EVENTS)
+        drained = _drain(core, stream, dsn, directory, EARLIER_DAYS + FIRST_EVENTS)
         return _rate_rows(drained, _deferred_cpu_s(core, stream, dsn, directory), _copy(dsn))
 
 
@@ -61,9 +64,20 @@ def copy_all(core: Core, stream: str, dsn: str, directory: Path) -> None:
         assert process.wait(3600) == 0, process.output()
 
 
-def tables_of(dsn: str) -> list[str]:
-    """The sink's tables, which differ between versions."""
-    return [name for (name,) in query(dsn, "SELECT tablename FROM pg_tables WHERE tablename LIKE 'readings%'")]
+def store_earlier_years(core: Core, stream: str, dsn: str, directory: Path) -> None:
+    producer = core.producer()
+    for day in range(EARLIER_DAYS):
+        time_ms = 1000 * (START_S - 86_400 * (EARLIER_DAYS - day))
+        headers = {"edge": "pilot", "topic": "sensors/first", "sequence": str(day + 1), "received": str(time_ms)}
+        producer.produce(stream, json.dumps(flat_reading(day)), "first", timestamp=time_ms, headers=headers)
+    assert producer.flush(60) == 0
+    copy_all(core, stream, dsn, directory)
+
+
+def tables_of(dsn: str) -> list[tuple[str, str]]:
+    """The tables and partitions that hold the sink's rows, each with the name of its table."""
+    names = "relname, coalesce(pg_partition_root(oid)::text, relname)"
+    return query(dsn, f"SELECT {names} FROM pg_class WHERE relkind = 'r' AND relname LIKE 'readings%'")
 
 
 def _rate_rows(ours: _Took, deferred_s: float, bare: _Took) -> list[Measurement]:
@@ -112,7 +126,10 @@ def _drain(core: Core, stream: str, dsn: str, directory: Path, events: int) -> _
                     time.sleep(0.04)
                 return time.perf_counter()
 
-            began_s, server_s, sink_s = wait_for(0), _server_cpu_s(connection), _cpu_s(process.pid)
+            while "sink_assigned" not in process.output():
+                assert process.running(), process.output()
+                time.sleep(0.04)
+            began_s, server_s, sink_s = time.perf_counter(), _server_cpu_s(connection), _cpu_s(process.pid)
             ended_s = wait_for(events)
             took = _Took(ended_s - began_s, _server_cpu_s(connection) - server_s, _cpu_s(process.pid) - sink_s)
         assert process.terminate() == 0
@@ -140,8 +157,8 @@ def _copy(dsn: str) -> _Took:
     """The time to copy the rows of the sink's tables, already encoded, into tables with the same indexes."""
     took_s = cpu_s = 0.0
     with psycopg.connect(dsn, autocommit=True) as connection, connection.cursor() as cursor:
-        for table in tables_of(dsn):
-            with cursor.copy(f"COPY {table} TO STDOUT (FORMAT binary)") as copy:
+        for table in {table for _, table in tables_of(dsn)}:
+            with cursor.copy(f"COPY (TABLE {table}) TO STDOUT (FORMAT binary)") as copy:
                 content = b"".join(map(bytes, copy))
             cursor.execute(f"CREATE TABLE bare (LIKE {table} INCLUDING ALL)")
             began_s, began_cpu_s = time.perf_counter(), _cpu_s(connection.info.backend_pid)

@@ -13,7 +13,7 @@ import psycopg
 from tests.support.postgres import query
 
 from bench.report import Measurement, medians, ratio
-from bench.sink import EVENTS, FIRST_EVENTS, SENSORS, START_S, copy_all, core_and_database, produce
+from bench.sink import EVENTS, FIRST_EVENTS, SENSORS, START_S, copy_all, core_and_database, produce, store_earlier_years
 
 QUERY_ROUNDS = 25
 
@@ -50,6 +50,7 @@ _MAKE_NARROW = """
 def run(directory: Path) -> list[Measurement]:
     with core_and_database(directory) as (core, postgres):
         stream, dsn = core.new_stream(), postgres.new_database()
+        store_earlier_years(core, stream, dsn, directory)
         produce(core, stream, range(FIRST_EVENTS))
         copy_all(core, stream, dsn, directory)
         short = _query_times_ms(dsn)

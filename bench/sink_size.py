@@ -1,7 +1,7 @@
-"""The bytes that a message and a reading take in PostgreSQL, for flat JSON with 1, 5 and 20 numbers.
+"""The bytes that a message and a reading take in PostgreSQL, for flat JSON with 1, 3 and 20 numbers.
 
 100 sensors each send a message a minute for twelve hours. The sizes are those of the files after a plain VACUUM, less
-those of the empty tables. The write-ahead log is not counted.
+those of the empty tables. The write-ahead log is not counted. The day is past, so the sink has packed its indexes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.support.postgres import query, row_count
 from bench.report import Measurement
 from bench.sink import SENSORS, copy_all, core_and_database, produce, tables_of
 
-FIELD_COUNTS = (1, 5, 20)
+FIELD_COUNTS = (1, 3, 20)
 MESSAGES = SENSORS * 12 * 60
 
 
@@ -43,7 +43,7 @@ def run(directory: Path) -> list[Measurement]:
 
 def _reading(fields: int, number: int) -> dict[str, float]:
     draw = random.Random(number)
-    return {f"channel_{index:02}": round(draw.uniform(0, 100), 2) for index in range(fields)}
+    return {f"probe_{index:02}": round(draw.uniform(0, 100), 2) for index in range(fields)}
 
 
 def _sizes(dsn: str) -> Counter[str]:
@@ -51,8 +51,8 @@ def _sizes(dsn: str) -> Counter[str]:
     sizes = Counter(
         dict.fromkeys(("events", "index of events", "values", "index of values", "summaries and the rest"), 0)
     )
-    for table in tables_of(dsn):
-        ((rows, indexes),) = query(dsn, "SELECT pg_table_size(%s), pg_indexes_size(%s)", table, table)
+    for name, table in tables_of(dsn):
+        ((rows, indexes),) = query(dsn, "SELECT pg_table_size(%s), pg_indexes_size(%s)", name, name)
         if part := {"readings": "events", "readings_values": "values"}.get(table):
             sizes.update({part: rows, f"index of {part}": indexes})
         else:

@@ -30,6 +30,7 @@ _HEADLINES: Final = {
     "mixed": "has series that may mix sensors",
     "unfinished": "has an unfinished remap",
     "upgrade": "has an unfinished upgrade",
+    "replication": "has tables that can't be replicated",
     sink_report.MAPPINGS_UNREAD: "does not apply all mappings",
 }
 """By the kind of notice. Any other kind is a problem with a payload."""
@@ -40,6 +41,7 @@ _NEXT_STEPS: Final = {
     "mixed": f"Run {_REMAP} (`tidegate manual data/postgres`).",
     "unfinished": f"Run {_REMAP}, with the same --topic and --site as before.",
     "upgrade": "",
+    "replication": "",
     sink_report.MAPPINGS_UNREAD: "",
 }
 """An empty text means that the notice's detail has the next step."""

@@ -44,12 +44,17 @@ _SET_LIMITS: Final = """
     SELECT set_config(name, value, true) FROM (VALUES
         ('tcp_keepalives_idle', '15'), ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '3'),
         ('idle_in_transaction_session_timeout', '60s'), ('lock_timeout', '30s'), ('statement_timeout', '60s'),
-        ('transaction_timeout', '300s')
+        ('transaction_timeout', '300s'), ('jit', 'off')
     ) AS limits (name, value)
-    WHERE current_setting(name, true) = '0' OR name LIKE 'tcp%'
+    WHERE current_setting(name, true) = '0' OR name LIKE 'tcp%' OR name = 'jit'
 """
 """The server releases the locks of a sink that is stuck or gone. A timeout that the administrator has set stays, and
-one that the server does not know is left out."""
+one that the server does not know is left out. Compiling a statement would take far longer than running it."""
+_LONG_TIMEOUT_S: Final = 12 * 3600.0
+_LIFT_LIMITS: Final = """
+    SELECT set_config(name, '0', true) FROM unnest(ARRAY['statement_timeout', 'transaction_timeout']) AS name
+    WHERE current_setting(name, true) IS NOT NULL
+"""
 
 _REFUSED_LOGIN: Final = re.compile(
     r"authentication failed|no password supplied|does not exist|pg_hba\.conf|permission denied for"
@@ -158,15 +163,21 @@ class Database:
 
 
 @asynccontextmanager
-async def transaction(connection: Connection, *, rolls_back: bool = False) -> AsyncIterator[None]:
-    """A transaction with time limits. The caller waits for nothing but the database inside it."""
+async def transaction(
+    connection: Connection, *, rolls_back: bool = False, is_long: bool = False
+) -> AsyncIterator[None]:
+    """A transaction with time limits. The caller waits for nothing but the database inside it.
+
+    A long one may read a whole table.
+    """
+    timeout_s = _LONG_TIMEOUT_S if is_long else TRANSACTION_TIMEOUT_S
     loop = asyncio.get_running_loop()
-    timer = loop.call_later(TRANSACTION_TIMEOUT_S, _break, connection)
+    timer = loop.call_later(timeout_s, _break, connection)
     async with AsyncExitStack() as stack:
         stack.callback(timer.cancel)
         try:
             await stack.enter_async_context(connection.transaction(force_rollback=rolls_back))
-            await connection.execute(_SET_LIMITS)
+            await connection.execute(f"{_SET_LIMITS}; {_LIFT_LIMITS}" if is_long else _SET_LIMITS)
         except psycopg.OperationalError as error:
             # A plain error makes the sink reconnect. After a failed BEGIN, psycopg miscounts its transactions.
             raise psycopg.OperationalError(reason_of(error)) from error
@@ -174,7 +185,7 @@ async def transaction(connection: Connection, *, rolls_back: bool = False) -> As
             yield
         except psycopg.OperationalError as error:
             if loop.time() >= timer.when():
-                raise _BrokenError(f"a transaction took more than {TRANSACTION_TIMEOUT_S:g} s") from error
+                raise _BrokenError(f"a transaction took more than {timeout_s:g} s") from error
             raise
 
 

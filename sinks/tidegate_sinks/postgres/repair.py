@@ -6,9 +6,11 @@ from typing import Final
 
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.losses.completeness import withdraw_times
+from tidegate_sinks.postgres.tables.locks import UPKEEP_LOCK
 from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.upkeep import RESTART_SCAN, UPKEEP_LOCK, series_pages
+from tidegate_sinks.postgres.turns import series_pages
+from tidegate_sinks.postgres.upkeep import RESTART_SCAN
 from tidegate_sinks.target import Source
 
 READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"

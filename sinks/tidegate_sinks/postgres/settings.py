@@ -55,6 +55,10 @@ class PostgresSettings(SinkSettings):
         examples=[3650],
         description="Delete hourly summaries after this time. Unset: keep them.",
     )
+    partition_tables: bool = Field(
+        default=True,
+        description="Partition plain tables of events and values by time. A table that is partitioned stays so.",
+    )
     device_series_max: int = Field(
         default=20_000,
         ge=0,

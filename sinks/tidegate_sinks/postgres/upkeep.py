@@ -1,6 +1,6 @@
-"""The work beside the writing of events: the upgrade of earlier tables, values of others' rows, and retention.
+"""The work beside the writing of events: upgrades, values of others' rows, partitions and retention.
 
-Each step is a short transaction that stores its own progress, so ingestion continues, and a crash loses nothing.
+Each step is a transaction that stores its own progress, so ingestion continues, and a crash loses nothing.
 """
 
 from __future__ import annotations
@@ -8,9 +8,8 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from datetime import timedelta
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 import structlog
@@ -20,16 +19,20 @@ from tidegate.errors import TidegateError
 from tidegate.mapping_store import read_mappings
 from tidegate.mappings import TopicMappings
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
+from tidegate_sinks.postgres.partitions.partitioner import Partitioner, retention_days_of
+from tidegate_sinks.postgres.retention.compaction import Compaction
+from tidegate_sinks.postgres.retention.expiry import Expiry
+from tidegate_sinks.postgres.retention.rows import IS_BEHIND, delete_summaries
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
 from tidegate_sinks.postgres.tables.definitions import TRIGGER, TRIGGER_NAME, VIEWS
-from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER, Marker
+from tidegate_sinks.postgres.tables.marker import Marker
 from tidegate_sinks.postgres.tables.schema import SET_REPLICA_IDENTITIES, VERSION, Schema
+from tidegate_sinks.postgres.turns import turn
 from tidegate_sinks.postgres.values.earlier_values import DELETE_OLD_MAPPINGS
 from tidegate_sinks.postgres.values.histories import DELETE_UNUSED_HISTORIES
 from tidegate_sinks.postgres.values.problems import expire_problems
-from tidegate_sinks.postgres.values.spans import IS_SUMMARIZED, READ_ACTIVITY, catch_up, copy_gaps
-from tidegate_sinks.postgres.values.summaries import delete_empty_series
+from tidegate_sinks.postgres.values.spans import READ_ACTIVITY, catch_up, copy_gaps
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 
 INTERVAL_S: Final = 2.0
@@ -39,15 +42,11 @@ _MAPPINGS_AGE_S_MAX: Final = 2.0
 _QUIET_EVENTS: Final = 2_000
 """With fewer events in an interval, the database has time to store summaries at once."""
 PAGE_EVENTS: Final = 2_000
-PAGE_SERIES: Final = 100
 _PAGE_BYTES: Final = 8 * 1024 * 1024
 
 RESTART_SCAN: Final = """
     UPDATE {state} SET scan_time = '-infinity', scan_id = '' WHERE EXISTS (SELECT FROM {events})
 """
-UPKEEP_LOCK: Final = "hashtext('tidegate sink: upkeep'), hashtext({events_name})"
-SERIES_LOCK: Final = "hashtext('tidegate sink: series'), hashtext({events_name})"
-"""Writers share this lock, so that no series is deleted while it gets a value."""
 
 _PAGE: Final = f"""
     SELECT {STORED_COLUMNS}, to_json(event_time) #>> '{{{{}}}}' FROM (
@@ -82,50 +81,8 @@ _IS_VIEW_CURRENT: Final = """
 """
 _VIEW_SIGNS: Final = {"fields": ("values", "quality"), "metrics": ("events", "quality"), "gaps": ("events", "cause")}
 """A table that the current form of a view reads, and a column that it has."""
-_IS_BEHIND: Final = "SELECT 1 FROM {state} WHERE scan_time IS NOT NULL OR EXISTS (SELECT FROM {pending})"
-_IS_REPAIRING: Final = "SELECT 1 FROM {repairs} WHERE alive_until > now()"
-
-# A row is deleted when both its own time and its receive time have passed, so a wrong clock deletes nothing early.
-# The second range of times is the far future, which would never pass.
-_CUTOFF: Final = "now() - $1::interval"
-_RANGES: Final = (f"TIME < {_CUTOFF}", "TIME > now() + interval '1 day'")
-_EVENT_IS_DUE: Final = f"RANGE AND coalesce(receive_time, event_time) < {_CUTOFF}"
-_DELETE_EVENTS: Final = f"""
-    DELETE FROM {{events}} WHERE {_EVENT_IS_DUE} AND event_time <= (SELECT max(event_time) FROM (
-        SELECT event_time FROM {{events}} WHERE {_EVENT_IS_DUE} ORDER BY 1 LIMIT 10000
-    ) AS oldest)
-"""
-_DELETE_TIMES: Final = _DELETE_EVENTS.replace("{events}", "{times}")
-_DELETE_BY_SERIES: Final = """
-    DELETE FROM TABLE WHERE series = ANY($2::bigint[]) AND DUE AND TIME <= (
-        SELECT coalesce(min(up_to), 'infinity') FROM unnest($2::bigint[]) AS wanted,
-        LATERAL (SELECT TIME AS up_to FROM TABLE WHERE series = wanted AND DUE ORDER BY 1 OFFSET 500 LIMIT 1) AS oldest
-    )
-"""
-_DELETE_VALUES: Final = _DELETE_BY_SERIES.replace("TABLE", "{values}").replace("DUE", _EVENT_IS_DUE)
-_DELETE_SUMMARIZED_VALUES: Final = _DELETE_VALUES.replace("RANGE", f"RANGE AND {IS_SUMMARIZED}")
-_DELETE_HOURS: Final = _DELETE_BY_SERIES.replace("TABLE", "{hours}").replace(
-    "DUE", f"RANGE AND (hour < {_CUTOFF} - interval '1 hour' OR hour > now()) AND last_received < {_CUTOFF}"
-)
-_DELETE_SPANS: Final = _DELETE_BY_SERIES.replace("TABLE", "{spans}").replace(
-    "DUE",
-    f"RANGE AND hour < {_CUTOFF} - interval '25 hours'"  # its last value is carried into the hours that are kept
-    " AND NOT EXISTS (SELECT FROM {hours} AS h WHERE (h.series, h.hour) = ({spans}.series, {spans}.hour))",
-)
-_DELETE_LOSSES: Final = f"DELETE FROM {{losses}} WHERE to_time < {_CUTOFF}"
-_NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer"
 
 _log = structlog.get_logger()
-
-
-async def series_pages(connection: Connection, schema: Schema) -> AsyncIterator[list[int]]:
-    """Yield the ids of all series, a few at a time, outside any transaction."""
-    page = [-1]
-    while page:
-        async with transaction(connection):
-            page = [row[0] for row in await fetch(connection, schema.statement(_NEXT_SERIES), page[-1], PAGE_SERIES)]
-        if page:
-            yield page
 
 
 class Upkeep:
@@ -143,6 +100,11 @@ class Upkeep:
         self._schema = Schema(settings.table)
         self._statement = self._schema.statement
         self._values = ValueWriter(self._schema, settings)
+        self._partitioner = Partitioner(self._schema, settings)
+        days = retention_days_of(settings)
+        self._expiries = {name: Expiry(self._schema, name, limit) for name, limit in days.items() if limit}
+        days |= {"times": days["events"]} | dict.fromkeys(("hours", "spans"), settings.hourly_retention_days)
+        self._compactions = {name: Compaction(self._schema, name, has_retention=bool(days[name])) for name in days}
         self._logged_reasons: dict[str, str] = {}
         self._events_read = -math.inf
         self._copied_gaps: str | None = None
@@ -168,17 +130,31 @@ class Upkeep:
             return False
         steps = [self._add_trigger, self._set_replica_identities, self._add_values]
         steps.append(self._summarize if summarizes else self._summarize_if_quiet)
-        for step in (*steps, self._replace_views, self._review_problems, self._apply_retention):
+        for step in (*steps, self._replace_views, self._review_problems):
             await self._attempt(step)
+        for name in retention_days_of(self._settings):
+            await self._attempt(partial(self._partitioner.maintain, relation=name), f"partition_{name}")
+        await self._apply_retention()
+        for name, compaction in self._compactions.items():
+            if (summarizes or name in self._expiries) and self._schema.version > 2:
+                await self._attempt(compaction.compact, f"compact_{name}")
         return True
+
+    async def _apply_retention(self) -> None:
+        """Dropping comes first, because it gives room back at once."""
+        for name, expiry in self._expiries.items():
+            await self._attempt(expiry.drop_partitions, f"drop_{name}")
+        for name, expiry in self._expiries.items():
+            await self._attempt(expiry.delete_rows, f"delete_{name}")
+        await self._attempt(partial(delete_summaries, schema=self._schema, settings=self._settings), "delete_summaries")
 
     async def aclose(self) -> None:
         """Release the connection."""
         await self._database.close()
 
-    async def _attempt(self, step: Callable[[Connection], Awaitable[None]]) -> bool | None:
+    async def _attempt(self, step: Callable[[Connection], Awaitable[None]], name: str = "") -> bool | None:
         """Return whether a step succeeded, or None if it could not begin. The runner logs the reason for that."""
-        name, has_begun = step.__name__.strip("_"), False
+        name, has_begun = name or step.__name__.strip("_"), False
         try:
             async with self._database.connection() as connection:
                 async with transaction(connection):
@@ -193,14 +169,6 @@ class Upkeep:
         self._logged_reasons.pop(name, None)
         return has_begun or None
 
-    @asynccontextmanager
-    async def _turn(self, connection: Connection) -> AsyncIterator[None]:
-        """A transaction that no other sink's upkeep overlaps. Whoever queues after it for a lock waits only briefly."""
-        async with transaction(connection):
-            await connection.execute(self._statement(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})"))
-            await connection.execute("SET LOCAL lock_timeout = '2s'")
-            yield
-
     # --- the upgrade
 
     async def _upgrade(self, connection: Connection) -> None:
@@ -208,7 +176,7 @@ class Upkeep:
         schema = self._schema
         if schema.version == VERSION or isinstance(schema.upgrade_error, errors.InsufficientPrivilege):
             return
-        async with self._turn(connection):
+        async with turn(connection, self._schema):
             await schema.create(connection)
             await schema.is_current(connection)
         if schema.version == VERSION:
@@ -221,7 +189,7 @@ class Upkeep:
         """The trigger reports every later row, and the scan finds every earlier one."""
         async with transaction(connection):
             await Marker(self._schema).initialize(connection, is_table_new=False)
-        async with self._turn(connection):
+        async with turn(connection, self._schema):
             if not await fetch(connection, self._statement(_HAS_TRIGGER), TRIGGER_NAME):
                 await connection.execute(self._statement(TRIGGER))
                 await connection.execute(self._statement(RESTART_SCAN))
@@ -230,7 +198,7 @@ class Upkeep:
         """An earlier view stays until the values are complete. Replacing it keeps its grants and the views on it."""
         quoted = self._schema.quoted
         for view, (table, column) in _VIEW_SIGNS.items():
-            async with self._turn(connection):
+            async with turn(connection, self._schema):
                 is_current = await fetch(
                     connection, self._statement(_IS_VIEW_CURRENT), quoted(view), quoted(table), column
                 )
@@ -239,13 +207,13 @@ class Upkeep:
                     _log.info("sink_view_replaced", view=quoted(view))
 
     async def _set_replica_identities(self, connection: Connection) -> None:
-        async with self._turn(connection):
+        async with turn(connection, self._schema):
             await connection.execute(self._statement(SET_REPLICA_IDENTITIES))
 
     async def _add_values(self, connection: Connection) -> None:
         """Add the values of the rows that were stored without them."""
         async with transaction(connection):
-            if not await fetch(connection, self._statement(_IS_BEHIND)):
+            if not await fetch(connection, self._statement(IS_BEHIND)):
                 return
         logged_s = 0.0
         while reached := await self._scan_page(connection):
@@ -257,7 +225,7 @@ class Upkeep:
 
     async def _follow_gaps(self, connection: Connection) -> float:
         """Copy the gaps if they have changed. Return how many events the sinks have read since the last call."""
-        async with self._turn(connection):
+        async with turn(connection, self._schema):
             ((events_read, gaps),) = await fetch(connection, self._statement(READ_ACTIVITY))
             if gaps != self._copied_gaps:
                 await copy_gaps(connection, self._schema)
@@ -278,7 +246,7 @@ class Upkeep:
 
     async def _store_spans(self, connection: Connection) -> None:
         while True:
-            async with self._turn(connection):
+            async with turn(connection, self._schema):
                 if not await catch_up(connection, self._schema):
                     return
             await self._follow_gaps(connection)
@@ -291,7 +259,7 @@ class Upkeep:
 
     async def _scan_page(self, connection: Connection) -> str | None:
         await self._refresh_mappings()
-        async with self._turn(connection):
+        async with turn(connection, self._schema):
             if not (position := await fetch(connection, self._statement(_READ_SCAN))):
                 return None
             rows = await self._write_page(connection, _SCANNED_PAGE, *position[0])
@@ -304,7 +272,7 @@ class Upkeep:
 
     async def _take_pending(self, connection: Connection) -> bool:
         await self._refresh_mappings()
-        async with self._turn(connection):
+        async with turn(connection, self._schema):
             if not await fetch(connection, self._statement("SELECT 1 FROM {pending} LIMIT 1")):
                 return False
             if rows := await self._write_page(connection, _PENDING_PAGE):
@@ -325,56 +293,8 @@ class Upkeep:
     async def _review_problems(self, connection: Connection) -> None:
         if self._schema.version < 3:
             return
-        async with self._turn(connection):
+        async with turn(connection, self._schema):
             await expire_problems(connection, self._schema, self._settings)
             await connection.execute(self._statement(DELETE_OLD_MAPPINGS))
             if self._schema.version > 3:
                 await connection.execute(self._statement(DELETE_UNUSED_HISTORIES))
-
-    # --- retention
-
-    async def _apply_retention(self, connection: Connection) -> None:
-        settings = self._settings
-        all_days = (settings.events_retention_days, settings.values_retention_days, settings.hourly_retention_days)
-        events_age, values_age, hours_age = ages = [None if days is None else timedelta(days) for days in all_days]
-        has_spans = self._schema.version > 2
-        delete_values = _DELETE_SUMMARIZED_VALUES if has_spans else _DELETE_VALUES
-        if values_age or hours_age:
-            async for page in series_pages(connection, self._schema):
-                await self._delete(connection, delete_values, "event_time", values_age, page)
-                await self._delete(connection, _DELETE_HOURS, "hour", hours_age, page)
-                await self._delete(connection, _DELETE_SPANS, "hour", hours_age if has_spans else None, page)
-                if values_age and hours_age:
-                    await self._delete_empty_series(connection, page)
-        await self._delete(connection, _DELETE_EVENTS, "event_time", events_age)
-        await self._delete(connection, _DELETE_TIMES, "event_time", events_age)
-        if all(ages):
-            async with self._turn(connection):
-                await connection.execute(self._statement(_DELETE_LOSSES), [max(filter(None, ages))])
-
-    async def _delete(
-        self, connection: Connection, template: str, column: str, age: timedelta | None, *parameters: object
-    ) -> None:
-        marker, is_of_events = Marker(self._schema), template is _DELETE_EVENTS
-        for times in _RANGES if age else ():
-            statement, count = self._statement(template.replace("RANGE", times).replace("TIME", column)), 1
-            while count:
-                async with self._turn(connection):
-                    if await self._is_retention_held(connection) or (is_of_events and await marker.is_lost(connection)):
-                        return
-                    count = (await connection.execute(statement, [age, *parameters])).rowcount
-                    if count and is_of_events:
-                        await connection.execute(self._statement(CHOOSE_ANOTHER))
-
-    async def _is_retention_held(self, connection: Connection) -> bool:
-        """Whether some values are not stored yet, or a reload or remap is running."""
-        template = f"{_IS_BEHIND} UNION ALL {_IS_REPAIRING}" if self._schema.version > 2 else _IS_BEHIND
-        return bool(await fetch(connection, self._statement(template)))
-
-    async def _delete_empty_series(self, connection: Connection, page: list[int]) -> None:
-        """Make room below the limits on series. If a sink is writing, the next round does it."""
-        async with self._turn(connection):
-            if await fetch(connection, self._statement(f"SELECT pg_try_advisory_xact_lock({SERIES_LOCK})")) == [
-                (True,)
-            ]:
-                await delete_empty_series(connection, self._schema, page)

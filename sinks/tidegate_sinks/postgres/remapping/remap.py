@@ -36,8 +36,8 @@ from tidegate_sinks.postgres.remapping.remap_index import Content, EventEntry, R
 from tidegate_sinks.postgres.remapping.remap_scans import Scans, Selection, chunks, decode_value, value_arrays
 from tidegate_sinks.postgres.rows import POSTGRES_EPOCH_US, as_arrays, unnest_of
 from tidegate_sinks.postgres.settings import PostgresSettings
-from tidegate_sinks.postgres.tables.schema import VERSION, Schema
-from tidegate_sinks.postgres.upkeep import SERIES_LOCK, UPKEEP_LOCK
+from tidegate_sinks.postgres.tables.locks import SERIES_LOCK, UPKEEP_LOCK
+from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.value_rows import SENT_COLUMNS
 from tidegate_sinks.postgres.values import summaries
 from tidegate_sinks.postgres.values.problems import SERIES, clear_problems, mixed_topics
@@ -55,7 +55,8 @@ _HOUR_US: Final = 3_600_000_000
 _LOCK: Final = f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK}); SELECT pg_advisory_xact_lock({SERIES_LOCK})"
 _DELETE_VALUES: Final = """
     DELETE FROM {values} AS v USING unnest($1::bigint[], $2::timestamptz[], $3::bigint[]) AS given (s, t, i)
-    WHERE (v.series, v.event_time, v.id) = (s, t, i)
+    WHERE (v.series, v.event_time, v.id) = (s, t, i) AND v.series = ANY($1)
+    AND v.event_time BETWEEN (SELECT min(t) FROM unnest($2) AS t) AND (SELECT max(t) FROM unnest($2) AS t)
 """
 _INSERT_VALUES: Final = f"""
     INSERT INTO {{values}} ({", ".join(SENT_COLUMNS)}) SELECT * FROM {unnest_of(SENT_COLUMNS)} ON CONFLICT DO NOTHING
@@ -149,7 +150,7 @@ async def _note_finished(connection: Connection, schema: Schema, selection: Sele
 
 async def _check_tables(connection: Connection, schema: Schema) -> None:
     async with transaction(connection):
-        if not await schema.is_current(connection) or schema.version < VERSION:
+        if not await schema.is_current(connection) or schema.version < 4:
             raise RefusedError(
                 f"the tables of {schema.table} are missing, are those of an earlier version, or may not be written",
                 hint="check --table, and start this version's sink first, which upgrades them or logs why it can't",

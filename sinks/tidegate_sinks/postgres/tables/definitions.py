@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from tidegate.sensors.sender import WITHOUT_SOURCE
+from tidegate_sinks.postgres.tables.conversion_functions import CONVERSION_FUNCTIONS
+from tidegate_sinks.postgres.tables.partition_functions import IS_NOT_DUE, IS_NOT_SUMMARIZED, PARTITION_FUNCTIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_LITERALS, SUMMARY_TABLES, SUMMARY_VIEWS
 
 EVENT_COLUMNS: Final = """
@@ -254,8 +256,32 @@ CREATE TRIGGER tidegate_queue_values AFTER INSERT ON {events} FOR EACH ROW
 WHEN (current_setting('tidegate.writes_values', true) IS DISTINCT FROM 'on') EXECUTE FUNCTION {queue}()"""
 """Queues the events that a sink of an earlier version or a user inserts, so that the sink adds their values."""
 
+FUNCTIONS: Final = PARTITION_FUNCTIONS | CONVERSION_FUNCTIONS
+ADD_FUNCTIONS: Final = [
+    "\nSELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true)",
+    *(
+        f"\nCREATE OR REPLACE FUNCTION {{{name}}}{signature}\nLANGUAGE plpgsql AS {{{name}_body}}"
+        for name, (signature, _) in FUNCTIONS.items()
+    ),
+    "\nDO {give_functions_to_owner}",
+]
+
 LITERALS: Final = {
     **SUMMARY_LITERALS,
+    "is_value_kept": f"{IS_NOT_DUE} OR {IS_NOT_SUMMARIZED}",
+    **{f"{name}_body": body for name, (_, body) in FUNCTIONS.items()},
+    # If a superuser runs the script, the functions must not get that role's rights.
+    "give_functions_to_owner": f"""
+DECLARE
+    name text;
+BEGIN
+    FOREACH name IN ARRAY ARRAY[{", ".join(f"{{{name}_name}}" for name in FUNCTIONS)}] LOOP
+        EXECUTE format(
+            'ALTER FUNCTION %s OWNER TO %s',
+            name, (SELECT relowner::regrole FROM pg_class WHERE oid = {{events_name}}::regclass)
+        );
+    END LOOP;
+END""",
     "queue_body": """
 BEGIN
     INSERT INTO {pending} VALUES (new.event_time, new.id) ON CONFLICT DO NOTHING;
@@ -264,13 +290,18 @@ END""",
     "make_hypertable": """
 DECLARE
     home regnamespace := (SELECT extnamespace FROM pg_extension WHERE extname = 'timescaledb');
+    empty regclass;
 BEGIN
-    IF home IS NOT NULL AND NOT EXISTS (SELECT FROM {events})
-        AND (SELECT relkind FROM pg_class WHERE oid = {events_name}::regclass) = 'r' THEN
+    FOREACH empty IN ARRAY ARRAY(
+        SELECT oid FROM pg_class WHERE home IS NOT NULL AND relkind = 'r' AND (
+            oid = {events_name}::regclass AND NOT EXISTS (SELECT FROM {events})
+            OR oid = {values_name}::regclass AND NOT EXISTS (SELECT FROM {values})
+        )
+    ) LOOP
         EXECUTE format(
             'SELECT %s.create_hypertable($1, $2, create_default_indexes => false, if_not_exists => true)', home
-        ) USING {events_name}::regclass, 'event_time'::name;
-    END IF;
+        ) USING empty, 'event_time'::name;
+    END LOOP;
 END""",
     "set_replica_identities": """
 DECLARE

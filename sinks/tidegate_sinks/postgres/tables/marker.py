@@ -16,7 +16,11 @@ from tidegate_sinks.postgres.rows import storable_text
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.values import storable_time_ms
 
-_STORAGE: Final = "concat({events_name}::regclass::oid, '/', pg_relation_filenode({events_name}::regclass))"
+_STORAGE: Final = """concat({events_name}::regclass::oid, '/', coalesce(
+    pg_relation_filenode({events_name}::regclass),
+    (SELECT pg_relation_filenode(max(inhrelid)) FROM pg_inherits WHERE inhparent = {events_name}::regclass)
+))"""
+"""A partitioned table has no file, so its newest partition stands in."""
 _UNLESS_LOCKED: Final = "is_only_row IN (SELECT is_only_row FROM {state} FOR UPDATE SKIP LOCKED)"
 """No sink waits for another one because of the marker."""
 _HAS_OFFSETS: Final = "EXISTS (SELECT FROM {offsets} WHERE next_offset > 0)"

@@ -13,12 +13,14 @@ from tidegate_sinks.postgres.database import Connection, can_continue, fetch, re
 from tidegate_sinks.postgres.rows import COLUMNS, unnest_of
 from tidegate_sinks.postgres.tables.definitions import (
     ADD_COLUMNS,
+    ADD_FUNCTIONS,
     ADD_HAS_GAPS,
     ADD_SENDERS,
     ADDED_TABLES,
     CONDITIONS,
     EVENT_COLUMNS,
     EVENT_TABLES,
+    FUNCTIONS,
     LITERALS,
     PRIVILEGES,
     TABLES_2,
@@ -28,7 +30,7 @@ from tidegate_sinks.postgres.tables.definitions import (
 from tidegate_sinks.postgres.tables.rights import INHERITANCES, KEEP_RIGHTS, KEEP_RIGHTS_BODY, REMEMBER_RELATIONS
 from tidegate_sinks.postgres.tables.summary_definitions import SUMMARY_UPGRADE, SUMMARY_VIEWS
 
-VERSION: Final = 4
+VERSION: Final = 5
 SET_REPLICA_IDENTITIES: Final = "\nDO {set_replica_identities}"
 _MAKE_HYPERTABLE: Final = "\nDO {make_hypertable}"
 _RELATIONS: Final = EVENT_TABLES | ADDED_TABLES | VIEWS
@@ -38,7 +40,8 @@ _HAS_COLUMNS: Final = """
     SELECT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({complete_name}) AND attname = 'has_gaps'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'may_be_mixed'),
         EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({series_name}) AND attname = 'plain_field')
-        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by')
+        AND EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass({values_name}) AND attname = 'sent_by'),
+        to_regproc({convert_name}) IS NOT NULL
 """
 _UNUSABLE: Final = """
     ARRAY(
@@ -57,6 +60,7 @@ _LACKS: Final = {
     1: "they get no values or gaps",
     2: "problems and sources are not recorded",
     3: "each new client id becomes a new sensor",
+    4: "they get no partitions",
 }
 _RUN_THE_SCRIPT: Final = "Have their owner run the SQL that `tidegate sink postgres schema --writer ROLE` prints."
 
@@ -78,7 +82,7 @@ class Schema:
             "columns": sql.SQL(", ").join(map(sql.Identifier, COLUMNS)),
             "given_rows": sql.SQL(unnest_of(COLUMNS)),
         }
-        for relation in (*_RELATIONS, "queue"):
+        for relation in (*_RELATIONS, "queue", *FUNCTIONS):
             self._names[relation] = sql.Identifier(*schema, name if relation == "events" else f"{name}_{relation}")
             self._names[f"{relation}_name"] = sql.Literal(self.quoted(relation))
         self._names["relation_names"] = sql.SQL("ARRAY[{}]").format(_listed(map(self.quoted, _RELATIONS)))
@@ -89,8 +93,8 @@ class Schema:
             for new, privileges, earlier, held, also_new in INHERITANCES
         )
         self._names |= {key: self.statement(text) for key, text in CONDITIONS.items()}
-        bodies = LITERALS | {"keep_rights": KEEP_RIGHTS_BODY}
-        self._names |= {key: _dollar_quoted(self.statement(text).as_string()) for key, text in bodies.items()}
+        for key, text in (LITERALS | {"keep_rights": KEEP_RIGHTS_BODY}).items():
+            self._names[key] = _dollar_quoted(self.statement(text).as_string())
 
     def statement(self, template: str) -> sql.Composed:
         """Fill in the quoted names of relations, such as `{events}` or `{last}`, and the lists of columns."""
@@ -104,8 +108,8 @@ class Schema:
 
     def script(self, *, writer: str | None, readers: Iterable[str], deletes_events: bool) -> str:
         """The SQL that creates or upgrades everything, and grants the privileges. It may run more than once."""
-        templates = [*EVENT_TABLES.values(), _MAKE_HYPERTABLE, *ADDED_TABLES.values(), ADD_HAS_GAPS, ADD_COLUMNS]
-        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
+        templates = [*EVENT_TABLES.values(), *ADDED_TABLES.values(), _MAKE_HYPERTABLE, ADD_HAS_GAPS, ADD_COLUMNS]
+        templates += [*SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS, *VIEWS.values(), TRIGGER, SET_REPLICA_IDENTITIES]
         lines = ["BEGIN;", "SET LOCAL lock_timeout = '5s';", self.keeping_rights(templates).as_string() + ";\n"]
         grants = {reader: dict.fromkeys(_READ_BY_USERS, "SELECT") for reader in readers}
         if writer is not None:
@@ -139,9 +143,9 @@ class Schema:
             await self._check_events_table(connection)
         created = [relation for relation in missing if relation in EVENT_TABLES]
         if created:
-            hypertable = [_MAKE_HYPERTABLE] if "events" in created else []
-            await connection.execute(self._joined([*map(EVENT_TABLES.__getitem__, created), *hypertable]))
+            await connection.execute(self._joined(map(EVENT_TABLES.__getitem__, created)))
         additions = await self._additions(connection, missing)
+        additions += [_MAKE_HYPERTABLE] if {"events", "values"} & set(missing) else []
         additions += [TRIGGER, SET_REPLICA_IDENTITIES] if "events" in created else []
         self.upgrade_error = await self._add(connection, additions) if additions else None
         if (error := self.upgrade_error) is None:
@@ -157,11 +161,11 @@ class Schema:
         raise error
 
     async def _additions(self, connection: Connection, missing: list[str]) -> list[str]:
-        ((has_gaps, _, has_senders),) = await fetch(connection, self.statement(_HAS_COLUMNS))
+        ((has_gaps, _, has_senders, has_functions),) = await fetch(connection, self.statement(_HAS_COLUMNS))
         tables = [ADDED_TABLES[relation] for relation in missing if relation in ADDED_TABLES]
         views, columns = set(missing), [] if has_gaps else [ADD_HAS_GAPS]
-        if tables or not has_senders:
-            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS]
+        if tables or not has_senders or not has_functions:
+            columns += [ADD_COLUMNS, *SUMMARY_UPGRADE, ADD_SENDERS, *ADD_FUNCTIONS]
             views |= {*SUMMARY_VIEWS, "problems"}
             # The view of tables 1 reads the events. `Upkeep` replaces it when their values are complete.
             if await fetch(connection, self.statement(_READS_TABLE), self.quoted("fields"), self.quoted("values")):
@@ -186,19 +190,23 @@ class Schema:
         needed = ("complete", *ADDED_TABLES)
         statement = self.statement(f"{_HAS_COLUMNS}, {_UNUSABLE}")
         names, privileges = list(map(self.quoted, needed)), [PRIVILEGES[relation] for relation in needed]
-        ((has_gaps, has_sources, has_senders, unusable),) = await fetch(connection, statement, names, privileges)
+        ((has_gaps, has_sources, has_senders, has_functions, unusable),) = await fetch(
+            connection, statement, names, privileges
+        )
         if not has_gaps or any(self.quoted(relation) in unusable for relation in ("complete", *TABLES_2)):
             self.version = 1
         elif not has_sources or set(unusable) - {self.quoted("histories")}:
             self.version = 2
+        elif not has_senders or unusable:
+            self.version = 3
         else:
-            self.version = VERSION if has_senders and not unusable else 3
+            self.version = VERSION if has_functions else 4
         return self.version > 1
 
     @property
     def upgrade_advice(self) -> str:
         """What earlier tables lack, and what to do about it, in whole sentences."""
-        lack = _LACKS[min(self.version, 3)]
+        lack = _LACKS[min(self.version, VERSION - 1)]
         start, error = f"The sink's tables are not upgraded, so {lack}.", self.upgrade_error
         if isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected):
             return f"{start} A long query or transaction is using them. The sink tries again every minute."

@@ -21,6 +21,7 @@ from tidegate.sink_report import SinkNotice
 from tidegate.values import Problem
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.lease import READ_UNFINISHED
+from tidegate_sinks.postgres.partitions.catalog import advice_on_publications
 from tidegate_sinks.postgres.rows import as_lists, storable_text
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.definitions import NEEDS_ATTENTION
@@ -31,6 +32,7 @@ SERIES: Final = "series"
 SHARED: Final = "shared"
 MIXED: Final = "mixed"
 UNFINISHED: Final = "unfinished"
+REPLICATION: Final = "replication"
 UPGRADE: Final = "upgrade"
 """The kinds that the sink adds to those of a payload's `Problem`."""
 
@@ -169,6 +171,7 @@ async def current_notices(connection: Connection, schema: Schema) -> list[SinkNo
         for (what,) in await fetch(connection, schema.statement(READ_UNFINISHED))
     ]
     rows += [(UPGRADE, "", "", schema.upgrade_advice)] if schema.version < VERSION else []
+    rows += [(REPLICATION, "", "", advice) for advice in await advice_on_publications(connection, schema)]
     return [SinkNotice(*row) for row in (*rows, *await fetch(connection, schema.statement(_READ_NOTICES)))]
 
 

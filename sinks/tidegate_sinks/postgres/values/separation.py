@@ -42,7 +42,8 @@ _MOVE: Final = f"""
         USING (series, sent_by, sent_as) WHERE received_ms >= $3::bigint
     ), removed AS (
         DELETE FROM {{values}} AS v USING chosen AS c
-        WHERE (v.series, v.event_time, v.id) = (c.series, c.event_time, c.id) RETURNING v.*, target
+        WHERE (v.series, v.event_time, v.id) = (c.series, c.event_time, c.id)
+        AND v.series = ANY($1) AND v.event_time >= (SELECT min(event_time) FROM chosen) RETURNING v.*, target
     ), added AS (
         INSERT INTO {{values}} (series, event_time, id, receive_time, value, bad_quality, text, sent_by, sent_as)
         SELECT target, event_time, id, receive_time, value, bad_quality, text, sent_by, sent_as FROM removed

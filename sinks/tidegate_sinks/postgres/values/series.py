@@ -197,8 +197,13 @@ class SeriesCatalog:
         """Stop remembering these series, because some of their keys now lead to others."""
         self.known = {key: known for key, known in self.known.items() if known[0] not in ids}
 
+    @property
+    def _version(self) -> int:
+        """The version of the tables that last changed the table of series."""
+        return min(max(self._schema.version, 2), 4)
+
     async def _select(self, connection: Connection, template: str, *parameters: object) -> list[tuple[Any, ...]]:
-        statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[max(self._schema.version, 2)]))
+        statement = self._schema.statement(template.replace("COLUMNS", _COLUMNS[self._version]))
         return await fetch(connection, statement, *parameters)
 
     async def _load_rows(self, connection: Connection, wanted: Sequence[_Wanted]) -> None:
@@ -256,7 +261,7 @@ class SeriesCatalog:
                 changed[row.id] = one.origin, row
             found[one] = row
         if rows := [(*origin, *row.columns()) for origin, row in changed.values()]:
-            await connection.execute(self._schema.statement(_STORE[max(self._schema.version, 2)]), as_lists(rows))
+            await connection.execute(self._schema.statement(_STORE[self._version]), as_lists(rows))
         return found
 
     async def _report_positions(self, connection: Connection, wanted: Sequence[_Wanted], findings: Findings) -> None:

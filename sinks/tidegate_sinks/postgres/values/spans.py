@@ -23,8 +23,6 @@ from tidegate_sinks.postgres.tables.schema import Schema
 PAGE_HOURS: Final = 1_000
 _PAGE_VALUES: Final = 200_000
 _PAGE_RANGES: Final = 10
-_NO_JIT: Final = "SET LOCAL jit = off"
-"""Compiling would take far longer than this module's statements."""
 
 READ_ACTIVITY: Final = """
     SELECT (SELECT coalesce(sum(next_offset), 0) FROM {offsets}),
@@ -144,7 +142,6 @@ _STORE_SPANS: Final = f"""
 
 async def copy_gaps(connection: Connection, schema: Schema) -> None:
     """Make the breaks match the view of gaps, and list the stored hours that this changes."""
-    await connection.execute(_NO_JIT)
     await connection.execute(schema.statement(_COPY_GAPS))
 
 
@@ -154,7 +151,6 @@ async def catch_up(connection: Connection, schema: Schema) -> bool:
     async def count(template: str, *parameters: object) -> int:
         return (await connection.execute(schema.statement(template), parameters)).rowcount
 
-    await connection.execute(_NO_JIT)
     if await count(_HAS_DUE) and await count(_STORE_SPANS, PAGE_HOURS):
         return True
     if has_ranges := bool(await count(_HAS_RANGES)):

@@ -25,12 +25,13 @@ from tidegate_sinks.postgres.database import (
     fetch,
     transaction,
 )
+from tidegate_sinks.postgres.partitions.rerouting import insert_anywhere
 from tidegate_sinks.postgres.rows import COPY_HEADER, COPY_TRAILER, RowEncoder, as_arrays
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, as_stored, in_ms
+from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import Marker
 from tidegate_sinks.postgres.tables.schema import Schema
-from tidegate_sinks.postgres.upkeep import SERIES_LOCK
 from tidegate_sinks.postgres.values.problems import record_problem
 from tidegate_sinks.postgres.values.value_writer import ValueWriter
 from tidegate_sinks.postgres.writing.batch_limit import BatchLimit
@@ -44,15 +45,20 @@ _STATEMENT_BYTES: Final = 8 * 1024 * 1024
 
 _COPY_TO_EVENTS: Final = "COPY {events} ({columns}) FROM STDIN (FORMAT binary)"
 _INSERT: Final = "INSERT INTO {events} ({columns}) SELECT * FROM {given_rows}"
+# The LIMIT makes it a lookup. For a join, the planner counts every partition for each row, and then reads them all.
+_STORED_ROW: Final = "SELECT * FROM {events} AS e WHERE e.event_time = given.event_time AND e.id = given.id LIMIT 1"
 # Triggers and constraints run before ON CONFLICT, and could refuse a row that the table already has.
 _INSERT_MISSING: Final = f"""
-    {_INSERT} WHERE NOT EXISTS (SELECT FROM {{events}} AS e WHERE e.event_time = given.event_time AND e.id = given.id)
+    {_INSERT} WHERE (SELECT true FROM ({_STORED_ROW}) AS stored) IS NULL
     ON CONFLICT (event_time, id) DO NOTHING
 """
 _INSERT_NEW: Final = f"{_INSERT_MISSING} RETURNING id"
 _INSERT_AND_READ: Final = f"{_INSERT_MISSING} RETURNING {STORED_COLUMNS}"
 _READ_ROWS: Final = f"""
-    SELECT {STORED_COLUMNS} FROM {{events}} WHERE (event_time, id) IN (SELECT event_time, id FROM {{given_rows}})
+    SELECT {STORED_COLUMNS} FROM (
+        SELECT stored.* FROM (SELECT DISTINCT event_time, id FROM {{given_rows}}) AS given,
+            LATERAL ({_STORED_ROW}) AS stored
+    ) AS found
 """
 _READ_NEWEST: Final = f"""
     SELECT coalesce((SELECT {in_ms("max(receive_time)")} FROM {{last}} WHERE receive_time <= now()), 0)
@@ -166,7 +172,7 @@ class EventWriter:
         held, arrays = list(islice(taken, len(rows))), as_arrays(rows)
         if reads_back:
             old_ids = {row[0] for row in await fetch(connection, statement(_READ_ROWS), *arrays)}
-            found = await fetch(connection, statement(_INSERT_AND_READ), *arrays)
+            found = await insert_anywhere(connection, self._schema, _INSERT_AND_READ, rows)
             if len(found) < len(rows):  # duplicates, and rows that a trigger has moved to a child table
                 found += await fetch(connection, statement(_READ_ROWS), *arrays)
             held, new_ids = as_stored(held, found), {row[0] for row in found} - old_ids
@@ -183,8 +189,8 @@ class EventWriter:
     async def store_one(self, connection: Connection, event: Event, with_json: bool) -> None:
         """Insert one event as a trial, even if the table has it."""
         rows = RowEncoder(with_json=with_json).encode([event])
-        for template in (_INSERT, UPDATE_LAST):
-            await connection.execute(self._schema.statement(template), as_arrays(rows))
+        await insert_anywhere(connection, self._schema, _INSERT, rows)
+        await connection.execute(self._schema.statement(UPDATE_LAST), as_arrays(rows))
         if self.has_values:
             await self._write_values(connection, [event], expects_duplicates=True)
 

@@ -39,10 +39,12 @@ from tidegate_sinks.postgres.database import (
 from tidegate_sinks.postgres.lease import COUNT_FOR_RELOAD
 from tidegate_sinks.postgres.losses.completeness import withdraw_times
 from tidegate_sinks.postgres.losses.gaps import gaps_before_start, store_gaps
+from tidegate_sinks.postgres.partitions.partitioner import Partitioner
 from tidegate_sinks.postgres.repair import READ_OFFSETS
 from tidegate_sinks.postgres.rows import RowEncoder, as_arrays
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.stored_event import STORED_COLUMNS, StoredEvent
+from tidegate_sinks.postgres.tables.locks import SERIES_LOCK
 from tidegate_sinks.postgres.tables.marker import Marker, TableLostError
 from tidegate_sinks.postgres.tables.schema import VERSION, Schema
 from tidegate_sinks.postgres.upkeep import RESTART_SCAN
@@ -68,6 +70,7 @@ IDLE_CHECK_INTERVAL_S: Final = 5.0
 _INSERT_REJECTED: Final = """
     INSERT INTO {rejected} ({columns}, reason) SELECT *, $11::text FROM {given_rows} ON CONFLICT DO NOTHING
 """
+_LET_PARTITIONS_CHANGE_FIRST: Final = f"SELECT pg_advisory_xact_lock_shared({SERIES_LOCK})"
 _LIST_REJECTED: Final = "SELECT id FROM {rejected} ORDER BY receive_time, sequence"
 _TAKE_REJECTED: Final = f"DELETE FROM {{rejected}} WHERE id = $1::text RETURNING {STORED_COLUMNS}"
 _UPDATE_REASON: Final = "UPDATE {rejected} SET reason = $2::text WHERE id = $1::text"
@@ -89,6 +92,7 @@ class PostgresTarget:
         self._database = Database(settings)
         self._schema = Schema(settings.table)
         self._marker = Marker(self._schema)
+        self._partitioner = Partitioner(self._schema, settings)
         self._limit = BatchLimit()
         self._writer = EventWriter(self._schema, settings, self._limit)
         self._refusals = Refusals(self._schema, self._writer.store_one)
@@ -237,6 +241,7 @@ class PostgresTarget:
         try:
             async with self._database.connection() as connection:
                 await self._prepare_once(connection)
+                await self._partitioner.prepare_for(connection, batch.events)
                 has_begun = True
                 try:
                     await self._write_or_split(connection, batch, later)
@@ -340,6 +345,7 @@ class PostgresTarget:
     ) -> None:
         """Run one transaction, and count its events after it has committed."""
         async with transaction(connection):
+            await connection.execute(self._schema.statement(_LET_PARTITIONS_CHANGE_FIRST))
             before = await advance_offsets(
                 connection, self._schema, batch.sources, dict.fromkeys(batch.next_offsets, 0)
             )

@@ -1,0 +1,146 @@
+"""Converts plain tables, and cuts the partitions that the next rows need.
+
+Rows never depend on it: while it fails, they go to a wider partition, or to the plain table.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Sequence
+from datetime import datetime
+from typing import Final
+
+import psycopg
+import structlog
+
+from tidegate import Event
+from tidegate_sinks.postgres.database import Connection, can_continue, fetch, reason_of, transaction
+from tidegate_sinks.postgres.partitions.catalog import DAY_S, IS_GIVEN_HYPERTABLE, Table, date_of, read_table
+from tidegate_sinks.postgres.partitions.layout import Partition, cuts, width_days
+from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.turns import turn
+from tidegate_sinks.postgres.value_rows import received_ms
+
+_DAY_MS: Final = 1000 * DAY_S
+_REMEMBERED_DAYS_MAX: Final = 10_000
+_RETRY_DELAY_S: Final = 10.0
+
+_LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext('tidegate sink: partitions'), hashtext($1::text))"
+_CONVERT: Final = "SELECT {convert}($1::oid)"
+_SHARE_RIGHTS: Final = "SELECT {share}($1::oid)"
+_REBUILD: Final = "SELECT {rebuild}($1::oid, $2::oid[]::regclass[], $3::date[], $4::timestamptz)"
+_NARROW_CHUNKS: Final = f"""
+    SELECT format('SELECT %s.set_chunk_time_interval(%L, interval %L)', extnamespace::regnamespace, $1::regclass, width)
+    FROM timescaledb_information.dimensions, pg_extension, make_interval(days => $2::integer) AS width
+    WHERE {IS_GIVEN_HYPERTABLE} AND extname = 'timescaledb' AND time_interval > width
+    AND pg_has_role((SELECT relowner FROM pg_class WHERE oid = $1), 'USAGE')
+"""
+
+_log = structlog.get_logger()
+
+
+def retention_days_of(settings: PostgresSettings) -> dict[str, float | None]:
+    """The relations that are partitioned, with their retention."""
+    return {"events": settings.events_retention_days, "values": settings.values_retention_days}
+
+
+async def rebuild(
+    connection: Connection,
+    schema: Schema,
+    table: Table,
+    replaced: Sequence[Partition],
+    *,
+    bounds: Sequence[float],
+    cutoff: datetime | None = None,
+) -> bool:
+    """Replace partitions, without the rows that have expired by the cutoff. Return False if nothing was changed."""
+    oids, dates = [one.oid for one in replaced if one.oid], list(map(date_of, bounds))
+    return await fetch(connection, schema.statement(_REBUILD), table.oid, oids, dates, cutoff) == [(True,)]
+
+
+class Partitioner:
+    """Works for one connection, outside any transaction."""
+
+    def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
+        self._schema = schema
+        self._converts = settings.partition_tables
+        self._retention_days = retention_days_of(settings)
+        self._staying_plain: set[int] = set()
+        self._prepared_days: set[int] = set()
+        self._retry_s = 0.0
+        self._logged_reason = ""
+
+    async def prepare_for(self, connection: Connection, events: Sequence[Event]) -> None:
+        """Give the days of a batch their partitions. A day counts if its events were received within a month of it."""
+        new_days = {event.event_time_ms // _DAY_MS for event in events} - self._prepared_days
+        if not new_days or self._schema.version < 5 or time.monotonic() < self._retry_s:
+            return
+        days = {one.event_time_ms // _DAY_MS for one in events if received_ms(one) - one.event_time_ms < 31 * _DAY_MS}
+        try:
+            for relation in self._retention_days:
+                if not any(one.size_bytes for one in (await self._read(connection, relation)).partitions):
+                    await self._convert(connection, relation)
+                await self._cut(connection, relation, days)
+        except psycopg.Error as error:
+            if not can_continue(connection):
+                raise
+            self._retry_s = time.monotonic() + _RETRY_DELAY_S
+            if self._logged_reason != reason_of(error):
+                self._logged_reason = reason_of(error)
+                _log.info("sink_partition_delayed", reason=self._logged_reason)
+        else:
+            is_full = len(self._prepared_days) > _REMEMBERED_DAYS_MAX
+            self._prepared_days = new_days if is_full else self._prepared_days | new_days
+
+    async def maintain(self, connection: Connection, relation: str) -> None:
+        """Convert the table. If it gets rows, cut tomorrow's partition now, because a dump may prevent it then."""
+        if self._schema.version < 5:
+            return
+        await self._convert(connection, relation)
+        table, statement = await self._read(connection, relation), self._schema.statement
+        if table.kind == "partitioned":
+            async with turn(connection, self._schema):
+                await connection.execute(statement(_SHARE_RIGHTS), [table.oid])
+            today = int(table.now_day)
+            is_active = any(one.first_day <= today < one.end_day and one.size_bytes for one in table.partitions)
+            await self._cut(connection, relation, (today, today + 1) if is_active else ())
+        elif table.kind == "hypertable" and relation == "events" and (days := self._retention_days[relation]):
+            # The chunks of values stay a week wide, because one event's values may span five years.
+            async with turn(connection, self._schema):
+                for (command,) in await fetch(connection, statement(_NARROW_CHUNKS), table.oid, width_days(days)):
+                    await connection.execute(command)
+
+    async def _read(self, connection: Connection, relation: str) -> Table:
+        async with transaction(connection):
+            return await read_table(connection, self._schema, relation)
+
+    async def _lock_and_read(self, connection: Connection, relation: str) -> Table:
+        await connection.execute(_LOCK, [self._schema.quoted(relation)])
+        return await read_table(connection, self._schema, relation)
+
+    async def _convert(self, connection: Connection, relation: str) -> None:
+        """A conversion that has begun is finished under any settings, because it holds later times back."""
+        name = self._schema.quoted(relation)
+        while True:
+            async with transaction(connection, is_long=True):
+                table = await self._lock_and_read(connection, relation)
+                begins = table.kind == "plain" and self._converts and table.oid not in self._staying_plain
+                if not begins and table.kind != "converting":
+                    return
+                ((obstacle,),) = await fetch(connection, self._schema.statement(_CONVERT), table.oid)
+            if obstacle:
+                self._staying_plain.add(table.oid)
+                _log.info("sink_table_stays_plain", table=name, reason=obstacle)
+            elif (await self._read(connection, relation)).kind == "partitioned":
+                _log.info("sink_table_partitioned", table=name)
+
+    async def _cut(self, connection: Connection, relation: str, days: Collection[int]) -> None:
+        if (await self._read(connection, relation)).kind != "partitioned":
+            return  # a conversion may hold the lock for long
+        while True:
+            async with transaction(connection):
+                table = await self._lock_and_read(connection, relation)
+                cut = next(cuts(table.partitions, days, int(table.now_day), self._retention_days[relation]), None)
+                if cut is None or not await rebuild(connection, self._schema, table, [cut[0]], bounds=cut[1]):
+                    return

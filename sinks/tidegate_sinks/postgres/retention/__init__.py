@@ -1,0 +1,1 @@
+"""Gives space back: `expiry` drops partitions, `rows` deletes what is left, and `compaction` shrinks the files."""

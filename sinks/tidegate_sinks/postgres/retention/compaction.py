@@ -1,0 +1,204 @@
+"""Shrinks the files of a table or partition in place, while queries and writers go on.
+
+VACUUM gives back only the empty pages at the end of a file, and retention empties those at its start. So the last rows
+move into the free pages, a few in each transaction. Unlike VACUUM FULL, that needs no second copy and no long lock.
+
+An index whose series all grow at their ends has half-empty pages. It is built again once its partition is past.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from typing import Final, NamedTuple
+
+import psycopg
+import structlog
+
+from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.partitions.catalog import read_table
+from tidegate_sinks.postgres.partitions.layout import WIDTH_DAYS_MAX
+from tidegate_sinks.postgres.tables.partition_functions import is_replicated, restore_trigger, stored_columns
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.turns import turn
+
+_PAGE_BYTES: Final = 8192
+_BYTES_MIN: Final = 32 * _PAGE_BYTES
+"""A smaller file is not worth the work."""
+_SAMPLED_PAGES: Final = 100
+_MOVED_BYTES_MAX: Final = 2 * 1024**2
+_USED_SHARE_MIN: Final = 0.7
+"""Rows of any size fill their pages better than this, unless many were deleted."""
+_PAST_INDEX_RATIO_MAX: Final = 1.25
+_INDEX_RATIO_MAX: Final = 2.6
+"""How much larger than its entries an index may be. Up to 2 is normal while it grows."""
+_RETRY_DELAY_S: Final = 900.0
+
+# A row moves by a DELETE and an INSERT, which no subscriber, foreign key, rule or policy may see.
+_DESCRIBE: Final = f"""
+    SELECT c.oid::regclass::text, {stored_columns("c.oid")}, indexrelid::regclass::text,
+        (SELECT string_agg(quote_ident(attname), ', ') FROM pg_attribute
+            WHERE attrelid = c.oid AND attnum = ANY(indkey)),
+        pg_relation_size(c.oid) / {_PAGE_BYTES}, pg_table_size(c.oid), pg_relation_size(indexrelid),
+        pg_stat_get_tuples_deleted(c.oid),
+        coalesce(substring(reloptions::text FROM 'fillfactor=([0-9]+)')::float8 / 100, 1),
+        NOT ({is_replicated("$2::oid")} OR relhasrules OR row_security_active(c.oid)
+            OR EXISTS (SELECT FROM pg_constraint WHERE confrelid IN (c.oid, $2::oid)))
+    FROM pg_class AS c JOIN pg_index ON indrelid = c.oid
+    WHERE c.oid = $1::oid AND indisunique AND indisvalid AND indexprs IS NULL AND pg_has_role(relowner, 'USAGE')
+    AND NOT EXISTS (SELECT FROM pg_stat_progress_create_index WHERE relid = c.oid)
+    ORDER BY indisprimary DESC, indisreplident DESC LIMIT 1
+"""
+_SWITCH_TRIGGERS: Final = f"""
+    SELECT format('ALTER TABLE %s DISABLE TRIGGER %I', tgrelid::regclass, tgname),
+        {restore_trigger("tgrelid::regclass")}
+    FROM pg_trigger WHERE tgrelid = $1::oid AND tgconstraint NOT IN (SELECT oid FROM pg_constraint WHERE contype <> 't')
+"""
+_READ_INDEXES: Final = """
+    SELECT indexrelid::regclass::text, indisvalid FROM pg_index JOIN pg_class ON oid = indexrelid
+    WHERE indrelid = $1::oid AND NOT indisexclusion AND (indisvalid OR relname ~ '_cc(new|old)[0-9]*$')
+"""
+
+_log = structlog.get_logger()
+
+
+class _Files(NamedTuple):
+    """A table or partition that the role owns. The names are quoted."""
+
+    name: str
+    columns: str
+    key: str
+    key_columns: str
+    pages: int
+    size_bytes: int
+    key_bytes: int
+    deleted_rows: int
+    fill_factor: float
+    can_move_rows: bool
+
+
+class Compaction:
+    """Works for one connection, outside any transaction. It keeps nothing that a crash may not lose."""
+
+    def __init__(self, schema: Schema, relation: str, *, has_retention: bool) -> None:
+        self._schema = schema
+        self._relation = relation
+        self._has_retention = has_retention
+        self._examined: dict[int, tuple[_Files, bool]] = {}
+        self._retry_s: dict[int, float] = {}
+
+    async def compact(self, connection: Connection) -> None:
+        """Shrink the partitions that need it."""
+        async with transaction(connection):
+            table = await read_table(connection, self._schema, self._relation)
+        oids = {one.oid for one in table.partitions}
+        self._examined = {oid: seen for oid, seen in self._examined.items() if oid in oids}
+        self._retry_s = {oid: due_s for oid, due_s in self._retry_s.items() if due_s > time.monotonic()}
+        for partition in table.partitions:
+            is_past = partition.width_days <= WIDTH_DAYS_MAX and partition.end_day + 0.25 < table.now_day
+            is_wanted = (is_past or self._has_retention) and (partition.size_bytes or table.kind != "hypertable")
+            if is_wanted and partition.oid and partition.oid not in self._retry_s:
+                await self._compact(connection, partition.oid, table.oid, is_past=is_past)
+
+    async def _compact(self, connection: Connection, oid: int, parent: int, *, is_past: bool) -> None:
+        async with transaction(connection):
+            files = await self._describe(connection, oid, parent)
+            if (
+                not files
+                or files.size_bytes + files.key_bytes < _BYTES_MIN
+                or self._examined.get(oid) == (files, is_past)
+            ):
+                return
+            used_share, entries_bytes = await _sample(connection, files)
+        ratio = files.key_bytes / (entries_bytes + _BYTES_MIN / 8)
+        is_sparse = self._has_retention and used_share < _USED_SHARE_MIN and files.size_bytes >= _BYTES_MIN
+        if not is_sparse and ratio < (_PAST_INDEX_RATIO_MAX if is_past else _INDEX_RATIO_MAX):
+            self._examined[oid] = files, is_past
+            return
+        self._retry_s[oid] = time.monotonic() + _RETRY_DELAY_S  # an old transaction may keep the work from succeeding
+        try:
+            if is_sparse and files.can_move_rows:
+                await self._shrink(connection, oid, parent, files)
+            if ratio >= (_PAST_INDEX_RATIO_MAX if is_past or (is_sparse and files.can_move_rows) else _INDEX_RATIO_MAX):
+                await self._reindex(connection, oid, files, is_past=is_past, all_indexes=ratio >= _INDEX_RATIO_MAX)
+        except psycopg.errors.LockNotAvailable:
+            del self._retry_s[oid]
+            raise
+
+    async def _describe(self, connection: Connection, oid: int, parent: int) -> _Files | None:
+        rows = await fetch(connection, self._schema.statement(_DESCRIBE), oid, parent)
+        return _Files(*rows[0]) if rows else None
+
+    async def _shrink(self, connection: Connection, oid: int, parent: int, before: _Files) -> None:
+        """Move rows until one finds no earlier page. Each VACUUM frees pages, and truncates the file."""
+        pages = math.inf
+        while True:
+            await connection.execute(f"VACUUM (INDEX_CLEANUP true) {before.name}")
+            async with transaction(connection):
+                files = await self._describe(connection, oid, parent)
+                if not files or files.pages >= pages or (await _sample(connection, files))[0] > 0.9:
+                    break
+            pages = files.pages
+            step = 1 + min(files.pages // 100, files.pages * _MOVED_BYTES_MAX // files.size_bytes)
+            for end in range(files.pages, max(files.pages // 2, step), -step):  # some room comes back halfway
+                if not await self._move(connection, oid, parent, range(end - step, end)):
+                    break
+        if files and files.size_bytes < before.size_bytes:
+            _log.info("sink_table_compacted", table=files.name, freed_bytes=before.size_bytes - files.size_bytes)
+
+    async def _move(self, connection: Connection, oid: int, parent: int, pages: range) -> bool:
+        """Move the rows of some pages, with the triggers off. Return whether all went to earlier pages."""
+        async with turn(connection, self._schema):
+            if files := await self._describe(connection, oid, parent):
+                await connection.execute(f"LOCK ONLY {files.name} IN SHARE ROW EXCLUSIVE MODE")
+                files = await self._describe(connection, oid, parent)  # now no column or foreign key can be added
+            if not files or not files.can_move_rows:
+                return False
+            switches = await fetch(connection, self._schema.statement(_SWITCH_TRIGGERS), oid)
+            async with connection.transaction() as savepoint:
+                await connection.execute("; ".join(["SET CONSTRAINTS ALL IMMEDIATE", *(off for off, _ in switches)]))
+                cursor = await connection.execute(f"""
+                    WITH taken AS (
+                        DELETE FROM ONLY {files.name} WHERE ctid >= '({pages.start},0)' AND ctid < '({pages.stop},0)'
+                        RETURNING {files.columns}
+                    ), put AS (
+                        INSERT INTO {files.name} ({files.columns}) OVERRIDING SYSTEM VALUE TABLE taken RETURNING ctid
+                    ) SELECT FROM put WHERE ctid >= '({pages.start},0)' LIMIT 1
+                """)
+                savepoint.force_rollback = bool(cursor.rowcount)
+                for _, switch_on in switches:
+                    await connection.execute(switch_on)
+        return not cursor.rowcount
+
+    async def _reindex(
+        self, connection: Connection, oid: int, files: _Files, *, is_past: bool, all_indexes: bool
+    ) -> None:
+        """REINDEX waits for every older transaction, and can't run in one that would limit its time."""
+        async with turn(connection, self._schema):
+            indexes = await fetch(connection, self._schema.statement(_READ_INDEXES), oid)
+            if is_past:
+                await connection.execute(f"ALTER INDEX {files.key} SET (fillfactor = 100)")
+        commands = [f"DROP INDEX CONCURRENTLY {name}" for name, is_valid in indexes if not is_valid]  # from a crash
+        names = [name for name, is_valid in indexes if is_valid and all_indexes and name != files.key]
+        for command in (*commands, *(f"REINDEX INDEX CONCURRENTLY {name}" for name in (files.key, *names))):
+            try:
+                async with asyncio.timeout(20 + files.size_bytes / 1e6):
+                    await connection.execute(command)
+            except TimeoutError:
+                raise psycopg.OperationalError(f"a long transaction holds up {command}") from None
+
+
+async def _sample(connection: Connection, files: _Files) -> tuple[float, float]:
+    """Estimate how full the pages are, and the size of the key's entries, whose header is 16 bytes shorter."""
+    cursor = await connection.execute(f"""
+        SELECT avg(least(row_bytes, {_PAGE_BYTES}))::float8, avg(key_bytes)::float8
+        FROM generate_series(0, {files.pages - 1}, {1 + files.pages // _SAMPLED_PAGES}) AS sampled (page), LATERAL (
+            SELECT coalesce(sum((pg_column_size(r.*) + 7) / 8 * 8 + 4), 0) AS row_bytes,
+                coalesce(sum((pg_column_size(ROW({files.key_columns})) - 16 + 7) / 8 * 8 + 4), 0) AS key_bytes
+            FROM ONLY {files.name} AS r
+            WHERE ctid >= format('(%s,0)', sampled.page)::tid AND ctid < format('(%s,0)', sampled.page + 1)::tid
+        ) AS sizes
+    """)
+    ((row_bytes, key_bytes),) = await cursor.fetchall()
+    return (row_bytes / _PAGE_BYTES / files.fill_factor, key_bytes * files.pages) if files.pages else (1.0, 0.0)

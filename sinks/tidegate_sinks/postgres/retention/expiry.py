@@ -1,0 +1,116 @@
+"""Applies the retention to the events or the values, by dropping partitions where it can.
+
+An expired partition may hold a few rows that were received late. They move to the partition that takes over its range.
+Rows are deleted instead if there are many such rows, if the partition is too wide to wait for, or if somebody follows
+the deletes.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+import psycopg
+import structlog
+
+from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.partitions.catalog import DAY_S, Table, read_table
+from tidegate_sinks.postgres.partitions.layout import SMALL_BYTES, Partition, kept_whole_from
+from tidegate_sinks.postgres.partitions.partitioner import rebuild
+from tidegate_sinks.postgres.retention.rows import delete_rows, is_held
+from tidegate_sinks.postgres.tables.marker import CHOOSE_ANOTHER
+from tidegate_sinks.postgres.tables.partition_functions import (
+    IS_NOT_DUE,
+    IS_NOT_SUMMARIZED,
+    is_replicated,
+    reacts_to_deletes,
+)
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.postgres.turns import turn
+
+_NEEDS_DELETES: Final = f"""
+    SELECT {is_replicated("$1::oid")} OR {reacts_to_deletes("$1::oid")} OR row_security_active($1::oid)
+"""
+_KEEPS_MUCH: Final = f"""
+    SELECT 1 FROM (
+        SELECT sum(pg_column_size(r.*)) OVER (ROWS UNBOUNDED PRECEDING) AS bytes FROM TABLE AS r
+        WHERE event_time >= to_timestamp($2::float8 * {DAY_S}) AND event_time < to_timestamp($3::float8 * {DAY_S})
+        AND (IS_KEPT)
+    ) AS kept WHERE bytes > $4::bigint LIMIT 1
+"""
+_IS_KEPT: Final = {"events": IS_NOT_DUE, "values": f"{IS_NOT_DUE} OR {IS_NOT_SUMMARIZED}"}
+_OVERDUE_DAYS: Final = 0.25
+"""If a partition can't be dropped for this long, such as during a dump, its rows are deleted."""
+
+_log = structlog.get_logger()
+
+
+class Expiry:
+    """The retention of one relation. Its methods run outside any transaction."""
+
+    def __init__(self, schema: Schema, relation: str, retention_days: float) -> None:
+        self._schema = schema
+        self._relation = relation
+        self._retention_days = retention_days
+        self._locked_since_day: float | None = None
+
+    async def drop_partitions(self, connection: Connection) -> None:
+        """Drop the partitions that have expired, the oldest first."""
+        table, drops_rows = await self._read(connection)
+        if self._schema.version < 5:
+            return
+        since_day, self._locked_since_day = self._locked_since_day, None
+        cutoff_day = table.now_day - self._retention_days
+        cutoff = datetime.fromtimestamp(0, UTC) + timedelta(cutoff_day) if drops_rows else None
+        try:
+            for partition in table.partitions:
+                if partition.end_day <= cutoff_day:
+                    await self._drop(connection, partition, cutoff)
+        except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
+            self._locked_since_day = since_day or table.now_day
+            raise
+
+    async def delete_rows(self, connection: Connection) -> None:
+        """Delete the expired rows that will not go with their partition."""
+        table, drops_rows = await self._read(connection)
+        if self._locked_since_day and table.now_day < self._locked_since_day + _OVERDUE_DAYS:
+            return
+        days = self._retention_days
+        end_day = kept_whole_from(table.partitions if drops_rows else (), table.now_day - days, days)
+        await delete_rows(connection, self._schema, self._relation, timedelta(days), end_day * DAY_S)
+
+    async def _read(self, connection: Connection) -> tuple[Table, bool]:
+        """Return the table, and whether a partition that still has rows may be dropped."""
+        async with transaction(connection):
+            table = await read_table(connection, self._schema, self._relation)
+            ((needs_deletes,),) = await fetch(connection, self._schema.statement(_NEEDS_DELETES), table.oid)
+        return table, self._schema.version > 4 and not needs_deletes
+
+    async def _drop(self, connection: Connection, partition: Partition, cutoff: datetime | None) -> None:
+        schema, relation = self._schema, self._relation
+        async with turn(connection, schema, is_long=True):
+            table, replaced, bounds = await read_table(connection, schema, relation), [partition], []
+            if table.kind == "partitioned":
+                before = [one for one in table.partitions if one.end_day == partition.first_day]
+                replaced = [*(one for one in before if one.size_bytes <= SMALL_BYTES), partition]
+                bounds = [replaced[0].first_day, partition.end_day]
+                if partition.size_bytes <= SMALL_BYTES:
+                    if len(replaced) == 1:
+                        return  # it is what earlier drops have left
+                elif await self._keeps_much(connection, partition, cutoff):
+                    return
+            if await is_held(connection, schema, relation):
+                return
+            if not await rebuild(connection, schema, table, replaced, bounds=bounds, cutoff=cutoff):
+                return
+            if relation == "events":
+                await connection.execute(schema.statement(CHOOSE_ANOTHER))
+        if partition.size_bytes:
+            end = datetime.fromtimestamp(max(partition.end_day, 0) * DAY_S, UTC)
+            _log.info("sink_partition_dropped", table=schema.quoted(relation), up_to=f"{end:%F}")
+
+    async def _keeps_much(self, connection: Connection, partition: Partition, cutoff: datetime | None) -> bool:
+        template = _KEEPS_MUCH.replace("TABLE", f"{{{self._relation}}}")
+        template = template.replace("IS_KEPT", f"$1::timestamptz IS NULL OR {_IS_KEPT[self._relation]}")
+        parameters = cutoff, partition.first_day, partition.end_day, SMALL_BYTES // 2
+        return bool(await fetch(connection, self._schema.statement(template), *parameters))

@@ -1,0 +1,9 @@
+"""The keys of the advisory locks that the sinks of one table share. `Schema.statement` fills in the name."""
+
+from __future__ import annotations
+
+from typing import Final
+
+UPKEEP_LOCK: Final = "hashtext('tidegate sink: upkeep'), hashtext({events_name})"
+SERIES_LOCK: Final = "hashtext('tidegate sink: series'), hashtext({events_name})"
+"""Writers share this lock, so that no series is deleted while it gets a value, and no partition is replaced."""

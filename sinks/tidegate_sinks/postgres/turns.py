@@ -1,0 +1,34 @@
+"""Divides the work beside the writing of events into short transactions."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
+
+from tidegate_sinks.postgres.database import Connection, fetch, transaction
+from tidegate_sinks.postgres.tables.locks import UPKEEP_LOCK
+from tidegate_sinks.postgres.tables.schema import Schema
+
+PAGE_SERIES: Final = 100
+
+_NEXT_SERIES: Final = "SELECT id FROM {series} WHERE id > $1::bigint ORDER BY 1 LIMIT $2::integer"
+
+
+@asynccontextmanager
+async def turn(connection: Connection, schema: Schema, *, is_long: bool = False) -> AsyncIterator[None]:
+    """A transaction that no other sink's upkeep overlaps. Whoever queues after it for a lock waits only briefly."""
+    async with transaction(connection, is_long=is_long):
+        await connection.execute(schema.statement(f"SELECT pg_advisory_xact_lock({UPKEEP_LOCK})"))
+        await connection.execute("SET LOCAL lock_timeout = '2s'")
+        yield
+
+
+async def series_pages(connection: Connection, schema: Schema) -> AsyncIterator[list[int]]:
+    """Yield the ids of all series, a few at a time, outside any transaction."""
+    page = [-1]
+    while page:
+        async with transaction(connection):
+            page = [row[0] for row in await fetch(connection, schema.statement(_NEXT_SERIES), page[-1], PAGE_SERIES)]
+        if page:
+            yield page

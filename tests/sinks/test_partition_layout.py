@@ -1,0 +1,70 @@
+"""Where the partitions of a table begin and end."""
+
+import math
+import random
+from itertools import pairwise
+
+import pytest
+
+from tidegate_sinks.postgres.partitions.layout import (
+    PAST_PARTITIONS_MAX,
+    Partition,
+    cuts,
+    holes,
+    kept_whole_from,
+    width_days,
+)
+
+TODAY = 20_818
+WHOLE = Partition(-math.inf, math.inf, 0, 1)
+
+
+def written(partitions, days, today, retention_days=None):
+    """The partitions after 100 MB of each day have been stored."""
+    while cut := next(cuts(partitions, days, today, retention_days), None):
+        partitions = sorted({*partitions, *(Partition(*pair, 0, 1) for pair in pairwise(cut[1]))} - {cut[0]})
+    assert not list(holes(partitions))
+    assert all(one.end_day == other.first_day for one, other in pairwise(partitions))
+    return [
+        one._replace(size_bytes=10**8) if any(one.first_day <= day < one.end_day for day in days) else one
+        for one in partitions
+    ]
+
+
+@pytest.mark.parametrize("first_day", range(TODAY, TODAY + 64, 13))
+def test_a_young_table_has_daily_partitions_and_three_years_have_few(first_day):
+    partitions = [WHOLE]
+    for day in range(first_day, first_day + 1096):
+        partitions = written(partitions, [day], day)
+    assert [one.width_days for one in partitions if one.size_bytes][:8] == [1] * 8
+    assert len(partitions) < 55
+
+
+@pytest.mark.parametrize("retention_days", [1, 7, 30, 365])
+def test_under_a_retention_no_row_is_deleted_and_none_stays_an_eighth_longer(retention_days):
+    partitions = [WHOLE]
+    for day in range(TODAY, TODAY + 3 * retention_days + 3):
+        partitions, cutoff_day = written(partitions, [day], day, retention_days), day + 0.5 - retention_days
+        kept = [one for one in partitions if one.end_day > cutoff_day]
+        partitions = [WHOLE._replace(end_day=kept[0].first_day), *kept] if len(kept) < len(partitions) else kept
+        oldest_day = min(one.first_day for one in partitions if one.size_bytes)
+        assert kept_whole_from(partitions, cutoff_day, retention_days) <= oldest_day
+        assert cutoff_day - oldest_day <= width_days(retention_days) <= max(1, retention_days / 8)
+        assert len(partitions) < 45
+
+
+def test_a_wide_partition_and_a_retention_of_hours_do_not_wait_for_a_drop():
+    assert kept_whole_from([Partition(0, 64)], 30.5, 10) == kept_whole_from([Partition(30, 31)], 30.5, 0.1) == 30.5
+
+
+def test_wrong_clocks_create_few_partitions_and_today_still_gets_its_own():
+    draw, partitions = random.Random(1), [WHOLE]
+    for day in range(TODAY - 1, TODAY - 600, -2):
+        partitions = written(partitions, [day, draw.randrange(-(10**6), 0)], TODAY)
+    assert len(partitions) < PAST_PARTITIONS_MAX + 6
+    assert list(cuts(partitions, [TODAY + 2, 10**8], TODAY, None)) == []
+    assert (TODAY + 99, TODAY + 100) in [one[:2] for one in written(partitions, [TODAY + 99], TODAY + 99, 7)]
+
+
+def test_a_large_partition_is_not_copied():
+    assert list(cuts([WHOLE._replace(size_bytes=10**9)], [TODAY], TODAY, None)) == []

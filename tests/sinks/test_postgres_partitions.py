@@ -1,0 +1,327 @@
+"""Partitions of the events and values: retention that gives space back, and the conversion of plain tables."""
+
+import asyncio
+import subprocess
+import time
+from contextlib import contextmanager
+
+import psycopg
+import pytest
+from structlog.testing import capture_logs
+
+from tests.sinks.postgres_rig import (
+    DAY_MS,
+    add_trigger,
+    keep_up,
+    notices,
+    opened,
+    reading,
+    replay,
+    timescale,
+    write_as_released,
+)
+from tests.sinks.rig import DEADLINE_S, batch_of, create_stream, sink
+from tests.support.commits import V0_4_0
+from tests.support.postgres import PASSWORD, Postgres, query, row_count
+from tests.support.processes import wait_until
+from tidegate_sinks.postgres.tables.marker import TableLostError
+from tidegate_sinks.postgres.tables.schema import Schema
+from tidegate_sinks.target import TargetUnavailableError
+
+pytestmark = [pytest.mark.slow, pytest.mark.peer("postgres")]
+
+NOW_MS = round(time.time() * 1000)
+TEN_DAYS = {"events_retention_days": 10, "values_retention_days": 10}
+KINDS = "SELECT string_agg(relkind::text, '' ORDER BY relname) FROM pg_class WHERE relname ~ '^readings(_values)?$'"
+CONVERT = "SELECT readings_convert('readings')"
+COUNTED = "SELECT sum(count) FROM readings_hourly"
+AUDIT = """
+    CREATE TABLE audit (operation text);
+    CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
+    AS $$ BEGIN INSERT INTO audit VALUES (TG_OP); RETURN NULL; END $$;
+    CREATE TRIGGER audit AFTER {} ON readings FOR EACH ROW EXECUTE FUNCTION audit()
+"""
+
+
+@pytest.fixture(scope="module")
+def postgres():
+    with Postgres("--fsync=off", "--wal_level=logical", "--wal_retrieve_retry_interval=100") as server:
+        yield server
+
+
+def history(ages_days, each_day=1):
+    times_ms = [NOW_MS - age * DAY_MS + n for age in ages_days for n in range(each_day)]
+    return [reading(n, {"a": n, "b": 2, "c": 3}, time_ms) for n, time_ms in enumerate(times_ms)]
+
+
+async def store(dsn, events, **settings):
+    async with opened(dsn, **settings) as target:
+        await target.write(batch_of(events))
+
+
+async def tend(dsn, **settings):
+    """Run the upkeep, of which no step may fail, and return its log."""
+    with capture_logs() as log:
+        assert await keep_up(dsn, **settings)
+    assert [one for one in log if one["log_level"] != "info"] == []
+    return log
+
+
+def size_bytes(dsn):
+    return query(dsn, "SELECT sum(pg_total_relation_size(relid))::float8 FROM pg_stat_user_tables")[0][0]
+
+
+def contents(dsn, days=10**6):
+    recent = f"event_time > now() - interval '{days} days'"
+    return [set(query(dsn, f"SELECT t::text FROM readings{name} t WHERE {recent}")) for name in ("", "_values")]
+
+
+def role(dsn, name):
+    query(dsn, f"CREATE USER {name} PASSWORD '{PASSWORD}'")
+    return dsn.replace("tidegate:", f"{name}:")
+
+
+@contextmanager
+def long_query(dsn):
+    with psycopg.connect(dsn) as reader:
+        reader.execute("SELECT count(*) FROM readings; SELECT count(*) FROM readings_values")
+        yield
+
+
+async def assert_space_comes_back(dsn, *, was_plain=False, **settings):
+    events = history([age for age in range(100, 0, -1) if age not in (10, 11)], 100)
+    await store(dsn, events, partition_tables=not was_plain)
+    query(dsn, AUDIT.format("INSERT"))
+    before, kept = size_bytes(dsn), contents(dsn, 10)
+    await tend(dsn, **TEN_DAYS, **settings)
+    assert size_bytes(dsn) < before / 3
+    assert (contents(dsn), query(dsn, COUNTED), row_count(dsn, "audit")) == (kept, [(3 * len(events),)], 0)
+    await store(dsn, [reading(len(events), 1, NOW_MS)], **settings)
+    assert (row_count(dsn, "audit"), row_count(dsn, "readings_pending")) == (1, 0)
+
+
+@pytest.mark.parametrize(("was_plain", "kinds"), [(False, "pp"), (True, "pp"), (True, "rr")])
+async def test_retention_gives_space_back_and_no_trigger_sees_the_rows_that_stay(dsn, was_plain, kinds):
+    await assert_space_comes_back(dsn, was_plain=was_plain, partition_tables=kinds == "pp")
+    assert query(dsn, KINDS) == [(kinds,)]
+
+
+@pytest.mark.timeout(900)
+async def test_retention_gives_space_back_on_timescaledb():
+    with timescale() as dsn:
+        await assert_space_comes_back(dsn)
+        old = "SELECT 1 FROM timescaledb_information.chunks WHERE range_end < now() - interval '11 days'"
+        assert query(dsn, old) == []
+
+
+async def test_a_role_without_ddl_drops_partitions_but_keeps_what_was_received_late(dsn):
+    writer, reader = role(dsn, "writer"), role(dsn, "reader")
+    query(dsn, Schema("readings").script(writer="writer", readers=["reader"], deletes_events=False))
+    events = [*history([30, 29, 1]), reading(3, 7, NOW_MS - 30 * DAY_MS, NOW_MS), reading(4, 8, 0, NOW_MS)]
+    await store(writer, events)
+    await keep_up(writer, **TEN_DAYS)
+    assert (row_count(dsn), row_count(dsn, "readings_values")) == (5, 5), "the role may not delete events"
+    query(dsn, "GRANT DELETE ON readings TO writer")
+    assert "sink_partition_dropped" in [one["event"] for one in await tend(writer, **TEN_DAYS)]
+    assert query(reader, "SELECT sequence FROM readings ORDER BY 1") == [(3,), (4,), (5,)]
+    assert await tend(writer, **TEN_DAYS) == []
+    for statement in (CONVERT, "SELECT readings_rebuild('readings', '{}', '{}', NULL)"):
+        with pytest.raises(psycopg.errors.InsufficientPrivilege):
+            query(reader, statement)
+    async with opened(writer) as target:
+        await replay(target, events)
+    assert (row_count(dsn), query(dsn, COUNTED)) == (5, [(11,)])
+
+
+async def test_a_large_partition_with_many_late_rows_is_not_copied(dsn, monkeypatch):
+    monkeypatch.setattr("tidegate_sinks.postgres.retention.expiry.SMALL_BYTES", 1000)
+    late = [reading(n, n, NOW_MS - 20 * DAY_MS, NOW_MS) for n in range(2, 52)]
+    await store(dsn, [*history([21, 20]), *late])
+    homes = "SELECT tableoid FROM readings UNION SELECT tableoid FROM readings_values"
+    before = set(query(dsn, homes))
+    log = await tend(dsn, **TEN_DAYS)
+    assert (row_count(dsn), row_count(dsn, "readings_values"), len(log)) == (50, 50, 2)
+    assert set(query(dsn, homes)) < before
+
+
+async def test_a_delete_trigger_sees_every_expired_row(dsn):
+    await store(dsn, history([30, 20, 1]))
+    query(dsn, AUDIT.format("DELETE"))
+    await tend(dsn, **TEN_DAYS)
+    assert (query(dsn, KINDS), row_count(dsn), row_count(dsn, "audit")) == ([("pp",)], 1, 2)
+
+
+async def test_a_trigger_may_move_a_row_into_another_partition(dsn):
+    await store(dsn, history([1]))
+    add_trigger(dsn, "new.event_time < '2000-01-01'", action="new.event_time = new.receive_time")
+    query(dsn, "ALTER TABLE readings ADD CHECK (sequence <> 4)")
+    events = [reading(n, n, n % 2 or NOW_MS, NOW_MS) for n in range(1, 7)]
+    async with opened(dsn) as target:
+        await target.write(batch_of(events))
+        await replay(target, events)
+    assert query(dsn, "SELECT count(*), bool_and(event_time = receive_time) FROM readings") == [(6, True)]
+    assert (query(dsn, COUNTED), query(dsn, "SELECT sequence FROM readings_rejected")) == ([(8,)], [(4,)])
+
+
+async def test_a_long_query_holds_up_no_event_and_a_dropped_partition_is_replaced(dsn):
+    events = history([5, 4, 0, 5])
+    await store(dsn, events[:2])
+    with long_query(dsn):
+        await store(dsn, events[2:3])
+    query(dsn, f"DROP TABLE {query(dsn, 'SELECT tableoid::regclass::text FROM readings WHERE sequence = 1')[0][0]}")
+    await tend(dsn)
+    await store(dsn, events[3:])
+    assert query(dsn, "SELECT count(*), count(DISTINCT tableoid) FROM readings") == [(3, 3)]
+
+
+async def test_a_table_that_was_emptied_and_refilled_from_an_older_copy_is_noticed(dsn):
+    await store(dsn, history([2, 1]))
+    query(dsn, "CREATE TABLE old AS TABLE readings LIMIT 1; TRUNCATE readings; INSERT INTO readings TABLE old")
+    with pytest.raises(TableLostError):
+        await store(dsn, [reading(2, 1, NOW_MS)])
+
+
+async def test_the_index_of_a_past_partition_is_packed_once(dsn):
+    await store(dsn, history([3], 4000))
+    index = "SELECT sum(pg_indexes_size(home)) / 12000 FROM (SELECT DISTINCT tableoid FROM readings_values) AS t (home)"
+    query(dsn, "REINDEX TABLE readings_values")
+    query(dsn, "UPDATE readings_values SET id = id - 1")
+    await tend(dsn)
+    assert query(dsn, index)[0][0] < 40
+    files = set(query(dsn, "SELECT relfilenode FROM pg_class WHERE relispartition"))
+    await tend(dsn)
+    assert set(query(dsn, "SELECT relfilenode FROM pg_class WHERE relispartition")) == files
+
+
+async def test_tables_of_0_4_0_are_converted_in_place_with_all_that_their_user_has_added(postgres, dsn):
+    owner, tenant = role(dsn, "owner"), role(dsn, "tenant")
+    query(dsn, "GRANT CREATE ON SCHEMA public TO owner")
+    events = [*history(range(20, 0, -1), 100), reading(2000, 1, 0, NOW_MS), reading(2001, 2, 2 * NOW_MS, NOW_MS)]
+    write_as_released(V0_4_0.python_path(), owner, events)
+    query(
+        owner,
+        f"""{AUDIT.format("INSERT")}; CREATE TABLE sites (name text PRIMARY KEY); INSERT INTO sites VALUES ('plant-7');
+        CREATE TRIGGER off AFTER INSERT ON readings EXECUTE FUNCTION audit(); ALTER TABLE readings DISABLE TRIGGER off;
+        ALTER TABLE readings ADD gone int, ADD "my 100%" serial,
+            ADD size int GENERATED ALWAYS AS (length(payload)) STORED,
+            ADD FOREIGN KEY (edge) REFERENCES sites, ADD CHECK (sequence <> 5) NOT VALID, ENABLE ROW LEVEL SECURITY;
+        ALTER TABLE readings DROP gone; COMMENT ON TABLE readings IS 'mine';
+        CREATE INDEX by_device ON readings (device);
+        CREATE POLICY newest ON readings FOR SELECT USING (sequence > 2000);
+        CREATE VIEW mine WITH (security_barrier) AS SELECT id, topic FROM readings GROUP BY event_time, id;
+        CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM readings_fields;
+        GRANT SELECT ON mine TO tenant; GRANT SELECT (sequence) ON readings TO tenant;
+        ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO tenant""",
+    )
+
+    def described():
+        commands = ["-c", r"\d readings", "-c", r"\dp readings", "-c", r"\d+ mine", "-c", r"\dd readings"]
+        lines = subprocess.check_output([postgres.programs / "psql", "-AX", *commands, dsn], text=True).lower()
+        return [line for line in lines.replace("partitioned ", "").splitlines() if "partition" not in line]
+
+    file = "SELECT pg_relation_filenode(tableoid), ctid FROM readings WHERE sequence = 9"
+    async with opened(owner) as target:
+        before = described(), contents(dsn), query(dsn, file)
+        await tend(owner)
+        assert query(dsn, KINDS) == [("pp",)]
+        assert described() == before[0]
+        assert (contents(dsn), query(dsn, file)) == before[1:]
+        await replay(target, [*events, reading(2002, 3, NOW_MS + 3 * DAY_MS, NOW_MS)])
+    write_as_released(V0_4_0.python_path(), owner, [reading(2003, 4, NOW_MS)])
+    query(owner, "REFRESH MATERIALIZED VIEW total")
+    assert (row_count(tenant, "mine"), row_count(tenant), row_count(dsn, "audit")) == (2004, 4, 2)
+    assert query(dsn, "TABLE total") == query(dsn, COUNTED) == [(6004,)]
+    partitions = [name for (name,) in query(dsn, "SELECT DISTINCT tableoid::regclass::text FROM readings")]
+    assert {row_count(tenant, name) for name in partitions} == {0}
+    query(owner, "REVOKE ALL ON readings FROM tenant")
+    await tend(owner)
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        row_count(tenant, partitions[0])
+
+
+@pytest.mark.parametrize(
+    ("addition", "reason"),
+    [
+        ("CREATE UNIQUE INDEX ON readings (id)", "unique constraint"),
+        ("CREATE MATERIALIZED VIEW mine AS TABLE readings", "materialized view mine depends on it"),
+        ("CREATE FUNCTION mine() RETURNS SETOF readings LANGUAGE sql AS 'TABLE readings'", "function mine()"),
+        ("CREATE TABLE notes (t timestamptz, i text, FOREIGN KEY (t, i) REFERENCES readings)", "foreign key"),
+        ("CREATE PUBLICATION mine FOR TABLE readings", "logical replication"),
+    ],
+)
+@pytest.mark.parametrize("steps_before", [0, 2])
+async def test_a_table_stays_plain_and_whole_if_partitions_would_break_something(dsn, addition, reason, steps_before):
+    await store(dsn, history([1, -9]), partition_tables=False)
+    query(dsn, AUDIT.format("INSERT"))
+    for statement in [CONVERT] * steps_before + [addition]:
+        query(dsn, statement)
+    (logged,) = [one for one in await tend(dsn) if one["event"] == "sink_table_stays_plain"]
+    assert reason in logged["reason"]
+    await store(dsn, [reading(2, 1, NOW_MS + 9 * DAY_MS)])
+    assert (query(dsn, KINDS), row_count(dsn, "ONLY readings"), row_count(dsn, "audit")) == ([("rp",)], 3, 1)
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+async def test_a_conversion_survives_a_crash_and_its_long_step_blocks_nobody(postgres, dsn, steps):
+    events = history([1, -9, 0, -9])
+    await store(dsn, events[:2], partition_tables=False)
+    for _ in range(steps):
+        query(dsn, CONVERT)
+    with pytest.raises(psycopg.OperationalError), psycopg.connect(dsn) as converting:  # noqa: PT012
+        converting.execute(CONVERT)
+        if steps == 1:
+            await store(dsn, events[2:3])
+            assert row_count(dsn) == 3
+        postgres.kill()
+    postgres.start()
+    with pytest.raises(TargetUnavailableError, match="has to wait"):
+        await store(dsn, events)
+    await tend(dsn)
+    await store(dsn, events)
+    assert (query(dsn, KINDS), row_count(dsn), query(dsn, COUNTED)) == ([("pp",)], 4, [(12,)])
+
+
+async def test_a_sink_that_is_killed_in_its_conversion_finishes_it_at_the_next_start(core, dsn, tmp_path):
+    await store(dsn, history([1, -9]), partition_tables=False)
+    create_stream(core, "converted").produce("converted", 50, partitions=1)
+    query(dsn, CONVERT)
+    waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND query ~ 'readings_convert'"
+    with psycopg.connect(dsn) as other:
+        other.execute("SELECT FROM readings WHERE sequence = 2 FOR UPDATE")
+        with sink("postgres", core, "converted", tmp_path, "--dsn", dsn) as process:
+            await asyncio.to_thread(wait_until, lambda: query(dsn, waiting), 2 * DEADLINE_S, "the sink moves rows")
+            process.kill()
+    with sink("postgres", core, "converted", tmp_path, "--dsn", dsn, "--until-end") as process:
+        assert process.wait(DEADLINE_S) == 0
+    assert (query(dsn, KINDS), row_count(dsn)) == ([("pp",)], 52)
+
+
+async def test_a_restored_dump_has_the_same_rows_and_gets_new_partitions(postgres, dsn):
+    events, restored = history([30, 1, 0]), postgres.new_database()
+    await store(dsn, events[:2])
+    dump = await asyncio.to_thread(subprocess.check_output, [postgres.programs / "pg_dump", dsn])
+    psql = [postgres.programs / "psql", "-v", "ON_ERROR_STOP=1", restored]
+    await asyncio.to_thread(subprocess.check_output, psql, input=dump)
+    assert contents(restored) == contents(dsn)
+    await store(restored, events)
+    assert "sink_partition_dropped" in [one["event"] for one in await tend(restored, **TEN_DAYS)]
+    assert query(restored, "SELECT count(*), count(DISTINCT tableoid) FROM readings") == [(2, 2)]
+
+
+async def test_a_logical_replica_follows_partitions_that_come_and_go(postgres, dsn):
+    replica, events = postgres.new_database(), history([30, 20, 5, 0])
+    await store(dsn, events[:2])
+    query(replica, Schema("readings").script(writer=None, readers=(), deletes_events=False))
+    query(dsn, "CREATE PUBLICATION everything FOR ALL TABLES")
+    (notice,) = await notices(dsn)
+    query(dsn, notice.detail.split("`")[1])
+    assert await notices(dsn) == []
+    query(dsn, "SELECT pg_create_logical_replication_slot('copy', 'pgoutput')")
+    query(replica, f"CREATE SUBSCRIPTION copy CONNECTION '{dsn}' PUBLICATION everything WITH (create_slot = false)")
+    copying = "SELECT 1 FROM pg_subscription_rel WHERE srsubstate NOT IN ('s', 'r')"
+    wait_until(lambda: not query(replica, copying), DEADLINE_S, "the replica has copied the tables")
+    await store(dsn, [*events, reading(4, 1, NOW_MS - 30 * DAY_MS, NOW_MS)])
+    await tend(dsn, **TEN_DAYS)
+    wait_until(lambda: contents(replica) == contents(dsn), DEADLINE_S, "the replica has the rows")
+    assert row_count(replica) == 3
+    query(replica, "DROP SUBSCRIPTION copy")
