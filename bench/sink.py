@@ -115,7 +115,7 @@ def produce(core: Core, stream: str, numbers: range, reading: Callable[[int], di
 
 def _drain(core: Core, stream: str, dsn: str, directory: Path, events: int) -> _Took:
     """Timed from the assignment of the partitions to the last commit."""
-    with sink("postgres", core, stream, directory, "--dsn", dsn) as process:
+    with sink("postgres", core, stream, directory, "--dsn", dsn, name="timed") as process:
         process.wait_ready()
         with psycopg.connect(dsn, autocommit=True) as connection:
 

@@ -210,7 +210,7 @@ async def test_tables_of_0_4_0_are_converted_in_place_with_all_that_their_user_h
         CREATE POLICY newest ON readings FOR SELECT USING (sequence > 2000);
         CREATE VIEW mine WITH (security_barrier) AS SELECT id, topic FROM readings GROUP BY event_time, id;
         CREATE MATERIALIZED VIEW total AS SELECT count(*) FROM readings_fields;
-        GRANT SELECT ON mine TO tenant; GRANT SELECT (sequence) ON readings TO tenant;
+        GRANT SELECT ON mine TO tenant; GRANT INSERT, SELECT (sequence) ON readings TO tenant;
         ALTER DEFAULT PRIVILEGES GRANT SELECT ON TABLES TO tenant""",
     )
 
@@ -325,3 +325,11 @@ async def test_a_logical_replica_follows_partitions_that_come_and_go(postgres, d
     wait_until(lambda: contents(replica) == contents(dsn), DEADLINE_S, "the replica has the rows")
     assert row_count(replica) == 3
     query(replica, "DROP SUBSCRIPTION copy")
+
+
+async def test_with_years_of_partitions_the_current_values_of_a_fleet_are_not_compiled(dsn):
+    await store(dsn, history(range(1095, 0, -1)))
+    query(dsn, "INSERT INTO readings_series SELECT n, n % 50, 'events', n, 't', 'c' FROM generate_series(1, 3000) n")
+    query(dsn, "ANALYZE readings_series")
+    assert 40 < row_count(dsn, "pg_partition_tree('readings_values')") < 60
+    assert query(dsn, "EXPLAIN (FORMAT JSON) TABLE readings_current")[0][0][0]["Plan"]["Total Cost"] < 100_000

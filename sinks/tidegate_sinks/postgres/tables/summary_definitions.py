@@ -151,6 +151,22 @@ _REPLACED: Final = """
         > (newest.receive_time, s.id)
 """
 """Whether a sensor on another topic has taken over the name."""
+_CURRENT: Final = f"""
+SELECT event_time, receive_time, value, bad_quality, is_dead, death_time, death_received FROM (
+    SELECT series, event_time, receive_time, value, bad_quality, text,
+        bool_or(is_death AND is_last_received) OVER () AS is_dead,
+        max(event_time) FILTER (WHERE is_death) OVER () AS death_time,
+        max(receive_time) FILTER (WHERE is_death) OVER () AS death_received
+    FROM (
+        SELECT v.*, {is_sparkplug("sibling", "DEATH")} AS is_death,
+            row_number() OVER (ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC) = 1 AS is_last_received
+        FROM {{series}} AS sibling, LATERAL ({_NEWEST}
+        ) AS v WHERE {sensor_of("sibling")} = {sensor_of("s")}
+    ) AS v
+    ORDER BY is_death, event_time > now() + {_CLOCK_AHEAD_MAX}, event_time DESC, receive_time DESC, {rank_of("v")} DESC
+    LIMIT 1
+) AS newest WHERE newest.series = s.id AND text IS NULL AND NOT (is_named AND EXISTS ({_REPLACED}))"""
+_NO_CURRENT: Final = "now(), now(), NULL::float8, NULL::text, false, now(), now()"
 _HELD_UNTIL: Final = f"""
     SELECT to_timestamp({held_until("s", ms("v.event_time"), "next_ms")} / 1000) FROM (
         SELECT {ms("min(later.event_time)")} AS next_ms FROM unnest(sensor.ids) AS wanted, LATERAL (
@@ -201,19 +217,8 @@ SELECT edge, device, {data_topic("s")} AS topic, field,
     CASE WHEN is_dead THEN death_received ELSE receive_time END AS receive_time,
     stream, source, plain_field
 FROM {{series}} AS s, LATERAL (
-    SELECT series, event_time, receive_time, value, bad_quality, text,
-        bool_or(is_death AND is_last_received) OVER () AS is_dead,
-        max(event_time) FILTER (WHERE is_death) OVER () AS death_time,
-        max(receive_time) FILTER (WHERE is_death) OVER () AS death_received
-    FROM (
-        SELECT v.*, {is_sparkplug("sibling", "DEATH")} AS is_death,
-            row_number() OVER (ORDER BY receive_time DESC NULLS LAST, {rank_of("v")} DESC) = 1 AS is_last_received
-        FROM {{series}} AS sibling, LATERAL ({_NEWEST}
-        ) AS v WHERE {sensor_of("sibling")} = {sensor_of("s")}
-    ) AS v
-    ORDER BY is_death, event_time > now() + {_CLOCK_AHEAD_MAX}, event_time DESC, receive_time DESC, {rank_of("v")} DESC
-    LIMIT 1
-) AS newest WHERE newest.series = s.id AND text IS NULL AND NOT (is_named AND EXISTS ({_REPLACED}))""",
+    {without_jit(_CURRENT, _NO_CURRENT, "now()")}
+) AS newest (event_time, receive_time, value, bad_quality, is_dead, death_time, death_received)""",
     "periods": f"""
 CREATE OR REPLACE VIEW {{periods}} AS
 SELECT event_time, (
