@@ -31,6 +31,11 @@ PACKAGES = (
 )
 
 SANS_IO = (
+    "admin/tidegate_admin/state/disks/forecast.py",
+    "admin/tidegate_admin/state/disks/outlook.py",
+    "admin/tidegate_admin/state/disks/findings.py",
+    "runtime/tidegate_runtime/disks/rates.py",
+    "runtime/tidegate_runtime/disks/usage.py",
     *(f"alarms/tidegate_alarms/{name}.py" for name in ("engine", "site_watch", "series", "clocks", "gaps", "health")),
     *(f"alarms/tidegate_alarms/delivery/{name}.py" for name in ("outbox", "pacing", "routing")),
     "bridge/tidegate_bridge/errors.py",

@@ -12,6 +12,7 @@ from tidegate_admin.cluster.stream_catalog import read_returned
 from tidegate_admin.machine.backup.report import backup_alerts
 from tidegate_admin.state.alarm_causes import SERVICE_STUCK
 from tidegate_admin.state.alerts import all_findings
+from tidegate_admin.state.disks.findings import doubtful_disks
 from tidegate_admin.state.model import Alert, Health, LinkState, Snapshot
 from tidegate_admin.state.once import take_snapshot
 from tidegate_alarms.cluster import Cluster, wall_ms
@@ -52,6 +53,8 @@ class Problem(NamedTuple):
     """What an operator should do. The alarm's text ends with it."""
     reachable_ms: int | None = None
     """Only for an outage, which counts from `since_ms`: since when the server has been there to connect to."""
+    has_lasted: bool = False
+    """Whether it is found only after it has lasted, so that it is raised at once."""
 
 
 class Problems:
@@ -85,6 +88,8 @@ class Problems:
     def _due_ms(self, problem: Problem) -> int:
         """An old outage is watched briefly too, because the reports are out of date when the core has just started."""
         seen_ms, after_ms = self._seen_ms[problem.key], self._after_ms
+        if problem.has_lasted:
+            return seen_ms
         if problem.since_ms is None or problem.reachable_ms is None:
             return seen_ms + after_ms
         confirmed_ms = seen_ms + min(after_ms // 5, _CONFIRM_MS_MAX)
@@ -165,7 +170,8 @@ def _problem(alert: Alert, bridges_started_ms: int | None) -> Problem:
         reachable_ms = alert.since_ms
     site = alert.subject.removeprefix("edge:") if alert.subject.startswith("edge:") else ""
     text = f"{alert.text.removesuffix('.')}."
-    return Problem(f"{alert.subject} {kind}", text, site, alert.since_ms, hint=alert.hint, reachable_ms=reachable_ms)
+    key, has_lasted = f"{alert.subject} {kind}", alert.cause is causes.DISK_FILLS
+    return Problem(key, text, site, alert.since_ms, hint=alert.hint, reachable_ms=reachable_ms, has_lasted=has_lasted)
 
 
 def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert]) -> Callable[[Alarm], bool]:
@@ -173,4 +179,10 @@ def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert]) -> Callable[[Alarm],
     unread = {alert.subject for alert in alerts if alert.cause is causes.UNREADABLE}
     unheard = {edge.name for edge in snapshot.edges if not edge.online}
     is_lost = snapshot.link.state is LinkState.LOST
-    return lambda alarm: is_lost or alarm.site in unheard or f"status:{alarm.field.partition(':')[0]}s" in unread
+    doubtful = {f"{subject} {causes.DISK_FILLS.kind}" for subject in doubtful_disks(snapshot)}
+    return lambda alarm: (
+        is_lost
+        or alarm.field in doubtful
+        or alarm.site in unheard
+        or f"status:{alarm.field.partition(':')[0]}s" in unread
+    )

@@ -509,6 +509,16 @@ groups:
             The sink's events wait in the core until retention deletes them. First: run `tidegate status`, or look for
             `sink_waits_for_target` in the sink's log. Both give the destination's error.
 
+      - alert: TidegateSinkPaused
+        expr: >-
+          tidegate_sink_paused == 1
+        for: 5m
+        annotations:
+          summary: "{{ $labels.instance }} is paused, because its disk is nearly full"
+          description: >-
+            The sink's events wait in the core until retention deletes them. It resumes when there is room. First: run
+            `tidegate status`, which gives the time that is left, and a retention that fits.
+
       - alert: TidegateSinkSetsEventsAside
         expr: >-
           increase(tidegate_sink_rejected_events_total[@{RECENT_MS:minutes}m]) + increase(tidegate_sink_unreadable_events_total[@{RECENT_MS:minutes}m]) > 0

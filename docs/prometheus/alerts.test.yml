@@ -843,6 +843,19 @@ tests:
         eval_time: 20m
         exp_samples: [{ labels: '{}', value: 1 }]
 
+  - name: the cause of TidegateSinkPaused begins
+    interval: 1m
+    input_series:
+      - series: 'tidegate_sink_paused{instance="sink:9106"}'
+        values: 0x9 1x20
+    promql_expr_test:
+      - expr: count(ALERTS{alertname="TidegateSinkPaused", alertstate="firing"})
+        eval_time: 9m
+        exp_samples: []
+      - expr: count(ALERTS{alertname="TidegateSinkPaused", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{ labels: '{}', value: 1 }]
+
   - name: the cause of TidegateSinkSetsEventsAside begins
     interval: 1m
     input_series:

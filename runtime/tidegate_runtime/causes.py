@@ -63,6 +63,8 @@ class Cause:
 
 DISK_USED_MAX: Final = 0.9
 """The share of an edge's or a node's disk."""
+DISK_FORECAST_MS: Final = 14 * _DAY_MS
+"""How far ahead it is reported that a server's disk will be full."""
 BACKLOG_USED_MAX: Final = 0.8
 """The share of `backlog_bytes_max`."""
 BACKLOG_EVENTS_MIN: Final = 1_000
@@ -298,11 +300,14 @@ MANY_ELECTIONS: Final = Cause("elections", _WARNING, ("ManyElections",))
 CLUSTER_LOST: Final = Cause("lost", _CRITICAL)
 STREAM_RETURNED: Final = Cause("returned", _WARNING)
 BACKUP: Final = Cause("backup", _WARNING)
+DISK_FILLS: Final = Cause("disk fills", _WARNING)
 
 # Consumer groups, which include sinks.
 
 SINK_STOPPED: Final = Cause("sink stopped", _CRITICAL, ("PartDown",))
 SINK_STUCK: Final = Cause("sink stuck", _CRITICAL, ("SinkStuck",))
+SINK_PAUSED: Final = Cause("sink paused", _WARNING, ("SinkPaused",))
+PAUSE_OUTLASTS_RETENTION: Final = Cause("paused too long", _CRITICAL, ("GroupLosesEvents",))
 SINK_REJECTS: Final = Cause("sink rejects", _WARNING, ("SinkSetsEventsAside",))
 SINK_NOTICE: Final = Cause("sink notices", _WARNING, ("SinkLeavesValuesOut",))
 STREAMS_LEFT_OUT: Final = Cause("sink leaves out streams", _WARNING)

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from typing import Final, Self
 
+from tidegate_runtime.disks.usage import SinkUsage, usage_in
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry, certificates_in
 from tidegate_wire.uplink.json_fields import lenient_fields, number_in, text_in
 
@@ -80,6 +81,8 @@ class SinkReport:
     """How many further notices did not fit into the metadata."""
     service_name: str = ""
     """The name that the sink's service was installed with, if any."""
+    usage: SinkUsage | None = None
+    """The destination's disk, if the sink can see it."""
 
     def encode(self) -> str:
         """Return the metadata, which is JSON without the empty fields, with as many notices as fit."""
@@ -115,6 +118,7 @@ class SinkReport:
             notices=_notices_in(fields.get("notices")),
             more_notices=number_in(fields, "more_notices", 0),
             service_name=text_in(fields, "service_name"),
+            usage=usage_in(SinkUsage, fields.get("usage")),
         )
 
 

@@ -1,4 +1,4 @@
-"""Makes a sink known to `tidegate status` before it has ever reached its destination.
+"""Makes a sink known to `tidegate status` before it has ever reached its destination, and reads its last report.
 
 Such a sink does not join its group, because it would take partitions from a sink that works. Instead it commits the
 offsets at which it would start anyway, with its report.
@@ -12,7 +12,9 @@ from typing import Literal
 from tidegate import Login, StreamPartition
 from tidegate.kafka_admin import EARLIEST, LATEST, KafkaAdmin
 from tidegate.kafka_admin.groups import commit_offsets, describe_group
+from tidegate.kafka_admin.requests import committed_request
 from tidegate.sink_report import SinkReport
+from tidegate_runtime.disks.usage import SinkUsage
 
 
 async def register(
@@ -46,3 +48,17 @@ async def register(
         if found:
             await commit_offsets(admin, group, {one: at.offset for one, at in found.items()}, report.encode())
         return bool(found)
+
+
+async def last_usage(*, core: str, login: Login, group: str) -> SinkUsage | None:
+    """Return what the group's sinks last reported about their disk.
+
+    Raises:
+        TidegateError: the core does not answer, or refuses.
+    """
+    async with KafkaAdmin(core, login=login) as admin:
+        await admin.describe_cluster()
+        response = await admin.call_coordinator(group, committed_request(group))
+    texts = {part.metadata or "" for topic in response.topics or () for part in topic.partitions}
+    reports = [one for one in map(SinkReport.decode, texts) if one and one.usage]
+    return max(reports, key=lambda one: one.time_ms).usage if reports else None

@@ -33,7 +33,8 @@ from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.tasks import spawn, spawn_awaited
 from tidegate_sinks import metrics
-from tidegate_sinks.registration import register
+from tidegate_sinks.disk_watch import DiskWatch
+from tidegate_sinks.registration import last_usage, register
 from tidegate_sinks.settings import SinkSettings
 from tidegate_sinks.status import UNAVAILABLE_S, SinkStatus
 from tidegate_sinks.target import (
@@ -94,6 +95,7 @@ class Runner:
         start: Literal["earliest", "latest"] = "earliest",
         reads_values: bool = False,
         defaults_to_all: Callable[[], Awaitable[bool]] | None = None,
+        disk: DiskWatch | None = None,
     ) -> None:
         """`defaults_to_all` asks the opened destination whether a sink without the setting `stream` copies all."""
         self.selection = StreamSelection(settings)
@@ -104,6 +106,7 @@ class Runner:
         self._settings = settings
         self._login = settings.login()
         self._target = target
+        self._disk = disk or DiskWatch()
         self._start = start
         self._defaults_to_all = defaults_to_all
         self._mapping_use: MappingUse = "required" if reads_values else "ignored"
@@ -151,7 +154,7 @@ class Runner:
     async def _stop(self, copying: asyncio.Task[None]) -> None:
         """Let the task write what it has read, unless it is waiting for the destination."""
         self._stopping = True
-        if self._consumer is not None and self._target_problem is None:
+        if self._consumer is not None and self._target_problem is None and not self._disk.paused_since_ms:
             self._consumer.stop()
             await asyncio.wait([copying], timeout=STOP_TIMEOUT_S)
         copying.cancel()
@@ -161,6 +164,7 @@ class Runner:
         registering = spawn(self._register())
         try:
             await self._patiently(self._target.open)
+            await self._patiently(self._disk.open)
             if not self._settings.stream and self._defaults_to_all is not None:
                 self.selection.is_all = await self._patiently(self._defaults_to_all)
         finally:
@@ -238,7 +242,9 @@ class Runner:
         settings = self._settings
         self.sources, self._later_gaps = {}, []
         async with consumer:
+            await self._recall_usage()
             self._consumer = consumer
+            measuring = spawn(self._disk.keep_measuring())
             reporting, watching = spawn(self._keep_reporting(consumer)), spawn(self._watch_streams(consumer))
             try:
                 if self._announce is not None:
@@ -256,6 +262,7 @@ class Runner:
                 if settings.until_end:
                     await self._store_last_report(consumer)
             finally:
+                measuring.cancel()
                 reporting.cancel()
                 watching.cancel()
                 self._consumer, self._unwritten, self._batch_began_s = None, (), None
@@ -298,6 +305,8 @@ class Runner:
 
     async def _write(self, consumer: Consumer, events: Sequence[Event]) -> None:
         self._unwritten = events
+        if events:
+            await self._disk.wait_for_room(len(events))
         selected, filtered = self._split_by_topic(events)
         offsets, gaps = consumer.next_offsets, [*self._later_gaps, *consumer.take_gaps()]
         self._later_gaps = [gap for gap in gaps if gap.last_offset >= offsets.get(gap.partition, math.inf)]
@@ -317,6 +326,7 @@ class Runner:
         await self._patiently(partial(self._write_once, batch, began_s))
         self._unwritten, self._batch_began_s = (), None
         self._filtered += len(filtered)
+        self._disk.read_events += len(events)
         if selected:
             self._rereads = 0
             self._write_seconds.observe(time.monotonic() - began_s)
@@ -384,6 +394,14 @@ class Runner:
                 if await register(report, streams, self._start, core=core, login=self._login, group=self._group):
                     return
 
+    async def _recall_usage(self) -> None:
+        """Keep the disk's forecast over a restart. If that fails, the sink measures again from its next events."""
+        if (usage := self._disk.usage()) and not usage.stores:
+            with suppress(TidegateError, TimeoutError):
+                reading = last_usage(core=",".join(self._settings.core), login=self._login, group=self._group)
+                if earlier := await asyncio.wait_for(reading, LAG_TIMEOUT_S):
+                    self._disk.continue_from(earlier)
+
     async def _keep_reporting(self, consumer: Consumer) -> None:
         """Store the sink's report with its offsets whenever the report or the assignment changes."""
         stored = None
@@ -407,6 +425,7 @@ class Runner:
             set_aside=self._target.counts.rejected + self._earlier_unreadable + consumer.skipped_events,
             all_streams=self.selection.is_all,
             notices=self._notices(),
+            usage=self._disk.usage(),
         )
 
     def _notices(self) -> list[SinkNotice]:
@@ -433,6 +452,7 @@ class Runner:
             metrics.EXPIRED.of(self._earlier_expired + (consumer.expired_events if consumer else 0)),
             metrics.WRITE_SECONDS.of(self._write_seconds.distribution()),
             metrics.TARGET_UP.of(int(self._target_problem is None)),
+            metrics.PAUSED.of(int(self._disk.paused_since_ms > 0)),
             metrics.BATCH_AGE.by({self._group: self._batch_age_s()}),
             metrics.NOTICES.of(len(self._notices())),
             metrics.LAG.by(lag or {}),

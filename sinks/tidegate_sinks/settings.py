@@ -78,6 +78,19 @@ class SinkSettings(ReaderSettings):
         return tuple(sorted(set(map(checked_topic_filter, filters))))
 
 
+class StoringSinkSettings(SinkSettings):
+    """The base of the sinks whose destination may be on this machine's disk."""
+
+    disk_free_bytes_min: int | None = Field(
+        default=None,
+        ge=0,
+        le=2**62,
+        examples=[4096 * MIB],
+        description="The sink pauses while its destination's local disk has less free space. 0 turns that off. "
+        "Unset: 2 GiB, or a fifth of a disk below 10 GiB.",
+    )
+
+
 def read_secret(path: Path) -> str:
     """The content of a password file, without its line ending.
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from tidegate.sink_report import INTERVAL_MS, PROBLEM_LENGTH_MAX, SinkNotice, SinkReport
 from tidegate_runtime.causes import SINK_STUCK_MS
+from tidegate_runtime.disks.usage import SinkUsage
 from tidegate_runtime.tls.identity import certificate_expiries
 
 UNAVAILABLE_S: Final = 5.0
@@ -31,6 +32,7 @@ class SinkStatus:
         set_aside: int,
         all_streams: bool,
         notices: Sequence[SinkNotice] = (),
+        usage: SinkUsage | None = None,
     ) -> SinkReport:
         """Return the current report. Its time changes only when its content does, or when a report is due."""
         before, now_ms = self._report, time.time_ns() // 1_000_000
@@ -44,6 +46,12 @@ class SinkStatus:
             all_streams=all_streams,
             notices=tuple(notices),
         )
-        if report != before or not 0 <= now_ms - before.time_ms < INTERVAL_MS:
-            self._report = replace(report, time_ms=now_ms, certificates=certificate_expiries())
+        has_changed = report != before or _essence(usage) != _essence(before.usage)
+        if has_changed or not 0 <= now_ms - before.time_ms < INTERVAL_MS:
+            self._report = replace(report, time_ms=now_ms, usage=usage, certificates=certificate_expiries())
         return self._report
+
+
+def _essence(usage: SinkUsage | None) -> object:
+    """Sizes and free space also change while the sink is idle, so they alone make no report due."""
+    return usage and (usage.paused_since_ms, [(one.retention_ms, one.events) for one in usage.stores])

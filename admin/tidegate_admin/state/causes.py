@@ -15,6 +15,7 @@ from tidegate.alarms import ALARMS_GROUP
 from tidegate_admin.ca.revocations import REVOCATION_MS
 from tidegate_admin.state.alarm_causes import alarm_service
 from tidegate_admin.state.desired_causes import differing_sites, unpublished_accounts
+from tidegate_admin.state.disks.findings import filling_disks, paused_sinks
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.state.resend_causes import core_losses, open_checks
@@ -396,6 +397,8 @@ FINDERS: Final[tuple[Callable[[Snapshot], Iterator[Finding]], ...]] = (
     nodes,
     certificates,
     unfinished_retirement,
+    filling_disks,
+    paused_sinks,
     sinks,
     left_out_streams,
     sink_notices,

@@ -12,6 +12,7 @@ from tidegate.kafka_admin import ClusterInfo, DiskUsage, PartitionInfo, TopicInf
 from tidegate_admin.state.model import Election, Health, NodeView, PartitionView, StreamView
 from tidegate_admin.state.rates import CounterRate, RateHistory, WatermarkHistory
 from tidegate_runtime.causes import is_disk_nearly_full
+from tidegate_runtime.disks.usage import NodeUsage
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
@@ -313,6 +314,7 @@ NODES_MAX: Final = 1_000
 @dataclass(slots=True)
 class _Node:
     address: str = ""
+    usage: NodeUsage | None = None
     answer_ms: float | None = None
     reachable: bool | None = None
     disk: DiskUsage | None = None
@@ -348,6 +350,10 @@ class NodeTracker:
             if len(self._nodes) < NODES_MAX:
                 self._nodes[node_id] = node
         return node
+
+    def reported(self, node_id: int, usage: NodeUsage | None) -> None:
+        """Record how fast a node's disk fills."""
+        self._node(node_id).usage = usage
 
     def probed(self, node_id: int, answer_ms: float | None) -> None:
         """Record how long a node took to answer. None means that it did not answer."""
@@ -397,6 +403,7 @@ class NodeTracker:
             leads=leads[node_id],
             replicas=replicas[node_id],
             behind=behind[node_id],
+            usage=node.usage,
             disk_used_bytes=None if disk is None else sum(disk.sizes.values()),
             disk_free_bytes=free,
             disk_total_bytes=total,

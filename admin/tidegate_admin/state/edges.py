@@ -293,6 +293,7 @@ def _view(edge: _Edge, now_ms: int) -> EdgeView:
         rate_out_per_s=edge.rate_out.per_s,
         history_in=edge.history,
         drain_estimate_s=drain_s,
+        reported_drain_ms=own.backlog_drain_ms,
         stored_events=stored,
         acknowledged_events=stored,
         committed_events=max(0, sum(stream.freed for stream in streams) - own.lost_events),

@@ -19,11 +19,13 @@ from tidegate.kafka_admin.user_streams import UserStreams
 from tidegate.watches import write_watch
 from tidegate.watermarks.partition_ends import RESTORES_PARTITION, restores_in
 from tidegate_admin.desired.store import ProgressReader
+from tidegate_admin.state.disks.backups import read_backups
 from tidegate_admin.state.model import Difference, LinkState, Source
 from tidegate_admin.state.retention import expiring_offsets
 from tidegate_admin.state.sink_causes import sink_kind
 from tidegate_admin.state.tracker import FeedState, own_streams_missing
 from tidegate_admin.state.watches import WatchSchedule
+from tidegate_runtime.disks.usage import USAGE_SETTING, NodeUsage, usage_in
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.records.errors import BatchError
 from tidegate_wire.records.header import BatchHeader
@@ -271,6 +273,11 @@ class Poller:
 
     # --- disks
 
+    async def _usage(self, node: int) -> None:
+        with contextlib.suppress(TidegateError, ValueError):
+            settings = await self._admin.describe_settings(node, USAGE_SETTING)
+            self._state.nodes.reported(node, usage_in(NodeUsage, json.loads(settings.get(USAGE_SETTING, "null"))))
+
     async def _disks(self) -> None:
         state, cluster = self._state, self._admin.cluster
         if cluster is None:
@@ -289,6 +296,8 @@ class Poller:
             else:
                 raise answer
         state.streams.measure(disks)
+        await asyncio.gather(*map(self._usage, disks))
+        state.backups = read_backups()
         if disks:
             state.fresh(Source.DISKS, wall_ms())
         else:

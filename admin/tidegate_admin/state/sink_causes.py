@@ -68,8 +68,8 @@ def sink_service(group: GroupView) -> ServiceName:
     return ServiceName(f"sink-{sink_kind(group)}", name if INSTANCE.fullmatch(name) else "")
 
 
-def _streams_of(group: GroupView) -> set[str]:
-    """A running group may still have offsets in a stream that it no longer reads."""
+def streams_of(group: GroupView) -> set[str]:
+    """Return the streams that a group reads. A running group may still have offsets in others."""
     assigned = {stream for member in group.members for stream, _ in member.partitions}
     return assigned or {partition.stream for partition in group.partitions}
 
@@ -86,12 +86,12 @@ def left_out_streams(snapshot: Snapshot) -> Iterator[Finding]:
     if any(_copies_all(group) and group.state != "Stable" for group in sinks):
         return  # it takes the new streams when it has joined its group, or at its next run
     of_users = snapshot.user_streams | {one.stream for edge in snapshot.edges for one in edge.streams}
-    unread = of_users.difference(*map(_streams_of, possible_sinks(snapshot)))
+    unread = of_users.difference(*map(streams_of, possible_sinks(snapshot)))
     names = [one.name for one in snapshot.streams if one.events and one.name in unread]
     if not (names := [name for name in names if not name.startswith(OWN_PREFIXES)]):
         return
     group = min(sinks, key=lambda one: (not _copies_all(one), _KINDS.index(sink_kind(one)), not one.members))
-    kind, copied = sink_kind(group), _streams_of(group)
+    kind, copied = sink_kind(group), streams_of(group)
     has_sibling = sum(sink_kind(one) == kind for one in sinks) > 1  # with *, both would copy the other's streams
     wanted = sorted({*copied, *names} if has_sibling and not _copies_all(group) else {"*", *(copied - of_users)})
     streams = f"the streams {some(names)}" if len(names) > 1 else f"the stream {some(names)}"

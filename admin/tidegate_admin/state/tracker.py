@@ -18,6 +18,7 @@ from tidegate_admin.state.groups import GroupTracker
 from tidegate_admin.state.hops import HopTracker
 from tidegate_admin.state.integrity import AuditResult
 from tidegate_admin.state.model import (
+    BackupsView,
     CaFolderView,
     Difference,
     EdgeStreamView,
@@ -66,6 +67,7 @@ class FeedState:
         self.alarms = AlarmTracker()
         self.losses: deque[LossView] = deque(maxlen=LOSSES_MAX)
         self.ca_folder = CaFolderView()
+        self.backups: BackupsView | None = None
         self.differences: tuple[Difference, ...] = ()
         self.skipped_records: dict[str, int] = {}
         self.audited: tuple[AuditResult, ...] = ()
@@ -193,6 +195,7 @@ class FeedState:
             user_streams=self.user_streams,
             groups=self.groups.views(now_ms),
             nodes=self.nodes.views(streams),
+            backups=self.backups,
             controller=self.nodes.controller,
             elections=self.streams.elections.elections,
             integrity=self._integrity(edges),

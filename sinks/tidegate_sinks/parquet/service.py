@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.parquet.settings import ParquetSettings
 from tidegate_sinks.parquet.target import ParquetTarget
 from tidegate_sinks.runner import Runner
@@ -17,6 +18,11 @@ async def run(settings: ParquetSettings) -> None:
     """Copy events until cancelled. Raises what `Runner.run` raises."""
     target = ParquetTarget(settings)
     runner = Runner(
-        "parquet", settings, target, reads_values=settings.values, defaults_to_all=target.copies_all_streams
+        "parquet",
+        settings,
+        target,
+        reads_values=settings.values,
+        defaults_to_all=target.copies_all_streams,
+        disk=DiskWatch(target, settings.disk_free_bytes_min),
     )
     await runner.run()

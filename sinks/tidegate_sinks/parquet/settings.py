@@ -8,12 +8,12 @@ from typing import Final, Self
 
 from pydantic import Field, field_validator, model_validator
 
-from tidegate_sinks.settings import MIB, SinkSettings
+from tidegate_sinks.settings import MIB, StoringSinkSettings
 
 S3_SCHEME: Final = "s3://"
 
 
-class ParquetSettings(SinkSettings):
+class ParquetSettings(StoringSinkSettings):
     """Where the files go, and when they are closed. A batch becomes one file for each partition."""
 
     to: str = Field(

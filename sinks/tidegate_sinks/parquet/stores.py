@@ -15,6 +15,7 @@ from tidegate_runtime.files import sync_folder
 from tidegate_sinks.parquet.settings import S3_SCHEME, ParquetSettings
 from tidegate_sinks.target import TargetUnavailableError, global_host
 
+_BLOCK_BYTES: Final = 4096
 _FOLDER_REFUSALS: Final = frozenset(
     {errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EISDIR, errno.EEXIST, errno.ENAMETOOLONG, errno.ELOOP}
 )
@@ -56,14 +57,20 @@ class Folder:
 
     def __init__(self, root: Path) -> None:
         self._root = root.absolute()
+        self.data_bytes = 0
+        """The room that the Parquet files take which this process has written."""
         self.name = str(self._root)
         self.identity = f"{global_host('')}:{os.path.realpath(root)}"
+
+    def nearest(self) -> Path:
+        """The folder itself, or its nearest parent until the sink has created it."""
+        with self._errors():
+            return next(folder for folder in (self._root, *self._root.parents) if folder.exists())
 
     def check(self) -> None:
         """See `Store`."""
         with self._errors():
-            nearest = next(folder for folder in (self._root, *self._root.parents) if folder.exists())
-            probe = nearest / f".tidegate-check-{os.getpid()}"
+            probe = self.nearest() / f".tidegate-check-{os.getpid()}"
             probe.touch()
             probe.unlink()
 
@@ -89,6 +96,8 @@ class Folder:
                 os.fsync(file.fileno())
             partial.replace(final)
             sync_folder(final.parent)
+        if final.suffix == ".parquet":
+            self.data_bytes += len(content) + -len(content) % _BLOCK_BYTES
 
     def has_subfolder(self, path: str) -> bool:
         """See `Store`."""

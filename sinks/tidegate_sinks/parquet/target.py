@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -22,9 +23,10 @@ from tidegate import Event, StreamPartition
 from tidegate.checkpoint import Checkpoint, Fingerprint
 from tidegate.errors import ConfigError, IntegrityError, RefusedError
 from tidegate.sink_report import SinkNotice
+from tidegate_runtime.disks.usage import StoreUsage
 from tidegate_sinks.parquet.files import encode_file, row_count
 from tidegate_sinks.parquet.settings import ParquetSettings
-from tidegate_sinks.parquet.stores import Store, open_store
+from tidegate_sinks.parquet.stores import Folder, Store, open_store
 from tidegate_sinks.parquet.values import ValueColumn
 from tidegate_sinks.target import Batch, Counts, OffsetsRewoundError, Source, StartOffset
 
@@ -147,7 +149,7 @@ class PartitionFiles:
 
 
 class ParquetTarget:
-    """A `Target` for one folder or S3 prefix."""
+    """A `Target` and a `Storage` for one folder or S3 prefix."""
 
     def __init__(self, settings: ParquetSettings) -> None:
         self.counts = Counts()
@@ -184,6 +186,14 @@ class ParquetTarget:
                 content = b"A sink without the setting `stream` copies all streams to this place.\n"
                 self._store.write(_ALL_STREAMS, content, scratch=f"{_ALL_STREAMS}.partial")
         return not is_used
+
+    async def locate(self) -> Path | None:
+        """See `Storage`."""
+        return await asyncio.to_thread(self._store.nearest) if isinstance(self._store, Folder) else None
+
+    async def measure(self) -> Sequence[StoreUsage]:
+        """See `Storage`. Files have no retention, so only their growth matters, and earlier ones are not listed."""
+        return [StoreUsage("files", self._store.data_bytes)] if isinstance(self._store, Folder) else []
 
     def notices(self) -> Sequence[SinkNotice]:
         """See `Target`."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import ClassVar, Final, NamedTuple, Self
 
 from tidegate_admin.ca.folder import CA_CERTIFICATE
+from tidegate_runtime.disks.usage import BackupUsage, usage_in
 from tidegate_runtime.files import replace_file
 
 _ISSUED_MAX: Final = 256
@@ -33,6 +34,9 @@ class LastBackup:
     daily_time_ms: int = 0
     daily_mount: str = ""
     """The mount point of the disk that `daily_path` is on."""
+    daily_usage: BackupUsage | None = None
+    is_paused: bool = False
+    """Whether `failure` is that the backup would have taken the room of the core."""
     former_time_ms: int = 0
     """The time of the last backup of a cluster that the server has given up. Its accounts are newer than that."""
 
@@ -44,7 +48,14 @@ class LastBackup:
             names = ("path", "ca_sha256", "failure", "daily_path", "daily_mount")
             texts = {name: str(values.get(name, "")) for name in names}
             daily_ms, former_ms = (int(values.get(name, 0)) for name in ("daily_time_ms", "former_time_ms"))
-            return cls(time_ms=int(values["time_ms"]), daily_time_ms=daily_ms, former_time_ms=former_ms, **texts)
+            return cls(
+                time_ms=int(values["time_ms"]),
+                daily_time_ms=daily_ms,
+                former_time_ms=former_ms,
+                daily_usage=usage_in(BackupUsage, values.get("daily_usage")),
+                is_paused=values.get("is_paused") is True,
+                **texts,
+            )
         return cls()
 
     @property
@@ -54,7 +65,7 @@ class LastBackup:
 
     def followed_by(self, path: Path, time_ms: int, ca_sha256: str, *, is_daily: bool) -> Self:
         """Return the record after a good backup. If it `is_daily`, it is in the timer's folder."""
-        last = replace(self, path=str(path), time_ms=time_ms, ca_sha256=ca_sha256, failure="")
+        last = replace(self, path=str(path), time_ms=time_ms, ca_sha256=ca_sha256, failure="", is_paused=False)
         if not is_daily:
             return last
         mount = next(filter(Path.is_mount, path.resolve().parents))
@@ -73,6 +84,11 @@ class LastBackup:
     def write(self, etc: Path) -> None:
         """Replace the record."""
         replace_file(self.file(etc), json.dumps(asdict(self)).encode(), mode=0o644)
+
+
+def has_timer(etc: Path) -> bool:
+    """Return whether the server makes daily backups."""
+    return (etc.parent / "systemd/system/tidegate-backup.timer").exists()
 
 
 def ca_digest(etc: Path) -> str:

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.machine.backup.changes import find_forgotten, give_up_forgotten
@@ -34,11 +34,14 @@ from tidegate_admin.machine.server.lost_data import bridge_refusal, known_cluste
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import size
 from tidegate_runtime.address import Address
+from tidegate_runtime.disks.room import disk_of, headroom_bytes
+from tidegate_runtime.disks.usage import BackupUsage
 from tidegate_runtime.files import read_text, sync_folder
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError, TidegateError
 
-_RESERVE_BYTES: Final = 1024**3
-"""What a backup leaves free on a disk that it shares with the core's data, or a twentieth of a small disk."""
+
+class _PausedError(RefusedError):
+    """The backup would take the room that the core needs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +100,8 @@ def back_up_server(
             )
     except (TidegateError, OSError) as error:
         with suppress(OSError):
-            replace(LastBackup.read(layout.etc), failure=str(error)).write(layout.etc)
+            is_paused = isinstance(error, _PausedError)
+            replace(LastBackup.read(layout.etc), failure=str(error), is_paused=is_paused).write(layout.etc)
         if isinstance(error, TidegateError):
             raise
         raise ConfigError(
@@ -205,11 +209,18 @@ def _back_up(
     deleted = [path for path in deleted if not (lacks and lacks.order in orders_in(path))]
     for path in deleted:  # a half-deleted backup must not look like a complete one
         shutil.rmtree(path.rename(staging))
+    if is_daily and (disk := disk_of(folder)):
+        sizes = tuple(_size_of(one.path) for one in (*continued, made) if one.path not in deleted)
+        _record_usage(layout.etc, BackupUsage(made.cluster_id, disk, shares_disk, keep, with_ca_key, sizes))
     if shares_disk:
         notices.append(Notice("warning", f"{folder} is on the server's own disk; copy the backup to another machine"))
     return MadeBackup(
         backup=made, size_bytes=_size_of(made.path), deleted=deleted, notices=notices, is_doubtful=is_doubtful
     )
+
+
+def _record_usage(etc: Path, usage: BackupUsage) -> None:
+    replace(LastBackup.read(etc), daily_usage=usage).write(etc)
 
 
 def _check_has_cluster(layout: ServerLayout, *, has_own_bridge: bool) -> None:
@@ -240,12 +251,12 @@ def _size_of(folder: Path) -> int:
 
 def _check_room(folder: Path, needed_bytes: int, *, shares_disk: bool) -> None:
     disk = shutil.disk_usage(folder)
-    needed_bytes += min(_RESERVE_BYTES, disk.total // 20) if shares_disk else 0
+    text = f"no backup was made: it needs {size(needed_bytes)} in {folder}, and {size(disk.free)} is free"
+    hint = "delete the oldest backups there and lower --keep, or use a larger disk"
+    if shares_disk and needed_bytes + (kept_bytes := headroom_bytes(disk.total)) > disk.free:
+        raise _PausedError(f"{text}, but {size(kept_bytes)} must stay free for the core", hint=hint)
     if needed_bytes > disk.free:
-        raise RefusedError(
-            f"no backup was made: it needs {size(needed_bytes)} in {folder}, and {size(disk.free)} is free",
-            hint="delete the oldest backups there and lower --keep, or use a larger disk",
-        )
+        raise RefusedError(text, hint=hint)
 
 
 def _drop_from_cache(folder: Path) -> None:

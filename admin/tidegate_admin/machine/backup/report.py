@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_admin.contexts.store import Context, ContextFile
-from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, Problem, ca_digest
+from tidegate_admin.machine.backup.last import KeptChanges, LastBackup, Problem, ca_digest, has_timer
 from tidegate_admin.readers.rights import ALARMS_READER
 from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import Alert
@@ -56,7 +56,11 @@ class BackupReport:
         hint = "Run `sudo tidegate server backup FOLDER`."
         if self.is_daily:
             hint = "See `journalctl -u tidegate-backup`, then run `sudo systemctl start tidegate-backup`."
-        if self.last.failure:
+        if self.last.is_paused:
+            kind, text = "failed", f"Backups are paused: {self.last.failure}"
+            then = "The timer tries again each night." if self.is_daily else hint
+            hint = f"Delete the oldest backups, or see `tidegate manual operate/disk-space`. {then}"
+        elif self.last.failure:
             kind, text = "failed", f"The last backup failed: {self.last.failure}"
         elif self.has_other_ca:
             kind, text = (
@@ -97,7 +101,7 @@ def backup_report(context: Context | None) -> BackupReport | None:
     last = LastBackup.read(own.parent)
     if context.ca_dir is None and last == LastBackup():
         return None
-    is_daily = (own.parents[1] / "systemd/system/tidegate-backup.timer").exists()
+    is_daily = has_timer(own.parent)
     kept = KeptChanges.read(own.parent)
     has_changes = kept.orders.get(last.path) == kept.order
     has_other_ca = not has_changes and last.ca_sha256 not in ("", ca_digest(own.parent))

@@ -5,6 +5,7 @@ not zero.
 """
 
 from tidegate_admin.state.model.cluster import (
+    BackupsView,
     Election,
     GroupPartitionView,
     GroupView,
@@ -34,6 +35,7 @@ __all__ = [
     "SEVERITY",
     "WORST_EDGES",
     "Alert",
+    "BackupsView",
     "BridgeView",
     "CaFolderView",
     "CommandView",

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from tidegate.damage import Damage
 from tidegate.sink_report import SinkReport
 from tidegate_admin.state.model.health import Health
+from tidegate_runtime.disks.usage import BackupUsage, NodeUsage
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
@@ -119,6 +120,8 @@ class NodeView:
     replicas: int = 0
     behind: int = 0
     """The number of its replicas that are not in sync."""
+    usage: NodeUsage | None = None
+    """How fast its disk fills. Apache Kafka and nodes of earlier versions don't report that."""
     disk_used_bytes: int | None = None
     disk_free_bytes: int | None = None
     disk_total_bytes: int | None = None
@@ -127,6 +130,17 @@ class NodeView:
     damage: tuple[Damage, ...] = ()
     certificates: tuple[CertificateExpiry, ...] = ()
     health: Health = Health.UNKNOWN
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class BackupsView:
+    """Describes the daily backups of this machine."""
+
+    folder: str
+    time_ms: int
+    """When the last one was made."""
+    machine: str
+    usage: BackupUsage
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -109,6 +109,8 @@ class EdgeView:
     """`rate_in_per_s` of the last reports, oldest first."""
     drain_estimate_s: float | None = None
     """The time until the backlog has drained at the current rates, or None if it does not shrink."""
+    reported_drain_ms: int | None = None
+    """The same by the edge's own rates, which one report is enough for."""
     stored_events: int = 0
     acknowledged_events: int = 0
     committed_events: int = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from tidegate_admin.state.model.cluster import Election, GroupView, NodeView, StreamView
+from tidegate_admin.state.model.cluster import BackupsView, Election, GroupView, NodeView, StreamView
 from tidegate_admin.state.model.health import Alert, Health
 from tidegate_admin.state.model.integrity import IntegrityRow, LossView, RepairView
 from tidegate_admin.state.model.sites import BridgeView, CaFolderView, CommandView, Difference, EdgeView
@@ -63,6 +63,7 @@ class Snapshot:
     """On the built-in core, the streams that a sink of all streams copies. Elsewhere only the edges' reports tell."""
     groups: tuple[GroupView, ...] = ()
     nodes: tuple[NodeView, ...] = ()
+    backups: BackupsView | None = None
     controller: int | None = None
     elections: tuple[Election, ...] = ()
     integrity: tuple[IntegrityRow, ...] = ()

@@ -1,0 +1,1 @@
+"""Forecasts when each disk is full, and finds a retention that fits."""

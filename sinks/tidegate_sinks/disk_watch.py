@@ -1,0 +1,118 @@
+"""Pauses a sink whose destination's disk is nearly full, and measures how much room an event takes there."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, Protocol
+
+import structlog
+
+from tidegate.errors import TidegateError
+from tidegate_runtime.disks.room import disk_of, headroom_bytes
+from tidegate_runtime.disks.usage import Disk, SinkUsage, StoreUsage
+
+MEASURE_INTERVAL_S: Final = 5.0
+ROOM_CHECK_INTERVAL_S: Final = 1.0
+_REST_FACTOR: Final = 100
+"""Years of partitions take a while to measure, so measuring gets a hundredth of the time."""
+_REST_S_MAX: Final = 120.0
+_EVENTS_MAX: Final = 2_000_000
+"""Beyond this, earlier events count half, so that the size per event follows a change of the payloads."""
+
+_log = structlog.get_logger()
+
+
+class Storage(Protocol):
+    """Where a destination keeps its data. Calls may raise `TidegateError`."""
+
+    async def locate(self) -> Path | None:
+        """Return a path on the destination's disk, or None if this machine can't see that disk."""
+
+    async def measure(self) -> Sequence[StoreUsage]:
+        """Return the current sizes and retentions."""
+
+
+def with_growth(before: StoreUsage, now: StoreUsage, events: int) -> StoreUsage:
+    """Add the growth between two measurements, unless retention has deleted meanwhile or no event was read."""
+    grown_bytes, counted = before.grown_bytes, before.events
+    if events and now.size_bytes >= before.size_bytes:
+        grown_bytes, counted = grown_bytes + now.size_bytes - before.size_bytes, counted + events
+    divisor = 2 if counted > _EVENTS_MAX else 1
+    return now._replace(grown_bytes=grown_bytes // divisor, events=counted // divisor)
+
+
+class DiskWatch:
+    """Watches the disk of one destination. Without a storage, or if its disk can't be seen, it never pauses."""
+
+    def __init__(self, storage: Storage | None = None, free_bytes_min: int | None = None) -> None:
+        self.paused_since_ms = 0
+        self.read_events = 0
+        """The runner adds the events of each batch that it has finished."""
+        self._storage = storage
+        self._free_bytes_min = free_bytes_min
+        self._path: Path | None = None
+        self._disk: Disk | None = None
+        self._stores: dict[str, StoreUsage] = {}
+
+    async def open(self) -> None:
+        """Find the disk. Raises what the storage raises."""
+        self._path = await self._storage.locate() if self._storage else None
+        await self._check_disk()
+
+    def usage(self) -> SinkUsage | None:
+        """Return what the sink reports."""
+        if self._disk is None:
+            return None
+        return SinkUsage(self._disk, self._floor_bytes(self._disk), tuple(self._stores.values()), self.paused_since_ms)
+
+    def continue_from(self, earlier: SinkUsage) -> None:
+        """Take over the sizes per event that an earlier process has measured."""
+        self._stores = self._stores or {one.name: one for one in earlier.stores}
+
+    async def keep_measuring(self) -> None:
+        """Measure until cancelled."""
+        counted: int | None = None
+        while self._storage and self._path:
+            took_s = 0.0
+            with suppress(TidegateError):  # the writing meets the same failure, and reports it
+                began_s = time.monotonic()
+                stores = await self._storage.measure()
+                took_s = 0.0 if counted is None else time.monotonic() - began_s  # the first call has cold caches
+                events, counted = 0 if counted is None else self.read_events - counted, self.read_events
+                self._stores = {one.name: with_growth(self._stores.get(one.name, one), one, events) for one in stores}
+            await self._check_disk()
+            await asyncio.sleep(min(max(MEASURE_INTERVAL_S, _REST_FACTOR * took_s), _REST_S_MAX))
+
+    async def wait_for_room(self, events: int) -> None:
+        """Return when a batch of this many events leaves enough free."""
+        while disk := await self._check_disk():
+            floor_bytes = self._floor_bytes(disk)
+            batch_bytes = round(events * sum(one.bytes_per_event for one in self._stores.values()))
+            needed_bytes = floor_bytes + min(batch_bytes, floor_bytes // 2)
+            resume_bytes = needed_bytes + floor_bytes // 10  # or else it would pause again at once
+            if disk.free_bytes >= (resume_bytes if self.paused_since_ms else needed_bytes):
+                break
+            if not self.paused_since_ms:
+                self.paused_since_ms = time.time_ns() // 1_000_000
+                _log.warning(
+                    "sink_paused",
+                    reason=f"the disk of {self._path} is nearly full",
+                    free_bytes=disk.free_bytes,
+                    resumes_at_free_bytes=resume_bytes,
+                    hint="run `tidegate status`; the events wait in the core",
+                )
+            await asyncio.sleep(ROOM_CHECK_INTERVAL_S)
+        if self.paused_since_ms:
+            self.paused_since_ms = 0
+            _log.info("sink_unpaused")
+
+    def _floor_bytes(self, disk: Disk) -> int:
+        return headroom_bytes(disk.total_bytes) if self._free_bytes_min is None else self._free_bytes_min
+
+    async def _check_disk(self) -> Disk | None:
+        self._disk = await asyncio.to_thread(disk_of, self._path) if self._path else None
+        return self._disk
