@@ -49,6 +49,7 @@ from tidegate_core.front.dispatch import Dispatcher
 from tidegate_core.front.node import Node
 from tidegate_core.log.identity import METADATA_TOPIC, METADATA_TOPIC_ID
 from tidegate_core.partition.data_dir import DataDir
+from tidegate_core.partition.growth import GrowthMeter
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.restore_note import read_restore_note
@@ -160,6 +161,8 @@ class ClusterNode:
                 logs.partitions, bytes_per_second=settings.scrub_bytes_per_s, found=Partition.notice_damage
             )
             stack.push_async_callback(scrubber.close)
+            growth = GrowthMeter(logs, data_dir.path, settings.disk_free_bytes_min)
+            stack.push_async_callback(growth.close)
             node = Node(
                 node_id=node_id,
                 cluster_id=str(data_dir.cluster_id),
@@ -177,6 +180,7 @@ class ClusterNode:
                 voter_changes=VoterChanges(replicas, metadata.image),
                 metadata_caught_up=_with_later_metadata(membership, data_dir, stack),
                 refusals=RefusalLog(clock_ms),
+                growth=growth,
                 scrub=scrubber.stats,
                 producer_ids=ProducerIds(link.allocate_producer_ids, clock_ms),
             )

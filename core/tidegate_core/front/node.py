@@ -16,6 +16,7 @@ from tidegate_core.cluster.replication.placement.leader_balancer import LeaderBa
 from tidegate_core.cluster.replication.placement.quorum import VoterChanges
 from tidegate_core.cluster.replication.replicas import ReplicaManager
 from tidegate_core.front.access.rights import Needs, RefusalLog, Rights, all_operations
+from tidegate_core.partition.growth import GrowthMeter
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.scrubber import ScrubStats
@@ -95,6 +96,7 @@ class Node:
     """Waits until this node has caught up with the metadata that existed when it started."""
     refusals: RefusalLog
     """Logs authorization failures."""
+    growth: GrowthMeter
     scrub: ScrubStats
     """What the background check of all logs has done."""
     stats: RequestStats = field(default_factory=RequestStats)

@@ -92,6 +92,8 @@ class Log:
         self._appended_since_checkpoint = 0
         self.checkpoint_interval_bytes = CHECKPOINT_INTERVAL_BYTES
         """The bytes that are appended between two checkpoints."""
+        self.new_bytes = self.new_records = 0
+        """What was appended since `GrowthMeter` last reset these."""
 
     @property
     def generation(self) -> int:
@@ -163,7 +165,9 @@ class Log:
         except OSError as error:
             raise storage_error(error, f"{active.path} can't be written") from error
         self._appended_since_checkpoint += len(batches) + len(headers) * BATCH_CHECK_BYTES
+        self.new_bytes += len(batches)
         for header in headers:
+            self.new_records += header.record_count
             self.epochs.note(header.leader_epoch, header.base_offset)
 
     def runs(self, headers: Sequence[BatchHeader]) -> Iterator[Sequence[BatchHeader]]:

@@ -21,6 +21,7 @@ from tidegate_core.log.config import LogConfig
 from tidegate_core.partition.data_dir import restored_ms
 from tidegate_core.protocol.error_codes import ACCEPTED, KafkaError, Refusal, refusal_of
 from tidegate_core.protocol.translate import Fields
+from tidegate_runtime.disks.usage import USAGE_SETTING
 from tidegate_runtime.enrolment.erasure import ERASED, ERASES
 from tidegate_runtime.kafka_client.configs import ConfigOperation, ConfigResource
 from tidegate_runtime.tls.identity import certificate_expiries
@@ -119,7 +120,11 @@ def _configs_of(node: Node, resource: Any, request: DescribeConfigsRequest) -> l
     if resource.resource_type == ConfigResource.TOPIC:
         return _topic_configs(node, resource, request)
     if resource.resource_type == ConfigResource.NODE:
-        return _node_configs(node, resource.resource_name)
+        configs = _node_configs(node, resource.resource_name)
+        if USAGE_SETTING in (resource.configuration_keys or ()):  # it is too long for a listing of all settings
+            counts = {name: topic.partition_count for name, topic in node.image.topics.items()}
+            configs.append(_read_only(USAGE_SETTING, node.growth.report(counts), _Type.STRING))
+        return configs
     raise KafkaError(
         ErrorCode.invalid_request,
         f"only topics and nodes have settings, and resource type {resource.resource_type} is neither",
