@@ -12,6 +12,7 @@ from typing import Final
 from tidegate.errors import RefusedError
 from tidegate.mapping_store import read_mapping_records, read_mappings
 from tidegate_runtime.tasks import first_of
+from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, transaction
 from tidegate_sinks.postgres.default_streams import copies_all_streams
 from tidegate_sinks.postgres.lease import Lease
@@ -20,6 +21,7 @@ from tidegate_sinks.postgres.remapping.remap import Progress, RemapCounts, repla
 from tidegate_sinks.postgres.remapping.remap_scans import Selection
 from tidegate_sinks.postgres.repair import Offsets, accept_loss, read_offsets, rewind
 from tidegate_sinks.postgres.settings import PostgresSettings
+from tidegate_sinks.postgres.storage import PostgresStorage
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.upkeep import Upkeep
 from tidegate_sinks.postgres.writing.target import PostgresTarget
@@ -126,9 +128,11 @@ async def retry(settings: PostgresSettings) -> Counts:
 
 async def _copy(settings: PostgresSettings, target: Target) -> Mapping[str, Source]:
     defaults_to_all = partial(copies_all_streams, settings)
-    runner = Runner("postgres", settings, target, reads_values=True, defaults_to_all=defaults_to_all)
+    storage = PostgresStorage(settings)
+    disk = DiskWatch(storage, settings.disk_free_bytes_min)
+    runner = Runner("postgres", settings, target, reads_values=True, defaults_to_all=defaults_to_all, disk=disk)
     complete_table, upkeep = CompleteTable(settings, runner.selection, lambda: runner.sources), Upkeep(settings)
-    async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep):
+    async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep), aclosing(storage):
         # The tracker has to see the streams' ends before a consumer that stops at them.
         copying = runner.run(before_reading=complete_table.update if settings.until_end else None)
         await first_of(copying, complete_table.keep_updated(), upkeep.keep_running())

@@ -9,7 +9,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 from pydantic import Field, field_validator
 
-from tidegate_sinks.settings import SinkSettings
+from tidegate_sinks.settings import StoringSinkSettings
 
 TABLE_NAME_BYTES_MAX: Final = 63 - len("_rejected")
 """PostgreSQL truncates names after 63 bytes, and the names of the other tables add a suffix."""
@@ -17,7 +17,7 @@ TABLE_NAME_BYTES_MAX: Final = 63 - len("_rejected")
 RETENTION_DAYS_MAX: Final = 100_000
 
 
-class PostgresSettings(SinkSettings):
+class PostgresSettings(StoringSinkSettings):
     """The database and the table."""
 
     dsn: str = Field(
@@ -58,6 +58,12 @@ class PostgresSettings(SinkSettings):
     partition_tables: bool = Field(
         default=True,
         description="Partition plain tables of events and values by time. A table that is partitioned stays so.",
+    )
+    database_dir: Path | None = Field(
+        default=None,
+        examples=["/var/lib/postgresql"],
+        description="Any folder on the database's disk, for the disk forecast and disk_free_bytes_min. "
+        "Unset: the sink finds the folder of a local server, if it can.",
     )
     device_series_max: int = Field(
         default=20_000,
