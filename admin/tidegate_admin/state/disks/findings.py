@@ -29,7 +29,10 @@ def filling_disks(snapshot: Snapshot) -> Iterator[Finding]:
         if forecast.room_bytes > 0:
             text, growth = f"will be full in {_rough(days)}. Until then,", forecast.growth_bytes(days)
         else:
-            text, growth = "has no room left for growth. In a day,", forecast.growth_bytes(max(1, days))
+            text, growth = (
+                f"has no room left for growth. In {_rough(max(1, days))},",
+                forecast.growth_bytes(max(1, days)),
+            )
         least_bytes = _NAMED_SHARE * sum(growth.values())
         kinds = sorted((kind for kind in growth if growth[kind] >= least_bytes), key=lambda kind: -growth[kind])
         verbs = {kinds[0]: " grows" if kinds[0] == POSTGRES else " grow"}

@@ -13,7 +13,7 @@ STREAMS: Final = "streams"
 BACKUPS: Final = "backups"
 DAY_S: Final = 86_400
 
-_PLANNED_DAYS: Final = 3 * 365
+_PLANNED_DAYS: Final = 365
 """A proposal leaves a store without a retention only if it has room for this long."""
 _UNMANAGED_DAYS: Final = 28
 """It leaves room for this long to what no setting limits."""
@@ -156,7 +156,7 @@ class Forecast:
         """Yield each possible shortening, after its urgency and its index among the stores."""
         for index, store in enumerate(self.stores):
             if (size_bytes := store.planned_bytes) > significant_bytes and (shorter := store.shortened()):
-                yield size_bytes / store.worth, index, shorter
+                yield (size_bytes - store.bytes_per_day * store.late_days) / store.worth, index, shorter
         if (backups := self.backups) and backups.keep > 2:
             size_bytes = backups.keep * self._copy_bytes(backups)
             if size_bytes > significant_bytes:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from shlex import quote
 from typing import Final, NamedTuple
 
@@ -69,8 +69,12 @@ def outlooks(snapshot: Snapshot, rate_factor: float = 1.0) -> Iterator[Outlook]:
             stands_in = windows[-1].span_ms < _ESTABLISHED_MS and window.span_ms >= _FIRST_FORECAST_MS
             horizon_ms = DISK_FORECAST_MS if stands_in else min(DISK_FORECAST_MS, _REACH * window.span_ms)
             forecast = load.forecast(shared)
+            # A disk without room is reported for as long as its growth is more than a trickle.
+            probe = (
+                forecast if forecast.room_bytes > 0 else replace(forecast, room_bytes=shared.disk.total_bytes / 1000)
+            )
             # The longest window is the steadiest, so a shorter one counts only if it is clearly worse.
-            days = forecast.full_in_days(min(horizon_ms / DAY_MS, 0.75 * found.full_in_days if found else math.inf))
+            days = probe.full_in_days(min(horizon_ms / DAY_MS, 0.75 * found.full_in_days if found else math.inf))
             if days is not None and (window.span_ms >= _ESTABLISHED_MS or not load.is_backlog()):
                 found = Outlook(shared.subject, shared.name, days, forecast)
                 if not days:
@@ -189,7 +193,7 @@ class _Load:
                 command=sink_service(group).install_command if is_sql else "",
                 size_bytes=store.size_bytes,
                 bytes_per_day=store.bytes_per_event * events_per_day / writers,
-                pending_bytes=store.bytes_per_event * unread.total() / writers,
+                pending_bytes=store.bytes_per_event * unread.total() / writers if events_per_day else 0,
                 retention_days=_limit(store.retention_ms) / DAY_MS,
                 late_days=late_days,
                 size_bytes_max=_limit(store.size_bytes_max),
