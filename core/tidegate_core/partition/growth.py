@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
@@ -21,7 +22,7 @@ from tidegate_runtime.tasks import spawn
 FILE_NAME: Final = "growth.json"
 FREE_SHARE_MAX: Final = 1 / 32
 _SAVE_EVERY: Final = 30
-"""In samples. A crash loses five minutes of the history."""
+"""In samples. A crash loses up to five minutes of the history."""
 _STREAMS_MAX: Final = 100
 _REPORT_BYTES_MAX: Final = 30_000
 """A setting's value has a 16-bit length."""
@@ -50,12 +51,12 @@ class GrowthMeter:
     async def _keep_sampling(self) -> None:
         period_ms, now_s = WINDOWS[0].period_ms, asyncio.get_running_loop().time
         sampled_s = now_s()
-        while True:
-            for _ in range(_SAVE_EVERY):
-                await asyncio.sleep(period_ms / 1000)
-                before_s, sampled_s = sampled_s, now_s()
-                self._rates.add(max(period_ms, round(1000 * (sampled_s - before_s))), self._take_amounts())
-            await self._save()
+        for sample in itertools.count(1):
+            await asyncio.sleep(period_ms / 1000)
+            before_s, sampled_s = sampled_s, now_s()
+            self._rates.add(max(period_ms, round(1000 * (sampled_s - before_s))), self._take_amounts())
+            if sample % _SAVE_EVERY == WINDOWS[0].periods:  # first as soon as there is a rate
+                await self._save()
 
     async def _save(self) -> None:
         with suppress(OSError):  # on a full disk, the earlier file stays
