@@ -11,12 +11,14 @@ from typing import Final, Protocol
 
 import structlog
 
-from tidegate.errors import TidegateError
+from tidegate.errors import RefusedError, TidegateError
 from tidegate_runtime.disks.room import disk_of, headroom_bytes
 from tidegate_runtime.disks.usage import Disk, SinkUsage, StoreUsage
 
 MEASURE_INTERVAL_S: Final = 5.0
 ROOM_CHECK_INTERVAL_S: Final = 1.0
+PATIENCE_S: Final = 120.0
+"""A scheduled job waits this long for its retention to make room, and must then fail instead of hanging."""
 _REST_FACTOR: Final = 100
 """Years of partitions take a while to measure, so measuring gets a hundredth of the time."""
 _REST_S_MAX: Final = 120.0
@@ -87,8 +89,18 @@ class DiskWatch:
             await self._check_disk()
             await asyncio.sleep(min(max(MEASURE_INTERVAL_S, _REST_FACTOR * took_s), _REST_S_MAX))
 
-    async def wait_for_room(self, events: int) -> None:
-        """Return when a batch of this many events leaves enough free."""
+    async def can_borrow(self, size_bytes: float) -> bool:
+        """Whether work that frees space in the end may take this much meanwhile."""
+        disk = await self._check_disk()
+        return disk is None or disk.free_bytes - size_bytes > self._floor_bytes(disk) * 3 / 4
+
+    async def wait_for_room(self, events: int, *, gives_up: bool = False) -> None:
+        """Return when a batch of this many events leaves enough free.
+
+        Raises:
+            RefusedError: with `gives_up`, there is still no room after `PATIENCE_S`.
+        """
+        began_s = time.monotonic()
         while disk := await self._check_disk():
             floor_bytes = self._floor_bytes(disk)
             batch_bytes = round(events * sum(one.bytes_per_event for one in self._stores.values()))
@@ -104,6 +116,11 @@ class DiskWatch:
                     free_bytes=disk.free_bytes,
                     resumes_at_free_bytes=resume_bytes,
                     hint="run `tidegate status`; the events wait in the core",
+                )
+            if gives_up and time.monotonic() - began_s >= PATIENCE_S:
+                raise RefusedError(
+                    f"the disk of {self._path} is nearly full, so the sink has stopped before the end",
+                    hint="free some space, or lower --disk-free-bytes-min; the events wait in the core",
                 )
             await asyncio.sleep(ROOM_CHECK_INTERVAL_S)
         if self.paused_since_ms:

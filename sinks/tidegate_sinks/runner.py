@@ -306,7 +306,7 @@ class Runner:
     async def _write(self, consumer: Consumer, events: Sequence[Event]) -> None:
         self._unwritten = events
         if events:
-            await self._disk.wait_for_room(len(events))
+            await self._disk.wait_for_room(len(events), gives_up=self._settings.until_end)
         selected, filtered = self._split_by_topic(events)
         offsets, gaps = consumer.next_offsets, [*self._later_gaps, *consumer.take_gaps()]
         self._later_gaps = [gap for gap in gaps if gap.last_offset >= offsets.get(gap.partition, math.inf)]

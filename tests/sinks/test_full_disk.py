@@ -17,9 +17,12 @@ from tests.sinks.rig import DEADLINE_S, create_stream, running_core, sink, tideg
 from tests.support.postgres import Postgres, query, row_count
 from tests.support.processes import wait_until
 from tests.support.tmpfs import small_disk
-from tidegate.errors import ConfigError
+from tidegate.errors import ConfigError, RefusedError
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_runtime.disks.usage import USAGE_SETTING, NodeUsage, usage_in
+from tidegate_sinks.disk_watch import DiskWatch
+from tidegate_sinks.parquet.settings import ParquetSettings
+from tidegate_sinks.parquet.target import ParquetTarget
 from tidegate_sinks.postgres import storage
 from tidegate_sinks.postgres.settings import PostgresSettings
 
@@ -127,3 +130,12 @@ def test_a_role_without_privileges_finds_debians_disk_and_measures_partitions(tm
         (cluster / "postgresql.conf").write_text(f"data_directory = '{cluster}'\t\t# use data in another directory\n")
         folder, stores = asyncio.run(examine(events_retention_days=1))
         assert (folder, stores[0][:3]) == (cluster, ("events", 8192, 86_400_000))
+
+
+async def test_a_scheduled_job_without_room_fails_instead_of_hanging(tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate_sinks.disk_watch.PATIENCE_S", 0)
+    watch = DiskWatch(ParquetTarget(ParquetSettings(core=["127.0.0.1:1"], to=str(tmp_path))), 2**60)
+    await watch.open()
+    assert not await watch.can_borrow(1)
+    with pytest.raises(RefusedError, match="nearly full"):
+        await watch.wait_for_room(1, gives_up=True)

@@ -333,3 +333,12 @@ async def test_with_years_of_partitions_the_current_values_of_a_fleet_are_not_co
     query(dsn, "ANALYZE readings_series")
     assert 40 < row_count(dsn, "pg_partition_tree('readings_values')") < 60
     assert query(dsn, "EXPLAIN (FORMAT JSON) TABLE readings_current")[0][0][0]["Plan"]["Total Cost"] < 100_000
+
+
+async def test_a_large_table_with_a_retention_is_converted_only_by_a_role_that_can_compact_it(dsn, monkeypatch):
+    monkeypatch.setattr("tidegate_sinks.postgres.partitions.partitioner.SMALL_BYTES", 1000)
+    limited = role(dsn, "limited")
+    await store(dsn, history([20, 1]), partition_tables=False)
+    query(dsn, Schema("readings").script(writer="limited", readers=(), deletes_events=True))
+    await tend(limited, events_retention_days=10)
+    assert (query(dsn, KINDS), row_count(dsn)) == ([("rp",)], 1)

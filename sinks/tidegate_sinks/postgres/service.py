@@ -131,7 +131,8 @@ async def _copy(settings: PostgresSettings, target: Target) -> Mapping[str, Sour
     storage = PostgresStorage(settings)
     disk = DiskWatch(storage, settings.disk_free_bytes_min)
     runner = Runner("postgres", settings, target, reads_values=True, defaults_to_all=defaults_to_all, disk=disk)
-    complete_table, upkeep = CompleteTable(settings, runner.selection, lambda: runner.sources), Upkeep(settings)
+    complete_table = CompleteTable(settings, runner.selection, lambda: runner.sources)
+    upkeep = Upkeep(settings, disk=disk)
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep), aclosing(storage):
         # The tracker has to see the streams' ends before a consumer that stops at them.
         copying = runner.run(before_reading=complete_table.update if settings.until_end else None)

@@ -32,12 +32,15 @@ _LOCATION: Final = """
         )
     FROM pg_database WHERE datname = current_database()
 """
+# An index that is being rebuilt is no growth.
 _SIZE: Final = """
     WITH RECURSIVE tables (id) AS (
         SELECT to_regclass(name)::oid FROM unnest($1::text[]) AS name
         UNION SELECT inhrelid FROM pg_inherits JOIN tables ON inhparent = id
     )
-    SELECT coalesce(sum(pg_total_relation_size(id)), 0)::bigint FROM tables
+    SELECT coalesce(sum(pg_table_size(id) + (
+        SELECT coalesce(sum(pg_relation_size(indexrelid)), 0) FROM pg_index WHERE indrelid = id AND indisvalid
+    )), 0)::bigint FROM tables
 """
 # Only privileged roles may list the WAL's files. They hold at most what was ever written, for two checkpoints.
 _WAL: Final = """

@@ -18,6 +18,7 @@ from psycopg import errors
 from tidegate.errors import TidegateError
 from tidegate.mapping_store import read_mappings
 from tidegate.mappings import TopicMappings
+from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.partitions.partitioner import Partitioner, retention_days_of
 from tidegate_sinks.postgres.retention.compaction import Compaction
@@ -89,7 +90,10 @@ class Upkeep:
     """Runs beside the runner, on a connection of its own. A failure is logged, and never holds up the events."""
 
     def __init__(
-        self, settings: PostgresSettings, mappings: Callable[[], Awaitable[TopicMappings]] | None = None
+        self,
+        settings: PostgresSettings,
+        mappings: Callable[[], Awaitable[TopicMappings]] | None = None,
+        disk: DiskWatch | None = None,
     ) -> None:
         """`mappings` returns the gateway's mappings. By default, it reads them from the core."""
         self._read_mappings = mappings or (lambda: read_mappings(",".join(settings.core), settings.login()))
@@ -104,7 +108,9 @@ class Upkeep:
         days = retention_days_of(settings)
         self._expiries = {name: Expiry(self._schema, name, limit) for name, limit in days.items() if limit}
         days |= {"times": days["events"]} | dict.fromkeys(("hours", "spans"), settings.hourly_retention_days)
-        self._compactions = {name: Compaction(self._schema, name, has_retention=bool(days[name])) for name in days}
+        self._compactions = {
+            name: Compaction(self._schema, name, disk or DiskWatch(), has_retention=bool(days[name])) for name in days
+        }
         self._logged_reasons: dict[str, str] = {}
         self._events_read = -math.inf
         self._copied_gaps: str | None = None

@@ -29,6 +29,7 @@ from tidegate_runtime.disks.rates import DAY_MS, SustainedRates
 from tidegate_runtime.disks.room import headroom_bytes
 from tidegate_runtime.disks.usage import BackupUsage, Disk, NodeUsage, SinkUsage, StoreUsage, StreamUsage, usage_in
 from tidegate_sinks.disk_watch import with_growth
+from tidegate_sinks.postgres.partitions.layout import width_days
 
 GB, HOUR_MS = 10**9, 3_600_000
 EVENT_BYTES = {"stream": 60, "events": 420, "values": 320, "hourly": 2}
@@ -65,7 +66,7 @@ class Server:
         self.lag_events += arrived - copied
         for name, pieces in self.pieces.items():
             kept_ms = self.retention_ms.get(name, -1)
-            width_ms = {"stream": kept_ms // 10, "events": DAY_MS}.get(name, 7 * DAY_MS)
+            width_ms = kept_ms // 10 if name == "stream" else DAY_MS * width_days(max(1, kept_ms / DAY_MS))
             events = arrived if name == "stream" else copied
             pieces[(self.now_ms // width_ms + 1) * width_ms] += events * EVENT_BYTES[name]
             for end_ms in [one for one in pieces if 0 <= kept_ms <= self.now_ms - one]:

@@ -40,7 +40,7 @@ class Store:
     late_days: float = 0
     """How long data may outlive its retention."""
     late_share: float = 0
-    """The same, as a share of the retention."""
+    """The same, as a share of the retention, if that is more."""
     age_days: float | None = None
     """The age of the oldest data, if it is known."""
     size_bytes_max: float = math.inf
@@ -52,7 +52,7 @@ class Store:
     """A proposal divides the room in proportion to this."""
 
     def _kept_bytes(self, days: float) -> float:
-        return self.bytes_per_day * (days * (1 + self.late_share) + self.late_days)
+        return self.bytes_per_day * (days + max(days * self.late_share, min(days, self.late_days)))
 
     def growth_bytes(self, days: float) -> float:
         """Return the most by which it grows within this time."""

@@ -35,8 +35,8 @@ _FIRST_FORECAST_MS: Final = 15 * 60_000
 
 _DAYS: Final = (730, 365, 180, 90, 60, 30, 21, 14, 10, 7, 5, 3, 2, 1)
 _STREAM_DAYS: Final = (*_DAYS, *(minutes / 1440 for minutes in (720, 360, 180, 60, 30, 10, 5, 2, 1)))
-_TABLES: Final = {"events": (1, 1), "values": (7, 4), "hourly": (0, 16)}
-"""The days that a partition spans, and the data's worth."""
+_TABLES: Final = {"events": (1, 1 / 8, 1), "values": (1, 1 / 8, 4), "hourly": (0, 0, 16)}
+"""What a partition spans, in days and as a share of the retention, and the data's worth."""
 
 
 class Outlook(NamedTuple):
@@ -186,7 +186,7 @@ class _Load:
         # Each process sees the tables grow by the events of all, and counts only its own.
         writers = max(1, sum(bool(one.partitions) for one in group.members)) if is_sql else 1
         for store in usage.stores:
-            late_days, worth = _TABLES.get(store.name, (0, 1))
+            late_days, late_share, worth = _TABLES.get(store.name, (0, 0, 1))
             yield Store(
                 kind=POSTGRES if is_sql else PARQUET,
                 name=store.name,
@@ -196,6 +196,7 @@ class _Load:
                 pending_bytes=store.bytes_per_event * unread.total() / writers if events_per_day else 0,
                 retention_days=_limit(store.retention_ms) / DAY_MS,
                 late_days=late_days,
+                late_share=late_share,
                 size_bytes_max=_limit(store.size_bytes_max),
                 choices_days=_DAYS if is_sql and store.name in _TABLES else (),
                 worth=worth,

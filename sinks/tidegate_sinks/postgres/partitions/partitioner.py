@@ -16,7 +16,7 @@ import structlog
 from tidegate import Event
 from tidegate_sinks.postgres.database import Connection, can_continue, fetch, reason_of, transaction
 from tidegate_sinks.postgres.partitions.catalog import DAY_S, IS_GIVEN_HYPERTABLE, Table, date_of, read_table
-from tidegate_sinks.postgres.partitions.layout import Partition, cuts, width_days
+from tidegate_sinks.postgres.partitions.layout import SMALL_BYTES, Partition, cuts, width_days
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.postgres.turns import turn
@@ -27,7 +27,13 @@ _REMEMBERED_DAYS_MAX: Final = 10_000
 _RETRY_DELAY_S: Final = 10.0
 
 _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext('tidegate sink: partitions'), hashtext($1::text))"
-_CONVERT: Final = "SELECT {convert}($1::oid)"
+# In a plain table, new rows reuse the space of deleted ones. In a first partition they don't, and only its owner can
+# compact it. So the disk would need room for twice the retention.
+_CONVERT: Final = """
+    SELECT CASE WHEN $2::boolean AND NOT pg_has_role(relowner, 'USAGE')
+        THEN 'it is large and has a retention, and only its owner could compact it' ELSE {convert}(oid) END
+    FROM pg_class WHERE oid = $1::oid
+"""
 _SHARE_RIGHTS: Final = "SELECT {share}($1::oid)"
 _REBUILD: Final = "SELECT {rebuild}($1::oid, $2::oid[]::regclass[], $3::date[], $4::timestamptz)"
 _NARROW_CHUNKS: Final = f"""
@@ -128,7 +134,9 @@ class Partitioner:
                 begins = table.kind == "plain" and self._converts and table.oid not in self._staying_plain
                 if not begins and table.kind != "converting":
                     return
-                ((obstacle,),) = await fetch(connection, self._schema.statement(_CONVERT), table.oid)
+                is_large = table.partitions[0].size_bytes > SMALL_BYTES
+                needs_owner = begins and is_large and self._retention_days[relation] is not None
+                ((obstacle,),) = await fetch(connection, self._schema.statement(_CONVERT), table.oid, needs_owner)
             if obstacle:
                 self._staying_plain.add(table.oid)
                 _log.info("sink_table_stays_plain", table=name, reason=obstacle)

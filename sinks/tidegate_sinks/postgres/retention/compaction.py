@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 import psycopg
 import structlog
 
+from tidegate_sinks.disk_watch import DiskWatch
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.partitions.catalog import read_table
 from tidegate_sinks.postgres.partitions.layout import WIDTH_DAYS_MAX
@@ -81,7 +82,8 @@ class _Files(NamedTuple):
 class Compaction:
     """Works for one connection, outside any transaction. It keeps nothing that a crash may not lose."""
 
-    def __init__(self, schema: Schema, relation: str, *, has_retention: bool) -> None:
+    def __init__(self, schema: Schema, relation: str, disk: DiskWatch, *, has_retention: bool) -> None:
+        self._disk = disk
         self._schema = schema
         self._relation = relation
         self._has_retention = has_retention
@@ -113,14 +115,16 @@ class Compaction:
             used_share, entries_bytes = await _sample(connection, files)
         ratio = files.key_bytes / (entries_bytes + _BYTES_MIN / 8)
         is_sparse = self._has_retention and used_share < _USED_SHARE_MIN and files.size_bytes >= _BYTES_MIN
-        if not is_sparse and ratio < (_PAST_INDEX_RATIO_MAX if is_past else _INDEX_RATIO_MAX):
+        shrinks = is_sparse and files.can_move_rows
+        reindexes = ratio >= (_PAST_INDEX_RATIO_MAX if is_past or shrinks else _INDEX_RATIO_MAX)
+        if not shrinks and not reindexes:
             self._examined[oid] = files, is_past
             return
         self._retry_s[oid] = time.monotonic() + _RETRY_DELAY_S  # an old transaction may keep the work from succeeding
         try:
-            if is_sparse and files.can_move_rows:
+            if shrinks:
                 await self._shrink(connection, oid, parent, files)
-            if ratio >= (_PAST_INDEX_RATIO_MAX if is_past or (is_sparse and files.can_move_rows) else _INDEX_RATIO_MAX):
+            if reindexes and await self._disk.can_borrow(2.5 * entries_bytes):  # for the index and the sort
                 await self._reindex(connection, oid, files, is_past=is_past, all_indexes=ratio >= _INDEX_RATIO_MAX)
         except psycopg.errors.LockNotAvailable:
             del self._retry_s[oid]
