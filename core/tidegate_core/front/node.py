@@ -24,6 +24,7 @@ from tidegate_core.protocol.error_codes import KafkaError
 from tidegate_core.protocol.translate import THIS_NODE
 from tidegate_core.settings import CoreSettings
 from tidegate_runtime.address import Address
+from tidegate_runtime.failures import detached
 from tidegate_runtime.observability.metric import Histogram
 from tidegate_wire.identifiers import NodeId
 from tidegate_wire.kafka.acls import CLUSTER, Operation, ResourceType
@@ -136,7 +137,7 @@ class Node:
             raise KafkaError(ErrorCode.unknown_leader_epoch, f"the leader epoch is still {partition.leader_epoch}")
         if not partition.is_leader:
             if partition.failure is not None:
-                raise partition.failure.with_traceback(None)
+                raise detached(partition.failure)
             raise KafkaError(ErrorCode.not_leader_or_follower, f"this node is not the leader of {topic}-{index}")
         return partition
 
@@ -179,7 +180,7 @@ class Client:
     def check_controller(self) -> None:
         """Raise `refusal`, if there is one."""
         if self.refusal is not None:
-            raise self.refusal
+            raise detached(self.refusal)
 
     # Authorization. `check_...` logs a refusal and raises KafkaError. `may_...` returns a boolean.
 

@@ -40,6 +40,7 @@ from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.retired_producers import RetiredProducers
 from tidegate_core.partition.storage import Storage
 from tidegate_core.partition.upkeep import compact_partition, erase_in_partition, keep_in_bounds, repair_partition
+from tidegate_runtime.failures import detached
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import NodeId
@@ -169,7 +170,7 @@ class LogManager:
         directory = self._data_dir.path / f"{topic}-{index}"
         unopened = self._unopened.get((topic, index))
         if unopened is not None:
-            raise unopened.with_traceback(None)
+            raise detached(unopened)
         try:
             directory.mkdir(mode=0o700)
         except FileExistsError:

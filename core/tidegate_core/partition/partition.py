@@ -41,6 +41,7 @@ from tidegate_core.log.snapshots import PartitionSnapshot, decide_reset, snapsho
 from tidegate_core.partition.storage import AppendResult, ReadResult, Storage, duplicate_of
 from tidegate_core.partition.watermarks import HighWatermark, OffsetWaits, ReadWait, ReadWaits, Syncing
 from tidegate_core.raft.messages import ReplicaKey
+from tidegate_runtime.failures import detached
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 from tidegate_wire.kafka.offset_jumps import offset_after
 from tidegate_wire.records import BatchHeader, stamp, stamp_log_append_time
@@ -221,8 +222,7 @@ class Partition:
         - PartitionDamaged if the end of the log is unknown.
         - PartitionClosed if the partition is deleted or the node is shutting down.
         """
-        if self.failure is not None:
-            raise self.failure.with_traceback(None)
+        self._check_working()
         if not self.is_leader or self.is_draining or not self.is_epoch_begun:
             raise self._not_leader()
         log = self.log
@@ -264,8 +264,7 @@ class Partition:
         errors of `append_as_leader`.
         """
         assert self.is_leader
-        if self.failure is not None:
-            raise self.failure.with_traceback(None)
+        self._check_working()
         base_offset = self.log.log_end_offset
         hidden = self.client_offsets.hidden
         if loss is not None:
@@ -318,8 +317,7 @@ class Partition:
             StorageFailed, PartitionDamaged, PartitionClosed: as `append_as_leader`.
         """
         assert not self.is_leader
-        if self.failure is not None:
-            raise self.failure.with_traceback(None)
+        self._check_working()
         log = self.log
         try:
             checked = check_replicated_batches(batches, log.log_end_offset, self.last_epoch, self.leader_epoch)
@@ -378,7 +376,7 @@ class Partition:
         StorageFailed if the disk failed, and PartitionClosed if the partition was deleted or closed.
         """
         if self.failure is not None and self._high_watermark.offset < offset:
-            raise self.failure.with_traceback(None)
+            raise detached(self.failure)
         if not self.is_leader or (in_epoch is not None and in_epoch != self.leader_epoch):
             raise self._not_leader()
         if self._high_watermark.offset < offset:
@@ -415,8 +413,7 @@ class Partition:
         """
         assert not self.is_leader
         assert offset >= self._high_watermark.offset, "committed records are never truncated"
-        if self.failure is not None:
-            raise self.failure.with_traceback(None)
+        self._check_working()
         log = self.log
         if offset >= log.log_end_offset:
             return
@@ -440,8 +437,7 @@ class Partition:
         appends.
         """
         assert not self.is_leader
-        if self.failure is not None:
-            raise self.failure.with_traceback(None)
+        self._check_working()
         log = self.log
         self._share()
         now_ms = self._running_ms()
@@ -592,8 +588,11 @@ class Partition:
 
     def _check_open(self) -> None:
         if self.is_closed:
-            assert self.failure is not None
-            raise self.failure.with_traceback(None)
+            self._check_working()
+
+    def _check_working(self) -> None:
+        if self.failure is not None:
+            raise detached(self.failure)
 
     # --- syncing
 

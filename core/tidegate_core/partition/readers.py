@@ -10,6 +10,7 @@ from tidegate_core.log import history
 from tidegate_core.log.client_offsets import SPAN_MAX, empty_batches
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.storage import ReadResult
+from tidegate_runtime.failures import detached
 from tidegate_wire.identifiers import LeaderEpoch, Offset
 from tidegate_wire.records import BatchHeader, Record, iter_batches, read_records
 
@@ -32,7 +33,7 @@ def read_for_client(partition: Partition, offset: Offset, bytes_max: int) -> Rea
         )
     first = offsets.to_log(offset)
     if first >= high_watermark and partition.log.failure is not None:  # the real end of the log is unknown
-        raise partition.log.failure.with_traceback(None)
+        raise detached(partition.log.failure)
     if first > partition.log_end_offset and partition.is_leader and not partition.is_epoch_begun:
         raise NotLeader(f"{partition.topic}-{partition.index} can't start its epoch yet", hint="try again")
     with partition.reading(can_wait=True):
@@ -82,7 +83,7 @@ def replay(partition: Partition) -> Iterator[Record]:
         BatchError: a batch's records can't be decoded.
     """
     if partition.failure is not None:
-        raise partition.failure
+        raise detached(partition.failure)
     offset = partition.log_start_offset
     while offset < partition.high_watermark:
         result = partition.read(offset, READ_BYTES)

@@ -18,6 +18,7 @@ from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.segment import Segment, segment_path
 from tidegate_core.log.swap import CleanedSegment, load_state, save_state
 from tidegate_core.partition.partition import Partition
+from tidegate_runtime.failures import detached
 from tidegate_runtime.tasks import spawn_awaited
 
 CHECKPOINT_POLL_S: Final = 0.05
@@ -174,7 +175,7 @@ async def repair_partition(partition: Partition, files: OpenFiles, now_ms: int) 
 async def _settled(partition: Partition, segment: Segment) -> None:
     for _ in range(int(CHECKPOINT_WAIT_S / CHECKPOINT_POLL_S)):
         if partition.failure is not None:
-            raise partition.failure.with_traceback(None)
+            raise detached(partition.failure)
         if partition.log.is_settled(segment):
             return
         partition.request_checkpoint()

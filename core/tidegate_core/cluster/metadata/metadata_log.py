@@ -21,6 +21,7 @@ from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.snapshots import load_app_state, write_app_state
 from tidegate_core.partition.log_manager import LogManager
 from tidegate_core.partition.partition import Partition
+from tidegate_runtime.failures import detached
 from tidegate_wire.identifiers import NodeId, Offset
 from tidegate_wire.records import BatchError, BatchHeader, iter_batches, read_records
 
@@ -99,7 +100,7 @@ class MetadataLog:
         partition = self.partition
         try:
             if partition.failure is not None:
-                raise partition.failure
+                raise detached(partition.failure)
             self._load_snapshot()
             if partition.had_one_voter_only:
                 self._apply(lambda offset: partition.read_for_replica(offset, READ_BYTES), partition.log_end_offset)

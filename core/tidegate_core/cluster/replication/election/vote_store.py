@@ -26,6 +26,7 @@ from crc32c import crc32c
 from tidegate_core.errors import PartitionClosed, StorageError, StorageFailed
 from tidegate_core.log.files import replace_file, storage_error, write_all
 from tidegate_core.raft.messages import ReplicaKey, VoteState
+from tidegate_runtime.failures import detached
 from tidegate_runtime.tasks import spawn
 from tidegate_wire.identifiers import LeaderEpoch, NodeId
 
@@ -96,7 +97,7 @@ class VoteStore:
         PartitionClosed after `close`.
         """
         if self.failure is not None:
-            raise self.failure.with_traceback(None)
+            raise detached(self.failure)
         saved: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._enqueue(tuple(states.items()), saved)
         await saved
