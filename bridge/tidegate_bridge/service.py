@@ -22,7 +22,6 @@ from tidegate_bridge.uplink.certificate_checks import CertificateChecks
 from tidegate_bridge.uplink.endpoint_transport import EndpointTransport
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_runtime.address import Address, MqttUrl
-from tidegate_runtime.gc_pacing import paced_collections
 from tidegate_runtime.observability.serving import observable
 from tidegate_runtime.readiness import announce_ready
 from tidegate_runtime.tasks import first_of, spawn, spawn_awaited, supervised
@@ -53,13 +52,12 @@ async def run(settings: BridgeSettings) -> None:
     if settings.tls_identity is not None:
         settings.tls_identity.client_context()  # raises now if its files are wrong, not at the first connection
     shared = SharedSettings(settings)
-    with paced_collections():
-        if settings.join is None:
-            await _serve(shared, chance)
-            return
-        await shared.refresh()
-        while True:
-            await first_of(_serve(shared, chance), shared.until_changed())
+    if settings.join is None:
+        await _serve(shared, chance)
+        return
+    await shared.refresh()
+    while True:
+        await first_of(_serve(shared, chance), shared.until_changed())
 
 
 async def _serve(shared: SharedSettings, chance: Chance) -> None:

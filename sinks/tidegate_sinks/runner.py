@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import hashlib
 import math
 import time
@@ -27,6 +26,7 @@ from tidegate.gap import Gap
 from tidegate.reading.mapping_follower import MappingUse
 from tidegate.sink_report import CLIENT_ID, MAPPINGS_UNREAD, SinkNotice, SinkReport
 from tidegate_admin.cluster.stream_selection import StreamSelection
+from tidegate_runtime import gc_pacing
 from tidegate_runtime.backoff import Backoff
 from tidegate_runtime.observability.metric import Histogram, Readiness, Reading
 from tidegate_runtime.observability.serving import observable
@@ -64,9 +64,6 @@ REPORT_CHECK_INTERVAL_S: Final = 2.0
 LAG_TIMEOUT_S: Final = 3.0
 CONSUMER_LIMITS: Final = ConsumerLimits(batch_events_max=10_000, partition_fetch_bytes_max=1024 * 1024)
 """A sink works in large batches, so it reads in larger steps than the SDK's default."""
-
-GC_THRESHOLD: Final = 500_000
-"""A batch is many objects without cycles. With Python's default, the collector would search each batch many times."""
 
 T = TypeVar("T")
 
@@ -134,7 +131,6 @@ class Runner:
         Raises:
             TidegateError: the core or the destination refuses the sink, or a setting is wrong.
         """
-        gc.set_threshold(GC_THRESHOLD)
         async with observable(self, self._settings.metrics_listen) as metrics_at:
             self._announce = partial(
                 announce_ready, self._settings.ready_file, listen=None, group=self._group, metrics=metrics_at
@@ -172,6 +168,7 @@ class Runner:
 
     async def _copy(self, before_reading: Callable[[], Awaitable[object]] | None) -> None:
         await self._open()
+        logged = None  # each reason is logged once in an outage
         while not self._stopping:
             consumer = None
             try:
@@ -183,7 +180,9 @@ class Runner:
                 if isinstance(error, UnknownStreamError) and self._assignments:
                     self._start = "earliest"  # if the stream comes back, all of its events are new
                 if not self._stopping:
-                    _log.warning("sink_waits_for_core", reason=str(error))
+                    if logged != (str(error), self._assignments):
+                        logged = str(error), self._assignments
+                        _log.warning("sink_waits_for_core", reason=str(error))
                     await asyncio.sleep(1.0)
             except RefusedError:
                 if self._mapping_use != "required" or consumer is None or not consumer.mappings_problem:
@@ -375,7 +374,7 @@ class Runner:
                     _log.info("sink_target_available", to=self._target.name)
                 self._target_problem = None
                 return result
-            gc.collect()  # the failed attempt's traceback has cycles, which hold all that it encoded
+            gc_pacing.collect()  # the failed attempt's traceback has cycles, which hold all that it encoded
             await asyncio.sleep(delay_s)
             delay_s = RETRY_DELAY_S.after(delay_s)
 

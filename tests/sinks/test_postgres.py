@@ -150,7 +150,6 @@ async def test_a_refused_row_is_set_aside_whole_also_as_the_first_or_the_only_on
 @pytest.mark.slow
 async def test_a_refused_first_event_waits_for_a_later_one_and_then_blocks_nothing(core, dsn, monkeypatch):
     monkeypatch.setattr("tidegate_sinks.runner.REREAD_INTERVAL_S", 0)
-    monkeypatch.setattr("gc.set_threshold", lambda _: None)
     create_stream(core, "refused-first").produce("refused-first", 1, partitions=1)
     async with opened(dsn):
         add_trigger(dsn, "new.sequence = 1")

@@ -36,7 +36,6 @@ COMPLETE = "SELECT streams, (extract(epoch FROM complete_up_to) * 1000)::bigint 
 def core(tmp_path, monkeypatch):
     """A core of its own, because these sinks copy every stream. Its stream `events` has two events."""
     monkeypatch.setattr("tidegate_runtime.tls.identity._files_in_use", {})  # those of this process's earlier tests
-    monkeypatch.setattr("gc.set_threshold", lambda _: None)
     monkeypatch.setattr("tidegate_sinks.runner.STREAMS_CHECK_INTERVAL_S", 0.1)
     monkeypatch.setattr("tidegate_sinks.postgres.losses.completeness.INTERVAL_S", 0.1)
     with running_core(tmp_path) as core:

@@ -19,6 +19,7 @@ from tidegate_bridge.kafka.producer_connection import ProducerConnection
 from tidegate_bridge.kafka.shared_request import SharedRequest
 from tidegate_runtime.address import Address
 from tidegate_runtime.backoff import Backoff
+from tidegate_runtime.failures import detached
 from tidegate_runtime.kafka_client import topic_settings
 from tidegate_runtime.kafka_client.cluster import OVERDUE_S, ClusterClient
 from tidegate_runtime.kafka_client.connection import ClientOptions
@@ -318,8 +319,8 @@ class KafkaClient(ClusterClient[ProducerConnection]):
                 try:
                     return await read_node_settings(partial(self.call_at, address), node, topic_settings.NODE_SETTINGS)
                 except CoreUnreachable as error:
-                    failure = error
-        raise failure
+                    failure = detached(error)
+        raise detached(failure)
 
     async def _look_at_limits(self, replicas: Mapping[str, int]) -> None:
         await self.limits.look_at_topics(self.call_any, replicas, is_built_in=await self.is_built_in_core())

@@ -23,6 +23,7 @@ from tidegate import CompletenessTracker, StreamPartition
 from tidegate.errors import RefusedError, TidegateError
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate_admin.cluster.stream_selection import StreamSelection
+from tidegate_runtime.failures import detached
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.losses.core_losses import recreated_streams, store_unknown_periods
 from tidegate_sinks.postgres.losses.gaps import LossCopier
@@ -136,7 +137,7 @@ class CompleteTable:
                 if self._logged_reason != str(error):
                     self._logged_reason = str(error)
                     _log.warning("sink_completeness_not_updated", reason=str(error), hint=error.hint)
-            return error
+            return detached(error)
         return None
 
     async def aclose(self) -> None:
