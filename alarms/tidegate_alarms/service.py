@@ -7,7 +7,6 @@ the others stand by. Whatever goes wrong, an instance leaves the group and start
 from __future__ import annotations
 
 import asyncio
-import gc
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -54,7 +53,6 @@ _log = structlog.get_logger()
 
 async def run(settings: AlarmSettings) -> None:
     """Work until cancelled."""
-    gc.set_threshold(100_000)  # with Python's default, the collector would search all series again and again
     service = Service(settings)
     running = spawn_awaited(service.run())
     try:

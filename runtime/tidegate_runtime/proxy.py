@@ -17,6 +17,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.failures import detached
 
 CONNECT_TIMEOUT_S: Final = 5.0
 """The timeout for the TCP connection to one address of a host name."""
@@ -147,8 +148,8 @@ async def _connect(address: Address) -> socket.socket:
                     await loop.sock_connect(sock, place)
                 return sock.dup()
         except OSError as error:
-            failure = error
-    raise failure
+            failure = detached(error)
+    raise detached(failure)
 
 
 def _request(target: Address, proxy: ProxyUrl) -> bytes:

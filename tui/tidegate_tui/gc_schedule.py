@@ -10,16 +10,16 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Final
 
 from rich.segment import Segment
 
+from tidegate_runtime import gc_pacing
+
 TICK_S: Final = 1.0
 YOUNG_OBJECTS: Final = 5_000
 """The allocations that trigger a collection of young objects, which then takes about a millisecond."""
-YOUNG_SEARCHES: Final = 5
-"""After this many young collections, their survivors are collected once more."""
-_NEVER: Final = 1_000_000_000
 QUIET_MS: Final = 2_000
 """After this long without a key, the user is reading and won't notice a pause of a tenth of a second."""
 SEARCH_MS_MIN: Final = 15_000
@@ -32,19 +32,19 @@ class IdleGarbageCollector:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._thresholds = gc.get_threshold()
+        self._pacing = ExitStack()
         self._pressed_ms = self._searched_ms = now_ms()
 
     def start(self) -> None:
         """Exclude the objects that exist at start-up from collections."""
         gc.collect(1)
         gc.freeze()
-        gc.set_threshold(YOUNG_OBJECTS, YOUNG_SEARCHES, _NEVER)
+        self._pacing.enter_context(gc_pacing.paced_collections(young_objects_min=YOUNG_OBJECTS, is_interactive=True))
         self._searched_ms = self._now_ms()
 
     def stop(self) -> None:
         """Restore the garbage collector's settings."""
-        gc.set_threshold(*self._thresholds)
+        self._pacing.close()
         gc.unfreeze()
 
     def key_pressed(self) -> None:
@@ -63,7 +63,7 @@ class IdleGarbageCollector:
         if self._now_ms() - self._searched_ms < passed_ms:
             return False
         _forget_cut_text()
-        gc.collect()
+        gc_pacing.collect()
         self._searched_ms = self._now_ms()
         return True
 

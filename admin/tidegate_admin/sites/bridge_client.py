@@ -17,6 +17,7 @@ from tidegate_runtime.enrolment import ask
 from tidegate_runtime.enrolment.rotation import extended
 from tidegate_runtime.enrolment.signing import Statement, fingerprint, host_name, to_der
 from tidegate_runtime.enrolment.site_list import SERVERS
+from tidegate_runtime.failures import detached
 from tidegate_runtime.proxy import ProxyUrl
 from tidegate_runtime.tasks import cancel_and_wait
 from tidegate_runtime.tls.identity import unverified_context
@@ -77,7 +78,7 @@ class BridgeClient:
                     try:
                         answer = task.result()
                     except (RefusedError, UnreachableError) as error:
-                        failures.append(error)
+                        failures.append(detached(error))
                     else:
                         self._bridges.sort(key=bridge.__ne__)
                         return answer
@@ -85,7 +86,7 @@ class BridgeClient:
             await cancel_and_wait(asked)
         for failure in failures:
             if isinstance(failure, RefusedError):
-                raise failure
+                raise detached(failure)
         raise UnreachableError("\n".join(map(str, failures)), hint=failures[0].hint)
 
 

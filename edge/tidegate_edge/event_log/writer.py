@@ -27,6 +27,7 @@ from tidegate_edge.event_log.storage.database import Database, resolve
 from tidegate_edge.event_log.storage.space import written_bytes
 from tidegate_edge.event_log.storage.wear import WearBudget
 from tidegate_runtime.backoff import Backoff
+from tidegate_runtime.failures import detached
 
 EVENTS_PER_COMMIT_MAX: Final = 20_000
 """The most events in one transaction, not counting its last group.
@@ -217,7 +218,7 @@ class Writer:
 
     def _enqueue(self, queue: deque[Any], item: Any) -> asyncio.Future[Any]:
         if self._failure is not None:
-            raise self._failure.with_traceback(None)  # or it would grow with each call
+            raise detached(self._failure)
         if self._closing:
             raise EventLogClosed("the event log is closed")
         done: asyncio.Future[Any] = self._loop.create_future()

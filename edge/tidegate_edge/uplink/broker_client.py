@@ -17,6 +17,7 @@ from typing import Final, cast
 
 from tidegate_edge.uplink.link import QUICK_PING_S, FastPings, Liveness, TcpState
 from tidegate_runtime.address import Address
+from tidegate_runtime.failures import detached
 from tidegate_runtime.proxy import ProxyError, ProxyUrl, connection_failure, dial
 from tidegate_runtime.tasks import closing_timeout
 from tidegate_runtime.tls.identity import ClientTls, tls_failure
@@ -146,9 +147,9 @@ class BrokerClient(asyncio.BufferedProtocol):
             await asyncio.wait([self._greeting], timeout=GREETING_TIMEOUT_S)
             if not self._greeting.done():
                 self._fail(f"no answer to {'SUBSCRIBE' if self._has_connack else 'CONNECT'}")
-                raise cast("BrokerUnreachable", self._greeting.result()) from TimeoutError()
+                raise detached(cast("BrokerUnreachable", self._greeting.result())) from TimeoutError()
             if (failure := self._greeting.result()) is not None:
-                raise failure
+                raise detached(failure)
         except ConfigError as error:  # files that were changed since the start, and are wrong now
             raise BrokerUnreachable(str(error)) from error
         except ProxyError as error:

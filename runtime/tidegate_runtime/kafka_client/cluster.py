@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.failures import detached
 from tidegate_runtime.kafka_client.connection import ConnectionPool, KafkaConnection, diagnosed
 from tidegate_runtime.kafka_client.conversation import ApiMissing, CoreUnreachable
 from tidegate_runtime.kafka_client.login import Login
@@ -130,7 +131,7 @@ class ClusterClient(Generic[C]):
         """
         failure = self._pool.failures.get((address, channel))
         if failure is not None and not self._is_patient and asyncio.get_running_loop().time() < failure.retry_at:
-            raise failure.error.with_traceback(None)
+            raise detached(failure.error)
         return await self._pool.get((address, channel))
 
     def drop_former_nodes(self) -> None:
@@ -178,12 +179,12 @@ class ClusterClient(Generic[C]):
             try:
                 return await self.call_at(address, request, channel)
             except CoreUnreachable as error:
-                failures[address] = error
+                failures[address] = detached(error)
             except TidegateError as error:
                 if isinstance(error, ApiMissing) or not self._is_patient:
                     raise
-                refusal = error
-        raise refusal or await self._explain(failures, channel)
+                refusal = detached(error)
+        raise detached(refusal or await self._explain(failures, channel))
 
     async def _explain(self, failures: Mapping[Address, CoreUnreachable], channel: int) -> CoreUnreachable:
         """Choose the most helpful error. The choice does not depend on the order in which the nodes were asked."""
@@ -198,7 +199,7 @@ class ClusterClient(Generic[C]):
         if failure.is_down and has_connected(address) and not (self._is_patient and self.addresses):
             failure = await self._diagnose(failure, address)
         if failure.hint:
-            return failure.with_traceback(None)
+            return failure
         remedy = "is the core running?"
         if has_connected(address):
             remedy = "does the cluster have a majority? Run `tidegate doctor --core`"

@@ -19,6 +19,7 @@ import structlog
 from kio.schema.api_versions.v0.request import ApiVersionsRequest
 
 from tidegate_runtime.address import Address
+from tidegate_runtime.failures import detached
 from tidegate_runtime.kafka_client.conversation import (
     ApiMissing,
     Conversation,
@@ -156,10 +157,10 @@ class KafkaConnection(asyncio.BufferedProtocol):
             except ssl.SSLError:
                 raise
             except OSError as error:
-                failure = error
+                failure = detached(error)
             else:
                 return connection
-        raise failure
+        raise detached(failure)
 
     async def _log_in(self) -> float:
         login, tokens = self.options.login, self.options.tokens
@@ -245,7 +246,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         if self.closed:
             # A refusal in TLS 1.3 may come between the handshake and the first request.
             late = CoreUnreachable(f"the connection to {self.address} was closed") if self._answers else self._failure
-            request.future.set_exception(late)
+            request.future.set_exception(detached(late))
         elif self._held is not None and not at_once:
             self._held.append((buffers, correlation_id, request))
         else:
@@ -300,7 +301,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
         self._transport.abort()
         for request in [*self.conversation.waiting.values(), *(request for _, _, request in self._held or ())]:
             if not request.future.done():
-                request.future.set_exception(self._failure)
+                request.future.set_exception(detached(self._failure))
         self.conversation.waiting.clear()
         self._has_room.set()
 
@@ -401,7 +402,7 @@ class ConnectionPool(Generic[K, C]):
     def __init__(self, connect: Callable[[K], Awaitable[C]], pause_s: Callable[[int], float] = lambda _: 0.0) -> None:
         self._connect, self._pause_s = connect, pause_s
         self._connections: dict[K, C] = {}
-        self._opening: dict[K, asyncio.Task[C]] = {}
+        self._opening: dict[K, asyncio.Task[C | Failure]] = {}
         self.failures: dict[K, Failure] = {}
         """The last failure of each key whose latest attempt failed."""
 
@@ -434,9 +435,12 @@ class ConnectionPool(Generic[K, C]):
         await asyncio.wait([opening])
         if opening.cancelled():
             raise CoreUnreachable(f"the connection to {key} was abandoned")
-        return opening.result()
+        outcome = opening.result()
+        if isinstance(outcome, Failure):
+            raise detached(outcome.error)
+        return outcome
 
-    async def _open(self, key: K) -> C:
+    async def _open(self, key: K) -> C | Failure:
         clock_s, failure = asyncio.get_running_loop().time, self.failures.get(key)
         try:
             if failure is not None:
@@ -444,8 +448,8 @@ class ConnectionPool(Generic[K, C]):
             connection = self._connections[key] = await self._connect(key)
         except TidegateError as error:
             in_a_row = 1 if failure is None else failure.in_a_row + 1
-            self.failures[key] = Failure(error, in_a_row, clock_s() + self._pause_s(in_a_row))
-            raise
+            self.failures[key] = Failure(detached(error), in_a_row, clock_s() + self._pause_s(in_a_row))
+            return self.failures[key]
         finally:
             if self._opening.get(key) is asyncio.current_task():
                 del self._opening[key]

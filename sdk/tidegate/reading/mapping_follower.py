@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, Literal
 from tidegate.errors import RefusedError, TidegateError, UnknownStreamError, UnreachableError
 from tidegate.kafka_settings import ReaderOptions, for_own_stream
 from tidegate.reading.kafka_reader import KafkaReader
+from tidegate_runtime.failures import detached
 from tidegate_wire.mappings import MAPPINGS_STREAM
 
 if TYPE_CHECKING:
@@ -166,5 +167,5 @@ class MappingFollower:
         with self._reporting:
             if problem is not None and problem != self.problem and not self._reader.stop.is_set():
                 _log.warning("%s", problem)
-            self.problem, self._failure = problem, failure
+            self.problem, self._failure = problem, None if failure is None else detached(failure)
             self._has_tried.set()

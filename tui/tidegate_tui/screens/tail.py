@@ -16,6 +16,7 @@ from textual.worker import Worker
 from tidegate_admin import units
 from tidegate_admin.state.feed import TailFrom
 from tidegate_admin.state.model import Freshness, Health, LinkState, Snapshot, Source, StreamView
+from tidegate_runtime.failures import detached
 from tidegate_tui.context import MonitorContext
 from tidegate_tui.dialogs import ChoiceDialog
 from tidegate_tui.events.fields import labelled, measurements_first, read_payload, value_text
@@ -193,7 +194,7 @@ class TailScreen(MonitorScreen):
         try:
             await read_in_turns(self.context.feed.tail(stream, start), self.state.take)
         except TidegateError as error:
-            self._refusal = error
+            self._refusal = detached(error)
             self._worker = None
             self._draw_nothing()
 
