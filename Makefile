@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(O
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate check demo-lowest lint bench docs picture packages test-machines clean
+.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -128,6 +128,11 @@ SEEDS ?= 1000
 FIRST ?= 0
 simulate: $(VENV)/installed
 	$(BIN)/python -m tests.simulator --seeds $(SEEDS) --first $(FIRST)
+
+# A secured gateway under churn and outages, in which nothing may keep growing (docs/development/testing.md).
+MINUTES ?= 60
+soak: $(VENV)/installed
+	$(BIN)/python -m tests.soak --minutes $(MINUTES)
 
 check: lint test docs test-rest test-packages
 

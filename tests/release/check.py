@@ -28,6 +28,7 @@ STEPS = (
     "test-planted",
     "site-programs",
     "simulate SEEDS=30",
+    "soak MINUTES=60",
     "packages",
 )
 """The arguments of make for each step."""
