@@ -393,13 +393,14 @@ class Consumer:
     async def _read(self, events_max: int, timeout_s: float) -> None:
         """Call the reader once, then the hooks. If this is cancelled, the next call picks up the result."""
         self._check_not_awaited()
+        self._buffer.record(self._buffer.yielded)
         if self._auto_commit and time.monotonic() - self._committed_s > _AUTO_COMMIT_INTERVAL_S:
             try:
-                await self.commit()
+                if self._buffer.progress.uncommitted() and await self._call(self._open_reader().group_answers):
+                    await self.commit()
             except (CommitRefusedError, UnreachableError) as error:  # the next commit covers these events too
                 _log.warning("an automatic commit failed, so events may be delivered again: %s", error)
-                self._committed_s = time.monotonic()
-        self._buffer.record(self._buffer.yielded)
+            self._committed_s = time.monotonic()
         if self._reading is None:
             commits = self._buffer.progress.uncommitted() if self._auto_commit else {}
             thread, is_idle = self._open_thread(), not self._buffer.events
@@ -487,13 +488,12 @@ class Consumer:
             raise ConfigError("commit needs a group: Consumer(..., group=NAME)")
         reader = self._open_reader()
         self._buffer.record(self._buffer.yielded)
-        positions = (
-            self._buffer.progress.uncommitted() if event is None else self._buffer.progress.uncommitted_up_to(event)
-        )
+        progress = self._buffer.progress
+        positions = progress.uncommitted() if event is None else progress.uncommitted_up_to(event)
         if positions:
-            handled = self._buffer.progress.last_events if event is None else [event]
+            handled = progress.last_events if event is None else [event]
             stored = await self._call(lambda: reader.commit(positions, handled))
-            self._buffer.progress.commit_done(stored)
+            progress.commit_done(stored)
             if event is not None and not stored:
                 raise lost_partition(StreamPartition(event.stream, event.partition))
         self._committed_s = time.monotonic()

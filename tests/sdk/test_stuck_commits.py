@@ -43,6 +43,22 @@ async def test_a_commit_waits_for_a_dead_core_unless_the_consumer_ends(tmp_path,
         assert isinstance(outcome, {"stop": UnreachableError, "close": asyncio.CancelledError}.get(ending, type(None)))
 
 
+async def test_an_automatic_commit_does_not_keep_a_consumer_from_polling_while_the_core_is_dead(tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate.consumer._AUTO_COMMIT_INTERVAL_S", 0)
+    with Gateway(tmp_path, Wiring(options={"core": ["--group-initial-delay-ms", "0"]})) as gateway:
+        gateway.start("core")
+        core = Core(gateway.address("core"))
+        core.produce(stream := core.new_stream(1), 1, partitions=1)
+        async with Consumer(stream, core=core.address, group="g", auto_commit=True, timeout_s=4) as consumer:
+            await anext(consumer)
+            gateway.part("core").send_signal(signal.SIGSTOP)
+            polling = asyncio.ensure_future(anext(consumer.batches(yield_empty=True)))
+            await asyncio.sleep(1)
+            gateway.kill("core")
+            assert await asyncio.wait_for(polling, 40) == []
+            gateway.start("core")
+
+
 @pytest.fixture
 def first_commit_hangs(monkeypatch):
     """No core can cause this on purpose."""

@@ -406,6 +406,18 @@ class KafkaReader:
                 self._recovery.start(partition, self._recovery.start_claim(partition, offset))
         self._assignment.take({partition: self._assignment.positions[partition] for partition in positions})
 
+    def group_answers(self) -> bool:
+        """Whether the group's coordinator answers. Ask this before a commit that can be put off.
+
+        A commit to a dead core blocks until the core is back. Nothing can poll the client meanwhile, so its queue of
+        connection errors grows by a megabyte a minute.
+        """
+        try:
+            self._connection.client.committed([TopicPartition(self._options.streams[0], 0)], self._options.timeout_s)
+        except KafkaException as error:
+            return not kafka_errors.may_pass(error.args[0])  # the commit reports a refusal
+        return True
+
     def commit(
         self, positions: Mapping[StreamPartition, int], handled: Sequence[Event] = ()
     ) -> Mapping[StreamPartition, int]:
