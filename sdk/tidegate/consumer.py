@@ -396,7 +396,7 @@ class Consumer:
         self._buffer.record(self._buffer.yielded)
         if self._auto_commit and time.monotonic() - self._committed_s > _AUTO_COMMIT_INTERVAL_S:
             try:
-                if self._buffer.progress.uncommitted() and await self._call(self._open_reader().group_answers):
+                if bool(self._buffer.progress.uncommitted()) and await self._call(self._open_reader().group_answers):
                     await self.commit()
             except (CommitRefusedError, UnreachableError) as error:  # the next commit covers these events too
                 _log.warning("an automatic commit failed, so events may be delivered again: %s", error)

@@ -17,8 +17,6 @@ from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_wire.internal_streams import OWN_PREFIXES
 from tidegate_wire.records import BatchError, BatchHeader, iter_batches, read_records
 
-_YEAR_MS = 365 * 86_400_000
-
 
 def measure_service(machine, component):
     """Return None if the service has exited. The memory leaves out mapped files, which the kernel can drop."""
@@ -50,8 +48,7 @@ class InternalStreams:
                 if stream not in self._configs:
                     asyncio.run(self._read_configs())
                 config = self._configs[stream]
-                keys_expire = config.deletes and 0 <= config.retention_ms < _YEAR_MS
-                keys = _count_keys(log) if config.compacts and not keys_expire else 0
+                keys = 0 if config.deletes else _count_keys(log)  # only keys that never expire count
                 found[folder.name] = {"bytes": len(log), "keys": keys, **limits_of(stream, config)}
         return found
 

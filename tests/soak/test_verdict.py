@@ -77,6 +77,10 @@ def test_each_reading_must_be_in_sql_once(wrong):
     assert "acknowledged readings" in problem
 
 
+def test_clients_that_come_and_go_pass():
+    assert judge(run("descriptors", lambda at: at if at % 2 > 0.3 else 0)).problems == []
+
+
 def test_an_incomplete_run_fails():
     assert judge([*run()[:-1], {"problem": "It has exited."}]).problems == ["It has exited.", "The run did not finish."]
     (problem,) = judge([record for record in run() if record.get("phase") != NO_CORE]).problems

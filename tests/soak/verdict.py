@@ -34,11 +34,11 @@ class Verdict(NamedTuple):
     problems: list[str]
 
 
-def rises(points):
-    """Return the minutes and the change from the first third's median to the second's, and from that to the last's."""
+def rises(points, level=median):
+    """Return the minutes and the change from the first third's level to the second's, and from that to the last's."""
     thirds = [points[len(points) * part // 3 : len(points) * (part + 1) // 3] for part in range(3)]
-    medians = [[median(column) for column in zip(*third, strict=True)] for third in thirds]
-    return [((end_s - start_s) / 60, after - before) for (start_s, before), (end_s, after) in pairwise(medians)]
+    levels = [(median(time_s for time_s, _ in third), level(value for _, value in third)) for third in thirds]
+    return [((end_s - start_s) / 60, after - before) for (start_s, before), (end_s, after) in pairwise(levels)]
 
 
 def per_minute(points):
@@ -47,7 +47,9 @@ def per_minute(points):
 
 
 def grows(points, tolerance):
-    return all(change > max(tolerance.noise, tolerance.per_minute * minutes) for minutes, change in rises(points))
+    """A leak also raises the lowest values. Short-lived clients can raise a median by chance."""
+    found = (*rises(points), *rises(points, min))
+    return all(change > max(tolerance.noise, tolerance.per_minute * minutes) for minutes, change in found)
 
 
 def judge(records):
