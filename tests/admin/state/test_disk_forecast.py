@@ -154,7 +154,7 @@ def test_the_notice_comes_two_weeks_ahead_and_its_commands_keep_the_disk_from_fi
     [
         ({"sql": False}, 6, 5, "streams grow"),
         ({"sql": False, "keep": 7}, 44, 36, "backups grow"),
-        ({"events": 5, "values": 5}, 70, 62, "PostgreSQL grows"),
+        ({"events": 5, "values": 5}, 54, 47, "PostgreSQL grows"),
     ],
 )
 def test_growth_ends_where_retention_begins_to_delete(options, enough_gb, too_few_gb, named):
