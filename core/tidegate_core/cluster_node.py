@@ -99,7 +99,13 @@ class ClusterNode:
         """
         node_id = data_dir.node_id
         async with AsyncExitStack() as stack:
-            logs = await LogManager.open(data_dir, config_of=config_before_metadata, clock_ms=clock_ms)
+            logs = await LogManager.open(
+                data_dir,
+                config_of=config_before_metadata,
+                clock_ms=clock_ms,
+                free_bytes_min=settings.disk_free_bytes_min,
+                reserve_bytes=settings.disk_reserve_bytes,
+            )
             stack.push_async_callback(logs.close)
             must_exist = was_founded and _has_shared_metadata(logs, data_dir)
             votes = VoteStore.open(data_dir.path / VOTES_NAME, must_exist=must_exist)

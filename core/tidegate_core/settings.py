@@ -219,8 +219,17 @@ class CoreSettings(BaseModel):
         default=256 * MIB,
         ge=0,
         description=(
-            "With less free disk space, a node transfers its leaderships to nodes that have more. If none has, it "
-            "continues until its disk is full, and then serves only reads."
+            "With less free disk space, a node transfers its leaderships to nodes that have more. If less than "
+            "1/32 of its disk is free too, it refuses events, and still stores status reports, offsets and alarms."
+        ),
+    )
+    disk_reserve_bytes: int = Field(
+        default=48 * MIB,
+        ge=0,
+        le=1024 * MIB,
+        description=(
+            "Disk space that the node holds, so that it can start, delete events and store alarms when no byte is "
+            "free. It takes at most 1/16 of the disk. With 0, the node creates no reserve."
         ),
     )
     scrub_bytes_per_s: int = Field(

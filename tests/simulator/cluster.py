@@ -109,7 +109,11 @@ class SimulatedNode:
         life = self.life = NodeLife(self, self.lives)
         self.disk.on_cut = lambda: self._power_is_gone(life)
         settings = CoreSettings(
-            node_id=self.node_id, listen=str(self.address), data_dir=self.disk.root, **self._settings
+            node_id=self.node_id,
+            listen=str(self.address),
+            data_dir=self.disk.root,
+            disk_reserve_bytes=0,  # a simulated disk has no blocks beyond the end of a file
+            **self._settings,
         )
         self.cluster.trace(f"{life}: starts")
         with living(life):

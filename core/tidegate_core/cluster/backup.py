@@ -34,6 +34,7 @@ from tidegate_core.errors import PartitionDamaged
 from tidegate_core.log.checkpoint import SyncedEnd, load_checkpoint
 from tidegate_core.log.files import DELETED_SUFFIX, PARTIAL_SUFFIX, DamagedFile, replace_file, sync_directory
 from tidegate_core.log.identity import IDENTITY_NAME, METADATA_TOPIC, load_identity
+from tidegate_core.log.reserve import RESERVE_NAME
 from tidegate_core.log.segment import SEGMENT_SUFFIX, crc_fits, read_forward
 from tidegate_core.log.snapshots import RESET_NAME
 from tidegate_core.log.swap import CLEANED_SUFFIX, SWAP_SUFFIX
@@ -369,7 +370,8 @@ def restore(backup: Path, copy: NodeCopy, data_dir: Path, *, replace: bool = Fal
                 raise ConfigError(f"a node runs on {data_dir}", hint="stop the bridges and all nodes first") from None
             _give(data_dir, [data_dir / LOCK_NAME])
             staging = data_dir / f"restoring{PARTIAL_SUFFIX}"
-            kept = {LOCK_NAME, staging.name, "lost+found", *(path.name for path in data_dir.glob("replaced.[0-9]*"))}
+            kept = {LOCK_NAME, RESERVE_NAME, staging.name, "lost+found"}
+            kept |= {path.name for path in data_dir.glob("replaced.[0-9]*")}
             old = [path for path in data_dir.iterdir() if path.name not in kept]
             if old and not replace:
                 raise ConfigError(

@@ -7,12 +7,14 @@ import errno
 import os
 import struct
 from collections import OrderedDict
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
 from crc32c import crc32c
 
 from tidegate_core.errors import DiskFull, StorageError, StorageFailed
+from tidegate_core.log.reserve import give_up_derived_files, take_spare, using_reserve
 from tidegate_runtime.files import sync_folder
 
 OPEN_FILES_MAX: Final = 512
@@ -140,9 +142,42 @@ def sync_directory(path: Path) -> None:
 
 
 def replace_file(path: Path, data: bytes, *, durable: bool) -> None:
-    """Replace a file atomically, and sync it if `durable`. On OSError, the file is unchanged."""
+    """Replace a file atomically, and sync it if `durable`. On OSError, the file is unchanged.
+
+    Inside `using_reserve`, this also works on a full disk.
+    """
     partial = path.with_name(path.name + PARTIAL_SUFFIX)
-    descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
+    try:
+        _write_partial(partial, data, os.O_TRUNC, durable=durable)
+    except OSError as error:
+        if error.errno not in NO_ROOM_ERRORS or not (
+            take_spare(partial, len(data)) or give_up_derived_files(len(data))
+        ):
+            raise
+        _write_partial(partial, data, 0, durable=durable)  # truncating a spare would free its blocks
+    partial.replace(path)
+    if durable:
+        sync_directory(path.parent)
+
+
+def save_index(path: Path, data: bytes) -> None:
+    """Replace an index file, unless the disk is full. A missing or outdated index is rebuilt from its segment."""
+    with unless_full(), using_reserve(path.parent.parent, None):
+        replace_file(path, data, durable=False)
+
+
+@contextlib.contextmanager
+def unless_full() -> Iterator[None]:
+    """Skip the rest of the enclosed code if one of its writes finds no space."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_ROOM_ERRORS:
+            raise
+
+
+def _write_partial(partial: Path, data: bytes, flags: int, *, durable: bool) -> None:
+    descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | flags, 0o640)
     try:
         write_all(descriptor, data, 0)
         if durable:
@@ -153,9 +188,6 @@ def replace_file(path: Path, data: bytes, *, durable: bool) -> None:
         raise
     finally:
         os.close(descriptor)
-    partial.replace(path)
-    if durable:
-        sync_directory(path.parent)
 
 
 def seal(kind: bytes, body: bytes) -> bytes:

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 import structlog
 
-from tidegate_core.log.files import NO_DESCRIPTOR_ERRORS, sync_directory
+from tidegate_core.log.files import NO_DESCRIPTOR_ERRORS, sync_directory, unless_full
 from tidegate_core.log.segment import LogPosition
 from tidegate_runtime.observability.metric import Histogram
 
@@ -64,7 +64,8 @@ class SyncJob:
         """Write the checkpoint; a failure is only logged, since the next start then scans more."""
         assert self.checkpoint is not None
         try:
-            self.checkpoint()
+            with unless_full():  # the node logs a full disk once
+                self.checkpoint()
         except OSError as error:
             _logger.warning("checkpoint_not_written", offset=self.end.offset, error=str(error))
 

@@ -20,8 +20,18 @@ from tidegate_core.log.checkpoint import Checkpoint, CheckpointWriter, SyncedEnd
 from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import LeaderEpochs, VoterSets
-from tidegate_core.log.files import DELETED_SUFFIX, OpenFiles, replace_file, storage_error, sync_directory
+from tidegate_core.log.files import (
+    DELETED_SUFFIX,
+    NO_ROOM_ERRORS,
+    OpenFiles,
+    save_index,
+    storage_error,
+    sync_directory,
+    unless_full,
+)
 from tidegate_core.log.flusher import SyncJob
+from tidegate_core.log.priorities import pool_of, spare_for
+from tidegate_core.log.reserve import Pool, give_up_derived_files, take_spare, using_reserve
 from tidegate_core.log.segment import OFFSET_DELTA_MAX, LogPosition, Segment, segment_path
 from tidegate_core.log.snapshots import PartitionSnapshot, carry_out_reset, remove_snapshots
 from tidegate_core.log.swap import carry_out_swap, decide_swap, load_state, save_state
@@ -94,6 +104,9 @@ class Log:
         """The bytes that are appended between two checkpoints."""
         self.new_bytes = self.new_records = 0
         """What was appended since `GrowthMeter` last reset these."""
+        self.lacks_room = False
+        """Whether the last append failed because the disk is full."""
+        self._pool = pool_of(directory.name.rpartition("-")[0])
 
     @property
     def generation(self) -> int:
@@ -149,11 +162,13 @@ class Log:
 
     # --- appending
 
-    def append(self, batches: memoryview, headers: Sequence[BatchHeader], now_ms: int) -> None:
+    def append(
+        self, batches: memoryview, headers: Sequence[BatchHeader], now_ms: int, *, is_copy: bool = False
+    ) -> None:
         """Atomically append batches that already have their offsets and epochs, to one segment (see `runs`).
 
         Raises DiskFull if nothing was written and a retry may work, StorageFailed if the state of the file is unknown,
-        and StorageError if too many files are open.
+        and StorageError if too many files are open. `is_copy` means that the batches come from the leader.
         """
         active = self._active
         try:
@@ -163,12 +178,37 @@ class Log:
                 self._active_created_ms = now_ms
             active.append(batches, headers, now_ms)
         except OSError as error:
-            raise storage_error(error, f"{active.path} can't be written") from error
+            self.lacks_room = error.errno in NO_ROOM_ERRORS
+            if not (self.lacks_room and self._append_to_spare(batches, headers, now_ms, is_copy=is_copy)):
+                raise storage_error(error, f"{active.path} can't be written") from error
+        self.lacks_room = False
         self._appended_since_checkpoint += len(batches) + len(headers) * BATCH_CHECK_BYTES
         self.new_bytes += len(batches)
         for header in headers:
             self.new_records += header.record_count
             self.epochs.note(header.leader_epoch, header.base_offset)
+
+    def _append_to_spare(
+        self, batches: memoryview, headers: Sequence[BatchHeader], now_ms: int, *, is_copy: bool
+    ) -> bool:
+        """Continue the log in a segment from the reserve. Return False if the reserve has none for these batches."""
+        active, base = self._active, headers[0].base_offset
+        pool, ample_bytes = spare_for(headers, self._pool, active.size_bytes, is_copy=is_copy)
+        path = segment_path(self.directory, base) if active.size_bytes else active.path
+        try:
+            with using_reserve(self.directory.parent, pool):
+                if not (take_spare(path, ample_bytes) or take_spare(path, len(batches))):
+                    if not give_up_derived_files(len(batches)):
+                        return False
+                elif active.size_bytes:
+                    self._continue_in(Segment.empty(path, base, self._files, now_ms, is_dense=self.is_dense), now_ms)
+                else:  # the spare has replaced the empty file
+                    self._files.close(active)
+                    self._directory_dirty = True
+            self._active.append(batches, headers, now_ms)
+        except OSError as error:
+            raise storage_error(error, f"{path} can't be written") from error
+        return True
 
     def runs(self, headers: Sequence[BatchHeader]) -> Iterator[Sequence[BatchHeader]]:
         """Split batches into groups that each go into one segment."""
@@ -218,18 +258,16 @@ class Log:
                 raise storage_error(error, f"{self.directory}: a new segment can't be created") from error
 
     def roll_if_old(self, now_ms: int) -> None:
-        """Close the active segment if `segment.ms` or `max.compaction.lag.ms` says so.
-
-        Raises:
-            DiskFull, StorageFailed, StorageError: as in `append`.
-        """
+        """Close the active segment if `segment.ms` or `max.compaction.lag.ms` says so. It raises as `roll` does."""
         if now_ms - self._active_created_ms >= self.config.roll_ms:
             self.roll(now_ms)
 
     def _roll(self, base_offset: Offset, now_ms: int) -> Segment:
         path = segment_path(self.directory, base_offset)
-        segment = Segment.create(path, base_offset, self._files, now_ms, is_dense=self.is_dense)
-        sealed = self._active
+        return self._continue_in(Segment.create(path, base_offset, self._files, now_ms, is_dense=self.is_dense), now_ms)
+
+    def _continue_in(self, segment: Segment, now_ms: int) -> Segment:
+        sealed, base_offset = self._active, segment.base_offset
         sealed.is_sealed = True
         sealed.end_offset = base_offset
         self._unindexed.append(sealed)
@@ -297,9 +335,11 @@ class Log:
         def prepare() -> None:
             write_snapshot()
             for path, data in indexes:
-                replace_file(path, data, durable=False)
+                save_index(path, data)
 
-        return partial(self._checkpoint.advance, generation, content, prepare)
+        pool = (self._pool or Pool.RECOVERY) if self.has_deleted else None  # deleted segments wait for a checkpoint
+        advance = partial(self._checkpoint.advance, generation, content, prepare)
+        return using_reserve(self.directory.parent, pool)(advance)
 
     @staticmethod
     def _encode_index(segment: Segment) -> bytes:
@@ -404,7 +444,8 @@ class Log:
         if offset == self.log_end_offset:
             self.roll(self._active.last_append_ms)
         try:
-            self._checkpoint.raise_log_start(offset)
+            with using_reserve(self.directory.parent, self._pool or Pool.RECOVERY):
+                self._checkpoint.raise_log_start(offset)
         except OSError as error:
             raise storage_error(error, f"{self.directory}: the log's start can't be raised") from error
         self.log_start_offset = offset
@@ -462,7 +503,8 @@ class Log:
                 controls=self.client_offsets.before(end.offset).entries,
                 jumps=self.client_offsets.before(end.offset).jump_entries,
             )
-            self._checkpoint.truncate(content)
+            with using_reserve(self.directory.parent, Pool.RECOVERY):
+                self._checkpoint.truncate(content)
         except OSError as error:
             raise storage_error(error, f"{self.directory} can't be truncated") from error
         self.compacted_to = content.compacted_to
@@ -499,7 +541,8 @@ class Log:
             return checkpoint
 
         try:
-            self._checkpoint.begin_anew(carry_out)
+            with using_reserve(self.directory.parent, Pool.RECOVERY):
+                self._checkpoint.begin_anew(carry_out)
         except OSError as error:
             raise storage_error(error, f"{self.directory} can't be reset") from error
         for path in gone:
@@ -535,7 +578,7 @@ class Log:
         new.is_sealed = True
         self.segments[at : at + len(bases)] = [new]
         self._bases[at : at + len(bases)] = [new.base_offset]
-        replace_file(new.index_path, self._encode_index(new), durable=False)
+        save_index(new.index_path, self._encode_index(new))
         return True
 
     def _remove(self, segments: Sequence[Segment]) -> None:
@@ -546,10 +589,10 @@ class Log:
             del self.segments[at], self._bases[at]
             if segment in self._unindexed:
                 self._unindexed.remove(segment)
-            gone = segment.path.with_name(segment.path.name + DELETED_SUFFIX)
-            segment.path.rename(gone)
+            with unless_full():
+                self._discard(segment.path.rename(segment.path.with_name(segment.path.name + DELETED_SUFFIX)))
+            segment.path.unlink(missing_ok=True)  # the directory may have had no space for the longer name
             segment.index_path.unlink(missing_ok=True)
-            self._discard(gone)
 
     def close(self) -> None:
         """Close the files, without a sync; nothing is written to the directory after this."""

@@ -28,7 +28,15 @@ from tidegate_core.log.client_offsets import ClientOffsets
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.control import LeaderEpochs, VoterSets, begins_epoch, read_hidden, read_loss, read_voters
 from tidegate_core.log.damage import SuspectFile
-from tidegate_core.log.files import DELETED_SUFFIX, PARTIAL_SUFFIX, DamagedFile, OpenFiles, replace_file, sync_directory
+from tidegate_core.log.files import (
+    DELETED_SUFFIX,
+    PARTIAL_SUFFIX,
+    DamagedFile,
+    OpenFiles,
+    replace_file,
+    save_index,
+    sync_directory,
+)
 from tidegate_core.log.identity import PartitionIdentity
 from tidegate_core.log.log import Log
 from tidegate_core.log.segment import (
@@ -308,9 +316,7 @@ def _open_sealed(scan: _Scan, base: Offset, next_base: Offset) -> Segment:
             scan.mark_damaged(path, f"ends at offset {end.offset}, but the next file begins at {next_base}")
             end_offset = end.offset
         else:
-            replace_file(
-                path.with_suffix(INDEX_SUFFIX), index.encode(base, next_base, size_bytes, is_final=True), durable=False
-            )
+            save_index(path.with_suffix(INDEX_SUFFIX), index.encode(base, next_base, size_bytes, is_final=True))
         _logger.warning("index_rebuilt", path=str(path))
     return _make_segment(scan, path, index, LogPosition(end_offset, base, size_bytes))
 
@@ -340,9 +346,7 @@ def _scan_segment(scan: _Scan, base: Offset, scan_from: Offset, next_base: Offse
         if not may_cut:
             scan.mark_failed(path, f"ends at offset {end.offset}, but the next file begins at {next_base}")
     elif next_base is not None:
-        replace_file(
-            path.with_suffix(INDEX_SUFFIX), index.encode(base, next_base, end.byte, is_final=True), durable=False
-        )
+        save_index(path.with_suffix(INDEX_SUFFIX), index.encode(base, next_base, end.byte, is_final=True))
         end = LogPosition(next_base, base, end.byte)
     return _make_segment(scan, path, index, end)
 

@@ -27,6 +27,7 @@ from tidegate_core.log.client_offsets import JumpEntries, decode_jump_entries
 from tidegate_core.log.files import DELETED_SUFFIX, DamagedFile, replace_file, seal, sync_directory, unseal
 from tidegate_core.log.identity import IDENTITY_NAME
 from tidegate_core.log.producers import ProducerStates
+from tidegate_core.log.reserve import Pool, using_reserve
 from tidegate_core.log.segment import OFFSET_MAX, SEGMENT_SUFFIX, LogPosition, segment_path
 from tidegate_wire.identifiers import LeaderEpoch, NodeId, Offset
 
@@ -197,7 +198,8 @@ class PartitionSnapshot:
 
 def decide_reset(directory: Path, snapshot: PartitionSnapshot) -> None:
     """Commit the reset (step 1). On OSError, the log is unchanged."""
-    replace_file(directory / RESET_NAME, seal(_RESET_KIND, snapshot.encode()), durable=True)
+    with using_reserve(directory.parent, Pool.RECOVERY):
+        replace_file(directory / RESET_NAME, seal(_RESET_KIND, snapshot.encode()), durable=True)
 
 
 def carry_out_reset(directory: Path, snapshot: PartitionSnapshot) -> tuple[Checkpoint, list[Path]]:

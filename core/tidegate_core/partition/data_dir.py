@@ -7,6 +7,7 @@ Each directory gets a random id when it is created, so that a node with a wiped 
 - `clock`: how long the node has run, which is the clock by which records and producers age.
 - `restored`: describes the last restore from a backup, if any. The file's time is that of the restore.
 - `votes`: the election state of all partitions.
+- `reserve/`: disk space for the writes that must succeed on a full disk.
 - `TOPIC-INDEX/`: one partition.
 """
 
@@ -29,7 +30,7 @@ from crc32c import crc32c
 
 from tidegate_core.errors import DataDirError
 from tidegate_core.log.checkpoint import load_checkpoint
-from tidegate_core.log.files import DamagedFile, replace_file, seal_twice, unseal_either
+from tidegate_core.log.files import DamagedFile, replace_file, seal_twice, unless_full, unseal_either
 from tidegate_core.log.identity import PartitionIdentity, id_of_old_topic, write_identity
 from tidegate_core.log.segment import SEGMENT_SUFFIX
 from tidegate_runtime.private_files import make_private_directory
@@ -207,8 +208,8 @@ def _lock(path: Path) -> int:
     except BaseException:
         os.close(descriptor)
         raise
-    os.ftruncate(descriptor, 0)
-    os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
+    with unless_full():  # the process id only serves the message above
+        os.ftruncate(descriptor, os.pwrite(descriptor, b"%d\n" % os.getpid(), 0))
     return descriptor
 
 

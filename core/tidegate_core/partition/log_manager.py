@@ -11,6 +11,7 @@ import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType, TracebackType
@@ -19,10 +20,17 @@ from uuid import UUID
 
 import structlog
 
-from tidegate_core.errors import PartitionDamaged, PartitionError, PartitionExists, StorageError
+from tidegate_core.errors import DiskFull, PartitionDamaged, PartitionError, PartitionExists, StorageError
 from tidegate_core.log.config import LogConfig
 from tidegate_core.log.damage import DAMAGED_SUFFIX
-from tidegate_core.log.files import DELETED_SUFFIX, DamagedFile, OpenFiles, storage_error, sync_directory
+from tidegate_core.log.files import (
+    DELETED_SUFFIX,
+    NO_ROOM_ERRORS,
+    DamagedFile,
+    OpenFiles,
+    storage_error,
+    sync_directory,
+)
 from tidegate_core.log.flusher import Flusher
 from tidegate_core.log.identity import (
     IDENTITY_NAME,
@@ -32,19 +40,29 @@ from tidegate_core.log.identity import (
     write_identity,
 )
 from tidegate_core.log.log import CHECKPOINT_INTERVAL_BYTES, CHECKPOINT_INTERVAL_BYTES_MIN
+from tidegate_core.log.priorities import pool_of
 from tidegate_core.log.producers import EXPIRATION_MS_DEFAULT
+from tidegate_core.log.reserve import Pool, take_folder, using_reserve
 from tidegate_core.log.segment import SEGMENT_SUFFIX, LogPosition
 from tidegate_core.partition.data_dir import DataDir, RunningClock
 from tidegate_core.partition.opening import create_partition, open_partition
 from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.retired_producers import RetiredProducers
+from tidegate_core.partition.room import Room
 from tidegate_core.partition.storage import Storage
-from tidegate_core.partition.upkeep import compact_partition, erase_in_partition, keep_in_bounds, repair_partition
 from tidegate_runtime.failures import detached
+from tidegate_core.partition.upkeep import (
+    apply_retention,
+    compact_partition,
+    erase_in_partition,
+    keep_in_bounds,
+    repair_partition,
+)
 from tidegate_runtime.observability.metric import Distribution
-from tidegate_runtime.tasks import spawn
+from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_wire.identifiers import NodeId
-from tidegate_wire.uplink.event import PRODUCERS_STREAM
+from tidegate_wire.kafka.disk_state import DiskState
+from tidegate_wire.uplink.event import BRIDGES_STREAM, EDGES_STREAM, PRODUCERS_STREAM
 
 OPEN_THREADS: Final = 4
 """How many partitions are opened at once, so that one can be verified while another waits for the disk."""
@@ -54,6 +72,9 @@ OPENING_TOLD_S = 5.0
 
 UPKEEP_INTERVAL_S: Final = 30.0
 """How often retention is applied to every partition, and so the most that it can be late."""
+
+ROOM_INTERVAL_S: Final = 1.0
+"""How often the reserve is refilled, and how often retention is applied while the disk is full."""
 
 NAME_BYTES_MAX: Final = 200
 """The longest partition name to which a suffix is added unshortened. File names may have 255 bytes."""
@@ -86,6 +107,8 @@ class LogManager:
         clock_ms: Callable[[], int],
         producer_expiration_ms: int,
         upkeep_interval_s: float,
+        free_bytes_min: int,
+        reserve_bytes: int,
     ) -> None:
         self._data_dir = data_dir
         self._config_of = config_of
@@ -97,17 +120,21 @@ class LogManager:
         self._janitor = ThreadPoolExecutor(1, thread_name_prefix="janitor")
         self._loop = asyncio.get_running_loop()
         self.clock = RunningClock(data_dir.path, self._loop.time, clock_ms())
+        self._room = Room(
+            data_dir.path, free_bytes_min=free_bytes_min, reserve_bytes=reserve_bytes, now_s=self._loop.time
+        )
         self._storage: Storage[Partition] = Storage(
             node_id=data_dir.node_id,
             files=self._files,
             flusher=self._flusher,
             discard=self._discard,
             running_ms=self.clock.now_ms,
+            check_room=self._room.check,
         )
         self.news = self._storage.news
         self._partitions: dict[tuple[str, int], Partition] = {}
         self._unopened: dict[tuple[str, int], StorageError] = {}
-        self._upkeep: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
 
     @classmethod
     async def open(
@@ -118,6 +145,8 @@ class LogManager:
         clock_ms: Callable[[], int] = wall_clock_ms,
         producer_expiration_ms: int = EXPIRATION_MS_DEFAULT,
         upkeep_interval_s: float = UPKEEP_INTERVAL_S,
+        free_bytes_min: int = 0,
+        reserve_bytes: int = 0,
     ) -> LogManager:
         """Open all partitions in the directory and start the upkeep. Closing this releases the directory too.
 
@@ -132,15 +161,21 @@ class LogManager:
             clock_ms=clock_ms,
             producer_expiration_ms=producer_expiration_ms,
             upkeep_interval_s=upkeep_interval_s,
+            free_bytes_min=free_bytes_min,
+            reserve_bytes=reserve_bytes,
         )
         try:
             await manager._open_partitions()
+            await manager._fill_reserve()
         except BaseException:
             await manager.close()
             raise
         for partition in manager._partitions.values():
             partition.request_checkpoint()
-        manager._upkeep = spawn(manager._run_upkeep(), name="log upkeep")
+        manager._tasks = [
+            spawn(manager._run_upkeep(), name="log upkeep"),
+            spawn(manager._keep_room(), name="disk space"),
+        ]
         return manager
 
     @property
@@ -176,16 +211,19 @@ class LogManager:
         except FileExistsError:
             raise PartitionExists(f"{directory} exists") from None
         except OSError as error:
-            raise storage_error(error, f"{directory} can't be created") from error
+            with using_reserve(self._data_dir.path, pool_of(topic)):
+                if error.errno not in NO_ROOM_ERRORS or not take_folder(directory):
+                    raise storage_error(error, f"{directory} can't be created") from error
         try:
-            partition = create_partition(
-                topic,
-                index,
-                directory,
-                config,
-                self._storage,
-                identity=PartitionIdentity(topic_id, voters, stands_in),
-            )
+            with using_reserve(self._data_dir.path, pool_of(topic)):
+                partition = create_partition(
+                    topic,
+                    index,
+                    directory,
+                    config,
+                    self._storage,
+                    identity=PartitionIdentity(topic_id, voters, stands_in),
+                )
             sync_directory(self._data_dir.path)
         except OSError as error:
             shutil.rmtree(directory, ignore_errors=True)
@@ -264,6 +302,14 @@ class LogManager:
         """How often a read has found new damage since startup."""
         return self._storage.damage_read.total()
 
+    @property
+    def disk_state(self) -> DiskState:
+        """What the disk can still store."""
+        reports = (self._partitions.get((topic, 0)) for topic in (BRIDGES_STREAM, EDGES_STREAM))
+        if not self._room.is_full:
+            return DiskState.OK
+        return DiskState.EXHAUSTED if any(one is not None and one.log.lacks_room for one in reports) else DiskState.FULL
+
     def describe_damage(self) -> str:
         """Return current and past damage as JSON, worst first, for the node setting `tidegate.damage`."""
         told, room = [], DAMAGE_TOLD_BYTES_MAX
@@ -278,7 +324,8 @@ class LogManager:
 
     def _damage(self) -> Iterator[tuple[str, int, int, int, Path, str]]:
         for (topic, index), error in self._unopened.items():
-            yield topic, index, -1, 0, self._data_dir.path / f"{topic}-{index}", str(error)
+            if not isinstance(error, DiskFull):
+                yield topic, index, -1, 0, self._data_dir.path / f"{topic}-{index}", str(error)
         for (topic, index), partition in self._partitions.items():
             problem = partition.log.damage or (partition.failure if len(partition.voters) == 1 else None)
             if problem is not None:
@@ -301,9 +348,7 @@ class LogManager:
 
     async def close(self) -> None:
         """Sync everything, write the checkpoints that make the next start instant, and release the directory."""
-        if self._upkeep is not None:
-            self._upkeep.cancel()
-            await asyncio.wait([self._upkeep])
+        await cancel_and_wait(self._tasks)
         for partition in self._partitions.values():
             partition.is_draining = True  # refuse late appends instead of leaving them unsynced
             partition.request_checkpoint()
@@ -357,7 +402,8 @@ class LogManager:
     def _open_one(self, topic: str, index: int, directory: Path, config: LogConfig) -> Partition | StorageError:
         files = OpenFiles()
         try:
-            return open_partition(topic, index, directory, config, replace(self._storage, files=files))
+            with using_reserve(self._data_dir.path, Pool.RECOVERY):
+                return open_partition(topic, index, directory, config, replace(self._storage, files=files))
         except OSError as error:
             problem = storage_error(error, f"{directory} can't be opened")
         except StorageError as error:
@@ -411,6 +457,24 @@ class LogManager:
     def _discard(self, path: Path) -> None:
         """Remove a file or directory in the background. Any thread may call this."""
         self._loop.call_soon_threadsafe(self._loop.run_in_executor, self._janitor, _remove, path)
+
+    async def _fill_reserve(self) -> None:
+        if self._room.wants_reserve:
+            await self._loop.run_in_executor(self._janitor, self._room.fill_reserve)
+
+    async def _keep_room(self) -> None:
+        """Refill the reserve. While the disk is full, free what may be deleted without waiting for the upkeep."""
+        was_full = False
+        while True:
+            await asyncio.sleep(ROOM_INTERVAL_S)
+            if (is_full := self._room.is_full) or was_full:  # the last round's deletions waited for checkpoints
+                for partition in list(self._partitions.values()):
+                    if partition.failure is None:
+                        with suppress(OSError, PartitionError):  # the upkeep logs it
+                            apply_retention(partition, self.clock.now_ms())
+                    await asyncio.sleep(0)
+            was_full = is_full
+            await self._fill_reserve()
 
     async def _run_upkeep(self) -> None:
         ends: dict[Partition, LogPosition] = {}

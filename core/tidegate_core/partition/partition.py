@@ -101,10 +101,7 @@ class Partition:
         """The epoch in which this node leads or follows."""
         self.is_leader = False
         self.is_draining = False
-        """Whether leadership is about to end.
-
-        Appends are refused, so that earlier ones can be committed and answered.
-        """
+        """Whether leadership is about to end. Appends are refused, so that earlier ones can be committed."""
         self.is_epoch_begun = False
         """Whether this leader has written the record that starts its epoch. Appends must come after that record."""
         self.log = log
@@ -241,6 +238,7 @@ class Partition:
             append_time_ms = now_ms
         header = BatchHeader.parse(batch)
         try:
+            self._storage.check_room(self.topic)
             self._write(batch, (header,), running_ms)
         except DiskFull:
             if header.producer_id >= 0:
@@ -355,7 +353,7 @@ class Partition:
         log = self.log
         before = log.end if len(headers) > 1 else None
         try:
-            log.append(batches, headers, running_ms)
+            log.append(batches, headers, running_ms, is_copy=not self.is_leader)
         except StorageFailed as error:
             self._fail(error)
             raise

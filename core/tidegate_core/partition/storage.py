@@ -62,7 +62,7 @@ class PartitionEvents(NamedTuple, Generic[P]):
     """The partitions that have had each kind of event, in order and without duplicates."""
 
     appended: dict[P, None]
-    """This node, as the leader, wrote records."""
+    """This node, as the leader, wrote records or raised the log start."""
     synced: dict[P, None]
     """`synced_offset` moved."""
     failed: dict[P, None]
@@ -113,6 +113,8 @@ class Storage(Generic[P]):
     """Removes a file in the background."""
     running_ms: Callable[[], int]
     """The time by which segments and producers age: it does not jump when the date is set."""
+    check_room: Callable[[str], None] = lambda _: None
+    """Raises DiskFull if the disk is too full for new records of a topic."""
     news: Mailbox[P] = field(default_factory=Mailbox)
     needs_repair: asyncio.Event = field(default_factory=asyncio.Event)
     """Set when damage is found in an unreplicated partition."""

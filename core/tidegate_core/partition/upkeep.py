@@ -12,11 +12,11 @@ from tidegate_core.errors import PartitionDamaged, StorageError
 from tidegate_core.log.compaction import CompactionStopped, Compactor, Rewriter, plan_compaction
 from tidegate_core.log.damage import SegmentRepair
 from tidegate_core.log.erasure import Eraser, load_erased, save_erased
-from tidegate_core.log.files import OpenFiles
+from tidegate_core.log.files import NO_ROOM_ERRORS, OpenFiles
 from tidegate_core.log.history import retention_start
 from tidegate_core.log.identity import METADATA_TOPIC
 from tidegate_core.log.segment import Segment, segment_path
-from tidegate_core.log.swap import CleanedSegment, load_state, save_state
+from tidegate_core.log.swap import SWAP_SUFFIX, CleanedSegment, load_state, save_state
 from tidegate_core.partition.partition import Partition
 from tidegate_runtime.failures import detached
 from tidegate_runtime.tasks import spawn_awaited
@@ -34,17 +34,25 @@ def keep_in_bounds(partition: Partition, now_ms: int, producer_expiration_ms: in
     Raises:
         StorageError: the disk failed; a later attempt may work.
     """
-    log = partition.log
-    log.roll_if_old(now_ms)
-    # followers adopt the leader's log start
-    start = retention_start(log, partition.high_watermark, now_ms) if partition.is_leader else None
-    if start is not None:
-        partition.delete_before(start)
-        _logger.info("retention_applied", topic=partition.topic, partition=partition.index, log_start_offset=start)
-    partition.remove_deleted()
+    partition.log.roll_if_old(now_ms)
+    apply_retention(partition, now_ms)
     if partition.set_aside:
         partition.note_set_aside()
     partition.producers.expire(now_ms - producer_expiration_ms)
+
+
+def apply_retention(partition: Partition, now_ms: int) -> None:
+    """Delete what is past `retention.ms` or `retention.bytes`. After a StorageError, a later attempt may work."""
+    log = partition.log
+    # followers adopt the leader's log start
+    start = retention_start(log, partition.high_watermark, now_ms) if partition.is_leader else None
+    if start is not None and start > log.log_start_offset:
+        partition.delete_before(start)
+        partition.news.appended(partition)  # or the followers would keep their copies until the next record
+        _logger.info("retention_applied", topic=partition.topic, partition=partition.index, log_start_offset=start)
+    partition.remove_deleted()
+    if log.has_deleted:
+        partition.request_checkpoint()
 
 
 async def compact_partition(partition: Partition, files: OpenFiles, now_ms: int) -> None:
@@ -196,6 +204,7 @@ def _swap_in(partition: Partition, files: OpenFiles, new: CleanedSegment, *, is_
     )
     try:
         return partition.swap_in(segment, new.bases)
-    except OSError:
-        partition.close()  # the state of the files is unknown; the next start finishes the swap
+    except OSError as error:
+        if error.errno not in NO_ROOM_ERRORS or segment.path.with_suffix(SWAP_SUFFIX).exists():
+            partition.close()  # the state of the files is unknown; the next start finishes the swap
         raise

@@ -26,6 +26,7 @@ from tidegate_runtime.enrolment.erasure import ERASED, ERASES
 from tidegate_runtime.kafka_client.configs import ConfigOperation, ConfigResource
 from tidegate_runtime.tls.identity import certificate_expiries
 from tidegate_wire.kafka import acls
+from tidegate_wire.kafka.disk_state import DISK_STATE_SETTING
 from tidegate_wire.kafka.messages import ErrorCode
 from tidegate_wire.kafka.offset_jumps import JUMPS_SETTING, encode_jumps
 from tidegate_wire.uplink import certificate_expiry
@@ -187,6 +188,7 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "broker.id": (str(settings.node_id), _Type.LONG),
         "advertised.listeners": (",".join(f"{name}://{address}" for name, address in listeners.items()), _Type.STRING),
         "log.dirs": (str(settings.data_dir), _Type.STRING),
+        "log.retention.ms": (str(config_of({}, settings.topic_defaults).retention_ms), _Type.LONG),
         "num.partitions": (str(settings.default_partitions), _Type.LONG),
         "default.replication.factor": (str(settings.default_replication_factor), _Type.LONG),
         "auto.create.topics.enable": (str(settings.auto_create_topics).lower(), _Type.BOOLEAN),
@@ -205,6 +207,7 @@ def _node_configs(node: Node, name: str) -> list[dict[str, Any]]:
         "tidegate.version": (_VERSION, _Type.STRING),
         "tidegate.restored.ms": (str(restored_ms(settings.data_dir)), _Type.LONG),
         ERASES: ("true", _Type.BOOLEAN),
+        DISK_STATE_SETTING: (node.logs.disk_state.value, _Type.STRING),
         "tidegate.damage": (node.logs.describe_damage(), _Type.STRING),
         certificate_expiry.NODE_SETTING: (json.dumps([*map(asdict, certificate_expiries())]), _Type.STRING),
     }

@@ -25,6 +25,7 @@ from crc32c import crc32c
 
 from tidegate_core.errors import PartitionClosed, StorageError, StorageFailed
 from tidegate_core.log.files import replace_file, storage_error, write_all
+from tidegate_core.log.reserve import Pool, using_reserve
 from tidegate_core.raft.messages import ReplicaKey, VoteState
 from tidegate_runtime.failures import detached
 from tidegate_runtime.tasks import spawn
@@ -283,7 +284,8 @@ class VoteJournal:
         head = _HEAD.pack(_KIND, slots, self.is_damaged)
         data = head.ljust(_CRC_AT, b"\0")
         data += _CRC.pack(crc32c(data)) + _MARK + _encode(list(states.items()))
-        replace_file(self._path, data.ljust((1 + slots) * SLOT_BYTES, b"\0"), durable=True)
+        with using_reserve(self._path.parent, Pool.RECOVERY):
+            replace_file(self._path, data.ljust((1 + slots) * SLOT_BYTES, b"\0"), durable=True)
         self.close()
         self._descriptor = os.open(self._path, os.O_RDWR | os.O_CLOEXEC)
         self._free_slot, self._slots = len(states), slots
