@@ -226,7 +226,9 @@ class SendQueue:
         longest_ms = min(OUT_OF_ORDER_MS, self._retry_ms) if in_order else self._retry_ms
         self._failures += 1
         oldest_ms = min(entry.added_ms for entry in self._waiting)
-        if now_ms - oldest_ms >= longest_ms:
+        # A disk stays full for long. If the batch waited here, the edge would conclude that no bridge answers.
+        lacks_storage = answer.error is not None and answer.error.code == ErrorCode.kafka_storage_error.name
+        if lacks_storage or now_ms - oldest_ms >= longest_ms:
             given_up, self._waiting = self._waiting, []
             self._failures = 0
             for index, entry in enumerate(given_up):
