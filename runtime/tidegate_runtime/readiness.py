@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import faulthandler
 import json
 import os
@@ -35,7 +36,7 @@ def announce_ready(path: Path | None, **facts: Any) -> None:
     """Tell systemd that the component is ready, and write `facts` atomically to `path` as JSON, unless it is None.
 
     Raises:
-        OSError: the file can't be written.
+        OSError: the file can't be written. On a full disk, the component runs without it.
     """
     global _is_announced  # noqa: PLW0603 # systemd knows one state for each process
     _is_announced = True
@@ -43,8 +44,13 @@ def announce_ready(path: Path | None, **facts: Any) -> None:
     if path is None:
         return
     partial = path.with_name(f"{path.name}.{os.getpid()}.partial")
-    partial.write_text(json.dumps(facts) + "\n", encoding="utf-8")
-    partial.replace(path)
+    try:
+        partial.write_text(json.dumps(facts) + "\n", encoding="utf-8")
+        partial.replace(path)
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        partial.unlink(missing_ok=True)
 
 
 async def report_start(check: Callable[[], Awaitable[Readiness]]) -> None:

@@ -9,8 +9,9 @@ import logging
 import os
 import sys
 import traceback
+from contextlib import suppress
 from functools import partial
-from typing import Literal, TextIO
+from typing import Literal, TextIO, cast
 
 from pydantic import BaseModel, Field
 
@@ -30,6 +31,21 @@ class LogSettings(BaseModel):
 
     log_level: LogLevel = Field("info", description="The lowest level that is logged.")
     log_format: LogFormat = Field("auto", description="auto means console on a terminal, and json elsewhere.")
+
+
+class _LossyStream:
+    """Drops the lines that can't be written, so that a log file on a full disk does not stop the component."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def write(self, text: str) -> None:
+        with suppress(OSError):
+            self._stream.write(text)
+
+    def flush(self) -> None:
+        with suppress(OSError):
+            self._stream.flush()
 
 
 def configure_logs(settings: LogSettings) -> None:
@@ -56,7 +72,7 @@ def configure_logs(settings: LogSettings) -> None:
     structlog.configure(
         processors=[*common, *before_rendering, renderer],
         wrapper_class=structlog.make_filtering_bound_logger(level),
-        logger_factory=structlog.WriteLoggerFactory(sys.stderr),
+        logger_factory=structlog.WriteLoggerFactory(cast("TextIO", _LossyStream(sys.stderr))),
         cache_logger_on_first_use=True,
     )
     handler = logging.StreamHandler(sys.stderr)
