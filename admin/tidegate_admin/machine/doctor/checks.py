@@ -20,6 +20,7 @@ from tidegate_admin.machine.doctor.data_dir import (
     judge_sync,
     measure_data_dir,
     measure_sync,
+    with_core_remedy,
 )
 from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, CheckResult, Finding, failed, ok, skipped, warning
 from tidegate_admin.machine.doctor.machine import (
@@ -241,7 +242,8 @@ def _data_dir_checks(plan: Plan) -> Iterator[Check]:
         must_last = plan.component == "edge" and not plan.settings.get("allow_volatile_storage")
         file_system = judge_file_system(data_dir, must_last=must_last)
         foreign = None if data_dir.problem else judge_owner(plan.component, path, plan.settings, plan.config)
-        return [foreign or judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
+        findings = [foreign or judge_data_dir(data_dir), room, *([] if file_system is None else [file_system])]
+        return [with_core_remedy(one, data_dir) for one in findings] if plan.component == "core" else findings
 
     def time_it() -> list[Finding]:
         data_dir = found[0]

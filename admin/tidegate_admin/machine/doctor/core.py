@@ -32,12 +32,14 @@ from tidegate_admin.machine.doctor.findings import (
 )
 from tidegate_admin.machine.doctor.kafka_settings import KafkaSettings, judge_settings, measure_settings, some
 from tidegate_admin.readers.exclusions import REPAIR_HINT, excess_rights
+from tidegate_admin.state.full_disks import read_disk_state
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
 from tidegate_runtime.kafka_client.topic_settings import PRODUCER_EXPIRATION, expiration_problem, number
 from tidegate_wire.errors import IntegrityError, TidegateError
 from tidegate_wire.internal_streams import rights_of, streams_of
 from tidegate_wire.kafka.acls import AclFilter
+from tidegate_wire.kafka.disk_state import FULL_DISK_REMEDY, DiskState
 from tidegate_wire.kafka.offset_jumps import count_offsets
 from tidegate_wire.uplink.event import BATCHES_STREAM, BRIDGES_STREAM, EDGES_STREAM, LOSS_STREAM, PRODUCERS_STREAM
 from tidegate_wire.uplink.status_report import WATCHES_STREAM
@@ -86,6 +88,8 @@ class CoreReach:
     settings: KafkaSettings | None = None
     """None on the built-in core, which has no unsafe settings."""
     damage: tuple[Damage, ...] = ()
+    full_nodes: tuple[int, ...] = ()
+    """The nodes that refuse events because their disks are full."""
     losses: LossReading | None = None
     """None if the stream of loss records does not exist yet, or the client may not query it."""
     excess_rights: tuple[str, ...] = ()
@@ -111,6 +115,7 @@ async def measure_core(core: str, login: Login | None = None, *, component: str 
                 settings = await measure_settings(admin, is_bridge=component == "bridge")
         heard = [node for node, answer in zip(nodes, answers, strict=True) if not isinstance(answer, BaseException)]
         damage = await read_damage(admin, heard)
+        full_nodes = [node for node in heard if await read_disk_state(admin, node) is not DiskState.OK]
         sees_all = len(heard) == len(nodes) and not cluster.missing_nodes and _DESCRIBE in allowed.cluster
         losses = await _loss_reading(admin, cluster) if sees_all and component not in ("bridge", "alarms") else None
         acls = []
@@ -134,6 +139,7 @@ async def measure_core(core: str, login: Login | None = None, *, component: str 
         producer_expiration_ms=expiration_ms,
         settings=settings,
         damage=tuple(damage),
+        full_nodes=tuple(full_nodes),
         losses=losses,
         excess_rights=tuple(excess_rights(acls)),
     )
@@ -188,6 +194,10 @@ def judge_core(reach: CoreReach) -> list[Finding]:
     found = [ok(check, f"answers in {reach.took_ms:.0f} ms: nodes {', '.join(map(str, sorted(cluster.nodes)))}")]
     found += _judge_access(reach)
     found += [warning("readers", problem, REPAIR_HINT) for problem in reach.excess_rights]
+    found += [
+        warning("core disk", f"the disk of node {node} is full, so the node refuses events", FULL_DISK_REMEDY)
+        for node in reach.full_nodes
+    ]
     found += _judge_damage(reach)
     found += _judge_losses(reach)
     if reach.silent_nodes:

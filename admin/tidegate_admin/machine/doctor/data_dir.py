@@ -8,7 +8,7 @@ import shlex
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +16,7 @@ from tidegate_admin.machine.doctor.findings import Finding, failed, ok, warning
 from tidegate_admin.units import size
 from tidegate_runtime.causes import VOLATILE_STORAGE, is_disk_nearly_full
 from tidegate_runtime.volatile_storage import why_writes_vanish
+from tidegate_wire.kafka.disk_state import FULL_DISK_REMEDY
 
 RAM_KINDS: Final = frozenset({"tmpfs", "ramfs", "devtmpfs"})
 NETWORK_KINDS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "fuse.sshfs", "9p", "fuse.glusterfs", "ceph"})
@@ -146,6 +147,12 @@ def judge_room(found: DataDir, *, free_bytes_min: int, backlog_bytes_max: int | 
     if found.free_bytes < FREE_BYTES_FEW or is_disk_nearly_full(found.free_bytes, found.total_bytes):
         return warning("disk space", words, f"free up space: du -xh {_quoted(found)} | sort -h | tail")
     return ok("disk space", words)
+
+
+def with_core_remedy(finding: Finding, found: DataDir) -> Finding:
+    """Replace the advice to free up space in a core's directory, whose files must never be deleted by hand."""
+    is_about_space = found.there and finding.remedy.startswith("free up space")
+    return replace(finding, remedy=FULL_DISK_REMEDY) if is_about_space else finding
 
 
 def judge_file_system(found: DataDir, *, must_last: bool = False) -> Finding | None:
