@@ -13,6 +13,7 @@ from tidegate_admin.machine.backup.report import backup_alerts
 from tidegate_admin.state.alarm_causes import SERVICE_STUCK
 from tidegate_admin.state.alerts import all_findings
 from tidegate_admin.state.disks.findings import doubtful_disks
+from tidegate_admin.state.full_disks import are_reports_refused
 from tidegate_admin.state.model import Alert, Health, LinkState, Snapshot
 from tidegate_admin.state.once import take_snapshot
 from tidegate_alarms.cluster import Cluster, wall_ms
@@ -178,7 +179,7 @@ def _hidden_in(snapshot: Snapshot, alerts: Iterable[Alert]) -> Callable[[Alarm],
     """An unreadable source, such as `status:edges`, hides the problems of its subjects, such as `edge:plant-7`."""
     unread = {alert.subject for alert in alerts if alert.cause is causes.UNREADABLE}
     unheard = {edge.name for edge in snapshot.edges if not edge.online}
-    is_lost = snapshot.link.state is LinkState.LOST
+    is_lost = snapshot.link.state is LinkState.LOST or are_reports_refused(snapshot)
     doubtful = {f"{subject} {causes.DISK_FILLS.kind}" for subject in doubtful_disks(snapshot)}
     return lambda alarm: (
         is_lost

@@ -10,6 +10,7 @@ from tidegate.site_state import SiteState
 from tidegate_admin.cluster.stream_changes import is_internal
 from tidegate_admin.machine.backup.report import BackupReport
 from tidegate_admin.state.desired_causes import under_way
+from tidegate_admin.state.full_disks import are_reports_refused
 from tidegate_admin.state.model import EdgeView, Health, RepairView, Snapshot, Source, StreamView, worst_edges
 from tidegate_admin.state.resends import missing_text, progress_text
 from tidegate_admin.state.upgrades import upgrade_progress
@@ -47,7 +48,7 @@ def to_text(
     parts = [table((), summary + _notes(snapshot.edges, everything=everything))]
     rows = [(one.name, one.status_word, _backlog(one), age(one.reported_at_ms, snapshot.now_ms)) for one in edges]
     rows += [(name, SiteState.UNKNOWN, "-", "never") for name in snapshot.unreported_sites]
-    if rows := rows if everything else rows[:ROWS_MAX]:
+    if (rows := rows if everything else rows[:ROWS_MAX]) and not are_reports_refused(snapshot):
         parts.append(table(("site", "state", "backlog", "last report"), rows, right={"backlog", "last report"}))
     if groups:
         lags = [
@@ -69,6 +70,8 @@ def to_text(
 def _summary(snapshot: Snapshot, cluster: str) -> list[tuple[str, str]]:
     def known(source: Source, text: str) -> tuple[str, str]:
         label = "sites" if source is Source.EDGES else source.value
+        if source in (Source.BRIDGES, Source.EDGES) and are_reports_refused(snapshot):
+            return label, "not known, because the core's disk is full"
         return label, "not known" if snapshot.freshness[source].error else text
 
     edges, streams, groups = snapshot.edges, _own_streams(snapshot), snapshot.groups

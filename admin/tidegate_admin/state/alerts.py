@@ -11,6 +11,7 @@ from typing import Final
 
 from tidegate_admin.state.causes import FINDERS, has_no_bridge, integrity, of_edge
 from tidegate_admin.state.finding import Finding
+from tidegate_admin.state.full_disks import DISK_FULL, are_reports_refused, full_disks
 from tidegate_admin.state.model import Alert, EdgeView, Health, LinkState, Snapshot, worst_edges
 from tidegate_admin.units import count
 from tidegate_runtime import causes
@@ -42,6 +43,7 @@ class AlertTracker:
         alerts.sort(
             key=lambda alert: (
                 alert.health is not Health.DOWN,
+                alert.kind != DISK_FULL,
                 not alert.subject.startswith(("status:", "bridge:")),  # these explain other alerts
                 alert.subject.startswith("group:"),
                 alert.subject in offline,  # a large fleet always has some, and they keep their events
@@ -70,7 +72,7 @@ def all_findings(snapshot: Snapshot) -> Iterator[Finding]:
 
 def _edges_to_list(snapshot: Snapshot, edges_max: int = ALERTS_MAX) -> tuple[list[EdgeView], int]:
     """Return the worst edges that have alerts of their own, and how many alerts the other edges have."""
-    if snapshot.link.state is LinkState.LOST:
+    if snapshot.link.state is LinkState.LOST or are_reports_refused(snapshot):
         return [], 0
     no_bridge = has_no_bridge(snapshot)
     edges = [edge for edge in snapshot.edges if edge.health is not Health.OK and not (no_bridge and edge.silent)]
@@ -89,6 +91,7 @@ def _findings(snapshot: Snapshot, edges: Iterable[EdgeView]) -> Iterator[Finding
         text = link.reason or f"the core at {link.core} can't be reached"
         yield Finding(causes.UNREACHABLE, "core", text, "Run `tidegate doctor`.", link.since_ms)
         return  # all other data is stale
+    yield from full_disks(snapshot)
     for edge in edges:
         yield from of_edge(edge, snapshot.now_ms, snapshot.ca_folder.revoked_ms.get(edge.name))
     for find in FINDERS:

@@ -17,6 +17,7 @@ from tidegate_admin.state.alarm_causes import alarm_service
 from tidegate_admin.state.desired_causes import differing_sites, unpublished_accounts
 from tidegate_admin.state.disks.findings import filling_disks, paused_sinks
 from tidegate_admin.state.finding import Finding, some
+from tidegate_admin.state.full_disks import are_reports_refused
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.state.resend_causes import core_losses, open_checks
 from tidegate_admin.state.sink_causes import left_out_streams, possible_sinks, sink_notices, sink_service
@@ -165,6 +166,8 @@ def integrity(snapshot: Snapshot) -> Iterator[Finding]:
 
 def gone_bridges(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the bridges that have stopped, or can't reach the core."""
+    if are_reports_refused(snapshot):
+        return
     if has_no_bridge(snapshot) and not snapshot.bridges:
         text = "No bridge has reported yet, so no site can deliver events."
         yield Finding(causes.NO_BRIDGE, "bridge:", text, "On the server, run `sudo tidegate doctor bridge`.")

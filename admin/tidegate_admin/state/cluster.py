@@ -13,6 +13,7 @@ from tidegate_admin.state.model import Election, Health, NodeView, PartitionView
 from tidegate_admin.state.rates import CounterRate, RateHistory, WatermarkHistory
 from tidegate_runtime.causes import is_disk_nearly_full
 from tidegate_runtime.disks.usage import NodeUsage
+from tidegate_wire.kafka.disk_state import DiskState
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets, offset_before
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
@@ -319,6 +320,7 @@ class _Node:
     reachable: bool | None = None
     disk: DiskUsage | None = None
     damage: tuple[Damage, ...] = ()
+    disk_state: DiskState = DiskState.OK
     certificates: tuple[CertificateExpiry, ...] = ()
 
 
@@ -364,10 +366,12 @@ class NodeTracker:
         """Record the certificates that a node uses."""
         self._node(node_id).certificates = certificates
 
-    def measured(self, node_id: int, disk: DiskUsage, damage: Sequence[Damage] = ()) -> None:
+    def measured(
+        self, node_id: int, disk: DiskUsage, damage: Sequence[Damage] = (), state: DiskState = DiskState.OK
+    ) -> None:
         """A node's disk, and what is damaged on it."""
         node = self._node(node_id)
-        node.disk, node.damage = disk, tuple(damage)
+        node.disk, node.damage, node.disk_state = disk, tuple(damage), state
 
     def views(self, streams: Iterable[StreamView]) -> tuple[NodeView, ...]:
         """Return the views, ordered by node id."""
@@ -409,6 +413,7 @@ class NodeTracker:
             disk_total_bytes=total,
             answer_ms=node.answer_ms,
             damage=node.damage,
+            disk_state=node.disk_state,
             certificates=node.certificates,
             health=_node_health(node, behind[node_id], total, free),
         )

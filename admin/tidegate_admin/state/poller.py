@@ -20,6 +20,7 @@ from tidegate.watches import write_watch
 from tidegate.watermarks.partition_ends import RESTORES_PARTITION, restores_in
 from tidegate_admin.desired.store import ProgressReader
 from tidegate_admin.state.disks.backups import read_backups
+from tidegate_admin.state.full_disks import read_disk_state
 from tidegate_admin.state.model import Difference, LinkState, Source
 from tidegate_admin.state.retention import expiring_offsets
 from tidegate_admin.state.sink_causes import sink_kind
@@ -289,7 +290,8 @@ class Poller:
         for node, answer in zip(nodes, answers, strict=True):
             if isinstance(answer, DiskUsage):
                 disks[node] = answer
-                state.nodes.measured(node, answer, await read_damage(self._admin, [node]))
+                damage = await read_damage(self._admin, [node])
+                state.nodes.measured(node, answer, damage, await read_disk_state(self._admin, node))
                 await self._certificates(node)
             elif isinstance(answer, TidegateError):
                 failure = str(answer)

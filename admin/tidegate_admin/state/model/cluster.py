@@ -8,6 +8,7 @@ from tidegate.damage import Damage
 from tidegate.sink_report import SinkReport
 from tidegate_admin.state.model.health import Health
 from tidegate_runtime.disks.usage import BackupUsage, NodeUsage
+from tidegate_wire.kafka.disk_state import DiskState
 from tidegate_wire.kafka.offset_jumps import OffsetJump, count_offsets
 from tidegate_wire.uplink.certificate_expiry import CertificateExpiry
 
@@ -125,6 +126,7 @@ class NodeView:
     disk_used_bytes: int | None = None
     disk_free_bytes: int | None = None
     disk_total_bytes: int | None = None
+    disk_state: DiskState = DiskState.OK
     answer_ms: float | None = None
     """How long its last answer took."""
     damage: tuple[Damage, ...] = ()
