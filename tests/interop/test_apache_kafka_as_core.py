@@ -22,7 +22,7 @@ from tests.bridge.birth_checks import check_aliases_resolve
 from tests.bridge.conftest import Stage
 from tests.bridge.fake_edge import FakeEdge
 from tests.bridge.latest_value_checks import check_latest_values
-from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
+from tests.cli.commands.stream_checks import Operator, check_groups, check_streams, check_unread_events
 from tests.interop import kafka_retention_checks as retention
 from tests.interop.forgetful_kafka import kafka  # noqa: F401 # a fixture
 from tests.support.apache_kafka import DOWNLOAD_TIMEOUT_S, ApacheKafka
@@ -110,6 +110,10 @@ def test_status_shows_it(kafka: ApacheKafka, gateway: Gateway) -> None:
 
 def test_streams_are_created_changed_and_deleted(kafka: ApacheKafka) -> None:
     check_streams(str(kafka.address))
+
+
+def test_a_lower_retention_names_the_unread_events(kafka: ApacheKafka) -> None:
+    check_unread_events(str(kafka.address))
 
 
 def test_groups_are_described_reset_and_deleted(kafka: ApacheKafka) -> None:

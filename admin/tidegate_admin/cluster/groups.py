@@ -142,7 +142,7 @@ async def plan(
         UnreachableError: a partition has no leader.
         ConfigError: the target is an offset that a partition does not hold.
     """
-    at_time = await _offsets_since(partitions, target, core, login) if isinstance(target, datetime) else {}
+    at_time = await offsets_since(partitions, target, core, login) if isinstance(target, datetime) else {}
     starts, ends, jumps = await read_spans(admin, partitions)
     old = {StreamPartition(one.stream, one.partition): one.committed_offset for one in group.positions}
     moves = []
@@ -166,7 +166,7 @@ async def plan(
     return moves
 
 
-async def _offsets_since(
+async def offsets_since(
     partitions: Sequence[StreamPartition], time: datetime, core: str, login: Login
 ) -> dict[StreamPartition, int]:
     """Search as the SDK does for a consumer's `start`, which a device with a wrong clock does not mislead."""

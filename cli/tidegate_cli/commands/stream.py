@@ -65,7 +65,7 @@ Examples:
   tidegate stream alter events --set segment.ms=1h --unset retention.bytes
 
 Change a stream's settings, or add partitions. The command asks first if the change may delete events or can't be
-undone.
+undone. Before it lowers a retention, it says how many unread events of each sink and group that deletes.
 """
 
 FIX_HELP = """\b
@@ -248,6 +248,7 @@ def _alter(
 
     _check_names(name)
     from tidegate_admin.cluster import streams
+    from tidegate_admin.cluster.unread_events import describe_unread
 
     changes = stream_changes.settings_from(retention, retention_size, assignments or (), unset or ())
     if not changes and partitions is None:
@@ -255,7 +256,12 @@ def _alter(
     stream_changes.check_not_internal(name, force=force)
     alteration = ask_core(core, login, lambda admin: streams.plan_alteration(admin, name, partitions, changes))
     if alteration.risks:
-        confirm(alteration.risks, f"Change stream {name} on {cluster_name(core, login)}?", yes=yes)
+        unread = partial(describe_unread, name=name, changes=changes, core=core, login=login.resolve())
+        confirm(
+            [*alteration.risks, *ask_core(core, login, unread)],
+            f"Change stream {name} on {cluster_name(core, login)}?",
+            yes=yes,
+        )
     after = ask_core(core, login, alter)
     say(f"stream {name} is changed")
     _show(after, as_json=as_json)

@@ -5,11 +5,12 @@ import time
 from contextlib import closing
 from datetime import UTC, datetime
 
-from confluent_kafka import Consumer
+from confluent_kafka import Consumer, TopicPartition
 
 from tests.cli.commands.tidegate import in_process
 from tests.sdk.streams import Core
 from tests.support.processes import wait_until
+from tidegate.sink_report import SinkReport
 
 DAY_MS = 86_400_000
 
@@ -119,3 +120,36 @@ def check_groups(core: str):
     assert operator.json("group delete boards --yes") == {"deleted": ["boards"]}
     assert "boards" not in run("group list").stdout
     run("stream delete pumps --yes")
+
+
+def check_unread_events(core: str):
+    run, now_ms = Operator(core).run, int(time.time() * 1000)
+    run("stream create dryers --partitions 2 --retention 90d")
+    # Each partition gets 1 event from a clock that is years ahead, 10 that are 10 days old, and 5 from an hour ago.
+    for count, time_ms in ((2, now_ms + 9_000 * DAY_MS), (20, now_ms - 10 * DAY_MS), (10, now_ms - 3_600_000)):
+        Core(core).produce("dryers", count, partitions=2, time_ms=time_ms)
+    wait_until(lambda: in_process("group", "describe", "done", "--core", core).exit_code == 4, 60, "a coordinator")
+    run("group reset done --stream dryers --to end --yes")
+    assert "No sink or group has unread events" in run("stream alter dryers --retention 1d", 2).stderr
+
+    run("group reset nearly --stream dryers --to 13 --yes")
+    with closing(Consumer({"bootstrap.servers": core, "group.id": "archive"})) as sink:
+        report = SinkReport(sink="parquet", time_ms=now_ms).encode()
+        sink.commit(offsets=[TopicPartition("dryers", 0, 4, report)], asynchronous=False)  # and none in partition 1
+    for change, outcome in {
+        "--unset retention.ms": "deletes 18",
+        "--set retention.ms=1s": "deletes 28",
+        "--retention-size 1B": "deletes 28",
+        "--set cleanup.policy=compact": "may delete up to 28",
+    }.items():
+        assert f"This {outcome} unread events of the parquet sink" in run(f"stream alter dryers {change}", 2).stderr
+    assert "unread" not in run("stream alter dryers --retention 100d").stderr
+
+    done = run("stream alter dryers --retention 1d --yes --json")
+    first = done.stderr.partition("is changed")[0]
+    assert "This deletes 18 unread events of the parquet sink (group archive), which lags by 28." in first
+    assert "This deletes no unread event of group nearly now, but it lags by 6 events." in first
+    assert "group done" not in first
+    assert json.loads(done.stdout)["retention_ms"] == DAY_MS
+    run("group delete done nearly archive --yes")
+    run("stream delete dryers --yes")

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from tests.cli.commands.stream_checks import Operator, check_groups, check_streams
+from tests.cli.commands.stream_checks import Operator, check_groups, check_streams, check_unread_events
 from tests.cli.commands.tidegate import in_process
 from tests.support.machine_disk import is_machine_disk_nearly_full
 from tidegate_wire.uplink.bridge_report import BridgeReport
@@ -19,6 +19,10 @@ pytestmark = pytest.mark.slow
 
 def test_streams_are_created_changed_and_deleted(core):
     check_streams(core.address)
+
+
+def test_a_lower_retention_names_the_unread_events(core):
+    check_unread_events(core.address)
 
 
 def test_groups_are_described_reset_and_deleted(core):
