@@ -301,6 +301,7 @@ def test_a_full_disk_is_reported_until_it_has_room(tmp_path):
     with small_disk(tmp_path, 128 * 2**20) as disk, push_monitor() as monitor, ExitStack() as stack:
         rig = Rig(tmp_path, stack)
         rig.gateway.wiring.data_dirs["core"] = disk.path / "core"
+        rig.gateway.wiring.options["core"] = ["--disk-reserve-bytes", "0"]  # as when the reserve is used up
         rig.gateway.start("core", "bridge", "edge")
         rig.configure(f'heartbeat_url = "{monitor.url}"\nheartbeat_interval = "1s"\n{WARM}')
         (service := rig.start("only")).wait_ready()
@@ -313,6 +314,21 @@ def test_a_full_disk_is_reported_until_it_has_room(tmp_path):
         disk.make_room()
         rig.wait_for(id=notice["id"], state="cleared")
         wait_until(lambda: monitor.paths, 60, "the heartbeats resume")
+
+
+@pytest.mark.long
+def test_a_full_disk_raises_an_alarm_from_the_reserve(tmp_path):
+    with small_disk(tmp_path, 128 * 2**20) as disk, ExitStack() as stack:
+        rig = Rig(tmp_path, stack)
+        rig.gateway.wiring.data_dirs["core"] = disk.path / "core"
+        rig.gateway.start("core", "bridge", "edge")
+        rig.configure(WARM)
+        rig.start("only").wait_ready()
+        disk.fill()
+        notice = rig.wait_for(field="node:1 disk full")
+        assert "--retention" in notice["hint"]
+        disk.make_room()
+        rig.wait_for(id=notice["id"], state="cleared")
 
 
 @pytest.mark.long
