@@ -14,7 +14,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import AsyncExitStack
-from time import time_ns
+from datetime import datetime
+from time import monotonic, time_ns
 from typing import Final
 
 import structlog
@@ -27,6 +28,7 @@ from tidegate_runtime.failures import detached
 from tidegate_sinks.postgres.database import Connection, Database, fetch, transaction
 from tidegate_sinks.postgres.losses.core_losses import recreated_streams, store_unknown_periods
 from tidegate_sinks.postgres.losses.gaps import LossCopier
+from tidegate_sinks.postgres.losses.pacing import Pacing, StoredTime
 from tidegate_sinks.postgres.settings import PostgresSettings
 from tidegate_sinks.postgres.tables.marker import Marker
 from tidegate_sinks.postgres.tables.schema import Schema
@@ -38,22 +40,36 @@ _RUNNER_NOTICES_MS: Final = 60_000
 """The runner notices a recreated stream well within this time, and then the tracker is replaced."""
 
 _READ_OFFSETS: Final = "SELECT stream, cluster_id, stream_id, partition, next_offset FROM {offsets}"
+_READ_TIMES: Final = """
+    SELECT edge, date_part('epoch', min(complete_up_to)), coalesce(max(receive_time) >= min(complete_up_to), false)
+    FROM (
+        SELECT edge, complete_up_to, NULL AS receive_time FROM {progress} WHERE stream = ANY($1::text[])
+        UNION ALL SELECT edge, NULL, receive_time FROM {seen}
+    ) AS times GROUP BY 1 HAVING count(complete_up_to) = cardinality($1)
+"""
+# ON CONFLICT DO UPDATE locks even a row that it leaves unchanged, and each lock goes into the write-ahead log.
+# So the statements below first leave out the unchanged rows.
 _STORE_TIMES: Final = """
     INSERT INTO {complete} AS old (edge, complete_up_to, streams)
-    SELECT *, $3::text[] FROM unnest($1::text[], $2::timestamptz[]) ORDER BY 1
+    SELECT *, $3::text[] FROM unnest($1::text[], $2::timestamptz[]) AS given (edge, time)
+    WHERE time > ALL (SELECT complete_up_to FROM {complete} WHERE edge = given.edge AND streams = $3) ORDER BY 1
     ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to
     WHERE excluded.complete_up_to > old.complete_up_to
 """
 _LOCK: Final = "SELECT pg_advisory_xact_lock(hashtext('tidegate sink: complete'), hashtext({events_name}))"
 # A sink of an earlier version writes only the table `complete`, with one row for each set of streams.
 _STORE_PROGRESS: Final = """
-    INSERT INTO {progress} AS old (edge, stream, complete_up_to)
-    SELECT edge, stream, max(time) FROM (
-        SELECT * FROM unnest($1::text[], $2::timestamptz[]) AS given (edge, time), unnest($3::text[]) AS stream
-        UNION ALL SELECT edge, complete_up_to, unnest(streams) FROM {complete}
-    ) AS claims GROUP BY 1, 2
-    ON CONFLICT (edge, stream) DO UPDATE SET complete_up_to = excluded.complete_up_to
-    WHERE excluded.complete_up_to > old.complete_up_to
+    WITH changed AS (
+        SELECT edge, stream, max(time) AS time FROM (
+            SELECT *, false AS is_stored
+            FROM unnest($1::text[], $2::timestamptz[]) AS given (edge, time), unnest($3::text[]) AS stream
+            UNION ALL SELECT edge, complete_up_to, unnest(streams), false FROM {complete}
+            UNION ALL SELECT edge, complete_up_to, stream, true FROM {progress}
+        ) AS claims GROUP BY 1, 2 HAVING max(time) IS DISTINCT FROM max(time) FILTER (WHERE is_stored)
+    ), updated AS (
+        UPDATE {progress} AS p SET complete_up_to = time FROM changed AS c WHERE (p.edge, p.stream) = (c.edge, c.stream)
+    )
+    INSERT INTO {progress} (edge, stream, complete_up_to) SELECT * FROM changed ON CONFLICT DO NOTHING
 """
 # A deleted stream holds up nothing, but it may have had events after its last complete time.
 _STORE_DELETED: Final = """
@@ -66,14 +82,18 @@ _STORE_DELETED: Final = """
 # An edge has one row, which holds for all streams that any sink writes to the table.
 _COMBINE: Final = """
     WITH copied AS (SELECT array_agg(DISTINCT stream ORDER BY stream) AS streams FROM {offsets}),
-    superseded AS (DELETE FROM {complete} WHERE streams <> (SELECT streams FROM copied))
-    INSERT INTO {complete} AS old (edge, streams, complete_up_to, has_gaps)
-    SELECT edge, streams, min(complete_up_to),
-        (SELECT true FROM {losses} WHERE edge = p.edge AND source IS DISTINCT FROM 'settled' LIMIT 1) IS NOT NULL
-        OR EXISTS (SELECT FROM {losses} WHERE edge IS NULL) OR edge IN (SELECT DISTINCT edge FROM {rejected})
-    FROM {progress} AS p JOIN copied ON stream = ANY(streams) GROUP BY 1, 2 HAVING count(*) = cardinality(streams)
-    ON CONFLICT (edge, streams) DO UPDATE SET complete_up_to = excluded.complete_up_to, has_gaps = excluded.has_gaps
-    WHERE (excluded.complete_up_to, excluded.has_gaps) IS DISTINCT FROM (old.complete_up_to, old.has_gaps)
+    superseded AS (DELETE FROM {complete} WHERE streams <> (SELECT streams FROM copied)),
+    changed (edge, streams, time, has_gaps) AS (
+        SELECT edge, streams, min(complete_up_to),
+            (SELECT true FROM {losses} WHERE edge = p.edge AND source IS DISTINCT FROM 'settled' LIMIT 1) IS NOT NULL
+            OR EXISTS (SELECT FROM {losses} WHERE edge IS NULL) OR edge IN (SELECT DISTINCT edge FROM {rejected})
+        FROM {progress} AS p JOIN copied ON stream = ANY(streams) GROUP BY 1, 2 HAVING count(*) = cardinality(streams)
+        EXCEPT SELECT edge, streams, complete_up_to, has_gaps FROM {complete}
+    ), updated AS (
+        UPDATE {complete} AS old SET complete_up_to = c.time, has_gaps = c.has_gaps
+        FROM changed AS c WHERE (old.edge, old.streams) = (c.edge, c.streams)
+    )
+    INSERT INTO {complete} (edge, streams, complete_up_to, has_gaps) SELECT * FROM changed ON CONFLICT DO NOTHING
 """
 
 _log = structlog.get_logger()
@@ -98,6 +118,7 @@ class CompleteTable:
         self._schema = Schema(settings.table)
         self._tracker: CompletenessTracker | None = None
         self._losses: LossCopier
+        self._pacing = Pacing()
         self._restarts = 0
         self._tracked: dict[str, Source] = {}
         self._stack = AsyncExitStack()
@@ -173,7 +194,7 @@ class CompleteTable:
             # Tables without gaps can't record an unknown period.
             held = set() if is_current else {one.edge for one in tracker.unknown_periods()}
             known = {edge: time for edge, time in times.items() if time and "\0" not in edge and edge not in held}
-            parameters = [list(known), list(known.values()), sorted({*self._streams, *deleted})]
+            streams = sorted({*self._streams, *deleted})
             if is_current:
                 await self._losses.copy(connection, offsets)
             async with transaction(connection):  # through a pooler, this may be another server since a failover
@@ -182,14 +203,21 @@ class CompleteTable:
                 if any(current.get(partition, 0) < offset for partition, offset in offsets.items()):
                     return
                 if not is_current:
-                    await connection.execute(statement(_STORE_TIMES), parameters)
+                    await connection.execute(statement(_STORE_TIMES), [list(known), list(known.values()), streams])
                 elif not await Marker(self._schema).is_lost(connection):
                     if deleted:
                         await connection.execute(statement(_STORE_DELETED), [sorted(deleted)])
                     await store_unknown_periods(connection, self._schema, tracker, times.keys(), self._streams)
-                    await connection.execute(statement(_STORE_PROGRESS), parameters)
-                    await connection.execute(statement(_COMBINE))
+                    await self._store_progress(connection, known, streams)
         self._logged_reason = ""
+
+    async def _store_progress(self, connection: Connection, times: Mapping[str, datetime], streams: list[str]) -> None:
+        statement = self._schema.statement
+        if not self._settings.until_end:  # a sink that is about to exit can't store a time later
+            rows = await fetch(connection, statement(_READ_TIMES), streams)
+            times = self._pacing.due(times, {edge: StoredTime(*stored) for edge, *stored in rows}, monotonic())
+        await connection.execute(statement(_STORE_PROGRESS), [list(times), list(times.values()), streams])
+        await connection.execute(statement(_COMBINE))
 
     async def _read_offsets(self, connection: Connection, sources: Mapping[str, Source]) -> dict[StreamPartition, int]:
         cursor = await connection.execute(self._schema.statement(_READ_OFFSETS))
