@@ -262,6 +262,8 @@ SUMMARY_UPGRADE: Final = [
     "\nSELECT pg_advisory_xact_lock(hashtext('tidegate sink: series'), hashtext({events_name}))",
     "\nALTER TABLE {series} ADD COLUMN IF NOT EXISTS is_parallel boolean NOT NULL DEFAULT false",
     "\nDO {index_sensors}",
+    # All these rows change each hour. If a page has room for their next versions, no index entry is written.
+    "\nALTER TABLE {complete} SET (fillfactor = 45);\nALTER TABLE {progress} SET (fillfactor = 45)",
     # The function runs with its owner's rights, so the role of an earlier sink needs none on the new table.
     """
 SELECT set_config('search_path', current_setting('search_path') || ', pg_temp', true);
