@@ -1,58 +1,22 @@
 """Runs the queries of the Grafana dashboard for readings on PostgreSQL, expanded as Grafana expands them."""
 
 import json
-import re
 from dataclasses import replace
 from itertools import starmap
 
 import pytest
 
+from tests.sinks.dashboard import HOURLY, MIDNIGHT_S, ask, choose
 from tests.sinks.postgres_rig import keep_up, opened
 from tests.sinks.readings import Feed, Reading, add_gap, event_of
 from tests.sinks.rig import NAMES, batch_of, event
 from tests.support.postgres import query
-from tidegate_admin.machine.installation import shipped
 from tidegate_wire.sparkplug.codec import encode
 from tidegate_wire.sparkplug.message import Context, Metric
 
 pytestmark = pytest.mark.peer("postgres")
 
-BOARD = json.loads((shipped("grafana") / "readings.json").read_text(encoding="utf-8"))
-QUERIES = {
-    **{variable["name"]: variable["query"] for variable in BOARD["templating"]["list"]},
-    **{panel["title"]: panel["targets"][0]["rawSql"] for panel in BOARD["panels"]},
-    **{annotation["name"]: annotation["target"]["rawSql"] for annotation in BOARD["annotations"]["list"]},
-}
-FROM, TO = "'2023-11-14T22:05:00Z'", "'2023-11-15T06:00:00Z'"
 START_MS = 1_700_000_040_000  # 22:14
-MIDNIGHT_S = 1_700_006_400
-SILENCE = next(one["current"]["value"] for one in BOARD["templating"]["list"] if one["name"] == "silence")
-HOURLY = "Hourly minimum, mean and maximum"
-MACROS = {
-    "${table:raw}": QUERIES["table"],
-    "$__interval_ms": "60000",
-    "$__timeFrom()": FROM,
-    "$__timeTo()": TO,
-}
-
-
-def ask(dsn, name, **chosen):
-    chosen = {"silence": [SILENCE]} | chosen
-
-    def sql_string(match):
-        return ",".join("'{}'".format(one.replace("'", "''").replace('"', '\\"')) for one in chosen[match[1]])
-
-    text = re.sub("|".join(map(re.escape, MACROS)), lambda match: MACROS[match[0]], QUERIES[name])
-    text = re.sub(r"\$\{(\w+):sqlstring\}", sql_string, text)
-    assert "$" not in text
-    return query(dsn, text)
-
-
-def choose(dsn, device):
-    """Select the site, the device and all of its sensors from the dashboard's lists."""
-    chosen = {"site": [dict(ask(dsn, "site"))["plant-7"]]}
-    chosen["device"] = [dict(ask(dsn, "device", **chosen))[device]]
-    return chosen | {"sensor": [value for _, value in ask(dsn, "sensor", **chosen)]}
 
 
 async def test_a_chosen_sensor_shows_its_own_values_whatever_its_name(dsn):
