@@ -24,6 +24,7 @@ from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.kafka import copy_properties
 from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.sink_retention import offer_retention
 from tidegate_admin.notices import Notice
 from tidegate_admin.readers.properties import companion_paths
 from tidegate_admin.readers.registry import ReaderRegistry
@@ -47,10 +48,14 @@ _LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
 def install_sink(sink: Installation, given: Mapping[str, str]) -> list[Notice]:
     """As `install_reader`. A sink that has no settings on this machine yet copies all streams."""
-    if sink.config.exists() or "stream" in given:
-        return install_reader(sink, given)
-    note = Notice("note", "the sink copies all streams, also later ones; --set stream=NAME limits it")
-    return [note, *install_reader(sink, {**given, "stream": _ALL_STREAMS})]
+    notices = []
+    if not sink.config.exists() and "stream" not in given:
+        notices.append(Notice("note", "the sink copies all streams, also later ones; --set stream=NAME limits it"))
+        given = {**given, "stream": _ALL_STREAMS}
+    notices += install_reader(sink, given)
+    if sink.component == "sink-postgres":
+        notices += offer_retention(sink, given)
+    return notices
 
 
 def install_reader(service: Installation, given: Mapping[str, str], replacement: str | None = None) -> list[Notice]:
