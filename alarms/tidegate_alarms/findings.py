@@ -13,7 +13,7 @@ from tidegate_admin.machine.backup.report import backup_alerts
 from tidegate_admin.state.alarm_causes import SERVICE_STUCK
 from tidegate_admin.state.alerts import all_findings
 from tidegate_admin.state.disks.findings import doubtful_disks
-from tidegate_admin.state.full_disks import are_reports_refused
+from tidegate_admin.state.disks.full import are_reports_refused
 from tidegate_admin.state.model import Alert, Health, LinkState, Snapshot
 from tidegate_admin.state.once import take_snapshot
 from tidegate_alarms.cluster import Cluster, wall_ms

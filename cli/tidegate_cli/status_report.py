@@ -10,7 +10,7 @@ from tidegate.site_state import SiteState
 from tidegate_admin.cluster.stream_changes import is_internal
 from tidegate_admin.machine.backup.report import BackupReport
 from tidegate_admin.state.desired_causes import under_way
-from tidegate_admin.state.full_disks import are_reports_refused
+from tidegate_admin.state.disks.full import are_reports_refused
 from tidegate_admin.state.model import EdgeView, Health, RepairView, Snapshot, Source, StreamView, worst_edges
 from tidegate_admin.state.resends import missing_text, progress_text
 from tidegate_admin.state.upgrades import upgrade_progress

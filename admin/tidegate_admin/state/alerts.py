@@ -10,8 +10,8 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from tidegate_admin.state.causes import FINDERS, has_no_bridge, integrity, of_edge
+from tidegate_admin.state.disks.full import DISK_FULL, are_reports_refused, full_disks
 from tidegate_admin.state.finding import Finding
-from tidegate_admin.state.full_disks import DISK_FULL, are_reports_refused, full_disks
 from tidegate_admin.state.model import Alert, EdgeView, Health, LinkState, Snapshot, worst_edges
 from tidegate_admin.units import count
 from tidegate_runtime import causes

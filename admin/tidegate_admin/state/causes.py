@@ -16,8 +16,8 @@ from tidegate_admin.ca.revocations import REVOCATION_MS
 from tidegate_admin.state.alarm_causes import alarm_service
 from tidegate_admin.state.desired_causes import differing_sites, unpublished_accounts
 from tidegate_admin.state.disks.findings import filling_disks, paused_sinks
+from tidegate_admin.state.disks.full import are_reports_refused
 from tidegate_admin.state.finding import Finding, some
-from tidegate_admin.state.full_disks import are_reports_refused
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
 from tidegate_admin.state.resend_causes import core_losses, open_checks
 from tidegate_admin.state.sink_causes import left_out_streams, possible_sinks, sink_notices, sink_service

@@ -20,7 +20,7 @@ from tidegate.watches import write_watch
 from tidegate.watermarks.partition_ends import RESTORES_PARTITION, restores_in
 from tidegate_admin.desired.store import ProgressReader
 from tidegate_admin.state.disks.backups import read_backups
-from tidegate_admin.state.full_disks import read_disk_state
+from tidegate_admin.state.disks.full import read_disk_state
 from tidegate_admin.state.model import Difference, LinkState, Source
 from tidegate_admin.state.retention import expiring_offsets
 from tidegate_admin.state.sink_causes import sink_kind

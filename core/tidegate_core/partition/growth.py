@@ -13,6 +13,7 @@ from typing import Final
 
 from tidegate_core.log.log import Log
 from tidegate_core.partition.log_manager import LogManager
+from tidegate_core.partition.room import FREE_SHARE_MAX
 from tidegate_runtime.disks.rates import WINDOWS, SustainedRates
 from tidegate_runtime.disks.room import disk_of
 from tidegate_runtime.disks.usage import NodeUsage, StreamUsage
@@ -20,7 +21,6 @@ from tidegate_runtime.files import replace_file
 from tidegate_runtime.tasks import spawn
 
 FILE_NAME: Final = "growth.json"
-FREE_SHARE_MAX: Final = 1 / 32
 _SAVE_EVERY: Final = 30
 """In samples. A crash loses up to five minutes of the history."""
 _STREAMS_MAX: Final = 100

@@ -50,7 +50,6 @@ from tidegate_core.partition.partition import Partition
 from tidegate_core.partition.retired_producers import RetiredProducers
 from tidegate_core.partition.room import Room
 from tidegate_core.partition.storage import Storage
-from tidegate_runtime.failures import detached
 from tidegate_core.partition.upkeep import (
     apply_retention,
     compact_partition,
@@ -58,6 +57,7 @@ from tidegate_core.partition.upkeep import (
     keep_in_bounds,
     repair_partition,
 )
+from tidegate_runtime.failures import detached
 from tidegate_runtime.observability.metric import Distribution
 from tidegate_runtime.tasks import cancel_and_wait, spawn
 from tidegate_wire.identifiers import NodeId

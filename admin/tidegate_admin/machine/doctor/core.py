@@ -32,7 +32,7 @@ from tidegate_admin.machine.doctor.findings import (
 )
 from tidegate_admin.machine.doctor.kafka_settings import KafkaSettings, judge_settings, measure_settings, some
 from tidegate_admin.readers.exclusions import REPAIR_HINT, excess_rights
-from tidegate_admin.state.full_disks import read_disk_state
+from tidegate_admin.state.disks.full import read_disk_state
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.rights import DESCRIBE_CLUSTER, Right, grant_hint, principal
 from tidegate_runtime.kafka_client.topic_settings import PRODUCER_EXPIRATION, expiration_problem, number
