@@ -10,6 +10,7 @@ These modules do no I/O:
     rates.py hops.py        compute rates and the sums of the overview
     causes.py alerts.py     list what needs attention, each with the command that helps
     edge_problems.py        words the causes in one edge's status report
+    disks/                  forecasts when a disk is full, and reports one that is
     tracker.py              combines all of it into a snapshot
 
 These modules talk to the cluster:
