@@ -59,6 +59,8 @@ class Machine:
 
     def __init__(self, name: str, directory: Path, namespace: str, hosts: str) -> None:
         self.name = name
+        self.disk_bytes = _DISK_BYTES
+        """The size of the disk that the first boot creates."""
         self._directory = directory
         self._namespace = namespace
         self._nspawn: subprocess.Popen[bytes] | None = None
@@ -78,7 +80,7 @@ class Machine:
         assert not self.is_on
         disk = self._directory / "disk.img"
         if not disk.exists():
-            run("mkfs.ext4", "-q", "-E", "lazy_journal_init=1", disk, f"{_DISK_BYTES // 1024}k")
+            run("mkfs.ext4", "-q", "-E", "lazy_journal_init=1", disk, f"{self.disk_bytes // 1024}k")
         for group in self._cgroups():
             group.mkdir()
         environment = {

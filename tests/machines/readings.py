@@ -77,7 +77,7 @@ def start_database(machine: Machine) -> None:
         -c "CREATE DATABASE sensors OWNER tidegate ENCODING UTF8 TEMPLATE template0" """)
 
 
-def assert_table_is_complete(lab: Lab, pump: Pump, table: str = "readings") -> None:
+def assert_table_is_complete(lab: Lab, pump: Pump, table: str = "readings", *, on: str = "db") -> None:
     """Assert that the table has each acknowledged reading once, and that new ones arrive."""
     pump.wait_for_more()
     acknowledged = dict(pump.acknowledged)
@@ -87,7 +87,7 @@ def assert_table_is_complete(lab: Lab, pump: Pump, table: str = "readings") -> N
     while max(acknowledged) not in rows:
         assert time.monotonic() < deadline, "\n".join(one.journal() for one in lab.machines.values() if one.is_on)
         time.sleep(1)
-        done = lab["db"].attempt(f'cd /; sudo -u postgres psql -At sensors -c "{query}"')
+        done = lab[on].attempt(f'cd /; sudo -u postgres psql -At sensors -c "{query}"')
         rows = Counter(map(int, done.stdout.split() if done.returncode == 0 else ()))
     assert [number for number, count in rows.items() if count > 1] == []
     assert sorted(acknowledged.keys() - rows.keys()) == []
