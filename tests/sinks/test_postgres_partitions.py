@@ -247,6 +247,12 @@ async def test_tables_of_0_4_0_are_converted_in_place_with_all_that_their_user_h
         ("CREATE FUNCTION mine() RETURNS SETOF readings LANGUAGE sql AS 'TABLE readings'", "function mine()"),
         ("CREATE TABLE notes (t timestamptz, i text, FOREIGN KEY (t, i) REFERENCES readings)", "foreign key"),
         ("CREATE PUBLICATION mine FOR TABLE readings", "logical replication"),
+        (
+            """CREATE FUNCTION fix() RETURNS trigger LANGUAGE plpgsql
+            AS 'BEGIN NEW.event_time := now(); RETURN new; END';
+            CREATE TRIGGER fix BEFORE INSERT ON readings FOR EACH ROW EXECUTE FUNCTION fix()""",
+            "sets event_time",
+        ),
     ],
 )
 @pytest.mark.parametrize("steps_before", [0, 2])
@@ -274,10 +280,12 @@ async def test_a_conversion_survives_a_crash_and_its_long_step_blocks_nobody(pos
             assert row_count(dsn) == 3
         postgres.kill()
     postgres.start()
-    with pytest.raises(TargetUnavailableError, match="has to wait"):
+    with pytest.raises(TargetUnavailableError, match="has to wait") as waiting:
         await store(dsn, events)
-    await tend(dsn)
+    for _ in range(2):
+        query(dsn, str(waiting.value).partition("run twice: ")[2])
     await store(dsn, events)
+    await tend(dsn)
     assert (query(dsn, KINDS), row_count(dsn), query(dsn, COUNTED)) == ([("pp",)], 4, [(12,)])
 
 
@@ -342,3 +350,14 @@ async def test_a_large_table_with_a_retention_is_converted_only_by_a_role_that_c
     query(dsn, Schema("readings").script(writer="limited", readers=(), deletes_events=True))
     await tend(limited, events_retention_days=10)
     assert (query(dsn, KINDS), row_count(dsn)) == ([("rp",)], 1)
+
+
+async def test_rows_are_deleted_while_a_query_or_a_view_keeps_their_partition(dsn):
+    await store(dsn, history([30, 25, 20, 15, 1]))
+    homes = [name for (name,) in query(dsn, "SELECT tableoid::regclass::text FROM readings ORDER BY event_time")]
+    with long_query(dsn):
+        await keep_up(dsn, events_retention_days=10)
+    assert row_count(dsn) == 1
+    query(dsn, f"CREATE VIEW pinned AS TABLE {homes[0]}")
+    await keep_up(dsn, events_retention_days=10)
+    assert [name for name in homes if query(dsn, "SELECT to_regclass(%s)", name)[0][0]] == [homes[0], homes[-1]]

@@ -309,8 +309,11 @@ async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_hist
     await keep_up(dsn)
     query(dsn, "ANALYZE")
     sensor = "edge = 'plant-7' AND device = 'd' AND topic = 'hub/7' AND field = 'f3'"
-    assert query(dsn, "SELECT relpages > 300 FROM pg_class WHERE relname = 'readings_values'") == [(True,)]
+    assert query(
+        dsn, "SELECT max(relpages) > 300 FROM pg_class WHERE relname ~ '^readings_values' AND relkind = 'r'"
+    ) == [(True,)]
     finding = pages_read(dsn, f"SELECT * FROM readings_series WHERE {sensor}")
+    finding += 3  # one page of each empty partition between the sensor's last value and now
     assert pages_read(dsn, f"SELECT * FROM readings_current WHERE {sensor}") - finding <= 12
     hour = f"FROM readings_hourly WHERE {sensor} AND hour = to_timestamp({START_S})"
     assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 60

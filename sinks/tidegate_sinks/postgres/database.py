@@ -127,7 +127,16 @@ class Database:
                 raise TimedOutError(reason_of(error), hint="check PostgreSQL's load, locks and timeouts") from error
             if isinstance(error, _OUTAGES) or connection.closed:
                 await self.close()
-                raise TargetUnavailableError(reason_of(error), hint="check that PostgreSQL is running") from error
+                is_locked = isinstance(error, errors.LockNotAvailable | errors.DeadlockDetected)
+                hint = (
+                    "look for a long transaction in pg_stat_activity"
+                    if is_locked
+                    else "check that PostgreSQL is running"
+                )
+                raise TargetUnavailableError(reason_of(error), hint=hint) from error
+            if isinstance(error, psycopg.IntegrityError):
+                hint = "correct the stored rows that violate this constraint, or drop it"
+                raise RefusedError(f"PostgreSQL refused a statement: {reason_of(error)}", hint=hint) from error
             raise RefusedError(
                 f"PostgreSQL refused a statement: {reason_of(error)}",
                 hint="check --table and the user's privileges; `tidegate sink postgres schema` prints what it needs",

@@ -129,6 +129,8 @@ class Upkeep:
             elif await self.run_once(summarizes=summarizes):
                 ended_s, summarizes = time.monotonic(), True
                 full_round_s = ended_s + min(max(SLOW_INTERVAL_S, 9 * (ended_s - began_s)), 3600)
+                if self._partitioner.unfinished:  # a writer may be waiting for that
+                    full_round_s = ended_s + 2 * INTERVAL_S
 
     async def run_once(self, *, summarizes: bool = True) -> bool:
         """Do all that is due. Return False if the tables can't be used yet."""

@@ -69,6 +69,8 @@ class Partitioner:
     """Works for one connection, outside any transaction."""
 
     def __init__(self, schema: Schema, settings: PostgresSettings) -> None:
+        self.unfinished: set[str] = set()
+        """The relations whose conversion has begun."""
         self._schema = schema
         self._converts = settings.partition_tables
         self._retention_days = retention_days_of(settings)
@@ -133,7 +135,10 @@ class Partitioner:
                 table = await self._lock_and_read(connection, relation)
                 begins = table.kind == "plain" and self._converts and table.oid not in self._staying_plain
                 if not begins and table.kind != "converting":
+                    self.unfinished.discard(relation)
                     return
+                if not begins:
+                    self.unfinished.add(relation)
                 is_large = table.partitions[0].size_bytes > SMALL_BYTES
                 needs_owner = begins and is_large and self._retention_days[relation] is not None
                 ((obstacle,),) = await fetch(connection, self._schema.statement(_CONVERT), table.oid, needs_owner)

@@ -35,6 +35,10 @@ async def insert_anywhere(
             if error.diag.source_function not in {"ExecBRInsertTriggers", "ExecPartitionCheckEmitError"}:
                 raise
             return None
+        except errors.InsufficientPrivilege:
+            if table == schema.quoted("events"):
+                raise
+            return None  # row-level security closes the partitions themselves
         return await cursor.fetchall() if cursor.description else []
 
     tables = [schema.quoted("events")]
@@ -48,8 +52,6 @@ async def insert_anywhere(
                 returned += stored
                 break
         else:
-            raise errors.CheckViolation(
-                "the triggers give the row times that belong in different partitions, or in none"
-            )
+            raise errors.CheckViolation("a trigger moves the row to another partition, which does not accept it")
         tables.sort(key=table.__ne__)  # the next row most likely goes there too
     return returned

@@ -7,11 +7,12 @@ the deletes.
 
 from __future__ import annotations
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-import psycopg
 import structlog
+from psycopg import errors
 
 from tidegate_sinks.postgres.database import Connection, fetch, transaction
 from tidegate_sinks.postgres.partitions.catalog import DAY_S, Table, read_table
@@ -39,8 +40,9 @@ _KEEPS_MUCH: Final = f"""
     ) AS kept WHERE bytes > $4::bigint LIMIT 1
 """
 _IS_KEPT: Final = {"events": IS_NOT_DUE, "values": f"{IS_NOT_DUE} OR {IS_NOT_SUMMARIZED}"}
+_ATTEMPTS: Final = 3
 _OVERDUE_DAYS: Final = 0.25
-"""If a partition can't be dropped for this long, such as during a dump, its rows are deleted."""
+"""If a dump or a query keeps a partition from being dropped, its rows are deleted once it is this much overdue."""
 
 _log = structlog.get_logger()
 
@@ -52,31 +54,43 @@ class Expiry:
         self._schema = schema
         self._relation = relation
         self._retention_days = retention_days
-        self._locked_since_day: float | None = None
+        self._is_locked = False
+        self._logged_reason: str | None = None
 
     async def drop_partitions(self, connection: Connection) -> None:
         """Drop the partitions that have expired, the oldest first."""
         table, drops_rows = await self._read(connection)
         if self._schema.version < 5:
             return
-        since_day, self._locked_since_day = self._locked_since_day, None
+        self._is_locked = False
         cutoff_day = table.now_day - self._retention_days
         cutoff = datetime.fromtimestamp(0, UTC) + timedelta(cutoff_day) if drops_rows else None
-        try:
-            for partition in table.partitions:
-                if partition.end_day <= cutoff_day:
-                    await self._drop(connection, partition, cutoff)
-        except (psycopg.errors.LockNotAvailable, psycopg.errors.DeadlockDetected):
-            self._locked_since_day = since_day or table.now_day
-            raise
+        for partition in (one for one in table.partitions if one.end_day <= cutoff_day):
+            try:
+                await self._drop_patiently(connection, partition, cutoff)
+            except errors.DependentObjectsStillExist as error:
+                if (reason := error.diag.message_detail) != self._logged_reason:
+                    self._logged_reason = reason
+                    _log.warning("sink_partition_kept", reason=reason, hint="its expired rows are deleted instead")
+
+    async def _drop_patiently(self, connection: Connection, partition: Partition, cutoff: datetime | None) -> None:
+        for attempts_left in reversed(range(_ATTEMPTS)):
+            try:
+                await self._drop(connection, partition, cutoff)
+            except (errors.LockNotAvailable, errors.DeadlockDetected):
+                if not attempts_left:
+                    self._is_locked = True
+                    raise
+                await asyncio.sleep(1)
+            else:
+                return
 
     async def delete_rows(self, connection: Connection) -> None:
         """Delete the expired rows that will not go with their partition."""
         table, drops_rows = await self._read(connection)
-        if self._locked_since_day and table.now_day < self._locked_since_day + _OVERDUE_DAYS:
-            return
         days = self._retention_days
-        end_day = kept_whole_from(table.partitions if drops_rows else (), table.now_day - days, days)
+        cutoff_day = table.now_day - days - (min(_OVERDUE_DAYS, days / 8) if self._is_locked else 0)
+        end_day = kept_whole_from(table.partitions if drops_rows else (), cutoff_day, days)
         await delete_rows(connection, self._schema, self._relation, timedelta(days), end_day * DAY_S)
 
     async def _read(self, connection: Connection) -> tuple[Table, bool]:

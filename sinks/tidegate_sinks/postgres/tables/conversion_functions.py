@@ -40,6 +40,10 @@ _OBSTACLE: Final = f"""CASE
             SELECT FROM pg_trigger JOIN pg_proc AS p ON p.oid = tgfoid
             WHERE tgrelid = target AND tgtype & 1 = 1 AND prosrc ~* 'tg_(table_name|relname|relid)'
         ) THEN 'a trigger uses its name, and would get the name of a partition'
+        WHEN EXISTS (
+            SELECT FROM pg_trigger JOIN pg_proc AS p ON p.oid = tgfoid WHERE tgrelid = target AND tgtype & 3 = 3
+            AND prosrc ~* 'new[.]"?event_time"?[[:space:]]*:?=|into[[:space:]]+new[.]"?event_time'
+        ) THEN 'a trigger sets event_time, and PostgreSQL does not move such a row to another partition'
         WHEN EXISTS (SELECT FROM pg_attribute WHERE attrelid = target AND attidentity <> '' AND NOT attisdropped)
             THEN 'it has an identity column'
         WHEN plain.relforcerowsecurity THEN 'its row-level security also applies to its owner'
@@ -129,7 +133,8 @@ END"""
 _WAIT: Final = """
 BEGIN
     RAISE lock_not_available USING MESSAGE = format(
-        'a time from %s on has to wait until a sink of Tidegate 0.5.0 or later has partitioned the table', TG_ARGV[0]
+        'a time from %s on has to wait until the table is partitioned. After a downgrade, run twice: SELECT %s(%L)',
+        left(TG_ARGV[0], 10), {convert_name}, TG_ARGV[1]
     );
 END"""
 
@@ -143,6 +148,9 @@ DECLARE
     parent regclass;
     command text;
 BEGIN{CHECK_CALLER}
+    IF plain.relkind <> 'r' THEN
+        RETURN;
+    END IF;
     SELECT oid, substring(relname FROM '{PARTITION_NAME}') INTO later, end_day
     FROM pg_inherits JOIN pg_class ON oid = inhrelid
     WHERE inhparent = target AND is_valid IS NOT NULL AND relname ~ '{PARTITION_NAME}';
@@ -173,7 +181,7 @@ BEGIN{CHECK_CALLER}
                     'ALTER TABLE %s INHERIT %s;'
                     ' ALTER TABLE %2$s ADD CONSTRAINT {FENCE} CHECK (event_time < %L) NO INHERIT NOT VALID;'
                     ' CREATE TRIGGER {FENCE} BEFORE INSERT ON %2$s FOR EACH ROW'
-                    ' WHEN (new.event_time >= %L) EXECUTE FUNCTION %s(%3$L)',
+                    ' WHEN (new.event_time >= %L) EXECUTE FUNCTION %s(%3$L, %2$L)',
                     {{create}}(target, target, end_day, NULL), target, end_day::timestamptz, {{wait_name}}
                 );
             END IF;
