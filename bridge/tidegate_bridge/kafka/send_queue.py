@@ -103,6 +103,10 @@ def tells_of_another_leader(code: ErrorCode) -> bool:
 IN_FLIGHT_MAX: Final = 5
 """Batches of a producer that a Kafka log remembers (ProducerStateEntry.NUM_BATCHES_TO_RETAIN)."""
 
+STORAGE_RETRY_MS: Final = 2_000
+"""A node that is stopping reports a storage error for a moment, and one with a full disk for long. If batches waited
+here for that, the edge would conclude that no bridge answers."""
+
 OUT_OF_ORDER_MS: Final = 3_000
 """How long a batch waits for the one before it to come through another bridge, before the edge is asked to rewind."""
 
@@ -158,6 +162,7 @@ class SendQueue:
         self._in_flight: list[QueuedBatch] = []
         self._returned: list[QueuedBatch] = []
         self._known: dict[tuple[int, int], QueuedBatch] = {}
+        self._storage_failed_ms: int | None = None
         self._failures = 0
         self._hold_until_ms = 0
         self._last_answer: Answer | None = None
@@ -199,7 +204,7 @@ class SendQueue:
         """Report what became of a batch that `take` gave."""
         self._in_flight.remove(entry)
         if answer.verdict is BatchAction.STORED:
-            self._failures = 0
+            self._failures, self._storage_failed_ms = 0, None
             self._finish(entry, answer.offset, None)
         elif answer.verdict is BatchAction.REFUSED:
             self._finish(entry, None, answer.error)
@@ -226,9 +231,7 @@ class SendQueue:
         longest_ms = min(OUT_OF_ORDER_MS, self._retry_ms) if in_order else self._retry_ms
         self._failures += 1
         oldest_ms = min(entry.added_ms for entry in self._waiting)
-        # A disk stays full for long. If the batch waited here, the edge would conclude that no bridge answers.
-        lacks_storage = answer.error is not None and answer.error.code == ErrorCode.kafka_storage_error.name
-        if lacks_storage or now_ms - oldest_ms >= longest_ms:
+        if self._storage_keeps_failing(answer, now_ms) or now_ms - oldest_ms >= longest_ms:
             given_up, self._waiting = self._waiting, []
             self._failures = 0
             for index, entry in enumerate(given_up):
@@ -236,6 +239,14 @@ class SendQueue:
             return
         backoff_ms = RETRY_IN_ORDER_MS if in_order else RETRY_MS
         self._hold_until_ms = now_ms + backoff_ms.jittered(self._failures, self._chance)
+
+    def _storage_keeps_failing(self, answer: Answer, now_ms: int) -> bool:
+        if answer.error is None or answer.error.code != ErrorCode.kafka_storage_error.name:
+            self._storage_failed_ms = None
+            return False
+        if self._storage_failed_ms is None:
+            self._storage_failed_ms = now_ms
+        return now_ms - self._storage_failed_ms >= STORAGE_RETRY_MS
 
     def _finish(self, entry: QueuedBatch, offset: int | None, error: AckError | None) -> None:
         del self._known[entry.key]
