@@ -100,11 +100,17 @@ def flat_reading(number: int) -> dict[str, float]:
     return {"celsius": 20 + number % 97 / 10, "humidity": number % 61, "battery": 3.61, "rssi": -70}
 
 
-def produce(core: Core, stream: str, numbers: range, reading: Callable[[int], dict[str, float]] = flat_reading) -> None:
+def produce(
+    core: Core,
+    stream: str,
+    numbers: range,
+    reading: Callable[[int], dict[str, float]] = flat_reading,
+    period_s: int = 60,
+) -> None:
     producer = core.producer()
     for number in numbers:
-        minute, sensor = divmod(number, SENSORS)
-        device, time_ms = f"sensor-{sensor}", 1000 * (START_S + 60 * minute) + sensor
+        period, sensor = divmod(number, SENSORS)
+        device, time_ms = f"sensor-{sensor}", 1000 * (START_S + period_s * period) + sensor
         headers = {"edge": f"plant-{sensor % SITES}", "topic": f"sensors/{device}"}
         headers |= {"sequence": str(number // SITES + 1), "received": str(time_ms)}
         producer.produce(stream, json.dumps(reading(number)), device, timestamp=time_ms, headers=headers)
@@ -157,8 +163,8 @@ def _copy(dsn: str) -> _Took:
     """The time to copy the rows of the sink's tables, already encoded, into tables with the same indexes."""
     took_s = cpu_s = 0.0
     with psycopg.connect(dsn, autocommit=True) as connection, connection.cursor() as cursor:
-        for table in {table for _, table in tables_of(dsn)}:
-            with cursor.copy(f"COPY (TABLE {table}) TO STDOUT (FORMAT binary)") as copy:
+        for table, _ in tables_of(dsn):
+            with cursor.copy(f"COPY {table} TO STDOUT (FORMAT binary)") as copy:
                 content = b"".join(map(bytes, copy))
             cursor.execute(f"CREATE TABLE bare (LIKE {table} INCLUDING ALL)")
             began_s, began_cpu_s = time.perf_counter(), _cpu_s(connection.info.backend_pid)

@@ -1,6 +1,6 @@
 """The bytes that a message and a reading take in PostgreSQL, for flat JSON with 1, 3 and 20 numbers.
 
-100 sensors each send a message a minute for twelve hours. The sizes are those of the files after a plain VACUUM, less
+100 sensors each send a message every 10 s for two hours. The sizes are those of the files after a plain VACUUM, less
 those of the empty tables. The write-ahead log is not counted. The day is past, so the sink has packed its indexes.
 """
 
@@ -17,7 +17,7 @@ from bench.report import Measurement
 from bench.sink import SENSORS, copy_all, core_and_database, produce, tables_of
 
 FIELD_COUNTS = (1, 3, 20)
-MESSAGES = SENSORS * 12 * 60
+MESSAGES = SENSORS * 2 * 360
 
 
 def run(directory: Path) -> list[Measurement]:
@@ -27,7 +27,7 @@ def run(directory: Path) -> list[Measurement]:
             stream, dsn = core.new_stream(), postgres.new_database()
             copy_all(core, stream, dsn, directory)
             empty = _sizes(dsn)
-            produce(core, stream, range(MESSAGES), partial(_reading, fields))
+            produce(core, stream, range(MESSAGES), partial(_reading, fields), period_s=10)
             copy_all(core, stream, dsn, directory)
             assert (row_count(dsn), row_count(dsn, "readings_values")) == (MESSAGES, fields * MESSAGES)
             sizes = {part: (size - empty[part]) / MESSAGES for part, size in _sizes(dsn).items()}
@@ -43,7 +43,7 @@ def run(directory: Path) -> list[Measurement]:
 
 def _reading(fields: int, number: int) -> dict[str, float]:
     draw = random.Random(number)
-    return {f"probe_{index:02}": round(draw.uniform(0, 100), 2) for index in range(fields)}
+    return {f"probe{index}": round(draw.uniform(0, 100), 2) for index in range(fields)}
 
 
 def _sizes(dsn: str) -> Counter[str]:
