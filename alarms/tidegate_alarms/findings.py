@@ -13,7 +13,7 @@ from tidegate_admin.machine.backup.report import backup_alerts
 from tidegate_admin.state.alarm_causes import SERVICE_STUCK
 from tidegate_admin.state.alerts import all_findings
 from tidegate_admin.state.disks.findings import doubtful_disks
-from tidegate_admin.state.disks.full import are_reports_refused
+from tidegate_admin.state.disks.full import DISK_FULL, are_reports_refused
 from tidegate_admin.state.model import Alert, Health, LinkState, Snapshot
 from tidegate_admin.state.once import take_snapshot
 from tidegate_alarms.cluster import Cluster, wall_ms
@@ -34,6 +34,7 @@ RECONNECT_MS_MAX: Final = 300_000
 _CONFIRM_MS_MAX: Final = 60_000
 STALLED: Final = "progress stalled"
 """The kind of problem of an online site whose alarms can't be judged."""
+_ABOUT_ROOM: Final = (causes.DISK_FILLS.kind, causes.SINK_PAUSED.kind, causes.PAUSE_OUTLASTS_RETENTION.kind, DISK_FULL)
 _EXPLAIN_A_STALL: Final = (
     *(causes.DUPLICATE_ID, causes.HEARS_NO_BRIDGE, causes.DISK_FAILED, causes.BACKLOG, causes.STUCK_BATCH),
     *(causes.RESENDING, causes.CHECK_PENDING, causes.CHECK_UNKNOWN),
@@ -171,7 +172,7 @@ def _problem(alert: Alert, bridges_started_ms: int | None) -> Problem:
         reachable_ms = alert.since_ms
     site = alert.subject.removeprefix("edge:") if alert.subject.startswith("edge:") else ""
     text = f"{alert.text.removesuffix('.')}."
-    key, has_lasted = f"{alert.subject} {kind}", alert.cause is causes.DISK_FILLS
+    key, has_lasted = f"{alert.subject} {kind}", alert.kind in _ABOUT_ROOM
     return Problem(key, text, site, alert.since_ms, hint=alert.hint, reachable_ms=reachable_ms, has_lasted=has_lasted)
 
 

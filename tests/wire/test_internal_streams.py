@@ -13,6 +13,7 @@ NOT_STREAMS = {
     f"tidegate.{name}"
     for name in (
         *("certificates", "damage", "erased", "erases", "group.prefix", "offset.jumps", "restored.ms", "version"),
+        *("disk.state", "disk.usage"),
         *("debug", "json", "sparkplug"),
     )
 }

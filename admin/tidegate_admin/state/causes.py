@@ -15,7 +15,7 @@ from tidegate.alarms import ALARMS_GROUP
 from tidegate_admin.ca.revocations import REVOCATION_MS
 from tidegate_admin.state.alarm_causes import alarm_service
 from tidegate_admin.state.desired_causes import differing_sites, unpublished_accounts
-from tidegate_admin.state.disks.findings import filling_disks, paused_sinks
+from tidegate_admin.state.disks.findings import filling_disks, has_countdown, paused_sinks
 from tidegate_admin.state.disks.full import are_reports_refused
 from tidegate_admin.state.finding import Finding, some
 from tidegate_admin.state.model import EdgeView, GroupView, Health, LossView, Snapshot, Source
@@ -363,7 +363,8 @@ def groups(snapshot: Snapshot) -> Iterator[Finding]:
             continue
         subscribed = {stream for member in group.members for stream, _ in member.partitions}
         lagging = [one for one in group.partitions if one.lag_events and (not subscribed or one.stream in subscribed)]
-        if at_risk := [one for one in lagging if one.expired_events or one.expiring_events]:
+        warns = not has_countdown(snapshot, group)
+        if at_risk := [one for one in lagging if one.expired_events or (warns and one.expiring_events)]:
             stream, expired = at_risk[0].stream, sum(one.expired_events for one in at_risk)
             soon = number_of(sum(one.expiring_events for one in at_risk), "events")
             text = f"Group {name} will soon lose {soon} of stream {stream} to retention."

@@ -10,7 +10,8 @@ from random import Random
 import pytest
 
 from tidegate.sink_report import SinkReport
-from tidegate_admin.state.disks.findings import filling_disks, paused_sinks
+from tidegate_admin.state.disks.findings import doubtful_disks, filling_disks, has_countdown, paused_sinks
+from tidegate_admin.state.disks.full import full_disks
 from tidegate_admin.state.disks.outlook import outlooks
 from tidegate_admin.state.model import (
     BackupsView,
@@ -30,6 +31,7 @@ from tidegate_runtime.disks.room import headroom_bytes
 from tidegate_runtime.disks.usage import BackupUsage, Disk, NodeUsage, SinkUsage, StoreUsage, StreamUsage, usage_in
 from tidegate_sinks.disk_watch import with_growth
 from tidegate_sinks.postgres.partitions.layout import width_days
+from tidegate_wire.kafka.disk_state import DiskState
 
 GB, HOUR_MS = 10**9, 3_600_000
 EVENT_BYTES = {"stream": 60, "events": 420, "values": 320, "hourly": 2}
@@ -191,6 +193,8 @@ def test_a_paused_sink_has_its_time_counted_down_and_catches_up_without_a_notice
     server.paused_since_ms = server.now_ms
     (paused,) = paused_sinks(server.run(12 * HOUR_MS).snapshot())
     assert "Retention deletes its unread events of stream events in 6 days." in paused.text
+    assert "has no room left" in server.notice()
+    assert has_countdown(server.snapshot(), *server.snapshot().groups)
     urgent, _ = paused_sinks(server.run(4 * DAY_MS).snapshot())
     assert "will lose unread events of stream events in 2 days." in urgent.text
     server.paused_since_ms = 0
@@ -230,3 +234,23 @@ def test_one_alarm_is_raised_while_the_days_count_down_over_idle_weekends(seed):
 def test_a_malformed_report_or_history_is_ignored(text):
     assert usage_in(SinkUsage, json.loads(text)) is None
     assert SustainedRates.decode(text.encode()).encode() == SustainedRates().encode()
+
+
+def test_a_load_that_has_just_ended_raises_nothing():
+    server = Server(GB, events_per_s=5000, sql=False).run(180_000, 10_000)
+    assert server.notice()
+    server.events_per_s = 0
+    assert not server.run(10_000, 10_000).notice()
+
+
+def test_a_disk_that_has_stopped_growing_because_it_is_full_is_not_cleared_and_is_sent_at_once():
+    server = Server(GB).run(60_000, 10_000)
+    server.events_per_s = 0
+    assert doubtful_disks(server.run(600_000, 10_000).snapshot()) == set()
+    server.other_bytes = GB
+    snapshot = server.snapshot()
+    assert (server.notice(), doubtful_disks(snapshot)) == ("", {"node:1"})
+    snapshot = replace(snapshot, nodes=(replace(snapshot.nodes[0], disk_state=DiskState.FULL),))
+    found = problems_in(snapshot, [one.as_alert(0) for one in full_disks(snapshot)], ())
+    (alarm,) = Problems(600_000).update(found, [], 1, bool)
+    assert "PostgreSQL takes 4." in alarm.text

@@ -58,8 +58,8 @@ class BackupReport:
             hint = "See `journalctl -u tidegate-backup`, then run `sudo systemctl start tidegate-backup`."
         if self.last.is_paused:
             kind, text = "failed", f"Backups are paused: {self.last.failure}"
-            then = "The timer tries again each night." if self.is_daily else hint
-            hint = f"Delete the oldest backups, or see `tidegate manual operate/disk-space`. {then}"
+            then = "Run `sudo systemctl start tidegate-backup`, or wait for the night." if self.is_daily else hint
+            hint = f"That was at the last attempt. Free some space (`tidegate manual operate/disk-space`). {then}"
         elif self.last.failure:
             kind, text = "failed", f"The last backup failed: {self.last.failure}"
         elif self.has_other_ca:

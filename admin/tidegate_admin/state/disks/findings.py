@@ -6,8 +6,9 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator
 from typing import Final, NamedTuple
 
-from tidegate_admin.state.disks.forecast import DAY_S, STREAMS, Forecast
-from tidegate_admin.state.disks.outlook import OTHER, PARQUET, POSTGRES, outlooks, unread_events
+from tidegate.sink_report import SinkReport
+from tidegate_admin.state.disks.forecast import BACKUPS, DAY_S, STREAMS, Forecast
+from tidegate_admin.state.disks.outlook import OTHER, PARQUET, POSTGRES, outlooks, unread_events, without_room
 from tidegate_admin.state.finding import Finding
 from tidegate_admin.state.model import GroupView, Snapshot
 from tidegate_admin.state.sink_causes import sink_service
@@ -42,9 +43,9 @@ def filling_disks(snapshot: Snapshot) -> Iterator[Finding]:
 
 
 def doubtful_disks(snapshot: Snapshot) -> set[str]:
-    """Return the subjects whose notice should not be cleared yet, because it is near its threshold or unknown."""
+    """Return the subjects whose notice should not be cleared yet, because the disk is unknown, full or a close case."""
     unknown = {f"node:{node.node_id}" for node in snapshot.nodes if node.usage is None}
-    return unknown | {one.subject for one in outlooks(snapshot, _CLEARING_RATE_FACTOR)}
+    return unknown | without_room(snapshot) | {one.subject for one in outlooks(snapshot, _CLEARING_RATE_FACTOR)}
 
 
 def _rough(days: float) -> str:
@@ -69,22 +70,30 @@ def _remedy(forecast: Forecast, kinds: Collection[str]) -> str:
     steps = [_BY_HAND[kind] for kind in kinds if kind in _BY_HAND]
     if not steps and not fits:
         steps.append("No retention fits, so enlarge the disk or send less.")
-    if (backups := plan.backups) and backups != forecast.backups:
+    if (backups := plan.backups) and backups != forecast.backups and (fits or BACKUPS in kinds):
         options[backups.command]["keep"] = f"--keep {backups.keep}"
         logs_bytes = backups.fixed_bytes + sum(one.size_bytes for one in forecast.stores if one.kind == STREAMS)
         if logs_bytes > forecast.room_bytes:
             steps.append("The backup command makes a new backup, so delete the oldest ones before it.")
     commands = " and ".join(f"`{command} {' '.join(given.values())}`" for command, given in options.items())
-    lead = "This retention fits" if fits else "This gains time"
+    lead = "This retention fits" if fits else "This deletes older data, if there is any"
     return " ".join([*steps, f"{lead}: {commands}." if commands else f"See {_PAGE}."])
+
+
+def _pause_report(group: GroupView) -> SinkReport | None:
+    current = group.sink_reports if len(group.members) > 1 else group.sink_reports[: len(group.members)]
+    return next((one for one in current if one.usage and one.usage.paused_since_ms), None)
+
+
+def has_countdown(snapshot: Snapshot, group: GroupView) -> bool:
+    """Whether `paused_sinks` says when retention reaches the group. That is more exact than its events' own times."""
+    return _pause_report(group) is not None and any(_deadlines(snapshot, group, 0))
 
 
 def paused_sinks(snapshot: Snapshot) -> Iterator[Finding]:
     """Report the sinks that wait for room, and how long their events stay in the core."""
     for group in snapshot.groups:
-        current = group.sink_reports if len(group.members) > 1 else group.sink_reports[: len(group.members)]
-        report = next((one for one in current if one.usage and one.usage.paused_since_ms), None)
-        if report is None or (usage := report.usage) is None:
+        if (report := _pause_report(group)) is None or (usage := report.usage) is None:
             continue
         subject, sink = f"group:{group.name}", f"{report.sink} sink of group {group.name}"
         text = f"The {sink} is paused, because its disk has only {size(usage.disk.free_bytes)} free."

@@ -7,7 +7,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from tidegate_admin.state.finding import Finding
-from tidegate_admin.state.model import Snapshot
+from tidegate_admin.state.model import NodeView, Snapshot
+from tidegate_admin.units import size
 from tidegate_runtime import causes
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.kafka.disk_state import DISK_STATE_SETTING, FULL_BELOW_BYTES, FULL_DISK_REMEDY, DiskState
@@ -53,4 +54,15 @@ def full_disks(snapshot: Snapshot) -> Iterator[Finding]:
             if are_reports_refused(snapshot):
                 text += " Status reports can't be stored either, so the state of bridges and sites is not known."
             hint = f"{FULL_DISK_REMEDY[0].upper()}{FULL_DISK_REMEDY[1:]}."
+            if (sql_bytes := _sql_bytes(snapshot, node)) > (node.disk_used_bytes or 0):
+                hint += (
+                    f" PostgreSQL takes {size(sql_bytes)} there; see `tidegate manual data/postgres#delete-old-data`."
+                )
             yield Finding(causes.DISK_NEARLY_FULL, f"node:{node.node_id}", text, hint, word=DISK_FULL)
+
+
+def _sql_bytes(snapshot: Snapshot, node: NodeView) -> int:
+    """The size of the sinks' tables on a node's disk."""
+    usages = (one.usage for group in snapshot.groups for one in group.sink_reports[:1] if one.sink == "postgres")
+    beside = (usage for usage in usages if usage and node.usage and usage.disk.key == node.usage.disk.key)
+    return sum(store.size_bytes for usage in beside for store in usage.stores if store.name != "wal")

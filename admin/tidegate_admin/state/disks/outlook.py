@@ -66,6 +66,8 @@ def outlooks(snapshot: Snapshot, rate_factor: float = 1.0) -> Iterator[Outlook]:
     for shared in _disks(snapshot):
         found: Outlook | None = None
         for window, load in reversed(list(zip(windows, loads, strict=True))):
+            if window.span_ms <= _FIRST_FORECAST_MS and load.has_ended(loads):
+                continue
             stands_in = windows[-1].span_ms < _ESTABLISHED_MS and window.span_ms >= _FIRST_FORECAST_MS
             horizon_ms = DISK_FORECAST_MS if stands_in else min(DISK_FORECAST_MS, _REACH * window.span_ms)
             forecast = load.forecast(shared)
@@ -81,6 +83,11 @@ def outlooks(snapshot: Snapshot, rate_factor: float = 1.0) -> Iterator[Outlook]:
                     break
         if found:
             yield found
+
+
+def without_room(snapshot: Snapshot) -> set[str]:
+    """Return the subjects of the disks on which something has to wait, so that they grow no more."""
+    return {one.subject for one in _disks(snapshot) if _Load(snapshot, (), 0, 1).forecast(one).room_bytes <= 0}
 
 
 def _disks(snapshot: Snapshot) -> list[_SharedDisk]:
@@ -134,12 +141,19 @@ class _Load:
     def _rate(self, per_day: Sequence[int]) -> float:
         return self._rate_factor * per_day[self._index] if self._index < len(per_day) else 0
 
+    @property
+    def _arrived_per_day(self) -> float:
+        return sum(rate for name, rate in self._events_per_day.items() if not name.startswith(OWN_PREFIXES))
+
+    def has_ended(self, loads: Sequence[_Load]) -> bool:
+        """Return whether the next shorter window has seen little of this load, as after a backlog has drained."""
+        return self._index > 0 and loads[self._index - 1]._arrived_per_day < self._arrived_per_day / 10
+
     def is_backlog(self) -> bool:
         """Return whether the edges' backlogs shrink at about the rate at which events arrive."""
         edges = (one for one in self._snapshot.edges if one.online)
         drained = sum(one.backlog_events * DAY_MS / one.reported_drain_ms for one in edges if one.reported_drain_ms)
-        arrived = sum(rate for name, rate in self._events_per_day.items() if not name.startswith(OWN_PREFIXES))
-        return arrived / 2 < drained * self._rate_factor < arrived * 3
+        return self._arrived_per_day / 2 < drained * self._rate_factor < self._arrived_per_day * 3
 
     def forecast(self, shared: _SharedDisk) -> Forecast:
         """Return a disk's forecast."""
@@ -158,6 +172,8 @@ class _Load:
             if other_per_day > explained_per_day / 10:  # less than that is an error of measurement
                 stores.append(Store(kind=OTHER, bytes_per_day=other_per_day))
         room_bytes = shared.disk.free_bytes - max(floors)
+        if any(usage.paused_since_ms for _, usage in shared.sinks):  # a sink pauses one batch above its floor
+            room_bytes = min(room_bytes, 0)
         return Forecast(room_bytes=room_bytes, stores=tuple(stores), backups=backups, holds_streams=bool(shared.nodes))
 
     def _of_stream(self, stream: StreamUsage) -> Store:
