@@ -361,3 +361,18 @@ async def test_rows_are_deleted_while_a_query_or_a_view_keeps_their_partition(ds
     query(dsn, f"CREATE VIEW pinned AS TABLE {homes[0]}")
     await keep_up(dsn, events_retention_days=10)
     assert [name for name in homes if query(dsn, "SELECT to_regclass(%s)", name)[0][0]] == [homes[0], homes[-1]]
+
+
+@pytest.mark.parametrize(
+    ("action", "kinds"),
+    [
+        ("SELECT 'd', now() INTO new.device, new.event_time", "rp"),
+        ("new := jsonb_populate_record(new, new.json)", "rp"),
+        ("INSERT INTO late VALUES (new.event_time)", "pp"),
+    ],
+)
+async def test_only_a_trigger_that_may_set_the_time_keeps_the_table_plain(dsn, action, kinds):
+    async with opened(dsn):
+        add_trigger(dsn, "new.event_time >= now()", action=action)
+    await tend(dsn)
+    assert query(dsn, KINDS) == [(kinds,)]

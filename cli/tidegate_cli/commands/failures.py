@@ -97,7 +97,7 @@ def failures_reported(*, is_debug: Callable[[], bool]) -> Iterator[None]:
             traceback.print_exception(error, file=sys.stderr)
         say(f"error: {error}")
         if error.errno == errno.ENOSPC:
-            say("hint: `df -h` shows the disk; free a little, such as with `sudo apt clean`, and repeat the command")
+            say("hint: `df -h` shows the disk; free 100 MB, such as with `sudo apt clean`, and repeat the command")
         raise typer.Exit(1) from None
     except (TidegateError, BaseExceptionGroup) as error:
         failure = _first_failure(error)

@@ -42,7 +42,7 @@ _OBSTACLE: Final = f"""CASE
         ) THEN 'a trigger uses its name, and would get the name of a partition'
         WHEN EXISTS (
             SELECT FROM pg_trigger JOIN pg_proc AS p ON p.oid = tgfoid WHERE tgrelid = target AND tgtype & 3 = 3
-            AND prosrc ~* 'new[.]"?event_time"?[[:space:]]*:?=|into[[:space:]]+new[.]"?event_time'
+            AND prosrc ~* '[[:<:]]new([.]"?event_time"?)?[[:space:]]*:?=|into[^;(]+new[.]"?event_time'
         ) THEN 'a trigger sets event_time, and PostgreSQL does not move such a row to another partition'
         WHEN EXISTS (SELECT FROM pg_attribute WHERE attrelid = target AND attidentity <> '' AND NOT attisdropped)
             THEN 'it has an identity column'
