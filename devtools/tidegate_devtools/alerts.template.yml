@@ -332,6 +332,7 @@ groups:
           sum by (group, topic) (changes(tidegate_core_group_committed_offset[15m])) > 0
           unless on (group, topic) tidegate:expiring_records
           unless on (group) tidegate_sink_batch_age_seconds > @{SINK_STUCK_MS:s}
+          unless on (group) tidegate_sink_paused == 1
           unless on () tidegate:core_down
         for: 15m
         annotations:

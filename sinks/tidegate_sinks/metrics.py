@@ -21,7 +21,9 @@ UNREADABLE: Final = counter("tidegate_sink_unreadable_events_total", "Events in 
 EXPIRED: Final = counter("tidegate_sink_expired_events_total", "Events that retention deleted before they were read.")
 WRITE_SECONDS: Final = histogram("tidegate_sink_write_seconds", "The time to write one batch, including retries.")
 TARGET_UP: Final = gauge("tidegate_sink_target_up", "0 while the sink waits for its destination, otherwise 1.")
-PAUSED: Final = gauge("tidegate_sink_paused", "1 while the sink waits for room on its destination's disk, otherwise 0.")
+PAUSED: Final = gauge(
+    "tidegate_sink_paused", "1 while the sink waits for room on its destination's disk, otherwise 0.", "group"
+)
 BATCH_AGE: Final = gauge(
     "tidegate_sink_batch_age_seconds", "For how long the sink has been writing its current batch.", "group"
 )

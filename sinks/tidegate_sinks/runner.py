@@ -451,7 +451,7 @@ class Runner:
             metrics.EXPIRED.of(self._earlier_expired + (consumer.expired_events if consumer else 0)),
             metrics.WRITE_SECONDS.of(self._write_seconds.distribution()),
             metrics.TARGET_UP.of(int(self._target_problem is None)),
-            metrics.PAUSED.of(int(self._disk.paused_since_ms > 0)),
+            metrics.PAUSED.by({self._group: int(self._disk.paused_since_ms > 0)}),
             metrics.BATCH_AGE.by({self._group: self._batch_age_s()}),
             metrics.NOTICES.of(len(self._notices())),
             metrics.LAG.by(lag or {}),

@@ -743,6 +743,17 @@ def a_site_uses_up_its_series(gateway):
     gateway.do("group", "delete", "sql", "--yes", *gateway.as_admin)
 
 
+def a_sink_has_no_room(gateway):
+    with Postgres() as postgres:
+        options = ["--group", "full", "--dsn", postgres.new_database(), "--disk-free-bytes-min", str(2**50)]
+        gateway.start("full", "sink", "postgres", *gateway.as_admin, *options)
+        gateway.publish(b"1")
+        yield lambda now: now("sink_paused")
+        gateway.parts["full"].terminate()
+    del gateway.targets["full"]
+    gateway.do("group", "delete", "full", "--yes", *gateway.as_admin)
+
+
 def a_group_falls_behind_retention(gateway):
     gateway.when(is_sink_idle)
     gateway.do("group", "reset", "billing", "--stream", "events", "--to", "earliest", "--yes", *gateway.as_admin)
@@ -764,6 +775,7 @@ CAUSES = [
     Cause(the_sink_stops, "sink of group copy is stopped", "tidegate group delete copy", "PartDown"),
     Cause(the_sinks_destination_is_down, "sink of group copy is stuck", "journalctl", "SinkStuck", is_long=True),
     Cause(a_site_uses_up_its_series, "series at site plant", "mapping try", "SinkLeavesValuesOut", is_long=True),
+    Cause(a_sink_has_no_room, "sink of group full is paused", "operate/disk-space", "SinkPaused", is_long=True),
     Cause(a_group_falls_behind_retention, "to retention", "tidegate stream alter events", "GroupLosesEvents"),
     Cause(a_certificate_nears_its_expiry, "certificate of node expires", "pki issue node --renew", "CertificateEnds"),
     Cause(the_ca_nears_its_expiry, "The CA ", "tidegate pki rotate", "CertificateEndsSoon", is_long=True),

@@ -67,7 +67,7 @@ def test_a_parquet_sink_pauses_and_resumes_by_itself(tmp_path):
             url = f"http://{process.wait_ready()['metrics']}/metrics"
             wait_for(core, "is paused, because its disk has only")
             with build_opener(ProxyHandler({})).open(url) as response:
-                assert b"\ntidegate_sink_paused 1" in response.read()
+                assert re.search(rb"\ntidegate_sink_paused\{group=.*\} 1", response.read())
             assert "sink_paused" in process.output()
             assert not list(disk.path.rglob("*.parquet"))
             disk.make_room()
