@@ -131,7 +131,9 @@ def test_it_starts_serves_and_deletes_while_another_program_takes_every_byte(tmp
         wait_until(lambda: send(cluster, "trimmed") is ErrorCode.none, 70, "the freed space is enough to resume")
         cluster.kill(*cluster.node_ids)
         cluster.start()
-        assert Operator(cluster.bootstrap).offsets("first") == [EVENTS]
+        with closing(Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "first"})) as consumer:
+            (stored,) = consumer.committed([TopicPartition("aged", 0)], timeout=60)  # it waits for the election
+        assert stored.offset == EVENTS
         assert not any("damage" in cluster.output(node) for node in cluster.node_ids)
 
 
