@@ -299,21 +299,22 @@ def pages_read(dsn, statement):
     return plan["Shared Hit Blocks"] + plan["Shared Read Blocks"]
 
 
-async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_history(dsn):
+@pytest.mark.parametrize("partitioned", [False, True])
+async def test_a_current_value_or_a_stored_hour_costs_a_few_pages_of_a_long_history(dsn, partitioned):
     fields = json.dumps({f"f{number}": number for number in range(10)}).encode()
-    async with opened(dsn) as target:
+    async with opened(dsn, partition_tables=partitioned) as target:
         await target.write(batch_of([event(n, fields, topic=f"hub/{n}", time_ms=1000 * START_S) for n in range(200)]))
         await target.write(
             batch_of([event(n, fields, topic="hub/7", time_ms=1000 * (START_S + n)) for n in range(200, 4000)])
         )
-    await keep_up(dsn)
+    await keep_up(dsn, partition_tables=partitioned)
     query(dsn, "ANALYZE")
     sensor = "edge = 'plant-7' AND device = 'd' AND topic = 'hub/7' AND field = 'f3'"
     assert query(
         dsn, "SELECT max(relpages) > 300 FROM pg_class WHERE relname ~ '^readings_values' AND relkind = 'r'"
     ) == [(True,)]
     finding = pages_read(dsn, f"SELECT * FROM readings_series WHERE {sensor}")
-    finding += 3  # one page of each empty partition between the sensor's last value and now
+    finding += 3 if partitioned else 0  # one page of each empty partition between the sensor's last value and now
     assert pages_read(dsn, f"SELECT * FROM readings_current WHERE {sensor}") - finding <= 12
     hour = f"FROM readings_hourly WHERE {sensor} AND hour = to_timestamp({START_S})"
     assert pages_read(dsn, f"SELECT time_weighted_mean {hour}") - pages_read(dsn, f"SELECT mean {hour}") <= 60
