@@ -55,31 +55,40 @@ def edge_behind_relay(gateway: BenchGateway, name: str, *options: str) -> Iterat
             yield port, relay
 
 
-def publish_reading(port: int, device: int) -> None:
+@contextmanager
+def mosquitto_behind_relay(program: str, directory: Path) -> Iterator[tuple[int, Relay]]:
+    near, far = directory / "near", directory / "far"
+    near.mkdir(parents=True)
+    far.mkdir()
+    with mosquitto_broker(program, far) as far_port, Relay(far_port) as relay:
+        config = f"max_queued_messages 0\nconnection up\naddress 127.0.0.1:{relay.port}\ntopic sensors/# out 1"
+        with mosquitto_broker(program, near, extra_config=config) as port:
+            yield port, relay
+
+
+def small_reading() -> bytes:
     """A reading of 30 bytes."""
-    reading = f'{{"value":{random.uniform(10, 30):.2f},"unit":"deg C"}}'
+    return f'{{"value":{random.uniform(10, 30):.2f},"unit":"deg C"}}'.encode()
+
+
+def publish_reading(port: int, device: int) -> None:
     with Device(port, f"sensor-{device:04}") as sensor:
         sensor.connect()
-        sensor.publish_acknowledged([reading.encode()], topic=f"sensors/{device}")
+        sensor.publish_acknowledged([small_reading()], topic=f"sensors/{device}")
 
 
 def carried(relay: Relay) -> int:
     return relay.bytes_up + relay.bytes_down + SEGMENT_BYTES * relay.chunks
 
 
-def _lone_and_idle(who: str, port: int, relay: Relay, keepalive_s: int) -> list[Measurement]:
+def _idle(who: str, port: int, relay: Relay, keepalive_s: int) -> list[Measurement]:
     for device in range(200):
         publish_reading(port, device)
     time.sleep(SETTLE_S)
     before = carried(relay)
-    for device in range(10):
-        publish_reading(port, device)
-        time.sleep(0.3)
-    lone = carried(relay) - before
     time.sleep(keepalive_s + 3)
-    idle = carried(relay) - before - lone
+    idle = carried(relay) - before
     return [
-        Measurement(subject=f"{who}: an event of 30 B alone", value=lone / 10, unit="B"),
         Measurement(
             subject=f"{who}: idle, 200 devices",
             value=idle * DAY_S / keepalive_s / 1e6,
@@ -91,7 +100,7 @@ def _lone_and_idle(who: str, port: int, relay: Relay, keepalive_s: int) -> list[
 
 def _usual(gateway: BenchGateway) -> list[Measurement]:
     with edge_behind_relay(gateway, "usual") as (port, relay):
-        rows = _lone_and_idle("Tidegate", port, relay, 45)
+        rows = _idle("Tidegate", port, relay, 45)
         before = carried(relay)
         relay.cut()
         relay.mend()
@@ -104,13 +113,8 @@ def _mosquitto(gateway: BenchGateway) -> list[Measurement]:
     program = shutil.which("mosquitto")
     if program is None:
         return []
-    near, far = gateway.directory / "near", gateway.directory / "far"
-    near.mkdir()
-    far.mkdir()
-    with mosquitto_broker(program, far) as far_port, Relay(far_port) as relay:
-        config = f"connection up\naddress 127.0.0.1:{relay.port}\ntopic sensors/# out 1"
-        with mosquitto_broker(program, near, extra_config=config) as port:
-            return _lone_and_idle("mosquitto's bridge", port, relay, 60)
+    with mosquitto_behind_relay(program, gateway.directory) as (port, relay):
+        return _idle("mosquitto's bridge", port, relay, 60)
 
 
 def _gathered(gateway: BenchGateway) -> list[Measurement]:

@@ -22,6 +22,7 @@ from bench import (
     kafka,
     latency,
     link,
+    link_bytes,
     memory,
     monitor,
     puback,
@@ -38,7 +39,7 @@ from bench import (
 BENCHMARKS: Final[dict[str, ModuleType]] = {
     module.__name__.removeprefix("bench.").replace("_", "-"): module
     for module in (
-        *(puback, sustained, fanout, drain, compression, wear, link, completeness),
+        *(puback, sustained, fanout, drain, compression, wear, link, link_bytes, completeness),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart, alarms),
         *(latency, commands, sdk, frames, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
     )

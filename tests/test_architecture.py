@@ -40,6 +40,7 @@ SANS_IO = (
     *(f"alarms/tidegate_alarms/delivery/{name}.py" for name in ("outbox", "pacing", "routing")),
     "bridge/tidegate_bridge/errors.py",
     "bridge/tidegate_bridge/uplink/batch_checks.py",
+    "bridge/tidegate_bridge/uplink/deflated_packets.py",
     "bridge/tidegate_bridge/commands/ledger.py",
     "bridge/tidegate_bridge/kafka/api.py",
     "bridge/tidegate_bridge/kafka/send_queue.py",

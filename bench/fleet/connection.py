@@ -28,6 +28,7 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
 )
 from tidegate_wire.mqtt.states import ClientConnection
+from tidegate_wire.uplink.deflate import MessageCodec
 
 
 class Owner(Protocol):
@@ -47,6 +48,8 @@ class Connection(Link):
         self._owner, self._filters = owner, filters
         self._version = connect.version
         self._mqtt = ClientConnection(connect, packet_bytes_max=INBOUND_BYTES_MAX)
+        self.codec: MessageCodec | None = None
+        """The owner sets it to accept the offer of deflate."""
         self._packet_id = 1
         self._unconfirmed = 0
         self._still_since_s = 0.0
@@ -67,6 +70,8 @@ class Connection(Link):
         if not self._unconfirmed:
             self._still_since_s = time.monotonic()
         self._unconfirmed += 1
+        if self.codec is not None:
+            topic, payload = self.codec.deflate(topic, payload)
         self._send(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._packet_id))
         return self._packet_id
 
@@ -97,7 +102,8 @@ class Connection(Link):
         elif isinstance(packet, Publish):
             if packet.qos:
                 self._send(Puback(packet_id=packet.packet_id))
-            self._owner.received(packet.topic, packet.payload)
+            message = packet.topic, packet.payload
+            self._owner.received(*(message if self.codec is None else self.codec.inflate(*message)))
         elif isinstance(packet, Connack) and not packet.reason_code:
             self.stage = "SUBACK"
             subscriptions = tuple(Subscription(topic_filter=name, qos=1) for name in self._filters)

@@ -33,6 +33,7 @@ from tidegate_wire.identifiers import BatchSequence, ProducerEpoch, ProducerId
 from tidegate_wire.mqtt.packets import Connect, ProtocolVersion, Will
 from tidegate_wire.records import Compression, RecordBatchBuilder, encode_headers, encode_record_body
 from tidegate_wire.uplink.certificate_check import CheckAnswer
+from tidegate_wire.uplink.deflate import DEFLATE_OFFER, MessageCodec
 from tidegate_wire.uplink.event import (
     HEADER_EDGE,
     HEADER_RECEIVED,
@@ -146,6 +147,8 @@ class Edge:
         assert self._connection is not None
         is_direct = DIRECT in self._connection.offers and self._features != FEATURES_OF_0_3_0
         self._began_s, self._handshake = time.monotonic(), Handshake(self._session, is_direct=is_direct)
+        if DEFLATE_OFFER in self._connection.offers and self._features != FEATURES_OF_0_3_0:
+            self._connection.codec = MessageCodec()
         self._connects += 1
         self._retries = 0
         self._send_hello(self._connection)

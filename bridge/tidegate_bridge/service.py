@@ -78,6 +78,7 @@ async def _listen(
         connections_max=settings.connections_max,
         tls=identity and replace(identity, site_authority=settings.site_authority),
         gate=gate,
+        deflates=settings.uplink_deflate,
     )
     service = UplinkService(settings, transport.publish, chance=chance)
     service.sites.closed_because = lambda: gate.closed_because

@@ -170,6 +170,11 @@ class BridgeSettings(BaseModel):
     connections_max: int = Field(
         default=12_000, ge=1, le=100_000, description="With listen: the most edges that may be connected at once."
     )
+    uplink_deflate: bool = Field(
+        default=True,
+        description="With listen: whether edges may deflate their small messages. Turn it off to read the uplink in a "
+        "packet capture.",
+    )
     batch_bytes_max: int = Field(
         default=1_000_000,
         ge=1_024,

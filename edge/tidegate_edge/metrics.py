@@ -101,7 +101,8 @@ BACKLOG_DRAIN: Final = gauge(
 )
 RTT: Final = gauge(
     "tidegate_edge_uplink_rtt_seconds",
-    "Smoothed time from a batch's PUBACK to the core's acknowledgement. Absent before the first batch.",
+    "Smoothed time from a batch's PUBACK to the core's acknowledgement. A bridge sends both together if the core "
+    "stores a small batch within 50 ms. Absent before the first batch.",
 )
 NO_BRIDGE: Final = gauge(
     "tidegate_edge_uplink_hears_no_bridge",

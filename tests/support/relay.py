@@ -10,6 +10,8 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Final, Self
 
+from tidegate_wire.uplink.deflate import ACK
+
 CHUNK_BYTES: Final = 16_384
 
 _NO_LINGER: Final = struct.pack("ii", 1, 0)
@@ -239,7 +241,8 @@ class _Link:
             return False
         start = 2 + next(index for index in range(4) if packet[1 + index] < 0x80)
         length = int.from_bytes(packet[start : start + 2], "big")
-        return packet[start + 2 : start + 2 + length].endswith(wanted)
+        topic = packet[start + 2 : start + 2 + length]
+        return (b"/ack" if topic == ACK.encode() else topic).endswith(wanted)
 
 
 def _split_packets(data: bytes) -> tuple[list[bytes], bytes]:

@@ -20,6 +20,7 @@ from typing import Final
 
 from tidegate_bridge.status.refusals import CONNECTION
 from tidegate_bridge.uplink.admission import UplinkGate
+from tidegate_bridge.uplink.deflate_layer import DeflateLayer
 from tidegate_bridge.uplink.service import UplinkService
 from tidegate_broker import EndpointLimits, MqttEndpoint, PublishRefused
 from tidegate_broker.access import Client, Login
@@ -31,6 +32,7 @@ from tidegate_wire.errors import RefusedError, TidegateError
 from tidegate_wire.mqtt import ReceivedMessage
 from tidegate_wire.mqtt.errors import ProtocolViolationError, ReasonCode
 from tidegate_wire.uplink.certificate_check import OFFER
+from tidegate_wire.uplink.deflate import DEFLATE_OFFER
 from tidegate_wire.uplink.messages import DIRECT
 from tidegate_wire.uplink.topics import FROM_DIRECT_EDGE, TO_EDGE, UplinkKind, client_id, parse_topic, topic
 
@@ -62,7 +64,9 @@ class EndpointTransport:
         connections_max: int,
         tls: TlsIdentity | None,
         gate: UplinkGate | None = None,
+        deflates: bool = True,
     ) -> None:
+        self._deflates = deflates
         self._gate = gate or UplinkGate()
         limits = EndpointLimits.for_connections(connections_max)
         self._endpoint = MqttEndpoint(
@@ -78,7 +82,7 @@ class EndpointTransport:
                 buffered_bytes_max=connections_max * batch_bytes_max,
             ),
             access=None if tls is None else _EdgeAccess(self._gate, self._refused),
-            offers=tuple if tls is None else self._offers,
+            offers=self._offers,
         )
         self._tls = tls
         self._service: UplinkService | None = None
@@ -104,7 +108,8 @@ class EndpointTransport:
             OSError: the address can't be listened on.
         """
         self._service = service
-        listening = await self._endpoint.start(address, self._tls, guest=guest)
+        layer = DeflateLayer if self._deflates else None
+        listening = await self._endpoint.start(address, self._tls, layer=layer, guest=guest)
         self._is_listening = True
         return listening
 
@@ -124,7 +129,9 @@ class EndpointTransport:
 
     def _offers(self) -> tuple[tuple[str, str], ...]:
         answers_checks = self._service is not None and self._service.certificate_checks is not None
-        return (DIRECT, OFFER) if answers_checks else (DIRECT,)
+        has_tls = self._tls is not None
+        offers = {DIRECT: has_tls, OFFER: has_tls and answers_checks, DEFLATE_OFFER: self._deflates}
+        return tuple(offer for offer, applies in offers.items() if applies)
 
     def _gather_s(self) -> float:
         return min(_GATHER_S_MAX, len(self._endpoint.connected) // 1_000 * _GATHER_S_PER_THOUSAND_EDGES)

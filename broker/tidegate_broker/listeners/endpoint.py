@@ -22,6 +22,7 @@ from tidegate_broker.connections.server import Server
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.listeners.accepting import listen
 from tidegate_broker.listeners.commits import Commits
+from tidegate_broker.listeners.layer import Layer
 from tidegate_broker.listeners.poller import Poller
 from tidegate_broker.listeners.refusal import explain_refusal
 from tidegate_broker.sessions.delivery import Delivery
@@ -142,23 +143,27 @@ class MqttEndpoint:
         *,
         rules: str = "",
         websocket: bool = False,
+        layer: type[Layer] | None = None,
         guest: Guest | None = None,
     ) -> Address:
         """Listen on an address, with TLS if `tls` is given. An endpoint may listen on several.
 
-        A `guest` shares a TLS port. Returns the actual address, because port 0 asks for a free port.
+        A `layer` stands between each socket and the broker, and a `guest` shares a TLS port. Returns the actual
+        address, because port 0 asks for a free port.
 
         Raises:
             ConfigError: a file of the identity can't be used.
             OSError: the address can't be listened on.
         """
         loop = self._loop
-        is_plain = tls is None and not websocket
-        make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop, rules, is_plain=is_plain)
         if websocket:
             from tidegate_broker.listeners.websocket import WebSocket  # noqa: PLC0415 - most sites start without its library
 
-            make = partial(WebSocket, make, memoryview(bytearray(READ_BYTES)))
+            layer = WebSocket
+        is_plain = tls is None and layer is None
+        make: Callable[[], asyncio.BufferedProtocol] = partial(_ClientProtocol, self, loop, rules, is_plain=is_plain)
+        if layer is not None:
+            make = partial(layer, make, memoryview(bytearray(READ_BYTES)))
         if tls is not None:
             make = TlsAcceptor(
                 tls.server_context(),

@@ -7,40 +7,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from wsproto import ConnectionType, WSConnection, events
 from wsproto.connection import ConnectionState
 from wsproto.frame_protocol import CloseReason
 from wsproto.utilities import RemoteProtocolError
 
+from tidegate_broker.listeners.layer import Layer
+
 SUBPROTOCOLS: Final = ("mqtt", "mqttv3.1")
 
 
-class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
-    """One WebSocket connection. It is the protocol of its socket, and the transport of the protocol from `make`.
-
-    All connections of a listener read into one `buffer`.
-    """
+class WebSocket(Layer):
+    """One WebSocket connection."""
 
     def __init__(self, make: Callable[[], asyncio.BufferedProtocol], buffer: memoryview) -> None:
-        super().__init__()
-        self._inside = make()
-        self._buffer = buffer
+        super().__init__(make, buffer)
         self._frames = WSConnection(ConnectionType.SERVER)
-        self._is_backed_up = False
-        self._socket: asyncio.Transport
 
     # The socket's protocol
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Pass the connection to the MQTT protocol at once."""
-        self._socket = cast("asyncio.Transport", transport)
-        self._inside.connection_made(self)
-
-    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - BufferedProtocol's signature
-        """Return the buffer that the socket is read into."""
-        return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
         """Handle the frames as they arrive, so that a large one is never buffered whole."""
@@ -57,29 +43,10 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
                 return
             self._handle(event)
 
-    def pause_writing(self) -> None:
-        """Pass the call to the MQTT protocol."""
-        self._is_backed_up = True
-        self._inside.pause_writing()
-
-    def resume_writing(self) -> None:
-        """Pass the call to the MQTT protocol."""
-        self._is_backed_up = False
-        self._inside.resume_writing()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Pass the call to the MQTT protocol."""
-        self._inside.connection_lost(exc)
-
     def _handle(self, event: events.Event) -> None:
         match event:
             case events.BytesMessage():
-                rest = memoryview(event.data)
-                while rest:
-                    buffer = memoryview(self._inside.get_buffer(len(rest)))
-                    count = min(len(buffer), len(rest))
-                    buffer[:count], rest = rest[:count], rest[count:]
-                    self._inside.buffer_updated(count)
+                self._pass_inside(event.data)
             case events.Request():
                 name = next((name for name in SUBPROTOCOLS if name in event.subprotocols), None)
                 if name is None and event.subprotocols:
@@ -124,27 +91,3 @@ class WebSocket(asyncio.Transport, asyncio.BufferedProtocol):
         """Send a close frame, and close the socket."""
         self._say_goodbye()
         self._socket.close()
-
-    def abort(self) -> None:
-        """Abort the socket."""
-        self._socket.abort()
-
-    def pause_reading(self) -> None:
-        """Stop reading the socket. Bytes that were already read are still passed on."""
-        self._socket.pause_reading()
-
-    def resume_reading(self) -> None:
-        """Read the socket again."""
-        self._socket.resume_reading()
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Pass the call to the socket."""
-        self._socket.set_write_buffer_limits(high, low)
-
-    def get_write_buffer_size(self) -> int:
-        """Pass the call to the socket."""
-        return self._socket.get_write_buffer_size()
-
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Pass the call to the socket."""
-        return self._socket.get_extra_info(name, default)

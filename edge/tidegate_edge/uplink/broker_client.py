@@ -40,6 +40,8 @@ from tidegate_wire.mqtt.packets import (
     Subscription,
 )
 from tidegate_wire.mqtt.states import ClientConnection, State
+from tidegate_wire.uplink.deflate import DEFLATE_OFFER, MessageCodec
+from tidegate_wire.uplink.messages import UplinkMessageError
 
 HANDSHAKE_TIMEOUT_S: Final = 30.0
 """The timeout for the TLS handshake. Exchanging both certificates takes ten seconds at 1 kB/s."""
@@ -122,6 +124,8 @@ class BrokerClient(asyncio.BufferedProtocol):
         self._held: deque[tuple[int, bytes, Answered | None]] = deque()
         """The packets that wait because of the broker's Receive Maximum. The window limits their number."""
         self._counted = (0, 0)
+        self._codec: MessageCodec | None = None
+        """None unless a bridge has offered deflate on this connection."""
 
     async def open(
         self, address: Address, filters: Sequence[str], tls: ClientTls | None = None, proxy: ProxyUrl | None = None
@@ -164,6 +168,8 @@ class BrokerClient(asyncio.BufferedProtocol):
     def publish(self, topic: str, payload: bytes, answered: Answered | None = None, *, retain: bool = False) -> None:
         """Publish with QoS 1; nothing happens if the connection is gone."""
         retain = retain and self.mqtt.granted.retain_available != 0
+        if self._codec is not None:
+            topic, payload = self._codec.deflate(topic, payload)
         self._request(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._next_id()), answered)
 
     def subscribe(self, filters: Sequence[str], answered: Answered) -> None:
@@ -215,6 +221,8 @@ class BrokerClient(asyncio.BufferedProtocol):
                 self._handle(packet)
         except MqttError as error:
             self._fail(f"its response is not valid MQTT: {error}")
+        except UplinkMessageError as error:
+            self._fail(str(error))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Report why the connection ended."""
@@ -244,7 +252,8 @@ class BrokerClient(asyncio.BufferedProtocol):
             case Publish():
                 if packet.qos:
                     self._write(encode(Puback(packet_id=packet.packet_id), self._connect.version))
-                self._on_message(packet.topic, packet.payload)
+                message = packet.topic, packet.payload
+                self._on_message(*(message if self._codec is None else self._codec.inflate(*message)))
             case Pingresp():
                 self._answered(_PING, ReasonCode.SUCCESS)
             case Suback():
@@ -266,6 +275,8 @@ class BrokerClient(asyncio.BufferedProtocol):
             self._fail(f"the broker refused the connection: {_reason(connack)}", kind)
             return
         self.liveness.keepalive_s = self.mqtt.keep_alive_s
+        if DEFLATE_OFFER in self.mqtt.granted.user_properties:
+            self._codec = MessageCodec()
         self.subscribe(self._filters, self._subscribed)
 
     def _subscribed(self, code: ReasonCode) -> None:
