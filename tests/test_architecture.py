@@ -122,6 +122,7 @@ SANS_IO = (
     "broker/tidegate_broker/password_file.py",
     "broker/tidegate_broker/connections/publisher.py",
     "broker/tidegate_broker/connections/commit_rule.py",
+    "broker/tidegate_broker/connections/urgency.py",
     "broker/tidegate_broker/connections/pace.py",
     "broker/tidegate_broker/connections/retransmissions.py",
     "broker/tidegate_broker/sessions/session.py",

@@ -280,13 +280,18 @@ class Agent:
         self._recovery.unkept = store.failed_pages
         if self._recovery.duplicates.is_rolled_back:  # the core may have them, and they get new sequence numbers
             self._held_duplicates = store.screening.held_events()
+        disk = settings.disk()
+        commits = settings.commit_policy(disk)
+        log.info("edge.commit_policy", policy=settings.describe_commits(disk))
         self._endpoint = endpoint = MqttEndpoint(
             store,
             limits=replace(settings.model_copy(update=former).endpoint_limits, reserved_topics=(COMMAND_TOPICS,)),
             on_connect=downlink.look_at,
             on_subscribe=downlink.look_at,
             commit_interval_ms=settings.commit_interval_ms,
-            commit_pause_ms=settings.commit_pause_ms,
+            commit_pause_ms=commits.pause_ms,
+            qos0_pause_ms=commits.qos0_pause_ms,
+            urgency=commits.urgency(settings.stream_policies, store.stream_of),
             rules=rules,
         )
         endpoint.restore({table: consumed(rows) for table, rows in kept.items()})

@@ -104,7 +104,7 @@ class EdgeStatus:
             evicted_messages=evicted_messages,
             evicted_sessions=evicted_sessions,
             card_bytes=self._card_bytes,
-            budget_delay_ms=self._settings.commit_interval_ms_max if wear.delays_devices else 0,
+            budget_delay_ms=self._settings.budget_delay_ms_max if wear.delays_devices else 0,
             disk_written_bytes_day=round(wear.bytes_per_day),
             disk_write_budget_bytes_day=round(wear.budget_bytes_per_day) or None,
             certificate_ends_ms=certificate_ends_ms,

@@ -1,28 +1,33 @@
 """Runs programs against the commit rule and the write budget in virtual time, with an edge's settings.
 
 A program is a generator. It yields a number to sleep for that many seconds, or a client to publish and wait for the
-PUBACK.
+PUBACK. A client's name is also its topic and its stream. The disk is an SD card, unless the settings say otherwise.
 """
 
 import heapq
 import math
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 from itertools import count
 
 from tidegate_broker.connections.commit_rule import CommitRule, CommitTiming, Pending
 from tidegate_edge.event_log.settings import LogSettings
 from tidegate_edge.event_log.storage.wear import WearBudget
+from tidegate_edge.stream_policy import StreamPolicy
 
 COMMIT_BYTES = 7_000
 MESSAGES = Pending(has_messages=True)
 
 
 class VirtualSite:
-    def __init__(self, sync_s=0.001, seed=1, **settings):
-        settings = LogSettings(data_dir="unused", **settings)
+    def __init__(self, sync_s=0.001, seed=1, raised=(), sd_card_bytes=32 * 10**9, **settings):
+        settings = LogSettings(data_dir="unused", sd_card_bytes=sd_card_bytes, **settings)
         limits = settings.log_limits
-        self.rule = CommitRule(CommitTiming(settings.commit_interval_ms / 1000, settings.commit_pause_ms / 1000))
+        policy = settings.commit_policy(settings.disk())
+        urgency = policy.urgency(dict.fromkeys(raised, StreamPolicy(priority=9)), str)
+        times_ms = (settings.commit_interval_ms, policy.pause_ms, policy.qos0_pause_ms)
+        self.rule = CommitRule(CommitTiming(*(one / 1000 for one in times_ms), urgency))
+        self._raised, self._new_topics = raised, set()
         self.budget = WearBudget(
             0, bytes_per_day=limits.write_bytes_per_day, interval_ms_max=limits.commit_interval_ms_max
         )
@@ -38,6 +43,7 @@ class VirtualSite:
 
     def publish(self, client, qos=1, then=None):
         self._open.append((client[0], self.now_s, then))
+        self._new_topics.add(client[0])
         if qos:
             self.rule.client_waits(client[1], self.now_s)
         if self._storing is None:
@@ -51,6 +57,7 @@ class VirtualSite:
     def run(self, seconds):
         """Count the commits, and by name the stored messages and their longest wait, for this period."""
         self.commits, self.stored, self.wait_s_max = 0, Counter(), Counter()
+        self.raised_waits_s = defaultdict(list)
         end_s, timers = self.now_s + seconds, self._timers
         while self.now_s < end_s:
             if timers and timers[0][0] <= self._commit_s:
@@ -73,12 +80,17 @@ class VirtualSite:
         for name, sent_s, program in stored:
             self.stored[name] += 1
             self.wait_s_max[name] = max(self.wait_s_max[name], self.now_s - sent_s)
+            if name in self._raised:
+                self.raised_waits_s[name].append(self.now_s - sent_s)
             if program:
                 self._resume(program)
         if self._open:
             self._plan()
 
     def _plan(self):
+        if self.rule.credit:
+            self.rule.credit.arrived(self._new_topics, self.now_s)
+            self._new_topics.clear()
         delay_s = self.budget.gather_s(self.now_s, is_awaited=bool(self.rule.waiting))
         self._commit_s = min(self._commit_s, max(self.now_s, self.rule.due_s(self.now_s, MESSAGES, delay_s)))
 
@@ -91,20 +103,30 @@ class VirtualSite:
 
     # Programs
 
-    def sensor(self, period_s, *, name="sensor", machine=None, qos=1, jitter_s=0.002):
+    def sensor(self, period_s, *, name="sensor", machine=None, qos=1, jitter_s=0.002, phase_s=None):
         """Publishes on a timer."""
-        client, due_s = self.connect(name, machine), self.now_s + self.chance.uniform(0, period_s)
+        client = self.connect(name, machine)
+        due_s = self.now_s + (self.chance.uniform(0, period_s) if phase_s is None else phase_s)
         while True:
             yield due_s + self.chance.uniform(0, jitter_s) - self.now_s
             self.publish(client, qos)
             due_s += period_s
 
-    def at_random(self, per_s, *, name="hub", connections=1, machine=None):
+    def at_random(self, per_s, *, name="hub", connections=1, machine=None, qos=1):
         """Publishes at random times without waiting, on each connection in turn."""
         clients = [self.connect(name, machine) for _ in range(connections)]
         for number in count():
             yield self.chance.expovariate(per_s)
-            self.publish(clients[number % connections])
+            self.publish(clients[number % connections], qos)
+
+    def bursts(self, pause_s, messages, step_s, *, name, qos):
+        """Publishes some messages in quick succession after each pause, without waiting."""
+        client = self.connect(name)
+        while True:
+            yield pause_s
+            for _ in range(messages):
+                self.publish(client, qos)
+                yield step_s
 
     def loop(self, think_s, *, name="loop", connections=1, machine="gateway"):
         """Waits for each PUBACK, and then works on the next message, which goes to the next connection."""

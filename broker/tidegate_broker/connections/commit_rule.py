@@ -1,7 +1,8 @@
 """Decides when the next commit starts, from who is waiting for it. No I/O.
 
 A commit costs nearly the same CPU time and disk wear whatever it holds. So it starts when the first waiting client
-would fall behind (see `pace`), and what nobody waits for goes along, or gets a commit within a second.
+would fall behind (see `pace`), or when the pause after the last commit is over. Urgent messages shift the end of that
+pause (see `urgency`).
 
 On a slow disk, the clients of the last commit count as waiting if they are about to publish again. Otherwise busy
 clients would form two groups, and each would wait for the other's sync as well as its own (ADR 0051).
@@ -15,6 +16,7 @@ from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
 from tidegate_broker.connections.pace import Allowance, Pace
+from tidegate_broker.connections.urgency import CommitCredit, Urgency
 
 UNAWAITED_S: Final = 0.9
 """The longest that a message or a change waits for a commit if no client waits for it. A sync fits into the second."""
@@ -32,6 +34,9 @@ class CommitTiming(NamedTuple):
     """Messages are collected at least this long, whoever waits."""
     patience_s_max: float = 0.0
     """A client that has time waits at most until this long after the last commit. With 0, nothing waits."""
+    unawaited_s_max: float = math.inf
+    """The same for messages that no client waits for (QoS 0), if it is less than `UNAWAITED_S`."""
+    urgency: Urgency | None = None
 
 
 class Pending(NamedTuple):
@@ -59,7 +64,10 @@ class CommitRule:
     def __init__(self, timing: CommitTiming) -> None:
         self.waiting: set[Pace] = set()
         """The clients that wait for the next commit."""
+        self.credit = None if timing.urgency is None else CommitCredit(timing.urgency)
+        """It must be told of new messages before `due_s`. None if no topic is urgent."""
         self._timing = timing
+        self._unawaited_s = min(UNAWAITED_S, timing.unawaited_s_max) if timing.patience_s_max else 0.0
         self._allowances: WeakValueDictionary[str | None, Allowance] = WeakValueDictionary()
         """By IP address, and under None for the whole site."""
         self._storing: list[Pace] = []
@@ -85,8 +93,7 @@ class CommitRule:
         patience_s = pace.begin_wait(now_s)
         if now_s < self._next.awaited_s:
             is_alone = self._served == [pace]  # nobody is likely to share the commit
-            latest_s = now_s if is_alone else self._started_s + self._timing.patience_s_max
-            self._next.awaited_s = min(self._next.awaited_s, now_s + patience_s, latest_s)
+            self._next.awaited_s = min(self._next.awaited_s, now_s if is_alone else now_s + patience_s)
 
     def hurry(self) -> None:
         """Note that more messages are held up until those that wait are stored."""
@@ -94,14 +101,23 @@ class CommitRule:
 
     def due_s(self, now_s: float, pending: Pending, host_delay_s: float) -> float:
         """Return when the next commit should start. The host asks for `host_delay_s`, such as for a write budget."""
+        usual_s = self._due_s(now_s, pending, host_delay_s, self._started_s)
+        if self.credit is None or not pending.has_messages:
+            return usual_s
+        shift_s = self.credit.shift_s
+        due_s = self._due_s(now_s, pending, host_delay_s, self._started_s + shift_s) if shift_s else usual_s
+        self.credit.planned(now_s, usual_s, due_s)
+        return due_s
+
+    def _due_s(self, now_s: float, pending: Pending, host_delay_s: float, pause_from_s: float) -> float:
         timing, commit, due_s = self._timing, self._next, math.inf
+        latest_s = min(commit.awaited_s, pause_from_s + (timing.patience_s_max if self.waiting else self._unawaited_s))
         if pending.has_messages:
             commit.messages_since_s = since_s = min(commit.messages_since_s, now_s)
-            unawaited_s = self._started_s + (UNAWAITED_S if timing.patience_s_max else 0.0)
-            due_s = max(min(commit.awaited_s, unawaited_s), since_s + max(timing.interval_s, host_delay_s))
+            due_s = max(latest_s, since_s + max(timing.interval_s, host_delay_s))
         if pending.has_changes:
             commit.changes_since_s = since_s = min(commit.changes_since_s, now_s)
-            wanted_s = commit.awaited_s if commit.are_changes_awaited else since_s + max(UNAWAITED_S, timing.interval_s)
+            wanted_s = latest_s if commit.are_changes_awaited else since_s + max(UNAWAITED_S, timing.interval_s)
             due_s = min(due_s, max(since_s if pending.is_urgent else wanted_s, since_s + host_delay_s))
         return max(due_s, self._return_by_s) if self._returning else due_s
 
@@ -111,6 +127,8 @@ class CommitRule:
             next(iter(self.waiting)).waited_alone(now_s)
         self._storing += self.waiting
         self.waiting.clear()
+        if self.credit is not None:
+            self.credit.started(now_s, self._started_s)
         self._started_s = now_s
         self._next = _NextCommit()
 

@@ -26,6 +26,7 @@ ANSWER_OVERHEAD_BYTES: Final = 50
 """The memory of a waiting acknowledgement whose message is not stored."""
 _SMALL_DIVISOR: Final = 256
 _client_id: Final = attrgetter("client_id")
+_topic: Final = attrgetter("topic")
 
 
 class Share:
@@ -76,12 +77,14 @@ class Sender(Protocol):
 class Group:
     """The messages of one call of `append`."""
 
-    __slots__ = ("acks", "content_bytes", "messages", "receipts", "will_bytes")
+    __slots__ = ("acks", "content_bytes", "messages", "receipts", "seen", "will_bytes")
 
     def __init__(self) -> None:
         self.messages: list[ReceivedMessage] = []
         self.acks: dict[Sender, Acks] = {}
         """Every connection with a message in this group, even if it is owed nothing (QoS 0)."""
+        self.seen = 0
+        """How many of the messages `new_topics` has covered."""
         self.content_bytes = 0
         self.will_bytes = 0
         """The memory of its wills, which belong to no connection."""
@@ -151,6 +154,12 @@ class Intake:
     def messages(self) -> list[ReceivedMessage]:
         """All messages that are not stored yet."""
         return [message for group in (*self._appending, *self._full, self._filling) for message in group.messages]
+
+    def new_topics(self) -> set[str]:
+        """Return the topics of the messages that have joined the open group since the last call."""
+        group = self._filling
+        seen, group.seen = group.seen, len(group.messages)
+        return set(map(_topic, group.messages[seen:]))
 
     def share_of(self, identity: str) -> Share:
         """Return the share that all connections of an identity are charged to."""
@@ -268,7 +277,7 @@ class Intake:
             if len(kept) < len(group.messages):
                 group.receipts.clear()  # in doubt, a message is stored twice
             self._stats.messages_unappended += len(group.messages) - len(kept)
-            group.messages = kept
+            group.messages, group.seen = kept, 0
             for sender in [sender for sender in group.acks if sender.client_id in client_ids]:
                 acks = group.acks.pop(sender)
                 sender.share.held_bytes -= acks.held_bytes

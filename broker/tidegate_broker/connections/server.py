@@ -124,6 +124,8 @@ class Server:
         has_messages = takes_groups and not intake.is_empty
         if has_messages and intake.has_full_group:
             return now_s
+        if has_messages and rule.credit is not None:
+            rule.credit.arrived(intake.new_topics(), now_s)
         pending = Pending(has_messages, not journal.is_empty, journal.is_awaited)
         return rule.due_s(now_s, pending, self.host.gather_s(is_awaited=bool(rule.waiting)))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import secrets
 import socket
 import time
@@ -19,6 +20,7 @@ from tidegate_broker.budget import FREE_BUFFER_BYTES, READ_BYTES, handshakes_max
 from tidegate_broker.connections.commit_rule import CommitTiming
 from tidegate_broker.connections.connection import ServerConnection
 from tidegate_broker.connections.server import Server
+from tidegate_broker.connections.urgency import Urgency
 from tidegate_broker.limits import EndpointLimits
 from tidegate_broker.listeners.accepting import listen
 from tidegate_broker.listeners.commits import Commits
@@ -56,7 +58,8 @@ class MqttEndpoint:
     """An MQTT 3.1, 3.1.1 and 5 broker that acknowledges a message only after `append`, or a `Host`, has stored it.
 
     `commit_rule` decides when messages are stored. They are collected for at least `commit_interval_ms`, and a client
-    that has time waits at most `commit_pause_ms`.
+    that has time waits at most `commit_pause_ms`. QoS 0 messages wait at most `qos0_pause_ms`, and less than a second.
+    `urgency` selects the messages that end a pause early.
 
     `access` decides who may connect, publish and receive; without it, everything is allowed. `rules` holds further
     access rules by name, for listeners that have their own. The callbacks `on_connect(client_id)`,
@@ -72,6 +75,8 @@ class MqttEndpoint:
         appends_in_flight_max: int = 1,
         commit_interval_ms: int = 0,
         commit_pause_ms: int = 0,
+        qos0_pause_ms: float = math.inf,
+        urgency: Urgency | None = None,
         on_connect: Callable[[str], None] | None = None,
         on_disconnect: Callable[[str, str], None] | None = None,
         on_subscribe: Callable[[str], None] | None = None,
@@ -106,7 +111,7 @@ class MqttEndpoint:
             self.stats,
             self._host,
             make_client_id=lambda: f"auto-{secrets.token_hex(8)}",
-            timing=CommitTiming(commit_interval_ms / 1000, commit_pause_ms / 1000),
+            timing=CommitTiming(commit_interval_ms / 1000, commit_pause_ms / 1000, qos0_pause_ms / 1000, urgency),
             on_connect=on_connect,
             on_disconnect=on_disconnect,
             on_subscribe=on_subscribe,

@@ -8,11 +8,12 @@ from typing import Final
 from pydantic import BaseModel, ConfigDict, Field
 
 from tidegate_edge.event_log import LogLimits
-from tidegate_edge.event_log.storage.card import detect_card_bytes
+from tidegate_edge.event_log.commit_policy import FEW_WRITES, LOW_LATENCY, CommitPolicy
+from tidegate_edge.event_log.storage.disk_kind import Disk, detect_disk
 from tidegate_edge.stream_policy import StreamPolicy, WhenFull
 
 COMMIT_PAUSE_MS: Final = LogLimits().commit_interval_ms_max
-"""The longest that a device with time to spare waits for a commit. Five small commits a second write 3 GB a day."""
+"""The longest that a write budget delays a commit, unless `commit_interval_ms_max` is set."""
 
 IMPLIED_BUDGET_GB_DAY: Final = 4.0
 """Only a budget can use a higher `commit_interval_ms_max`, so that implies one. A 32 GB card then lasts 5.5 years."""
@@ -59,18 +60,20 @@ class LogSettings(BaseModel):
         description="Above this rate of disk writes, the edge delays commits even if devices then fall behind. No "
         "budget if unset. With 0, every event is committed at once",
     )
-    commit_interval_ms_max: int = Field(
-        default=LogLimits().commit_interval_ms_max,
+    commit_interval_ms_max: int | None = Field(
+        default=None,
         ge=0,
         le=60_000,
-        description="The longest that a PUBACK is delayed to save disk writes. A value above the default implies "
-        "a budget of 4 GB a day, unless disk_write_budget_gb_day is set",
+        description="The longest that an event of any QoS waits for its commit, to save disk writes. If unset, the "
+        "disk decides: 200 on an SD card (900 for QoS 0), and 45 on other disks. A value above 200 implies a budget of "
+        "4 GB a day, unless disk_write_budget_gb_day is set",
     )
     sd_card_bytes: int | None = Field(
         default=None,
         ge=0,
         le=2**53,
-        description="The size of the SD card or eMMC that holds data_dir, or 0 for another disk. Detected if unset",
+        description="The size of the SD card or eMMC that holds data_dir, or 0 for another disk, which gets "
+        "more frequent commits. Detected if unset. USB and unknown disks then get as few commits as an SD card",
     )
 
     @property
@@ -81,18 +84,48 @@ class LogSettings(BaseModel):
     @property
     def commit_pause_ms(self) -> int:
         """The longest that a device with time to spare waits for a commit."""
-        return 0 if self.disk_write_budget_gb_day == 0 else min(COMMIT_PAUSE_MS, self.commit_interval_ms_max)
+        return self.commit_policy(self.disk()).pause_ms
+
+    @property
+    def budget_delay_ms_max(self) -> int:
+        """The longest that the write budget delays a commit."""
+        return COMMIT_PAUSE_MS if self.commit_interval_ms_max is None else self.commit_interval_ms_max
 
     @property
     def write_budget_gb_day(self) -> float:
         """The write budget that the operator has asked for, or 0 for none."""
         if self.disk_write_budget_gb_day is not None:
             return self.disk_write_budget_gb_day
-        return IMPLIED_BUDGET_GB_DAY if self.commit_interval_ms_max > COMMIT_PAUSE_MS else 0.0
+        return IMPLIED_BUDGET_GB_DAY if self.budget_delay_ms_max > COMMIT_PAUSE_MS else 0.0
 
     def card_bytes(self) -> int:
         """Return the size of the SD card or eMMC that holds the log, or 0 if it is on another kind of disk."""
-        return detect_card_bytes(self.data_dir) if self.sd_card_bytes is None else self.sd_card_bytes
+        return self.disk().card_bytes
+
+    def disk(self) -> Disk:
+        """Return the disk that holds the log, as the operator has declared it or else as the kernel shows it."""
+        if self.sd_card_bytes is None:
+            return detect_disk(self.data_dir)
+        kind = "an SD card or eMMC" if self.sd_card_bytes else "a disk that is no SD card"
+        return Disk(f"{kind} (set by sd_card_bytes)", bool(self.sd_card_bytes), self.sd_card_bytes)
+
+    def commit_policy(self, disk: Disk) -> CommitPolicy:
+        """Return the pauses between commits. Short ones would use up a write budget, which then delays devices."""
+        policy = FEW_WRITES if disk.counts_as_card or self.write_budget_gb_day else LOW_LATENCY
+        limit_ms = 0 if self.disk_write_budget_gb_day == 0 else self.commit_interval_ms_max
+        return policy if limit_ms is None else policy.limited_to(limit_ms)
+
+    def describe_commits(self, disk: Disk) -> str:
+        """Return the kind of disk and what follows from it, for the log and for doctor."""
+        policy = self.commit_policy(disk)
+        wait_ms, qos0_ms = (max(one, self.commit_interval_ms) for one in (policy.pause_ms, policy.qos0_pause_ms))
+        text = f"on {disk.description}{' with a write budget' if self.write_budget_gb_day else ''}, events "
+        text += f"wait up to {wait_ms} ms for a shared commit" if wait_ms else "are committed at once"
+        if qos0_ms != wait_ms:
+            text += f" ({qos0_ms} ms at QoS 0)"
+        if disk.counts_as_card and not disk.card_bytes:
+            text += "; the disk counts as an SD card, so set sd_card_bytes = 0 if it is an SSD"
+        return text
 
     @property
     def log_limits(self) -> LogLimits:
@@ -104,5 +137,5 @@ class LogSettings(BaseModel):
             policies=self.stream_policies,
             disk_free_bytes_min=self.disk_free_bytes_min,
             write_bytes_per_day=round(self.write_budget_gb_day * 1e9),
-            commit_interval_ms_max=self.commit_interval_ms_max,
+            commit_interval_ms_max=self.budget_delay_ms_max,
         )

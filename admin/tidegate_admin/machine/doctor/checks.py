@@ -374,6 +374,7 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
 
         with suppress(ValueError):  # another check reports wrong settings
             log = LogSettings.model_validate({**plan.settings, "data_dir": plan.data_dir})
+            found.append(ok("commits", log.describe_commits(log.disk())))
             found += judge_card(running, budget_gb_day=log.write_budget_gb_day, card_bytes=log.card_bytes())
     return found
 

@@ -65,4 +65,5 @@ def _running(state: EdgeState) -> Iterator[Finding]:
     kept_events, kept_bytes = (running.total(f"tidegate_edge_kept_{unit}") for unit in ("events", "bytes"))
     yield ok("kept events", f"{kept_events:,.0f} delivered events can be resent, in {size(round(kept_bytes))}")
     yield ok("devices", f"{running.total('tidegate_edge_connections'):,.0f} connected")
+    yield ok("commits", settings.describe_commits(settings.disk()))
     yield from judge_card(running, budget_gb_day=settings.write_budget_gb_day, card_bytes=settings.card_bytes())

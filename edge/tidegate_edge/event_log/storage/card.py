@@ -9,9 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from tidegate_edge.event_log.storage.disk_kind import detect_disk
 from tidegate_edge.event_log.storage.space import drop_cached, is_out_of_space
 
-_SECTOR_BYTES: Final = 512
 _PROBE_NAME: Final = "event-log.probe"
 _PROBE_BYTES: Final = 4_096
 _FAULTS: Final = frozenset({errno.EIO, errno.EROFS, errno.ENXIO, errno.ENODEV, errno.EUCLEAN, errno.EBADMSG})
@@ -19,28 +19,7 @@ _FAULTS: Final = frozenset({errno.EIO, errno.EROFS, errno.ENXIO, errno.ENODEV, e
 
 def detect_card_bytes(directory: Path, root: Path = Path("/")) -> int:
     """Return the size of the SD card or eMMC that holds a directory, or 0 if the kernel shows no such device."""
-    try:
-        number = directory.stat().st_dev
-        device = root / f"sys/dev/block/{os.major(number)}:{os.minor(number)}"
-        if not device.exists():  # btrfs has device numbers of its own
-            device = root / "sys/class/block" / _mount_source(directory.resolve(), root).resolve().name
-        return _card_bytes(device.resolve())
-    except (OSError, ValueError):
-        return 0
-
-
-def _mount_source(directory: Path, root: Path) -> Path:
-    mounts = [os.fsdecode(line).split() for line in (root / "proc/self/mounts").read_bytes().splitlines()]
-    sources = {point: source for source, point, *_ in mounts if directory.is_relative_to(point)}
-    return Path(sources[max(sources, key=len)])
-
-
-def _card_bytes(device: Path) -> int:
-    """The whole card counts, because it levels wear across partitions. LUKS and LVM list their disks in `slaves`."""
-    disk = device.parent if (device / "partition").exists() else device
-    if disk.name.startswith("mmcblk"):
-        return _SECTOR_BYTES * int((disk / "size").read_bytes())
-    return max((_card_bytes(lower.resolve()) for lower in disk.glob("slaves/*")), default=0)
+    return detect_disk(directory, root).card_bytes
 
 
 def is_disk_fault(error: BaseException | None) -> bool:
