@@ -32,7 +32,7 @@ SECONDS = 12
 WARM_UP_S = 4
 PAYLOAD_BYTES = 100
 
-LIMIT = """At 40 events/s, an event may wait up to 200 ms to share a commit with those of other devices.
+LIMIT = """At 40 events/s, an event may wait up to 40 ms to share a commit, or 200 ms on an SD card (see `commits`).
 
 At 1,000 events/s, no timer runs out on the way, and garbage collections do not show. An event waits for the running
 commit and for its own, then for the ack of the batch before, and then travels through bridge and core, which syncs.

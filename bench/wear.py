@@ -4,8 +4,10 @@ bridge's CPU time for each batch.
 
 from __future__ import annotations
 
+import os
 import re
 import sqlite3
+import subprocess
 import sys
 import time
 from contextlib import closing
@@ -40,7 +42,7 @@ times for it, with cold CPU caches, and no function stands out. Events that shar
 
 def run(directory: Path) -> list[Measurement]:
     mosquitto = _mosquitto(directory)
-    rows = list(mosquitto)
+    rows, card = list(mosquitto), _card_options()
     with bench_gateway(directory) as gateway:
         gateway.start("core")
         arguments = topology.bridge(gateway.bridge, gateway.core, "--metrics-listen", "127.0.0.1:0")
@@ -48,7 +50,7 @@ def run(directory: Path) -> list[Measurement]:
         metrics = bridge.wait_ready()["metrics"]
         for number, (how, options) in enumerate(_edges(directory).items()):
             name = f"edge-{number}"
-            arguments = topology.edge(name, "127.0.0.1:0", gateway.bridge, directory / name, *options)
+            arguments = topology.edge(name, "127.0.0.1:0", gateway.bridge, directory / name, *card, *options)
             with TidegatePart(arguments, directory, name=name) as edge:
                 listen = edge.wait_ready()["listen"]
                 batches, cpu_s = _batches(metrics), cpu_seconds(bridge.pid)
@@ -59,6 +61,13 @@ def run(directory: Path) -> list[Measurement]:
                 subject, note = f"its event log, {how}: in use", "it grows if delivered events are kept"
                 rows.append(Measurement(subject=subject, value=_log_kb(directory / name), unit="kB", note=note))
     return rows
+
+
+def _card_options() -> tuple[str, ...]:
+    """Declare the disk an SD card. An earlier commit's edge that lacks the option treats every disk as one."""
+    command = [sys.executable, "-c", "from tidegate_edge.settings import EdgeSettings as s; print(*s.model_fields)"]
+    settings = subprocess.check_output(command, env=os.environ | TidegatePart.source, text=True).split()
+    return ("--sd-card-bytes", "32000000000") if "sd_card_bytes" in settings else ()
 
 
 def _edges(directory: Path) -> dict[str, tuple[str, ...]]:

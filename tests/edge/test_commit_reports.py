@@ -9,9 +9,11 @@ from structlog.testing import capture_logs
 
 from tests.support.device import Device
 from tests.support.ports import free_port
+from tests.support.processes import wait_until
 from tidegate_edge.agent import Agent
 from tidegate_edge.devices.table import DeviceTable
 from tidegate_edge.event_log import Change
+from tidegate_edge.event_log.commit_policy import FEW_WRITES
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.status import EdgeStatus
 from tidegate_wire.mqtt.packets import Pingreq, Pingresp
@@ -81,3 +83,25 @@ async def test_an_evicted_session_is_reported_for_an_hour(tmp_path, monkeypatch)
         assert (await status.online("")).evicted_sessions
         monkeypatch.setattr("tidegate_edge.status.EVICTIONS_REPORTED_S", 0)
         assert (await status.online("")).evicted_sessions == 0
+
+
+async def test_only_a_priority_above_the_default_ends_the_pause(tmp_path, monkeypatch):
+    monkeypatch.setattr("tidegate_broker.connections.commit_rule.UNAWAITED_S", 3_600)
+    monkeypatch.setattr("tidegate_edge.event_log.settings.FEW_WRITES", FEW_WRITES._replace(qos0_pause_ms=3_600_000))
+    streams = [{"name": name, "topics": [name], "priority": level} for name, level in (("door", 6), ("bulk", 1))]
+    async with edge(tmp_path, sd_card_bytes=10**9, streams=streams) as (device, status):
+        await asyncio.to_thread(device.connect)
+        await asyncio.to_thread(device.publish_acknowledged, [b"starts the pause"])
+        for topic in ("meter", "bulk"):
+            device.publish(b"1", 0, qos=0, topic=topic)
+        await asyncio.sleep(0.2)
+        assert status.log.stats.events == 1
+        device.publish(b"open", 0, qos=0, topic="door")
+        await asyncio.to_thread(wait_until, lambda: status.log.stats.events == 4, 10, "the door's event is stored")
+
+
+async def test_the_edge_logs_what_it_takes_its_disk_for(tmp_path):
+    with capture_logs() as lines:
+        async with edge(tmp_path, sd_card_bytes=0):
+            (policy,) = (line["policy"] for line in lines if line["event"] == "edge.commit_policy")
+    assert policy == "on a disk that is no SD card (set by sd_card_bytes), events wait up to 40 ms for a shared commit"

@@ -104,7 +104,7 @@ class CommitRule:
         usual_s = self._due_s(now_s, pending, host_delay_s, self._started_s)
         if self.credit is None or not pending.has_messages:
             return usual_s
-        shift_s = self.credit.shift_s
+        shift_s = self.credit.shift_s(now_s, self._started_s, usual_s)
         due_s = self._due_s(now_s, pending, host_delay_s, self._started_s + shift_s) if shift_s else usual_s
         self.credit.planned(now_s, usual_s, due_s)
         return due_s

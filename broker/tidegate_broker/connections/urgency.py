@@ -13,11 +13,13 @@ from typing import Final, NamedTuple
 
 from tidegate_runtime.token_bucket import TokenBucket
 
-BURST_COMMITS: Final = 20
+BURST_COMMITS: Final = 25
 """The credit that any urgent topic may use."""
 RESERVE_COMMITS: Final = 10
 QUIET_S: Final = 10.0
 """A topic that had no message for this long may use the reserve too."""
+_THRIFT_COMMITS: Final = 5
+"""The last few commits of credit go to the messages that come late in a pause, which borrow least."""
 _TOPICS_REMEMBERED: Final = 4_096
 
 
@@ -41,26 +43,31 @@ class CommitCredit:
         self._seen_s: dict[int, float] = {}
         """When each urgent topic last had a message. The key is a hash, because a topic can be long."""
         self._saved_part = 0.0
+        self._available: float | None = None
+        """The credit that the urgent messages since the last `shift_s` may use, if there were any."""
         self._is_advanced = False
         self._usual_s = self._planned_s = math.inf
         """When the next commit would start without this account, and when it starts with it."""
 
-    @property
-    def shift_s(self) -> float:
-        """What to add to the pause before the next commit."""
-        if self._is_advanced:
-            return -math.inf
-        return self._urgency.repay_s if self._credit.tokens < BURST_COMMITS else 0.0
-
     def arrived(self, topics: Iterable[str], now_s: float) -> None:
-        """Note the topics of new messages. An urgent one ends the pause, if there is credit or if that is free."""
+        """Note the topics of new messages."""
         for key in map(hash, filter(self._urgency.is_urgent, topics)):
             was_quiet = now_s - self._seen_s.get(key, -math.inf) >= QUIET_S
             if len(self._seen_s) >= _TOPICS_REMEMBERED:
                 self._seen_s.clear()
             self._seen_s[key] = now_s
             credit = self._credit.tokens_at(now_s) + (RESERVE_COMMITS if was_quiet else 0)
-            self._is_advanced |= credit >= 1 or now_s >= self._usual_s
+            self._available = max(self._available or 0.0, credit)
+
+    def shift_s(self, now_s: float, previous_s: float, usual_s: float) -> float:
+        """Return what to add to the pause from `previous_s` to `usual_s`. Ending one that is over costs nothing."""
+        if self._available is not None:
+            needed = 1 + _THRIFT_COMMITS * (usual_s - now_s) / (usual_s - previous_s) if now_s < usual_s else 0.0
+            self._is_advanced |= self._available >= needed
+            self._available = None
+        if self._is_advanced:
+            return -math.inf
+        return self._urgency.repay_s if self._credit.tokens < BURST_COMMITS else 0.0
 
     def planned(self, now_s: float, usual_s: float, shifted_s: float) -> None:
         """Note when the next commit is due, without and with `shift_s`."""

@@ -37,5 +37,5 @@ class CommitPolicy(NamedTuple):
 FEW_WRITES: Final = CommitPolicy(200, round(1000 * UNAWAITED_S), free_commits_per_s=1 / 60, repay_ms=100)
 """For an SD card or a write budget. Five small commits a second write 3 GB a day, and one a minute writes 0.01 GB."""
 
-LOW_LATENCY: Final = CommitPolicy(45, 45, free_commits_per_s=50, repay_ms=0)
+LOW_LATENCY: Final = CommitPolicy(40, 40, free_commits_per_s=50, repay_ms=0)
 """For other disks. The median event waits half of the pause, which must stay below 30 ms on a busy machine too."""

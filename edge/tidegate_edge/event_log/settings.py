@@ -65,7 +65,7 @@ class LogSettings(BaseModel):
         ge=0,
         le=60_000,
         description="The longest that an event of any QoS waits for its commit, to save disk writes. If unset, the "
-        "disk decides: 200 on an SD card (900 for QoS 0), and 45 on other disks. A value above 200 implies a budget of "
+        "disk decides: 200 on an SD card (900 for QoS 0), and 40 on other disks. A value above 200 implies a budget of "
         "4 GB a day, unless disk_write_budget_gb_day is set",
     )
     sd_card_bytes: int | None = Field(
