@@ -12,6 +12,7 @@ from bench import (
     cluster,
     cluster_kafka,
     commands,
+    commits,
     completeness,
     compression,
     drain,
@@ -39,7 +40,7 @@ from bench import (
 BENCHMARKS: Final[dict[str, ModuleType]] = {
     module.__name__.removeprefix("bench.").replace("_", "-"): module
     for module in (
-        *(puback, sustained, fanout, drain, compression, wear, link, link_bytes, completeness),
+        *(puback, sustained, fanout, drain, compression, wear, commits, link, link_bytes, completeness),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart, alarms),
         *(latency, commands, sdk, frames, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
     )
