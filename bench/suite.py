@@ -7,6 +7,7 @@ from types import ModuleType
 from typing import Final
 
 from bench import (
+    alarm_link,
     alarms,
     apache_kafka,
     cluster,
@@ -40,7 +41,7 @@ from bench import (
 BENCHMARKS: Final[dict[str, ModuleType]] = {
     module.__name__.removeprefix("bench.").replace("_", "-"): module
     for module in (
-        *(puback, sustained, fanout, drain, compression, wear, commits, link, link_bytes, completeness),
+        *(puback, sustained, fanout, drain, compression, wear, commits, link, link_bytes, alarm_link, completeness),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart, alarms),
         *(latency, commands, sdk, frames, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
     )

@@ -85,7 +85,15 @@ class Engine(Shared):
 
     def awaits(self, name: str, time_ms: int) -> bool:
         """Whether the site's progress up to this time would raise or clear an alarm."""
-        return self._site(name).awaits(time_ms)
+        return self.due_ms(name, time_ms) <= time_ms
+
+    def due_ms(self, name: str, time_ms: int) -> float:
+        """Return a time before which the site's progress decides nothing. It is after `time_ms` unless one is due."""
+        return self._sites[name].due_ms(time_ms) if name in self._sites else inf
+
+    def note_running(self, name: str, started_ms: int, until_ms: int) -> None:
+        """Take a period through which a site's edge has run, whether or not it has sent anything."""
+        self._site(name).uptime.note_running(started_ms, until_ms)
 
     def note_start(self, name: str, started_ms: int) -> None:
         """Take the time at which a site's edge has started."""
@@ -120,6 +128,8 @@ class Engine(Shared):
         if site := self._sites.pop(name, None):
             self.series_count -= len(site.series)
             self.full_sites.discard(name)
+            for series in site.series:
+                self.with_episodes.pop(series, None)
 
     def state(self) -> dict[str, SiteState]:
         """Return what `load` takes. It is not a copy."""
@@ -136,7 +146,7 @@ class Engine(Shared):
 
     def troubled(self) -> Iterator[Series]:
         """The series that have an episode."""
-        return chain.from_iterable(site.troubled for site in self._sites.values())
+        return iter(self.with_episodes)
 
     def watched(self, name: str) -> tuple[list[str], list[str]]:
         """Return the names of a site's sensors, and those of their rules."""
@@ -148,7 +158,7 @@ class Engine(Shared):
     def doubts(self, *, recent_only: bool) -> Iterator[tuple[str, str, Doubt]]:
         """Yield the site and topic of each doubt about the sensors that the rules cover."""
         for site in self._sites.values():
-            found = site.series.sensors.doubts(site.arrival.complete_ms if recent_only else None)
+            found = site.series.sensors.doubts(site.uptime.alive_ms if recent_only else None)
             yield from (one for one in found if site.rules_of(one[1]).rules)
 
     def unmatched(self) -> dict[str, str]:

@@ -7,7 +7,6 @@ import time
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import aclosing, suppress
-from datetime import datetime
 from typing import Final
 
 from tidegate import Consumer, ConsumerLimits, StreamPartition
@@ -15,7 +14,9 @@ from tidegate.errors import TidegateError
 from tidegate.kafka_admin.jumps import read_bounds
 from tidegate.mapping_store import read_mappings
 from tidegate.sensors import Doubt
+from tidegate.watermarks.report_feed import ReportFeed
 from tidegate_admin.cluster.stream_selection import StreamSelection
+from tidegate_admin.state.followed_edges import FollowedEdges
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.delivery.routing import routing_gaps
 from tidegate_alarms.episodes import Change, alarm_id
@@ -24,7 +25,7 @@ from tidegate_alarms.health import LAG_S_MAX, Lag
 from tidegate_alarms.history import new_engine, replay
 from tidegate_alarms.journal import Journal
 from tidegate_alarms.plan import TEXT_CHARS_MAX
-from tidegate_alarms.reconciliation import closures, reopenings
+from tidegate_alarms.reconciliation import awaited_progress, closures, reopenings
 from tidegate_alarms.settings import AlarmSettings
 from tidegate_alarms.snapshot import SNAPSHOT_FORMAT, Snapshot, decode_snapshot
 
@@ -42,6 +43,7 @@ class Evaluation:
 
     def __init__(self, cluster: Cluster, settings: AlarmSettings, journal: Journal) -> None:
         self.engine, self._sites = new_engine(cluster, settings)
+        self.edges = FollowedEdges()
         self.events = 0
         self.working = asyncio.Event()
         """It is set once the rules are being applied."""
@@ -72,7 +74,9 @@ class Evaluation:
             await streams.update()
             await self._resume(streams.names)
             while True:
-                await self._consume(streams)
+                feed = ReportFeed(self._sites, self.edges)
+                with self.edges.following(feed):
+                    await self._consume(streams, feed)
                 await streams.update()
                 if self.engine.needs_replay:
                     await self._replay(streams.names, self._offsets)
@@ -157,17 +161,17 @@ class Evaluation:
         raised = (alarm for series in self.engine.troubled() for alarm in series.raised())
         self.engine.changes += [Change(alarm, alarm.raised_ms) for alarm in raised]
 
-    async def _consume(self, streams: StreamSelection) -> None:
+    async def _consume(self, streams: StreamSelection, feed: ReportFeed) -> None:
         """Return when a stream is created or deleted, or a site has got more rules."""
         async with self._cluster.consumer(
             *streams.names,
             on_assign=lambda assigned: {one: self._checkpoints[one] for one in assigned if one in self._checkpoints},
-            completeness="bridge_clock",
+            completeness=feed,
             sparkplug=self._settings.may_match_sparkplug,
             limits=LIMITS,
         ) as consumer:
             self._consumer, tick_at_s, ticks = consumer, 0.0, 0
-            progress: Mapping[str, datetime | None] = {}
+            await feed.wait_for_end()  # a site whose report is unread would seem to have been removed
             async for events in consumer.batches(yield_empty=True):
                 await self._sites.prepare_for(events)
                 self.engine.take(events, wall_ms())
@@ -175,9 +179,8 @@ class Evaluation:
                 await asyncio.sleep(0)  # a backlog must not starve the other tasks
                 if time.monotonic() < tick_at_s:
                     continue
-                await self._sites.read_reports()
-                self._sites.advance(progress)  # that of the last tick, so that the reports up to then have arrived
-                progress = await consumer.complete_up_to()
+                self._sites.advance(await consumer.complete_up_to())
+                feed.check()
                 self.engine.retire(self._journal.retirements)
                 await self._publish()
                 if (ticks := ticks + 1) % 5 == 0 or self.engine.dropped:
@@ -187,12 +190,17 @@ class Evaluation:
                 _, ends = await read_bounds(self._cluster.admin, partitions)
                 self._lag.note(self._offsets, ends, time.monotonic())
                 self.working.set()
+                await self._ask_sites()
                 if ticks % 5 == 0:
-                    await self._sites.ask_metered(wall_ms())
                     await self._sites.read_labels()
                     if self.engine.needs_replay or await streams.find() != streams.names:
                         return
                 tick_at_s = time.monotonic() + TICK_S
+
+    async def _ask_sites(self) -> None:
+        if (lag_s := self.lag_s) is not None:
+            now_ms = wall_ms()
+            await self._sites.ask(self._sites.requests.due(now_ms, round(1000 * lag_s)), now_ms)
 
     async def _publish(self) -> None:
         changes, self.engine.changes, now_ms = self.engine.changes, [], wall_ms()
@@ -219,3 +227,4 @@ class Evaluation:
             self._save_at_s = 0.0
             await self._publish()
         await self._journal.publish(closures(self.engine, ledger, sites.known, sites.complete_ms))
+        sites.requests.want(awaited_progress(self.engine, ledger))

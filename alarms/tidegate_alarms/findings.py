@@ -14,6 +14,7 @@ from tidegate_admin.state.alarm_causes import SERVICE_STUCK
 from tidegate_admin.state.alerts import all_findings
 from tidegate_admin.state.disks.findings import doubtful_disks
 from tidegate_admin.state.disks.full import DISK_FULL, are_reports_refused
+from tidegate_admin.state.followed_edges import FollowedEdges
 from tidegate_admin.state.model import Alert, Health, LinkState, Snapshot
 from tidegate_admin.state.once import take_snapshot
 from tidegate_alarms.cluster import Cluster, wall_ms
@@ -122,12 +123,18 @@ def _raise(problem: Problem, seen_ms: int, now_ms: int) -> Alarm:
 
 
 async def watch_status(
-    cluster: Cluster, journal: Journal, problems: Problems, own: Callable[[], Iterable[Problem]], engine: Engine
+    cluster: Cluster,
+    journal: Journal,
+    problems: Problems,
+    own: Callable[[], Iterable[Problem]],
+    engine: Engine,
+    *,
+    edges: FollowedEdges,
 ) -> None:
     """Work until cancelled. Raises `TidegateError`."""
     while True:
         began_s = time.process_time()
-        snapshot = await take_snapshot(cluster.admin, core=cluster.core, login=cluster.login)
+        snapshot = await take_snapshot(cluster.admin, core=cluster.core, login=cluster.login, followed=edges)
         alerts = [finding.as_alert(snapshot.now_ms) for finding in all_findings(snapshot)]
         alerts += (await read_returned(cluster.admin, snapshot.now_ms)).alerts
         alerts += backup_alerts(cluster.login, snapshot.now_ms)

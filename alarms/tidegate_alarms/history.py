@@ -8,8 +8,9 @@ from contextlib import aclosing
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from tidegate import Consumer, Event, StreamPartition
+from tidegate import Event, StreamPartition
 from tidegate.kafka_admin.jumps import read_spans
+from tidegate.watermarks.report_feed import ReportFeed
 from tidegate_admin.cluster.stream_selection import StreamSelection
 from tidegate_alarms.cluster import Cluster, wall_ms
 from tidegate_alarms.engine import Engine
@@ -87,13 +88,13 @@ async def try_rules(settings: AlarmSettings, since: datetime) -> Trial:
             start=since,
             on_assign=lambda assigned: {one: checkpoints[one] for one in assigned if one in checkpoints},
             sparkplug=settings.may_match_sparkplug,
-            completeness="bridge_clock",
+            completeness=ReportFeed(sites),
         ) as consumer:
             ask_at_s, end_s = 0.0, time.monotonic() + PROGRESS_WAIT_S
             async for batch in consumer.batches(wait_s=0.2, yield_empty=True):
                 engine.take(events := _received_since(batch, since), wall_ms())
                 count += len(events)
-                await _advance(sites, consumer)
+                sites.advance(await consumer.complete_up_to())
                 awaited = [one.site for one in unjudged() if one.is_online]
                 if not awaited or time.monotonic() > end_s:
                     break
@@ -120,17 +121,18 @@ async def replay(
     engine, sites = new_engine(cluster, settings)
     engine.retire(retirements)
     await sites.read_labels()
-    await sites.read_reports()
     starts = {} if since else await _recent_offsets(cluster, streams, before or {})
-    count = 0
+    count, feed = 0, ReportFeed(sites)
     async with cluster.consumer(
         *streams,
         start=since or "earliest",
         on_assign=lambda _: starts,
         until_end=True,
         sparkplug=settings.may_match_sparkplug,
-        completeness="bridge_clock" if before is None else False,
+        completeness=feed,
     ) as consumer:
+        await feed.wait_for_end()
+        sites.drop_removed()
         async for batch in consumer.batches():
             events = batch
             if before is not None:
@@ -142,20 +144,13 @@ async def replay(
             engine.take(events, wall_ms())
             count += len(events)
         if before is None:
-            await _advance(sites, consumer)
+            sites.advance(await consumer.complete_up_to())
         return Replay(engine, count, consumer.next_offsets, consumer.checkpoints, sites)
 
 
 def _received_since(events: Sequence[Event], since: datetime) -> list[Event]:
     since_ms = 1000 * since.timestamp()
     return [one for one in events if (one.receive_time_ms or 0) - (one.clock_offset_ms or 0) >= since_ms]
-
-
-async def _advance(sites: Sites, consumer: Consumer) -> None:
-    """The engine must know of a site's restart before it gets the progress after that."""
-    progress = await consumer.complete_up_to()
-    await sites.read_reports()
-    sites.advance(progress)
 
 
 async def _recent_offsets(

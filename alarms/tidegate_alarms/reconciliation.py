@@ -36,6 +36,16 @@ def closures(engine: Engine, ledger: Ledger, sites: Container[str], complete_ms:
     return closed
 
 
+def awaited_progress(engine: Engine, ledger: Ledger) -> dict[str, int]:
+    """Return the progress that `closures` needs from each site to decide on the open alarms that no series has."""
+    held = {episode.id for one in engine.troubled() for episode in one.all_episodes() if episode.raised_ms is not None}
+    times_ms: dict[str, int] = {}
+    for alarm in ledger.open.values():
+        if (alarm.rule != STATUS_RULE or alarm.topic) and alarm.id not in held:
+            times_ms[alarm.site] = max(times_ms.get(alarm.site, 0), alarm.written_ms + 1)
+    return times_ms
+
+
 def reopenings(engine: Engine, ledger: Ledger, sites: Container[str]) -> Iterator[Change]:
     """Raise again, under a new id, what is still wrong although its alarm was closed under other rules.
 

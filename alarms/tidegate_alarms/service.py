@@ -157,7 +157,9 @@ class Service:
         self._was_open = journal.open
         tasks.create_task(evaluation.run())
         await evaluation.working.wait()  # otherwise the alarms about its own problems would clear
-        await watch_status(cluster, journal, self._problems, evaluation.problems, evaluation.engine)
+        await watch_status(
+            cluster, journal, self._problems, evaluation.problems, evaluation.engine, edges=evaluation.edges
+        )
 
     async def _confirm_active(self, member: Consumer) -> None:
         """Store the report that `tidegate status` reads. The group refuses it from a member that it has replaced."""

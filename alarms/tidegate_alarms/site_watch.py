@@ -53,6 +53,10 @@ class Shared:
     series_count: int = 0
     full_sites: set[str] = field(default_factory=set)
     """These have sensors that are not watched, because of `series_max` or an absurdly long name."""
+    with_episodes: dict[Series, None] = field(default_factory=dict)
+    """The series that had an episode when their timer was last set."""
+    rescheduled: set[str] = field(default_factory=set)
+    """The sites whose first timer may have become earlier. The caller empties it."""
 
 
 @dataclass(slots=True)
@@ -76,8 +80,6 @@ class SiteWatch:
     """A bit for each rule that applies here."""
     uptime: Uptime = field(default_factory=Uptime)
     arrival: Arrival = field(default_factory=Arrival)
-    troubled: dict[Series, None] = field(default_factory=dict)
-    """The series that had an episode when their timer was last set."""
     series: SiteSeries = field(default_factory=SiteSeries)
     topics: dict[str, RuleSet] = field(default_factory=dict)
     """The topics that have series."""
@@ -134,13 +136,13 @@ class SiteWatch:
                 self._drop(series, _FORGOTTEN)
                 self._forget(series)
 
-    def awaits(self, time_ms: int) -> bool:
-        """Whether a timer is due by this time."""
+    def due_ms(self, time_ms: int) -> float:
+        """Return the time of its first timer. A result after `time_ms` may be too early."""
         for series in self._pop_timers(time_ms):
-            self._set_timer(series)
+            self._push_timer(series)
             if series.wake_ms <= time_ms:
-                return True
-        return False
+                break
+        return self.timers[0][0] if self.timers else inf
 
     def use(self, mappings: TopicMappings | None) -> None:
         """Take the gateway's mappings."""
@@ -306,16 +308,22 @@ class SiteWatch:
 
     def _forget(self, series: Series) -> None:
         self.series.remove(series)
-        self.troubled.pop(series, None)
+        self._shared.with_episodes.pop(series, None)
         series.wake_ms = inf
         self._shared.series_count -= 1
         self._shared.full_sites.discard(self.name)
 
     def _set_timer(self, series: Series) -> None:
+        first_ms = self.timers[0][0] if self.timers else inf
+        self._push_timer(series)
+        if series.wake_ms < first_ms:
+            self._shared.rescheduled.add(self.name)
+
+    def _push_timer(self, series: Series) -> None:
         if series.episodes or series.gap:
-            self.troubled[series] = None
+            self._shared.with_episodes[series] = None
         else:
-            self.troubled.pop(series, None)
+            self._shared.with_episodes.pop(series, None)
         wake_ms = min([series.needed_ms + self._shared.forget_ms, *series.due_times_ms(self.uptime)])
         if wake_ms < series.wake_ms:
             series.wake_ms = wake_ms

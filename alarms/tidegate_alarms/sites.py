@@ -5,43 +5,47 @@ All times are by the bridge's clock.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from datetime import datetime
+from math import inf
 from typing import Final, NamedTuple
+
+import structlog
 
 from tidegate import Event
 from tidegate.alarms import Alarm
 from tidegate.kafka_admin import KafkaAdmin
-from tidegate.kafka_admin.stream_tail import StreamTail
 from tidegate.watches import write_watch
+from tidegate.watermarks.complete_times import changed_edges
 from tidegate.watermarks.lost_periods import reported_ms
+from tidegate.watermarks.report_feed import ReportRecord
 from tidegate_admin.desired.label_reader import LabelReader
 from tidegate_admin.sites.labels import Labels
+from tidegate_alarms.due_requests import RARE_PAUSE_MS, DueRequests, Link
 from tidegate_alarms.engine import Engine
 from tidegate_alarms.episodes import Change
 from tidegate_alarms.findings import STALLED, Problem
-from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX, EDGES_STREAM
-from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError, Watch
+from tidegate_wire.uplink.event import CLOCK_OFFSET_MS_MAX
+from tidegate_wire.uplink.status_report import StatusReport
 
 LATE_MS: Final = 120_000
-ASK_AGAIN_MS: Final = 300_000
 STALLED_MS: Final = 90_000
-"""An online site's progress is normally less than a minute old."""
-_ASK_DELAY_MS: Final = 5_000
-_ASKED_AT_ONCE: Final = 200
+"""An online site that is not metered has been asked several times within this time."""
+_WILL_MS: Final = 70_000
+_METERED_WILL_MS: Final = 370_000
+"""With the default keep-alives, a last will is written within this time after the edge has stopped."""
 _FILTERED: Final = ", or none that passed the site's filters; interval_s_max lets a steady value pass"
 
-
-class _Link(NamedTuple):
-    is_metered: bool
-    linger_ms: int
+_log = structlog.get_logger()
 
 
 class _Process(NamedTuple):
     started_ms: int
     """By the edge's clock, so it only identifies the process."""
     reported_ms: int
+    start_ms: int
+    """The start that the engine was given."""
 
 
 class Sites:
@@ -53,20 +57,29 @@ class Sites:
         self.complete_ms: dict[str, int] = {}
         self.labels: Mapping[str, Labels] = {}
         self._admin, self._engine = admin, engine
-        self._reports, self._labels = StreamTail(admin, EDGES_STREAM), LabelReader(admin) if needs_labels else None
+        self._labels, self._labels_lock = LabelReader(admin) if needs_labels else None, asyncio.Lock()
         self._with_events: set[str] = set()
         self._filtering: set[str] = set()
         self._offline_ms: dict[str, int] = {}
         self._returned_ms: dict[str, int] = {}
-        self._online: dict[str, _Link] = {}
+        self._online: dict[str, Link] = {}
         self._processes: dict[str, _Process] = {}
-        self._asked_ms: dict[str, int] = {}
+        self.requests = DueRequests(engine, self._online, self.complete_ms)
+        self._taken: dict[str, tuple[int, int]] = {}
+        """The offset and the time of each site's last record."""
+        self._reported: set[str] = set()
+        self._removed: set[str] = set()
+        """The sites with a record, and those with a tombstone, since the last `advance`."""
+        self._times: Mapping[str, datetime | None] = {}
+        self._refusal = ""
 
     async def read_labels(self) -> None:
         """Bring the engine's labels up to date."""
         if self._labels is not None:
-            self.labels = await self._labels.read_on()
-            self._engine.relabel(self.labels)
+            async with self._labels_lock:
+                if (labels := await self._labels.read_on()) is not self.labels:
+                    self.labels = labels
+                    self._engine.relabel(labels)
 
     async def prepare_for(self, events: Sequence[Event]) -> None:
         """A site that has just joined needs its labels before its first events."""
@@ -74,50 +87,53 @@ class Sites:
             await self.read_labels()
             self._with_events |= new
 
-    async def read_reports(self) -> None:
-        """Take the new status reports."""
-        removed, has_labels = set(), False
-        async for record in self._reports.read_on():
-            site = (record.key or b"").decode(errors="replace")
-            if record.value is None:
-                removed.add(site)
-                self.known.discard(site)
-                self._online.pop(site, None)
-                self._processes.pop(site, None)
+    async def take_reports(self, records: Sequence[ReportRecord], *, is_first: bool) -> None:  # noqa: ARG002
+        """Take status reports. Those that are read again are skipped, because old starts would seem to be new ones."""
+        if any(event.device not in self.known for event, _ in records):
+            await self.read_labels()  # otherwise a site that joins would cause a replay
+        for event, report in records:
+            site = event.device
+            offset, written_ms = self._taken.get(site, (-1, 0))
+            if event.offset <= offset and event.event_time_ms <= written_ms:
                 continue
-            if site not in self.known and not has_labels:  # otherwise a site that joins would cause a replay
-                await self.read_labels()
-                has_labels = True
-            with suppress(UplinkMessageError):
-                self.take_report(site, StatusReport.decode(record.value, with_devices=False), record.timestamp_ms)
-        for site in removed - self.known:
+            self._taken[site] = event.offset, max(written_ms, event.event_time_ms)
+            if report is not None:
+                self.take_report(site, report, event.event_time_ms)
+                continue
+            self._removed.add(site)
+            self.known.discard(site)
+            self._online.pop(site, None)
+            self._processes.pop(site, None)
+
+    def drop_removed(self) -> None:
+        """Forget the sites that were removed, and have not been added again."""
+        for site in self._removed - self.known:
             self._engine.remove(site)
+            self.requests.forget(site)
+            self._taken.pop(site, None)
+        self._removed.clear()
 
     def advance(self, times: Mapping[str, datetime | None]) -> None:
         """Pass on the sites' progress. A site that returns must first report whether it has restarted."""
-        for site, time in times.items():
-            if time is not None and site in self.known:
+        self.drop_removed()
+        changed = sorted(changed_edges(self._times, times) | self._reported | self._engine.rescheduled)
+        self._times, self._reported = times, set()
+        for site in changed:
+            if (time := times.get(site)) is not None and site in self.known:
                 time_ms = round(1000 * time.timestamp())
                 self.complete_ms[site] = min(time_ms, self._offline_ms.get(site, time_ms))
                 self._engine.advance(site, self.complete_ms[site])
-
-    async def ask_metered(self, now_ms: int) -> None:
-        """Ask a metered site for a report when an alarm depends on it. By itself, it reports only every few hours."""
-        sites = [
-            site
-            for site, (is_metered, linger_ms) in self._online.items()
-            if is_metered
-            and now_ms - self._asked_ms.get(site, 0) > ASK_AGAIN_MS
-            and self._engine.awaits(site, now_ms - linger_ms - _ASK_DELAY_MS)
-        ][:_ASKED_AT_ONCE]
-        await self.ask(sites, now_ms)
+        self._engine.rescheduled.clear()
+        self.requests.reconsider(changed)
 
     async def ask(self, sites: Sequence[str], now_ms: int) -> None:
-        """Ask these sites for one status report each."""
-        for first in range(0, len(sites), _ASKED_AT_ONCE):
-            some = tuple(sites[first : first + _ASKED_AT_ONCE])
-            if not await write_watch(self._admin, Watch(edges=some, for_ms=3_000), "alarm service"):
-                self._asked_ms |= dict.fromkeys(some, now_ms)
+        """Ask these online sites for one status report each."""
+        for watch in self.requests.watches(sites):
+            if not (refusal := await write_watch(self._admin, watch, "alarm service")):
+                self.requests.asked(watch.edges, now_ms)
+            elif refusal != self._refusal:
+                _log.warning("sites_not_asked", reason=refusal, effect="alarms may wait for hours for a site's report")
+            self._refusal = refusal
 
     def is_online(self, site: str) -> bool:
         """Whether the site's last report says that it is online."""
@@ -125,8 +141,8 @@ class Sites:
 
     def stalls(self, now_ms: int) -> Iterator[Problem]:
         """Yield the online sites at which an alarm has waited too long for the site's progress."""
-        for site, (is_metered, linger_ms) in self._online.items():
-            expected_ms = now_ms - linger_ms - STALLED_MS - (ASK_AGAIN_MS if is_metered else 0)
+        for site, link in self._online.items():
+            expected_ms = now_ms - link.linger_ms - STALLED_MS - (RARE_PAUSE_MS if link.is_metered else 0)
             if self.complete_ms.get(site, 0) < expected_ms and self._engine.awaits(site, expected_ms):
                 text = (
                     f"Edge {site} is online, but does not confirm that all of its events have arrived. "
@@ -153,13 +169,16 @@ class Sites:
     def take_report(self, site: str, report: StatusReport, written_ms: int) -> None:
         """Take one status report, and the time at which a bridge has written it."""
         self.known.add(site)
+        self._reported.add(site)
         if any(stream.filtered for stream in report.streams):
             self._filtering.add(site)
         made_ms = reported_ms(report, written_ms)
         self._note_start(site, report, made_ms)
-        self._online.pop(site, None)
+        link = self._online.pop(site, None)
         if report.online:
-            self._online[site] = _Link(report.metered, report.linger_ms or 0)
+            self._online[site] = Link.of(report)
+        elif link and report.session and not report.time_ms:  # a will without a session is from a restarted bridge
+            self._note_will(site, written_ms - (_METERED_WILL_MS if link.is_metered else _WILL_MS))
         if not report.online:
             self._offline_ms.setdefault(site, written_ms)
         elif self._offline_ms.pop(site, None) is not None:
@@ -169,10 +188,19 @@ class Sites:
         """An older edge reports no steps of its clock. If its start is impossible, its first report stands for it."""
         if not report.started_ms or report.twin_address or report.hears_bridge is False:
             return
-        before = self._processes.get(site, _Process(0, 0))
-        self._processes[site] = _Process(report.started_ms, made_ms)
+        before = self._processes.get(site, _Process(0, 0, 0))
+        start_ms = before.start_ms
         if report.started_ms != before.started_ms:
             error_ms = report.clock_error_ms - report.clock_step_ms
             start_ms = report.started_ms - round(error_ms, -3)  # so that each report gives the same time
             is_possible = before.reported_ms - CLOCK_OFFSET_MS_MAX <= start_ms <= made_ms + CLOCK_OFFSET_MS_MAX
-            self._engine.note_start(site, start_ms if is_possible else made_ms)
+            start_ms = start_ms if is_possible else made_ms
+            self._engine.note_start(site, start_ms)
+        self._processes[site] = _Process(report.started_ms, made_ms, start_ms)
+        if report.time_ms:
+            self._engine.note_running(site, start_ms, made_ms)
+
+    def _note_will(self, site: str, connected_ms: int) -> None:
+        """The edge has run while it was connected. That time is an estimate, so it never reaches a due time."""
+        if (process := self._processes.get(site)) and (due_ms := self._engine.due_ms(site, connected_ms)) < inf:
+            self._engine.note_running(site, process.start_ms, min(connected_ms, round(due_ms) - CLOCK_OFFSET_MS_MAX))

@@ -39,6 +39,7 @@ from tidegate_runtime.tls.identity import TlsIdentity
 if TYPE_CHECKING:
     from tidegate.mappings import TopicMappings
     from tidegate.watermarks.completeness_thread import CompletenessThread
+    from tidegate.watermarks.report_feed import ReportFeed
 
 T = TypeVar("T")
 
@@ -127,7 +128,7 @@ class Consumer:
         sparkplug: bool = False,
         mappings: MappingUse = "optional",
         wait_for_streams: bool = False,
-        completeness: bool | Literal["bridge_clock"] = False,
+        completeness: bool | Literal["bridge_clock"] | ReportFeed = False,
         handler_timeout_s: float | None = None,
         timeout_s: float = 10.0,
         limits: ConsumerLimits | None = None,
@@ -189,11 +190,12 @@ class Consumer:
         self._committed_s = time.monotonic()
         try:
             await thread.open()
-            if self._wants_completeness:
+            if wanted := self._wants_completeness:
                 from tidegate.watermarks.completeness_thread import CompletenessThread  # noqa: PLC0415 # slow to load
 
-                by_bridge_clock = self._wants_completeness == "bridge_clock"
-                self._completeness = CompletenessThread(self._options, by_bridge_clock=by_bridge_clock)
+                feed = None if isinstance(wanted, int | str) else wanted
+                by_bridge_clock = feed is not None or wanted == "bridge_clock"
+                self._completeness = CompletenessThread(self._options, by_bridge_clock=by_bridge_clock, feed=feed)
                 thread.suspicions = self._completeness.suspicions
                 await self._completeness.open()
         except BaseException:

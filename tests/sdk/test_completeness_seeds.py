@@ -224,11 +224,11 @@ def test_a_site_that_delivers_events_is_asked_sooner_unless_it_answers_with_full
     assert asked_s[-1] - asked_s[-2] == interval_s
 
 
-def test_the_sink_asks_once_an_hour_with_the_released_request():
+def test_the_sink_asks_once_an_hour_for_one_report_that_keeps_the_devices():
     requests, times, written = PeriodRequests(3600), {"oslo": None}, []
     requests.note("oslo", IDLE, 0)
     for now_s in range(36_020, 36_020 + 3 * 3590, 2):
         for watch in requests.due(times, now_s):
             written.append(watch.encode())
             times["oslo"] = 1000 * now_s
-    assert written == [b'{"edges":["oslo"],"for_ms":3000}'] * 3
+    assert written == [b'{"edges":["oslo"],"for_ms":3000,"once":true}'] * 3

@@ -27,8 +27,10 @@ class Relay:
     after `mend`, as one does whose packets were lost for too long; new ones pass.
     """
 
-    def __init__(self, target_port: int, up_bytes_per_s: int | None = None) -> None:
+    def __init__(self, target_port: int, up_bytes_per_s: int | None = None, *, is_tls: bool = False) -> None:
         self.port = 0
+        self.is_tls = is_tls
+        """Whether the bytes are encrypted, so that they can't be split into MQTT packets."""
         self.up_bytes_per_s = up_bytes_per_s
         self.bytes_up = self.bytes_down = self.chunks = 0
         """What passed, and in how many pieces."""
@@ -223,7 +225,7 @@ class _Link:
                 continue
             self._relay.bytes_down += len(data)
             self._relay.chunks += 1
-            packets, waiting = _split_packets(waiting + data)
+            packets, waiting = ([data], b"") if self._relay.is_tls else _split_packets(waiting + data)
             kept = [packet for packet in packets if not self._is_dropped(packet)]
             self._relay.packets_dropped += len(packets) - len(kept)
             writer.write(b"".join(kept))

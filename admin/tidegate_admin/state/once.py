@@ -17,6 +17,7 @@ from tidegate.kafka_admin import KafkaAdmin
 from tidegate.watermarks.partition_ends import report_offset
 from tidegate_admin.state.ca_folder import CaFolderReader
 from tidegate_admin.state.edges import EDGES_MAX
+from tidegate_admin.state.followed_edges import FollowedEdges
 from tidegate_admin.state.model import CaFolderView, Snapshot, Source
 from tidegate_admin.state.poller import Poller, wall_ms
 from tidegate_admin.state.readers import CatchUp
@@ -33,11 +34,17 @@ _SOURCES: Final = {EDGES_STREAM: Source.EDGES, BRIDGES_STREAM: Source.BRIDGES, L
 
 
 async def take_snapshot(
-    admin: KafkaAdmin, *, core: str, login: Login | None = None, ca_dir: Path | None = None
+    admin: KafkaAdmin,
+    *,
+    core: str,
+    login: Login | None = None,
+    ca_dir: Path | None = None,
+    followed: FollowedEdges | None = None,
 ) -> Snapshot:
     """Read the nodes, streams, groups and status reports. What can't be read has an error in `freshness`.
 
-    With `ca_dir`, the sites' device accounts are compared with those in that folder.
+    With `ca_dir`, the sites' device accounts are compared with those in that folder. While `followed` has the edges'
+    reports, they are not read again.
 
     Raises:
         TidegateError: the cluster does not answer, or rejects the login.
@@ -48,22 +55,31 @@ async def take_snapshot(
         error.hint = f"{error.hint} (`tidegate doctor` checks each address)" if error.hint else "run `tidegate doctor`"
         raise
     folder = CaFolderView() if ca_dir is None else await asyncio.to_thread(CaFolderReader(ca_dir).read)
-    state, now_ms = await _read_all(admin, core, login, folder)
+    state, now_ms = await _read_all(admin, core, login, folder, followed)
     if state.lacks_bridge(now_ms):
         await _wait_for_bridge(admin, state, login)
         since_ms = state.link.since_ms
-        state, now_ms = await _read_all(admin, core, login, folder)
+        state, now_ms = await _read_all(admin, core, login, folder, followed)
         state.link = replace(state.link, since_ms=since_ms)
     return state.snapshot(now_ms, time.monotonic())
 
 
-async def _read_all(admin: KafkaAdmin, core: str, login: Login | None, folder: CaFolderView) -> tuple[FeedState, int]:
+async def _read_all(
+    admin: KafkaAdmin, core: str, login: Login | None, folder: CaFolderView, followed: FollowedEdges | None
+) -> tuple[FeedState, int]:
     """Return what was read, and the time at which to judge it."""
     state = FeedState(core, wall_ms(), estimates_at_once=EDGES_MAX)
     state.ca_folder = folder
+    edges = await followed.current() if followed else None
+    state.edges = edges or state.edges
     await Poller(admin, state, lambda: None, tuple).poll_once()
     now_ms = wall_ms()  # before the reports are read, so that a long read makes none of them look overdue
-    await asyncio.gather(*(_read_reports(stream, state, login) for stream in _SOURCES))
+    is_followed = edges is not None and EDGES_STREAM not in state.hidden_streams and state.streams.has(EDGES_STREAM)
+    streams = [stream for stream in _SOURCES if stream != EDGES_STREAM or not is_followed]
+    await asyncio.gather(*(_read_reports(stream, state, login) for stream in streams))
+    if followed and is_followed:
+        await followed.update()
+        state.fresh(Source.EDGES, wall_ms())
     return state, now_ms
 
 

@@ -196,6 +196,7 @@ class EdgeReports:
     async def _read_watches(self) -> None:
         watches: list[Watch] = []
         brief: list[str] = []
+        once: set[str] = set()
         async for records in self._watches.read_on():
             for record in records:
                 # The age of a record that existed at start-up is taken from its writer's clock.
@@ -205,12 +206,17 @@ class EdgeReports:
                 except UplinkMessageError as error:
                     self._watches.skips.record(record, str(error), "watch_unreadable")
                     continue
-                if not watch.brief:
+                if not (watch.brief or watch.once):
                     watches.append(watch)
                     self.roster.watch(watch, time.monotonic() - age_s)
+                elif watch.once and 1000 * age_s < watch.for_ms:
+                    once.update(watch.edges)
                 elif 1000 * age_s < watch.for_ms:
                     brief += filter(self.roster.gives_brief_reports, watch.edges)
         self._has_read_watches = True
+        for edge in once:
+            if (state := self.roster.state_of(edge)) is not None and state.can_be_called:
+                self._call(edge, Call(watched_for_ms=0))
         for edge in self._brief.due(brief, time.monotonic()):
             self._call(edge, Call(watched_for_ms=0, brief=True))
         if watches:  # Only the edges that are named are called, so that one monitor does not renew all others' watches.

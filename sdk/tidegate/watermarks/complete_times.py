@@ -106,6 +106,8 @@ class CompleteTimes:
         self._passes_unknown = passes_unknown
         self._by_bridge_clock = by_bridge_clock
         self._edges: dict[str, _Edge] = {}
+        self._proven: Times = {}
+        """The `complete_ms` of each edge, which is not computed again for a whole fleet in each round."""
         self.removed: dict[str, tuple[_Edge, Moment]] = {}
         """The removed edges that had reported, each with the time of its removal."""
         self._checkpoints: list[_Checkpoint] = []
@@ -116,6 +118,7 @@ class CompleteTimes:
         """Add a report that a bridge wrote at `written_ms`. That time caps the claims of an edge with a fast clock."""
         if (edge := self._edges.get(report.edge)) is None:
             edge = self._edges[report.edge] = _Edge({name: _Stream() for name in self._streams or [_UNREPORTED]})
+            self._proven[report.edge] = None
         if report.time_ms <= 0 or report.twin_address:  # a last will, or one of two edges with the same id
             return
         if edge.started_ms != report.started_ms:  # it has restarted, perhaps with another event log
@@ -136,6 +139,7 @@ class CompleteTimes:
                 edge.before_ms.setdefault(lost, edge.complete_ms)
         if not any(self._may_predate(edge, report, lost) for lost in self.lost_periods):
             _prove(edge, _set_forward(report) if self._by_bridge_clock else report, written_ms)
+        self._proven[report.edge] = edge.complete_ms or None
 
     def restored(self, jumps: Sequence[OffsetJump]) -> None:
         """Take note of the restores among all the jumps that the stream of reports has now."""
@@ -163,6 +167,7 @@ class CompleteTimes:
     def forget_reports(self) -> None:
         """Withdraw all times that the reader has not reached, because the core may have been rolled back."""
         self._edges.clear()
+        self._proven.clear()
         self.removed.clear()
         self._checkpoints.clear()
         self.delivered_streams.clear()
@@ -190,11 +195,13 @@ class CompleteTimes:
     def _withdraw(self, name: str) -> None:
         edge = self._edges[name]
         edge.streams = {stream: _Stream() for stream in edge.streams}
+        self._proven[name] = None
         for checkpoint in self._checkpoints:
             checkpoint.times.pop(name, None)
 
     def remove(self, name: str, at_ms: int, offset: int | None = None) -> None:
         """Forget the time of an edge that an operator has removed. What it has not accounted for stays unknown."""
+        self._proven.pop(name, None)
         if (edge := self._edges.pop(name, None)) and edge.reported is not NEVER:
             self.removed[name] = edge, Moment(at_ms, at_ms, offset)
             if len(self.removed) > REMOVED_MAX:
@@ -223,7 +230,7 @@ class CompleteTimes:
 
     def in_core(self) -> Times:
         """Return for each edge the time up to which its events of all the streams are in the core."""
-        times: Times = {name: edge.complete_ms or None for name, edge in self._edges.items()}
+        times = self._proven.copy()
         for unknown in () if self._passes_unknown else self.unknown_periods():
             if unknown.doubt is not Doubt.REVOKED:
                 times[unknown.edge] = min(times[unknown.edge] or 0, unknown.from_ms or 0) or None
@@ -253,20 +260,33 @@ class CompleteTimes:
                 break
         for ends, proven in reversed(self._checkpoints if may_advance else []):
             if unread is not None and (earliest := unread.earliest(offsets, ends)) is not None:
-                limited = {edge: ms and min(ms, earliest.get(edge, ms)) for edge, ms in proven.items()}
+                limited = proven | {
+                    edge: min(ms, first) for edge, first in earliest.items() if (ms := proven.get(edge))
+                }
                 read = {partition: min(end, offsets.get(partition, 0)) for partition, end in ends.items()}
                 self._reach(offsets, _Checkpoint(read, limited))
                 break
-        times = self.reached(offsets)
-        return {edge: times.get(edge) for edge in self._edges}
+        return for_edges(self._edges, self.reached(offsets))
 
     def _reach(self, offsets: Mapping[StreamPartition, int], new: _Checkpoint) -> None:
         old = self._passed if self._passed.is_passed(offsets) else _Checkpoint({}, {})
         needed = {partition: max(end, old.end_offsets.get(partition, 0)) for partition, end in new.end_offsets.items()}
+        changed = changed_edges(old.times, new.times)
+        later = {edge: max(old.times.get(edge) or 0, new.times[edge] or 0) or None for edge in changed}
         self._passed = _Checkpoint(
             needed | {partition: offset for partition, offset in offsets.items() if offset == NOT_OURS},
-            {edge: max(old.times.get(edge) or 0, new.times.get(edge) or 0) or None for edge in self._edges},
+            for_edges(self._edges, old.times | later),
         )
+
+
+def changed_edges(old: Mapping[str, T], new: Mapping[str, T]) -> set[str]:
+    """Return the edges in `new` whose time is not the one in `old`. It runs no Python code for the others."""
+    return {edge for edge, _ in old.items() ^ new.items() if edge in new}
+
+
+def for_edges(edges: Mapping[str, object], times: Mapping[str, T | None]) -> dict[str, T | None]:
+    """Return the times of exactly these edges, with None for those that have none."""
+    return dict(times) if edges.keys() == times.keys() else {edge: times.get(edge) for edge in edges}
 
 
 def _set_forward(report: StatusReport) -> StatusReport:

@@ -24,10 +24,11 @@ from tidegate.event import StreamPartition
 from tidegate.kafka_settings import ReaderOptions
 from tidegate.reading.event_buffer import EventBuffer
 from tidegate.reading.next_offsets import NextOffsets
-from tidegate.watermarks.complete_times import CompleteTimes
+from tidegate.watermarks.complete_times import CompleteTimes, Times, changed_edges, for_edges
 from tidegate.watermarks.partition_ends import PartitionEnds
+from tidegate.watermarks.report_feed import ReportFeed
 from tidegate.watermarks.report_follower import ReportFollower, as_datetimes
-from tidegate.watermarks.report_requests import FreshRequests
+from tidegate.watermarks.report_requests import FreshRequests, PeriodRequests
 from tidegate.watermarks.unread_times import UnreadTimes
 
 T = TypeVar("T")
@@ -48,8 +49,8 @@ _log = logging.getLogger("tidegate.completeness")
 class CompletenessThread:
     """The consumer's side. Its methods run on the application's event loop."""
 
-    def __init__(self, options: ReaderOptions, *, by_bridge_clock: bool) -> None:
-        self._rounds = _Rounds(options, by_bridge_clock=by_bridge_clock)
+    def __init__(self, options: ReaderOptions, *, by_bridge_clock: bool, feed: ReportFeed | None = None) -> None:
+        self._rounds = _Rounds(options, by_bridge_clock=by_bridge_clock, feed=feed)
         self._loop = asyncio.new_event_loop()
         self._called_s = 0.0
         self._timeout_s = options.timeout_s
@@ -102,13 +103,19 @@ class CompletenessThread:
 class _Rounds:
     """The thread's side."""
 
-    def __init__(self, options: ReaderOptions, *, by_bridge_clock: bool) -> None:
+    def __init__(self, options: ReaderOptions, *, by_bridge_clock: bool, feed: ReportFeed | None = None) -> None:
         self._streams = options.streams
         self._times = CompleteTimes(options.streams, passes_unknown=True, by_bridge_clock=by_bridge_clock)
-        self._follower = ReportFollower(options, self._times, FreshRequests)
+        self._feed = feed
+        self._follower = ReportFollower(
+            options, self._times, lambda: PeriodRequests(None) if feed else FreshRequests(), feed=feed
+        )
+        self._returned: Times = {}
+        self._datetimes: dict[str, datetime | None] = {}
+        """The last result in both forms, so that only the times that have changed are converted."""
         self._unread = UnreadTimes(by_bridge_clock=by_bridge_clock)
         self._ends: PartitionEnds | None = None
-        self._edges: list[str] = []
+        self._edges: Times = {}
         """As of the last round, so that no edge seems removed while the reports are read again."""
         self._wanted: tuple[NextOffsets, int | None] | None = None
         self._wake, self._answered = asyncio.Event(), asyncio.Event()
@@ -124,7 +131,7 @@ class _Rounds:
 
     async def open(self) -> None:
         self._ends = await self._follower.open(self._stack)
-        self._edges = list(self._times.in_core())
+        self._edges = self._times.in_core()
         await self._follower.ask_for_reports()
         self._task = asyncio.create_task(self._run())
 
@@ -146,8 +153,10 @@ class _Rounds:
         if self._wanted is not None and not self._problem:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._answered.wait(), wait_s)
-        reached = self._times.reached(self._follower.own(offsets))
-        return as_datetimes({edge: reached.get(edge) for edge in self._edges})
+        reached = for_edges(self._edges, self._times.reached(self._follower.own(offsets)))
+        self._datetimes |= as_datetimes({edge: reached[edge] for edge in changed_edges(self._returned, reached)})
+        self._returned, self._datetimes = reached, for_edges(reached, self._datetimes)
+        return self._datetimes.copy()
 
     async def _run(self) -> None:
         while True:
@@ -162,6 +171,8 @@ class _Rounds:
                 if not self._problem:
                     _log.warning("the sites' complete times stand still until this error ends: %s", error)
                 self._problem, self._ends = str(error), None
+                if self._feed:
+                    self._feed.problem = self._problem
                 self._unread.clear()
                 self._answered.set()
 
@@ -177,7 +188,7 @@ class _Rounds:
             self._unread.clear()
         if follower.has_all_reports:
             may_advance = checked == self.suspicions and ends is not None and ends.contains(offsets)
-            self._edges = list(self._times.at(follower.own(offsets), may_advance=may_advance, unread=self._unread))
+            self._edges = self._times.at(follower.own(offsets), may_advance=may_advance, unread=self._unread)
         if not is_scanned:
             self._wake.set()
         elif self._wanted is wanted:

@@ -23,6 +23,7 @@ from tidegate.watches import write_watch
 from tidegate.watermarks.complete_times import CompleteTimes, Times
 from tidegate.watermarks.lost_periods import Doubt, LostPeriod
 from tidegate.watermarks.partition_ends import RESTORES_PARTITION, PartitionEnds, measure_ends, report_offset
+from tidegate.watermarks.report_feed import ReportFeed, ReportRecord
 from tidegate.watermarks.report_requests import FreshRequests, PeriodRequests
 from tidegate_wire.uplink.event import EDGES_STREAM
 from tidegate_wire.uplink.status_report import StatusReport, UplinkMessageError
@@ -42,7 +43,9 @@ class ReportFollower:
         times: CompleteTimes,
         new_requests: Callable[[], FreshRequests | PeriodRequests],
         further: Sequence[CompleteTimes] = (),
+        feed: ReportFeed | None = None,
     ) -> None:
+        self._feed = feed
         self.restarts = 0
         """How often all reports were read, which is repeated whenever the core may have been rolled back."""
         self.has_all_reports = False
@@ -96,6 +99,8 @@ class ReportFollower:
             if not self.has_all_reports or earlier is None or not ends.continues(earlier):
                 await self._restart(ends)
                 continue
+            if self._feed:
+                self._feed.note_end()
             if self._times.delivered_streams - {partition.stream for partition in ends.partitions}:
                 return None  # a stream that has events is not visible now, so its end is not known
             self._times.checkpoint(ends.with_events(streams))
@@ -142,6 +147,8 @@ class ReportFollower:
         for times in self._all_times:
             times.forget_reports()
         await self._close_reports()
+        if self._feed:
+            await self._feed.pass_on((), is_first=True)
         options = for_own_stream(self._options, EDGES_STREAM, until_end=False)
         await prepare_login(options)
         self._reports = ReaderThread(options, wait_for_streams=True, sparkplug=False, mappings="ignored")
@@ -159,8 +166,11 @@ class ReportFollower:
                 return False
             if reading.rewinds:
                 return False
-            for event in reading.events:
-                self._note(event, is_new=not old_ends)
+            records = [record for record in map(_decode, reading.events) if record is not None]
+            if self._feed and records:
+                await self._feed.pass_on(records)
+            for record in records:
+                self._note(*record, is_new=not old_ends)
             # A short read proves nothing, because the client prefetches only a few hundred reports.
             ends = old_ends or (self._ends.with_events([EDGES_STREAM]) if self._ends and reading.events else {})
             is_behind = any(reading.positions.get(partition, 0) < end for partition, end in ends.items())
@@ -171,19 +181,13 @@ class ReportFollower:
             elif time.monotonic() - read_s > self._options.timeout_s:
                 raise UnreachableError(f"{self._options.core} did not send the reports in {EDGES_STREAM} in time")
 
-    def _note(self, event: Event, *, is_new: bool) -> None:
+    def _note(self, event: Event, report: StatusReport | None, *, is_new: bool) -> None:
         now_ms = time.time_ns() // 1_000_000
-        if event.deleted:
+        if report is None:
             self._requests.note(event.device, None, now_ms / 1000)
             for times in self._all_times:
                 times.remove(event.device, event.event_time_ms, report_offset(event))
-            return
-        try:
-            report = StatusReport.decode(event.payload, with_devices=False)
-        except UplinkMessageError as error:
-            _log.warning("skipped offset %d of %s, which is not a status report: %s", event.offset, event.stream, error)
-            return
-        if report.edge == event.device:
+        else:
             written_ms = min(event.event_time_ms, now_ms)
             for times in self._all_times:
                 times.note(report, written_ms, report_offset(event))
@@ -203,6 +207,17 @@ class ReportFollower:
             times.restored(oldest.jumps if oldest else ())
             for lost in losses:
                 times.lose(lost)
+
+
+def _decode(event: Event) -> ReportRecord | None:
+    if event.deleted:
+        return ReportRecord(event, None)
+    try:
+        report = StatusReport.decode(event.payload, with_devices=False)
+    except UplinkMessageError as error:
+        _log.warning("skipped offset %d of %s, which is not a status report: %s", event.offset, event.stream, error)
+        return None
+    return ReportRecord(event, report) if report.edge == event.device else None
 
 
 def as_datetimes(times: Times) -> dict[str, datetime | None]:

@@ -57,7 +57,9 @@ class PeriodRequests:
         self._asked = period_end_s, now_s
         late = sorted(edge for edge in self._askable if (times[edge] or 0) < 1000 * period_end_s)
         firsts = range(0, len(late), _EDGES_AT_ONCE)
-        return [Watch(edges=tuple(late[first : first + _EDGES_AT_ONCE]), for_ms=_WATCH_MS) for first in firsts]
+        return [
+            Watch(edges=tuple(late[first : first + _EDGES_AT_ONCE]), for_ms=_WATCH_MS, once=True) for first in firsts
+        ]
 
 
 @dataclass(slots=True)

@@ -377,6 +377,8 @@ class Watch:
     for_ms: int = WATCH_MS
     brief: bool = False
     """Ask each named edge for only one report, without devices. An older bridge watches for `for_ms` instead."""
+    once: bool = False
+    """Each named edge sends one report, also if it is metered. An older bridge watches it for `for_ms` instead."""
 
     def encode(self) -> bytes:
         """The JSON value of the record."""
@@ -394,6 +396,7 @@ class Watch:
             edges=tuple(strings(get(fields, "edges", list, []), "edges")),
             for_ms=_duration_ms(get(fields, "for_ms", int, WATCH_MS)),
             brief=get(fields, "brief", bool, False),
+            once=get(fields, "once", bool, False),
         )
 
 
@@ -430,7 +433,7 @@ class Call:
 
 
 def _request_json(request: Watch | Call) -> bytes:
-    return to_json({name: value for name, value in asdict(request).items() if value or name != "brief"})
+    return to_json({name: value for name, value in asdict(request).items() if value or name not in ("brief", "once")})
 
 
 def _duration_ms(asked_ms: int) -> int:

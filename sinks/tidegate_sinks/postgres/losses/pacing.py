@@ -1,6 +1,6 @@
 """Decides which edges' complete times are worth a write to the database now. It does no I/O.
 
-While the alarm service or a monitor runs, every idle edge reports a later time at least once a minute. Storing each
+A monitor, or a consumer with `completeness`, makes idle edges report a later time at least once a minute. Storing each
 of those times would rewrite two rows or more, though no further event and no further hour would become complete.
 """
 
