@@ -1,7 +1,8 @@
 """Measures what a limit rule and a silence rule cost a site's link, and how soon a due alarm is raised.
 
 Four gateways run side by side: with and without the alarm service, and with and without TLS. Edges have default
-settings and 20 sensors. Bytes are counted as in `link`. The run is too short for the edges' own hourly reports.
+settings and 20 sensors. Every TCP segment counts, also an empty acknowledgement, as it does on a SIM card's bill. The
+run is too short for the hourly status reports.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from tests.support.processes import TidegatePart, wait_until
 from tests.support.relay import Relay
 from tests.support.site_gateway import Gateway
 
-from bench.link import DAY_S, SETTLE_S, carried, edge_behind_relay, publish_reading
+from bench.link import DAY_S, SEGMENT_BYTES, SETTLE_S, edge_behind_relay, publish_reading
 from bench.parts import bench_gateway
 from bench.report import Measurement, ratio
 from tidegate_runtime.address import Address
@@ -120,12 +121,16 @@ def _mb_a_day(port: int, relay: Relay, seconds: int, events: int) -> float:
     if events:  # an event restarts the keep-alive, so all runs begin at the same point of it
         publish_reading(port, 0)
         time.sleep(2)
-    from_s, before = time.monotonic(), carried(relay)
+    from_s, before = time.monotonic(), _billed_bytes(relay)
     for number in range(1, events + 1):
         time.sleep(max(0, from_s + number * seconds / events - 2 - time.monotonic()))
         publish_reading(port, number % SENSORS)
     time.sleep(max(0, from_s + seconds - time.monotonic()))
-    return (carried(relay) - before) * DAY_S / seconds / 1e6
+    return (_billed_bytes(relay) - before) * DAY_S / seconds / 1e6
+
+
+def _billed_bytes(relay: Relay) -> int:
+    return relay.bytes_up + relay.bytes_down + SEGMENT_BYTES * relay.segments
 
 
 def _set_door(port: int, door: int, state: bytes) -> None:

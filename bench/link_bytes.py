@@ -31,6 +31,7 @@ LONE_INTERVAL_S = 1.0
 BACKLOG_EVENTS = 10_000
 QUIET_S = 2.0
 CARD = ("--sd-card-bytes", "32000000000")
+LINGER = ("--uplink-linger-ms", "100")
 
 LIMIT = """A batch and its acknowledgement take 104 B of TCP/IP headers, as mosquitto's PUBLISH and PUBACK do."""
 
@@ -55,7 +56,7 @@ def run(directory: Path) -> list[Measurement]:
     if (program := shutil.which("mosquitto")) is None:
         raise Skipped("mosquitto is not installed")
     rows: list[Measurement] = []
-    with bench_gateway(directory) as gateway, ThreadPoolExecutor(6) as threads:
+    with bench_gateway(directory) as gateway, ThreadPoolExecutor(8) as threads:
         gateway.start("core")
         gateway.start("bridge")
         scenes = []
@@ -64,6 +65,7 @@ def run(directory: Path) -> list[Measurement]:
                 "mosquitto's bridge": mosquitto_behind_relay(program, directory / f"mosquitto-{name}"),
                 "Tidegate": edge_behind_relay(gateway, f"disk-{name}", *EAGER),
                 "Tidegate on a card": edge_behind_relay(gateway, f"card-{name}", *EAGER, *CARD),
+                "Tidegate with linger": edge_behind_relay(gateway, f"linger-{name}", *EAGER, *LINGER),
             }
             scenes.append([threads.submit(_measure, f"{who}, {name}", site, reading) for who, site in sites.items()])
         for theirs, *ours in scenes:

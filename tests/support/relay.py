@@ -18,6 +18,8 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)
 """SO_LINGER of zero seconds: close sends RST, and what was not sent is gone."""
 
 _MQTT_PUBLISH: Final = 0x30
+_SEGMENT_COUNTS: Final = struct.Struct("=136xII")
+"""segs_out and segs_in of Linux's `tcp_info`."""
 
 
 class Relay:
@@ -50,6 +52,13 @@ class Relay:
         self._stop = asyncio.Event()
         self._started = threading.Event()
         self._thread = threading.Thread(target=self._run, name="relay")
+
+    @property
+    def segments(self) -> int:
+        """The TCP segments of the open connections on the client's side, in both directions, with the empty ones."""
+        sockets = [link._writers[0].get_extra_info("socket") for link in list(self._links)]
+        infos = [one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _SEGMENT_COUNTS.size) for one in sockets]
+        return sum(sum(_SEGMENT_COUNTS.unpack(info)) for info in infos)
 
     def cut(self) -> None:
         """Reset every connection, and every new one."""
