@@ -54,6 +54,12 @@ def number_text(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:,.2f}"
 
 
+def print_row(row: Measurement) -> Measurement:
+    """Print a row of a long run as soon as it is known, and return it."""
+    print(f"{row.subject:<84} {number_text(row.value):>8} {row.unit}   {row.note}".rstrip(), flush=True)
+    return row
+
+
 def print_table(name: str, measurements: list[Measurement], seconds: float) -> None:
     """The rows, aligned."""
     print(f"\n{name}  ({seconds:.0f} s)")

@@ -36,6 +36,7 @@ from bench import (
     startup,
     sustained,
     wear,
+    whole_fleet,
 )
 
 BENCHMARKS: Final[dict[str, ModuleType]] = {
@@ -44,6 +45,7 @@ BENCHMARKS: Final[dict[str, ModuleType]] = {
         *(puback, sustained, fanout, drain, compression, wear, commits, link, link_bytes, alarm_link, completeness),
         *(kafka, apache_kafka, cluster, cluster_kafka, failover, restart, alarms),
         *(latency, commands, sdk, frames, sink, sink_queries, sink_size, startup, memory, monitor, fleet),
+        whole_fleet,
     )
 }
 """The benchmark modules.

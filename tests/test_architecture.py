@@ -45,6 +45,8 @@ SANS_IO = (
     "bridge/tidegate_bridge/commands/ledger.py",
     "bridge/tidegate_bridge/kafka/api.py",
     "bridge/tidegate_bridge/kafka/send_queue.py",
+    "bridge/tidegate_bridge/status/bulk_requests.py",
+    "bridge/tidegate_bridge/status/report_digests.py",
     "bridge/tidegate_bridge/status/stored_counter.py",
     "bridge/tidegate_bridge/status/uplink_stats.py",
     "bridge/tidegate_bridge/uplink/report_intake.py",

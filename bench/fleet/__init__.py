@@ -40,7 +40,7 @@ SETTLE_S = 6.0
 SERVED_S_MAX = 180.0
 FOLLOWED_S = 60.0
 """A consumer with `completeness=True` runs this long before it is measured, and as long again."""
-_FIRST_SOURCE = IPv4Address("127.1.0.1")
+FIRST_SOURCE = IPv4Address("127.1.0.1")
 """Each edge connects from its own loopback address."""
 _SPARE_FILES = 200
 
@@ -71,7 +71,7 @@ def measure(
 
     `older_edges` behave like those of version 0.3.0. With `device_certificates`, the edges wait for revocations.
     """
-    _allow_files((2 * size if older_edges and device_certificates else size) + _SPARE_FILES)
+    allow_sockets(2 * size if older_edges and device_certificates else size)
     directory.mkdir(parents=True)
     names = [f"site-{number:05}" for number in range(size)]
     with ExitStack() as stack:
@@ -92,7 +92,8 @@ def measure(
         yield fleet.verify()
 
 
-def _allow_files(count: int) -> None:
+def allow_sockets(sockets: int) -> None:
+    count = sockets + _SPARE_FILES
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit < count:
         raise Skipped(f"the benchmark needs {count:,} open files, and `ulimit -Hn` allows {limit:,}")
@@ -109,7 +110,7 @@ class _Fleet:
         self._loop, self._tally = Loop(), Tally()
         self._edges: list[Edge] = []
         for number, name in enumerate(names):
-            route = Route(str(_FIRST_SOURCE + number), gateway.port, gateway.contexts.get(name), self._tally.handshakes)
+            route = Route(str(FIRST_SOURCE + number), gateway.port, gateway.contexts.get(name), self._tally.handshakes)
             join_port = replace(route, port=gateway.join_port)
             checks = None if habits is None else CertificateChecks(name, self._loop, self._tally, join_port, habits)
             self._edges.append(Edge(name, self._loop, self._tally, route, checks=checks, features=features))
@@ -129,7 +130,7 @@ class _Fleet:
 
     def kill_bridge(self) -> list[Measurement]:
         began_s, cpu_s = time.monotonic(), self._cpu_seconds() | {"bridge": 0.0}
-        self._gateway.bridge.kill()
+        self._gateway.parts["bridge"].kill()
         self._tally.served.clear()
         self._tally.checked.clear()
         self._tally.handshakes.clear()
@@ -160,7 +161,7 @@ class _Fleet:
             rows.append(self._row(f"{subject}, CPU", 100 * share, "% of a core"))
             if name != "load":
                 rows.append(self._row(f"{subject}, memory", resident_mib(pid), "MiB RSS"))
-        grown_mib = resident_mib(self._gateway.pids["bridge"]) - self._gateway.empty_bridge_mib
+        grown_mib = resident_mib(self._gateway.pids["bridge"]) - self._gateway.empty_mib["bridge"]
         rows.append(self._row(f"bridge{condition}, memory for each edge", 1024 * grown_mib / len(self._edges), "KiB"))
         return rows
 

@@ -11,7 +11,7 @@ from tests.support import commits
 
 from bench.fleet import SECONDS, measure
 from bench.fleet.gateway import VARIANTS
-from bench.report import Measurement, Skipped, number_text, side_by_side
+from bench.report import Measurement, Skipped, print_row, side_by_side
 
 _SINCE_0_3_0 = "wire/tidegate_wire/uplink/certificate_check.py"
 """The edges of a commit without this file are simulated as those of version 0.3.0."""
@@ -63,7 +63,7 @@ def _measure(directory: Path, arguments: argparse.Namespace, *, older_edges: boo
         older_edges=older_edges,
         device_certificates=arguments.device_certificates,
     ):
-        print(f"{row.subject:<84} {number_text(row.value):>8} {row.unit}   {row.note}".rstrip(), flush=True)
+        print_row(row)
         rows.append(row)
     return rows
 

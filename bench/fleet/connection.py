@@ -21,6 +21,8 @@ from tidegate_wire.mqtt.packets import (
     Connack,
     Connect,
     Packet,
+    Pingreq,
+    Pingresp,
     Puback,
     Publish,
     Suback,
@@ -75,6 +77,9 @@ class Connection(Link):
         self._send(Publish(topic=topic, payload=payload, qos=1, retain=retain, packet_id=self._packet_id))
         return self._packet_id
 
+    def ping(self) -> None:
+        self._send(Pingreq())
+
     def _check_liveness(self) -> None:
         if self.is_closed:
             return
@@ -112,7 +117,7 @@ class Connection(Link):
             self.stage = "open"
             self._check_liveness()
             self._owner.subscribed()
-        else:
+        elif not isinstance(packet, Pingresp):
             self.stage = "refused"
             self.fail(f"{type(packet).__name__.upper()} {getattr(packet, 'reason_code', '')!r}")
 

@@ -77,6 +77,8 @@ _REPORT = json.loads(
 class Edge:
     """Sends a batch at a fixed interval. Those that had to wait are sent as one, as a real edge does."""
 
+    batch_events = BATCH_EVENTS
+
     def __init__(
         self,
         name: str,
@@ -280,11 +282,14 @@ class Edge:
         builder = RecordBatchBuilder(*self._producer, BatchSequence(self.acknowledged_events), Compression.ZSTD)
         edge, received = (_EDGE, self.name.encode()), (_RECEIVED, b"%d" % now_ms)
         self._batches_in_flight, first = len(self.due_s), self.acknowledged_events + 1
-        for sequence in range(first, first + self._batches_in_flight * BATCH_EVENTS):
+        for sequence in range(first, first + self._batches_in_flight * self.batch_events):
             headers = encode_headers((edge, (_TOPIC, b"temperature"), (_SEQUENCE, b"%d" % sequence), received))
-            value = b'{"value":%d,"unit":"Cel"}' % random.getrandbits(20)
-            builder.append_encoded(now_ms, encode_record_body(b"sensor-%d" % (sequence % DEVICES), value, headers))
+            builder.append_encoded(now_ms, encode_record_body(*self._reading(sequence), headers))
         return bytes(builder.build())
+
+    def _reading(self, sequence: int) -> tuple[bytes, bytes]:
+        """Return an event's device and payload."""
+        return b"sensor-%d" % (sequence % DEVICES), b'{"value":%d,"unit":"Cel"}' % random.getrandbits(20)
 
     def confirmed(self, packet_id: int) -> None:
         if packet_id == self._packet_id and self._record_batch and self._is_welcomed:
@@ -324,7 +329,7 @@ class Edge:
             self._samples = (Sample(self.acknowledged_events, ack.offset),)
         for _ in range(self._batches_in_flight):
             self._tally.latencies_s.append(now_s - self.due_s.popleft())
-            self.acknowledged_events += BATCH_EVENTS
+            self.acknowledged_events += self.batch_events
         self._record_batch, self._tries, self._retries = b"", 0, 0
         self._send_next()
 
@@ -349,7 +354,7 @@ class Edge:
     def _report(self, *, is_brief: bool = False) -> None:
         if self._connection is None or not self._is_welcomed:
             return
-        is_watched, waiting = time.monotonic() < self._watched_until_s, BATCH_EVENTS * len(self.due_s)
+        is_watched, waiting = time.monotonic() < self._watched_until_s, self.batch_events * len(self.due_s)
         fields = _REPORT | {
             "edge": self.name,
             "session": self._session,

@@ -1,17 +1,19 @@
-"""Starts the gateway that the fleet connects to: one bridge, and one node of the built-in core or of Apache Kafka."""
+"""Starts the gateway that the fleet connects to: its bridges, and one node of the built-in core or of Apache Kafka."""
 
 from __future__ import annotations
 
+import os
 import secrets
 import ssl
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, Message, Producer, TopicPartition
 from tests.support.apache_kafka import ApacheKafka
 from tests.support.certificates import Authority, tls_options
 from tests.support.ports import free_ports
@@ -43,9 +45,13 @@ START_S_MAX = 120.0
 class FleetGateway:
     """In the variants with TLS, all connections use mutual TLS, and every site has joined and is in the site list."""
 
-    def __init__(self, variant: str, sites: Sequence[str], directory: Path, stack: ExitStack) -> None:
+    def __init__(self, variant: str, sites: Sequence[str], directory: Path, stack: ExitStack, bridges: int = 1) -> None:
         self._directory, self._stack = directory, stack
         self.port, core_port, self.join_port = free_ports(3)
+        self.bridge_ports = {"bridge": [self.port, self.join_port]}
+        """Each bridge's uplink port and join port."""
+        self.bridge_ports |= {f"bridge-{number}": list(free_ports(2)) for number in range(2, bridges + 1)}
+        self.parts: dict[str, TidegatePart] = {}
         self.core = f"127.0.0.1:{core_port}"
         self.contexts: dict[str, ssl.SSLContext] = {}
         """Each site's TLS context. The sites don't verify the bridge, because that is work for their own machines."""
@@ -55,7 +61,7 @@ class FleetGateway:
         self.pids: dict[str, int] = {}
         self._client: dict[str, str | int] = {"log_level": 0}
         self._login: list[str] = []
-        self._bridge_options = ["--advertise", f"127.0.0.1:{self.port}"]
+        self._bridge_options: list[str] = []
         if len(sites) > BridgeSettings.model_fields["connections_max"].default:
             self._bridge_options += ["--connections-max", str(len(sites))]
         identity = self._secure(f"127.0.0.1:{self.join_port}") if variant.endswith("tls") else None
@@ -65,15 +71,23 @@ class FleetGateway:
             core_options = tls_options(identity) if identity else []
             self._start("core", topology.core_node(1, self.core, directory / "core", *core_options)).wait_ready()
         self._client["bootstrap.servers"] = self.core
-        self.start_bridge().wait_ready(START_S_MAX)
-        self.empty_bridge_mib = resident_mib(self.bridge.pid)
+        for bridge in [self.start_bridge(name) for name in self.bridge_ports]:
+            bridge.wait_ready(START_S_MAX)
+        self.empty_mib = {name: resident_mib(self.pids[name]) for name in self.bridge_ports}
         if identity:
             with only_x25519(directory):
                 self._enrol(sites)
 
-    def start_bridge(self) -> TidegatePart:
-        self.bridge = self._start("bridge", topology.bridge(f"127.0.0.1:{self.port}", self.core, *self._bridge_options))
-        return self.bridge
+    def start_bridge(self, name: str = "bridge") -> TidegatePart:
+        uplink, join = (f"127.0.0.1:{port}" for port in self.bridge_ports[name])
+        options = ["--advertise", uplink, *self._bridge_options]
+        if self._login:
+            options += ["--join-listen", join, "--site-list-file", str(self._site_list(name))]
+        return self._start(name, topology.bridge(uplink, self.core, *options))
+
+    def start_reader(self, name: str, *arguments: str) -> TidegatePart:
+        """Start a sink or the alarm service."""
+        return self._start(name, [*arguments, "--core", self.core, *self._login])
 
     def start_monitor(self) -> Process:
         """Start `tidegate tui` on its screen of edges. It draws as usual, but into no terminal."""
@@ -92,31 +106,39 @@ class FleetGateway:
 
     def stored_events(self) -> dict[str, int]:
         """Count each edge's events in the stream, and check that they have no gap, no duplicate and are in order."""
-        consumer = Consumer(self._client | {"group.id": "bench-fleet", "enable.partition.eof": True})
         stored: dict[bytes, int] = {}
+        for message in self.records(topology.STREAM):
+            headers = dict(message.headers())
+            edge, sequence = headers[HEADER_EDGE], int(headers[HEADER_SEQUENCE])
+            assert sequence == stored.get(edge, 0) + 1, f"{edge!r}: {sequence} follows {stored.get(edge)}"
+            stored[edge] = sequence
+        return {edge.decode(): events for edge, events in stored.items()}
+
+    def records(self, stream: str) -> Iterator[Message]:
+        """Read a stream from its start to its end."""
+        consumer = Consumer(self._client | {"group.id": "bench-fleet", "enable.partition.eof": True})
         try:
-            partitions = consumer.list_topics(topology.STREAM, timeout=30).topics[topology.STREAM].partitions
-            consumer.assign([TopicPartition(topology.STREAM, number, 0) for number in partitions])
+            partitions = consumer.list_topics(stream, timeout=30).topics[stream].partitions
+            consumer.assign([TopicPartition(stream, number, 0) for number in partitions])
             unread, deadline_s = set(partitions), time.monotonic() + 5 * START_S_MAX
             while unread:
                 assert time.monotonic() < deadline_s, f"partitions {unread} were not read to their end"
                 for message in consumer.consume(10_000, timeout=0.2):
                     if message.error() is not None:
                         unread.discard(message.partition())
-                        continue
-                    headers = dict(message.headers())
-                    edge, sequence = headers[HEADER_EDGE], int(headers[HEADER_SEQUENCE])
-                    assert sequence == stored.get(edge, 0) + 1, f"{edge!r}: {sequence} follows {stored.get(edge)}"
-                    stored[edge] = sequence
+                    else:
+                        yield message
         finally:
             consumer.close()
-        return {edge.decode(): events for edge, events in stored.items()}
+
+    def _site_list(self, bridge: str) -> Path:
+        return self._directory / f"{bridge}-site-list.jsonl"
 
     def _start(self, name: str, arguments: list[str]) -> TidegatePart:
         home = self._directory / f"{name}-{time.monotonic_ns()}"
         home.mkdir()
         part = self._stack.enter_context(TidegatePart(arguments, home, name=name))
-        self.pids[name] = part.pid
+        self.parts[name], self.pids[name] = part, part.pid
         return part
 
     def _start_kafka(self, identity: TlsIdentity | None, tls_port: int) -> None:
@@ -155,8 +177,7 @@ class FleetGateway:
         }
         self._bridge_options += [
             *tls_options(authority.identity("bridge", role="bridge")),
-            *("--site-authority", str(self._site_authority), "--join-listen", join),
-            *("--site-list-file", str(self._directory / "site-list.jsonl")),
+            *("--site-authority", str(self._site_authority)),
         ]
         return authority.identity("core", role="node")
 
@@ -166,25 +187,31 @@ class FleetGateway:
         site_signer = Signer.read(self._site_authority, self._site_authority)
         starts = datetime.now(UTC).replace(microsecond=0) - timedelta(hours=1)
         producer = Producer(self._client | {"batch.num.messages": 50, "allow.auto.create.topics": False})
-        file, starts_s = self._directory / "site.pem", int(starts.timestamp())
-        for site in sites:
+        starts_s = int(starts.timestamp())
+
+        def join(site: str) -> ssl.SSLContext:
             key = new_key()
             token = Statement(kind="join", name=site, starts_s=starts_s, expires_s=starts_s, nonce=secrets.token_hex(8))
             record = SiteRecord(token, signer.state(token), fingerprint(key.public_key()))
             producer.produce(SITES_STREAM, record.encode(), site, partition=0)
             ends = starts + timedelta(days=365)
             certificate = site_signer.certify(site, key.public_key(), starts=starts, ends=ends, role="edge")
-            file.write_bytes(pem(certificate) + pem(key))
-            self.contexts[site] = unverified_context()
-            self.contexts[site].load_cert_chain(file)
+            context = unverified_context()
+            with os.fdopen(os.memfd_create(site), "wb", buffering=0) as file:
+                file.write(pem(certificate) + pem(key))
+                context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
+            return context
+
+        with ThreadPoolExecutor(2) as pool:  # OpenSSL loads a certificate without holding the interpreter's lock.
+            self.contexts = dict(zip(sites, pool.map(join, sites), strict=True))
         self.anonymous = unverified_context()
         version = Statement(kind="version", starts_s=starts_s, expires_s=1)
         self.version = signer.state(version)
         producer.produce(SITES_STREAM, SiteRecord(version, self.version).encode(), "", partition=0)
         assert not producer.flush(START_S_MAX)
-        copy = self._directory / "site-list.jsonl"
+        copies = [self._site_list(name) for name in self.bridge_ports]
         wait_until(
-            lambda: copy.exists() and copy.read_bytes().count(b"\n") > len(sites),
+            lambda: all(copy.exists() and copy.read_bytes().count(b"\n") > len(sites) for copy in copies),
             START_S_MAX,
-            "the bridge has read the site list",
+            "each bridge has read the site list",
         )

@@ -76,6 +76,10 @@ class Postgres:
 
         wait_until(answers, 90, "PostgreSQL answers")
 
+    @property
+    def pid(self):
+        return self._process.pid
+
     def kill(self):
         """kill -9 of the server and of all its processes."""
         server = psutil.Process(self._process.pid)

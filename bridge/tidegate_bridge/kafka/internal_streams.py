@@ -42,7 +42,7 @@ class CompactedWriter:
         stream: str,
         *,
         chance: Chance,
-        headers: Callable[[str], Sequence[tuple[bytes, bytes]]] = lambda _key: (),
+        headers: Callable[[str, bytes | None], Sequence[tuple[bytes, bytes]]] = lambda _key, _value: (),
     ) -> None:
         self._headers = headers
         self._client = client
@@ -124,7 +124,7 @@ class CompactedWriter:
         for key, value in values.items():
             partition = partition_for(key, partitions)
             builder = builders.setdefault(partition, RecordBatchBuilder())
-            builder.append(now_ms, key.encode(), value, self._headers(key))
+            builder.append(now_ms, key.encode(), value, self._headers(key, value))
             if builder.size_bytes > bytes_max:
                 await self._client.produce(self._stream, partition, builders.pop(partition).build())
         for partition, builder in builders.items():

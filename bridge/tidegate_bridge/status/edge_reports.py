@@ -20,7 +20,9 @@ from tidegate_bridge.errors import Chance, CoreRefused
 from tidegate_bridge.kafka.client import KafkaClient
 from tidegate_bridge.kafka.internal_streams import CompactedWriter, StreamReader
 from tidegate_bridge.status.brief_requests import BriefRequests
+from tidegate_bridge.status.bulk_requests import STEPS_PER_ROUND, BulkRequests
 from tidegate_bridge.status.edge_roster import EDGES_MAX, UNNAMED_WATCHED_MAX, EdgeRoster
+from tidegate_bridge.status.report_digests import ReportDigests
 from tidegate_bridge.status.unchecked_reports import without_claims
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.records import Record
@@ -67,6 +69,8 @@ class EdgeReports:
 
     on_record: Callable[[str, StatusReport | None, int], None] = staticmethod(lambda _edge, _report, _time_ms: None)
     """Gets what any bridge has written to `tidegate.edges`. The report of a removed edge is None."""
+    on_unchanged: Callable[[str, int], None] = staticmethod(lambda _edge, _time_ms: None)
+    """Is called instead of `on_record` for a report that has no news for bridges."""
 
     def __init__(
         self, client: KafkaClient, call: Callable[[str, Call], None], *, process: BridgeProcess | None, chance: Chance
@@ -79,6 +83,7 @@ class EdgeReports:
         self._watches = StreamReader(client, WATCHES_STREAM)
         self._call = call
         self._process = process
+        self._digests = ReportDigests()
         self.has_read = False
         """Whether the roster knows every edge that has reported to this cluster."""
         self._orphans: dict[str, tuple[StatusReport, float]] = {}
@@ -88,6 +93,7 @@ class EdgeReports:
         """The retained reports from the broker, which wait until the bridge has read what the core has."""
         self._has_read_watches = False
         self._brief = BriefRequests()
+        self._bulk = BulkRequests(self.roster)
 
     def put(self, edge_report: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
         """Queue a status report from an edge, or a retained one from a broker. Return False if too many are waiting."""
@@ -120,16 +126,21 @@ class EdgeReports:
                 self._take_retained()
                 self._write_missing_wills()
                 self._notify_duplicate_ids()
-            await asyncio.sleep(POLL_S)
+            for _ in range(STEPS_PER_ROUND):
+                for edge in self._bulk.due():
+                    self._call(edge, Call(watched_for_ms=0))
+                await asyncio.sleep(POLL_S / STEPS_PER_ROUND)
 
     def _take(self, edge_report: StatusReport, payload: bytes, *, is_retained: bool) -> bool:
         if not self.roster.is_news(edge_report, is_retained=is_retained):
             return True
         self._note(edge_report, time.time())
+        if self._process is not None:
+            self._digests.queued(edge_report, payload)
         return self.writer.put(edge_report.edge, payload)
 
-    def _headers(self, edge: str) -> list[tuple[bytes, bytes]]:
-        headers = list(self._process.headers() if self._process else ())
+    def _headers(self, edge: str, payload: bytes | None) -> list[tuple[bytes, bytes]]:
+        headers = list(self._process.headers() if self._process else ()) + self._digests.headers(edge, payload)
         state = self.roster.state_of(edge)
         if edge in self.roster.had_accounts and (state is None or state.last.accounts != "present"):
             headers.append(HAD_ACCOUNTS)  # compaction deletes the report that proves it
@@ -219,6 +230,7 @@ class EdgeReports:
                 self._call(edge, Call(watched_for_ms=0))
         for edge in self._brief.due(brief, time.monotonic()):
             self._call(edge, Call(watched_for_ms=0, brief=True))
+        watches = [watch for watch in watches if not self._bulk.take(watch)]
         if watches:  # Only the edges that are named are called, so that one monitor does not renew all others' watches.
             edges = self.roster.edges
             named = {edge for watch in watches for edge in watch.edges or edges}
@@ -241,6 +253,15 @@ class EdgeReports:
         edge = (record.key or b"").decode(errors="replace")
         if not is_edge_id(edge):
             raise UplinkMessageError("the key is not an edge id")
+        # Behind a broker, every edge is this bridge's own, and its figures come from this stream.
+        needs_report = self._process is None or edge in self._orphans or self.roster.may_have_moved(edge)
+        if not needs_report and self._digests.is_unchanged(edge, record):
+            self.on_unchanged(edge, record.timestamp_ms)
+        else:
+            self._decode_edge(edge, record)
+            self._digests.decoded(edge, record)
+
+    def _decode_edge(self, edge: str, record: Record) -> None:
         self.roster.set_removed(edge, is_removed=record.value is None)
         self._orphans.pop(edge, None)
         if record.value is None:

@@ -75,8 +75,6 @@ class _Reporters:
     returns: int = 0
     """How many times in a row a process reported again after another one had."""
     changed_s: float = -math.inf
-    is_asked: bool = True
-    """Whether the edge was asked for a report since the last change."""
     told_s: float = -math.inf
 
 
@@ -97,6 +95,8 @@ class EdgeRoster:
         """The edges that have reported device accounts at some time, to any bridge."""
         self._written: dict[str, None] = {}
         self._reporters: dict[str, _Reporters] = {}
+        self._unasked: dict[str, _Reporters] = {}
+        """The edges that were not asked for a report since their process or its address changed."""
         self._edges: dict[str, EdgeState] = {}
         self._removed: dict[str, None] = {}
         self._instances: dict[str, _Instances] = {}
@@ -123,7 +123,7 @@ class EdgeRoster:
     def note(self, report: StatusReport, now_s: float) -> None:
         """Record a status report, which may be the edge's last will."""
         report = replace(report, streams=(), devices=())
-        state = self._edges.get(report.edge) or _put(self._edges, report.edge, EdgeState(report, report))
+        state = self._edges.get(report.edge) or put_bounded(self._edges, report.edge, EdgeState(report, report))
         state.heard_s = now_s if report.online else state.last_online_s(now_s)
         state.last, state.has_moved = report, False
         if report.time_ms > 0:  # a last will was written before the edge knew when it would die
@@ -160,31 +160,37 @@ class EdgeRoster:
     def note_accounts(self, report: StatusReport, *, had_accounts: bool) -> None:
         """Record what a record of `tidegate.edges` says about the edge's device accounts."""
         if had_accounts or report.accounts == "present":
-            _put(self.had_accounts, report.edge, None)
+            put_bounded(self.had_accounts, report.edge, None)
 
     def is_away(self, edge: str) -> bool:
         """Return whether the edge was offline in its last report."""
         state = self._edges.get(edge)
         return state is not None and not state.last.online
 
+    def may_have_moved(self, edge: str) -> bool:
+        """Return whether the edge has left this bridge, and is not yet known to be at another one."""
+        return self.is_away(edge) and not self._edges[edge].has_moved
+
     def note_written(self, report: StatusReport, time_s: float) -> None:
         """Record a status report that any bridge has written to `tidegate.edges`."""
-        _put(self._written, report.edge, None)
+        put_bounded(self._written, report.edge, None)
         if not report.online or report.started_ms is None:
             return
         state = self._edges.get(report.edge)
         if state is not None and not state.last.online and report.session != state.last.session:
             state.has_moved |= time_s >= (state.heard_s or 0)  # an older report is from an earlier connection
-        known = self._reporters.get(report.edge) or _put(self._reporters, report.edge, _Reporters())
+        known = self._reporters.get(report.edge) or put_bounded(self._reporters, report.edge, _Reporters())
         process = str(report.started_ms)
         if process != next(reversed(known.addresses), process):
             is_back = process in known.addresses and time_s - known.changed_s < DUPLICATE_ID_MS / 1000
             known.returns = known.returns + 1 if is_back else 0
-            known.changed_s, known.is_asked = time_s, False
+            known.changed_s = time_s
+            put_bounded(self._unasked, report.edge, known)
         if known.addresses.pop(process, None) == _UNKNOWN_ADDRESS and report.address:
-            known.is_asked, known.told_s = False, -math.inf
+            known.told_s = -math.inf
+            put_bounded(self._unasked, report.edge, known)
         address = report.address[:ADDRESS_LENGTH_MAX].encode(errors="replace").decode()  # it goes into a call
-        _put(known.addresses, process, address or _UNKNOWN_ADDRESS, INSTANCES_MAX)
+        put_bounded(known.addresses, process, address or _UNKNOWN_ADDRESS, INSTANCES_MAX)
 
     def duplicate_id_calls(self, now_s: float) -> Iterator[DuplicateIdCall]:
         """Yield the edges that are online here while another process has reported with the same id.
@@ -192,30 +198,33 @@ class EdgeRoster:
         Two edges with one id at different bridges do not disconnect each other, and may not report for hours. So each
         bridge asks its own edge for a report. If both edges are alive, their reports alternate.
         """
-        for edge, known in self._reporters.items():
-            state = None if known.is_asked else self._edges.get(edge)
-            if state is None or not state.can_be_called or now_s - known.changed_s > DUPLICATE_ID_MS / 1000:
+        for edge, known in list(self._unasked.items()):
+            if now_s - known.changed_s > DUPLICATE_ID_MS / 1000:
+                del self._unasked[edge]
+                continue
+            if (state := self._edges.get(edge)) is None or not state.can_be_called:
                 continue
             own = str(state.last.started_ms)
             duplicate = next(address for process, address in reversed(known.addresses.items()) if process != own)
             if known.returns < RETURNS_OF_TWINS:
                 if own != next(reversed(known.addresses)):
-                    known.is_asked = True
+                    del self._unasked[edge]
                     yield DuplicateIdCall(edge, state.last.address, "")
             elif now_s - known.told_s > DUPLICATE_ID_MS / 3000:
                 yield DuplicateIdCall(edge, state.last.address, duplicate)
-                known.is_asked, known.told_s = True, now_s
+                known.told_s = now_s
+                del self._unasked[edge]
 
     def note_duplicate_id(self, edge: str, now_s: float) -> bool:
         """Record that handshakes or reports show a duplicate id. Return False if either has shown it recently."""
         found_s = self._duplicate_found_s.get(edge, -math.inf)
-        _put(self._duplicate_found_s, edge, now_s)
+        put_bounded(self._duplicate_found_s, edge, now_s)
         return now_s - found_s > DUPLICATE_ID_MS / 1000
 
     def set_removed(self, edge: str, *, is_removed: bool) -> None:
         """Whether the edge's last record is a tombstone."""
         if is_removed:
-            _put(self._removed, edge, None)
+            put_bounded(self._removed, edge, None)
             self.had_accounts.pop(edge, None)
             self._written.pop(edge, None)
             self._unnamed_watched.discard(edge)
@@ -247,7 +256,7 @@ class EdgeRoster:
         if not watch.edges:
             self._all_watched_until_s = max(self._all_watched_until_s, until_s)
         for edge in watch.edges:
-            _put(self._watched_until_s, edge, max(self._watched_until_s.get(edge, 0.0), until_s))
+            put_bounded(self._watched_until_s, edge, max(self._watched_until_s.get(edge, 0.0), until_s))
 
     def watched_for_ms(self, edge: str, now_s: float) -> int:
         """Return how much longer a monitor is watching the edge.
@@ -267,16 +276,17 @@ class EdgeRoster:
 
         A restart replaces an instance permanently. So if an earlier instance returns, two edges share the id.
         """
-        known = self._instances.get(edge) or _put(self._instances, edge, _Instances())
+        known = self._instances.get(edge) or put_bounded(self._instances, edge, _Instances())
         if instance in known.addresses and instance != next(reversed(known.addresses)):
             known.duplicate_until_s = now_s + DUPLICATE_ID_MS / 1000
         known.addresses.pop(instance, None)
         duplicate = next(reversed(known.addresses.values()), "")
-        _put(known.addresses, instance, address, INSTANCES_MAX)
+        put_bounded(known.addresses, instance, address, INSTANCES_MAX)
         return duplicate if now_s < known.duplicate_until_s else ""
 
 
-def _put(table: dict[str, V], key: str, value: V, keys_max: int = EDGES_MAX) -> V:
+def put_bounded(table: dict[str, V], key: str, value: V, keys_max: int = EDGES_MAX) -> V:
+    """Store and return a value. If the table then has too many keys, drop its earliest one."""
     table[key] = value
     if len(table) > keys_max:
         del table[next(iter(table))]

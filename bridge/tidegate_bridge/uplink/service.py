@@ -220,6 +220,7 @@ class UplinkService:
 
     async def __aenter__(self) -> Self:
         self._edge_reports.on_record = self.convergence.reconciler.reported
+        self._edge_reports.on_unchanged = self.convergence.reconciler.reported_again
         self._tasks = [
             spawn(self._report_intake.pacing.run()),
             spawn(self._edge_reports.run()),

@@ -32,7 +32,7 @@ from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.tls_options import ContextName
 from tidegate_runtime.files import allow_open_files
-from tidegate_runtime.gc_pacing import keep_collecting
+from tidegate_runtime.gc_pacing import keep_collecting, keep_collecting_with_few_pauses
 from tidegate_runtime.imports import left_out
 from tidegate_runtime.observability.logs import LogSettings, configure_logs
 from tidegate_runtime.readiness import exit_reported, feed_watchdog
@@ -78,7 +78,7 @@ def _run(call: ComponentCall) -> None:
     allow_open_files()
     try:
         run = partial(service.run, run_checks=_run_checks) if call.component.name == "edge" else service.run
-        run_until_stopped(_watched(run, settings, is_reader=call.component.is_reader))
+        run_until_stopped(_watched(run, settings, call.component))
     except OSError as error:
         if error.errno not in _UNUSABLE or error.filename is None:
             raise
@@ -93,8 +93,10 @@ def _run_checks(state: EdgeState) -> list[dict[str, Any]]:
 
 
 @supervised()
-async def _watched(run: Callable[[BaseModel], Awaitable[None]], settings: BaseModel, *, is_reader: bool) -> None:
-    watchers = [spawn(feed_watchdog()), spawn(watch_certificates()), spawn(keep_collecting(reads_batches=is_reader))]
+async def _watched(run: Callable[[BaseModel], Awaitable[None]], settings: BaseModel, component: Component) -> None:
+    is_bridge = component.name == "bridge"
+    collecting = keep_collecting_with_few_pauses() if is_bridge else keep_collecting(reads_batches=component.is_reader)
+    watchers = [spawn(feed_watchdog()), spawn(watch_certificates()), spawn(collecting)]
     await asyncio.sleep(0)  # let the watchers start before the component does
     try:
         await run(settings)

@@ -126,6 +126,11 @@ class Reconciler:
         if now != before.report or not before.connected_ms:
             self._due[site] = None
 
+    def reported_again(self, site: str, time_ms: int) -> None:
+        """Take the time of a report in which an online site has the same state as in its last one."""
+        if heard := self._heard.get(site):
+            self._heard[site] = heard._replace(reported_ms=time_ms)
+
     def take_outcome(self, outcome: Outcome) -> None:
         """Take a record of `tidegate.outcomes`. It may come before the progress that explains it."""
         name, _, number = outcome.id.rpartition(".")

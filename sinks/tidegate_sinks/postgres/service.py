@@ -144,7 +144,7 @@ async def _copy(settings: PostgresSettings, target: PostgresTarget) -> Mapping[s
     async with aclosing(runner.selection), aclosing(complete_table), aclosing(upkeep), aclosing(storage):
         # The tracker has to see the streams' ends before a consumer that stops at them.
         copying = runner.run(before_reading=complete_table.update if settings.until_end else None)
-        await first_of(copying, complete_table.keep_updated(), upkeep.keep_running())
+        await first_of(copying, complete_table.keep_updated(lambda: target.partitions), upkeep.keep_running())
         await upkeep.aclose()  # its last statement may have been cancelled
         await upkeep.run_once()
         await complete_table.update()

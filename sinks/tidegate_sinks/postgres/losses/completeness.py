@@ -4,6 +4,7 @@ An event that is missing counts if the table of gaps has it. So the loss records
 
 The times are computed from the committed offsets, and stored only if the offsets still stand. So the table is never
 ahead of the rows, also when several sinks share the partitions, and after a crash or failover of the database.
+One of those sinks is therefore enough to maintain it, and the others read no status reports.
 
 A sink of all streams must also account for the streams that it does not read yet. It stores a time only if the edge's
 events of all streams are in the core up to that time, and if the core has no unread stream after that is known.
@@ -12,7 +13,7 @@ events of all streams are in the core up to that time, and if the core has no un
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import AsyncExitStack
 from datetime import datetime
 from time import monotonic, time_ns
@@ -35,6 +36,8 @@ from tidegate_sinks.postgres.tables.schema import Schema
 from tidegate_sinks.target import Source, TargetUnavailableError
 
 INTERVAL_S: Final = 2.0
+EDGES_PER_INTERVAL: Final = 2_000
+"""An update goes through all edges, here and in the database. So with more edges, the interval grows in proportion."""
 REFUSED_INTERVAL_S: Final = 60.0
 _RUNNER_NOTICES_MS: Final = 60_000
 """The runner notices a recreated stream well within this time, and then the tracker is replaced."""
@@ -119,17 +122,20 @@ class CompleteTable:
         self._tracker: CompletenessTracker | None = None
         self._losses: LossCopier
         self._pacing = Pacing()
-        self._restarts = 0
+        self._restarts = self._edge_count = 0
         self._tracked: dict[str, Source] = {}
         self._stack = AsyncExitStack()
         self._logged_reason = ""
         self._lock = asyncio.Lock()
 
-    async def keep_updated(self) -> None:
-        """Update the table every few seconds until cancelled."""
+    async def keep_updated(self, assigned: Callable[[], Collection[StreamPartition]]) -> None:
+        """Update the table every few seconds until cancelled, unless other sinks have partition 0 of all streams."""
         while True:
-            await asyncio.sleep(INTERVAL_S)
-            if self._sources() and isinstance(await self.update(), RefusedError):
+            await asyncio.sleep(INTERVAL_S * max(1, self._edge_count / EDGES_PER_INTERVAL))
+            numbers = {number for _, number in assigned()}  # it is empty during a rebalance
+            if numbers and 0 not in numbers and not self._settings.until_end:
+                await self.aclose()
+            elif self._sources() and isinstance(await self.update(), RefusedError):
                 await asyncio.sleep(REFUSED_INTERVAL_S)
 
     async def update(self) -> TidegateError | None:
@@ -178,6 +184,7 @@ class CompleteTable:
             for lost in recreated:
                 tracker.note_loss(lost)
             times, deleted = await tracker.complete_up_to(offsets), set[str]()
+            self._edge_count = len(times)
             if noticed := [lost.to_ms for lost in tracker.lost_periods() if lost.stream and lost not in recreated]:
                 if time_ns() // 1_000_000 - max(noticed) > _RUNNER_NOTICES_MS:
                     await self.aclose()

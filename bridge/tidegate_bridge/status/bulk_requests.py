@@ -1,0 +1,41 @@
+"""Spreads a request for one report from many edges over time. No I/O.
+
+A PostgreSQL sink asks all sites after each full hour. If 10,000 sites answered at once, batches would wait for seconds,
+and a report that an alarm needs would wait for a minute.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from tidegate_bridge.status.edge_roster import EdgeRoster, put_bounded
+from tidegate_wire.uplink.status_report import WATCH_RENEWAL_MS, Watch
+
+STEPS_PER_ROUND: Final = 5
+CALLS_PER_STEP: Final = 20
+"""A round takes about a second. The answers leave `ReportPacing` room for other reports."""
+
+
+class BulkRequests:
+    """The edges that wait to be called, in the order in which they were asked for."""
+
+    def __init__(self, roster: EdgeRoster) -> None:
+        self._roster = roster
+        self._waiting: dict[str, None] = {}
+
+    def take(self, watch: Watch) -> bool:
+        """Queue a watch's edges and return True, unless they are few, or the watch is long enough to be a monitor's."""
+        if watch.for_ms >= WATCH_RENEWAL_MS or len(watch.edges) <= STEPS_PER_ROUND * CALLS_PER_STEP:
+            return False
+        for edge in watch.edges:
+            if (state := self._roster.state_of(edge)) is not None and state.can_be_called:
+                put_bounded(self._waiting, edge, None)
+        return True
+
+    def due(self) -> list[str]:
+        """Return the edges to call in this step."""
+        due = list(islice(self._waiting, CALLS_PER_STEP))
+        for edge in due:
+            del self._waiting[edge]
+        return due
