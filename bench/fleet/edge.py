@@ -371,9 +371,10 @@ class Edge:
                 {"name": STREAM, "stored": self.acknowledged_events + waiting, "freed": self.acknowledged_events}
             ],
         }
+        waited_ms = round(1000 * (time.monotonic() - self.due_s[0])) if self.due_s else 0
+        fields["complete_ms"] = _wall_ms() - waited_ms
         if is_brief:
-            waited_ms = round(1000 * (time.monotonic() - self.due_s[0])) if self.due_s else 0
-            fields |= {"devices": [], "brief": True, "complete_ms": _wall_ms() - waited_ms}
+            fields |= {"devices": [], "brief": True}
         payload = json.dumps(fields, separators=(",", ":")).encode()
         self._connection.publish(self._topics[UplinkKind.STATUS_REPORT], payload, retain=True)
 

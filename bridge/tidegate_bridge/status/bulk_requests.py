@@ -6,11 +6,11 @@ and a report that an alarm needs would wait for a minute.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import islice
 from typing import Final
 
 from tidegate_bridge.status.edge_roster import EdgeRoster, put_bounded
-from tidegate_wire.uplink.status_report import WATCH_RENEWAL_MS, Watch
 
 STEPS_PER_ROUND: Final = 5
 CALLS_PER_STEP: Final = 20
@@ -24,14 +24,14 @@ class BulkRequests:
         self._roster = roster
         self._waiting: dict[str, None] = {}
 
-    def take(self, watch: Watch) -> bool:
-        """Queue a watch's edges and return True, unless they are few, or the watch is long enough to be a monitor's."""
-        if watch.for_ms >= WATCH_RENEWAL_MS or len(watch.edges) <= STEPS_PER_ROUND * CALLS_PER_STEP:
-            return False
-        for edge in watch.edges:
-            if (state := self._roster.state_of(edge)) is not None and state.can_be_called:
-                put_bounded(self._waiting, edge, None)
-        return True
+    def take(self, edges: Sequence[str]) -> list[str]:
+        """Return the edges to call at once, if the request names only a few, as an alarm's does. Else queue them."""
+        own = [edge for edge in edges if (state := self._roster.state_of(edge)) and state.can_be_called]
+        if len(edges) <= STEPS_PER_ROUND * CALLS_PER_STEP:
+            return own
+        for edge in own:
+            put_bounded(self._waiting, edge, None)
+        return []
 
     def due(self) -> list[str]:
         """Return the edges to call in this step."""

@@ -221,16 +221,14 @@ class EdgeReports:
                     watches.append(watch)
                     self.roster.watch(watch, time.monotonic() - age_s)
                 elif watch.once and 1000 * age_s < watch.for_ms:
-                    once.update(watch.edges)
+                    once.update(self._bulk.take(watch.edges))
                 elif 1000 * age_s < watch.for_ms:
                     brief += filter(self.roster.gives_brief_reports, watch.edges)
         self._has_read_watches = True
         for edge in once:
-            if (state := self.roster.state_of(edge)) is not None and state.can_be_called:
-                self._call(edge, Call(watched_for_ms=0))
+            self._call(edge, Call(watched_for_ms=0))
         for edge in self._brief.due(brief, time.monotonic()):
             self._call(edge, Call(watched_for_ms=0, brief=True))
-        watches = [watch for watch in watches if not self._bulk.take(watch)]
         if watches:  # Only the edges that are named are called, so that one monitor does not renew all others' watches.
             edges = self.roster.edges
             named = {edge for watch in watches for edge in watch.edges or edges}
