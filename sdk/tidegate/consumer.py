@@ -32,6 +32,7 @@ from tidegate.reading.mapping_follower import MappingUse
 from tidegate.reading.progress import lost_partition
 from tidegate.reading.reader_thread import NOT_OPEN, ReaderThread
 from tidegate.rollback.cluster_identity import ClusterIdentity
+from tidegate.watermarks.report_feed import ReportFeed
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.kafka_client.topic_settings import has_device_events
 from tidegate_runtime.tls.identity import TlsIdentity
@@ -39,7 +40,6 @@ from tidegate_runtime.tls.identity import TlsIdentity
 if TYPE_CHECKING:
     from tidegate.mappings import TopicMappings
     from tidegate.watermarks.completeness_thread import CompletenessThread
-    from tidegate.watermarks.report_feed import ReportFeed
 
 T = TypeVar("T")
 

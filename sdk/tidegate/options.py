@@ -6,6 +6,7 @@ from typing import Literal, TypedDict
 from tidegate.hooks import AssignHook, RevokeHook, RewindHook
 from tidegate.kafka_settings import ConsumerLimits, Start
 from tidegate.reading.mapping_follower import MappingUse
+from tidegate.watermarks.report_feed import ReportFeed
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity
 
@@ -35,7 +36,7 @@ class ConsumerOptions(TableOptions, total=False):
     auto_commit: bool
     until_end: bool
     on_rewind: RewindHook | None
-    completeness: bool | Literal["bridge_clock"]
+    completeness: bool | Literal["bridge_clock"] | ReportFeed
 
 
 class BatchOptions(TypedDict, total=False):

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from tidegate.errors import UnreachableError
 from tidegate.event import Event
 from tidegate_wire.uplink.event import EDGES_STREAM
-from tidegate_wire.uplink.status_report import StatusReport
+
+if TYPE_CHECKING:
+    from tidegate_wire.uplink.status_report import StatusReport  # slow to load
 
 STALLED_S: Final = 30.0
 _POLL_S: Final = 0.05
