@@ -45,12 +45,15 @@ class Episode:
         else:
             self.ended_ms += shift_ms
 
-    def under(self, rule: Rule, raw: Raw, number: float | None, now_ms: int) -> Episode | None:
-        """Return what is left of it under a rule that may have been edited, given the last value."""
+    def under(self, rule: Rule, raw: Raw, number: float | None, now_ms: int, edited_ms: int) -> Episode | None:
+        """Return what is left of it under a rule that may have been edited, given the last value.
+
+        An idle site's time, `now_ms`, can be hours old. So an open alarm counts as having lasted until the edit.
+        """
         if self.is_silence != bool(rule.silent_ms):
             return None
         due_ms = self.began_ms + (rule.silent_ms or rule.lasts_ms)
-        is_early = self.raised_ms is not None and max(self.raised_ms, now_ms) < due_ms
+        is_early = self.raised_ms is not None and max(self.raised_ms, now_ms, edited_ms) < due_ms
         if self.is_silence:
             return None if is_early else self
         if self.ended_ms is not None:

@@ -43,6 +43,7 @@ class Evaluation:
 
     def __init__(self, cluster: Cluster, settings: AlarmSettings, journal: Journal) -> None:
         self.engine, self._sites = new_engine(cluster, settings)
+        self.engine.edited_ms = wall_ms()
         self.edges = FollowedEdges()
         self.events = 0
         self.working = asyncio.Event()

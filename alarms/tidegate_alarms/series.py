@@ -137,13 +137,14 @@ class Series(SensorField):
             if theirs.ended_ms is None and (own is None or (own.raised_ms is None and theirs.began_ms < own.began_ms)):
                 self.episodes[name] = theirs
 
-    def resume(self, now_ms: int) -> Iterator[Change]:
-        """Continue under rules that may have changed. The site's time has reached `now_ms`."""
+    def resume(self, now_ms: int, edited_ms: int = 0) -> Iterator[Change]:
+        """Continue under rules that may have changed at `edited_ms`. The site's time has reached `now_ms`."""
         before, self.episodes, self.arrived_ms = self.episodes, {}, self.arrived_ms or self.heard_ms
         last = (None, None) if self.gap and self.gap.has_cancelled_clear else (self.raw, self.number)
         for rule in self.plan.rules:
             reached_ms = now_ms if rule.silent_ms else max(self.time_ms, now_ms - self.lag_ms)
-            if rule.name in before and (episode := before[rule.name].under(rule, *last, reached_ms)):
+            open_until_ms = edited_ms if rule.silent_ms else edited_ms - self.lag_ms
+            if rule.name in before and (episode := before[rule.name].under(rule, *last, reached_ms, open_until_ms)):
                 self.episodes[rule.name] = episode
         if gap := self.gap:
             is_excused = gap.why == MISSING and self.plan.is_required is False

@@ -51,6 +51,8 @@ class Shared:
     dropped: dict[str, str] = field(default_factory=dict)
     """By id: why a series may have lost an alarm without its end."""
     series_count: int = 0
+    edited_ms: int = 0
+    """When these rules took effect, by the service's clock."""
     full_sites: set[str] = field(default_factory=set)
     """These have sensors that are not watched, because of `series_max` or an absurdly long name."""
     with_episodes: dict[Series, None] = field(default_factory=dict)
@@ -271,7 +273,7 @@ class SiteWatch:
 
     def _resume(self, series: Series, *, is_edit: bool) -> None:
         if self._add(series, is_edit=is_edit):
-            self._shared.changes += series.resume(self.uptime.alive_ms)
+            self._shared.changes += series.resume(self.uptime.alive_ms, self._shared.edited_ms)
             self._set_timer(series)
 
     def _add(self, series: Series, *, is_edit: bool = False) -> bool:

@@ -10,6 +10,7 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, field_validator
 
 from tidegate_broker.limits import EndpointLimits
 from tidegate_edge.devices.acl_file import Dialect
+from tidegate_edge.event_log.commit_policy import FEW_WRITES
 from tidegate_edge.event_log.settings import LogSettings
 from tidegate_edge.event_log.storage.schema import STREAMS_MAX
 from tidegate_edge.listener_settings import ListenerSettings
@@ -245,6 +246,11 @@ class EdgeSettings(LogSettings, UplinkSettings):
     def stream_policies(self) -> dict[str, StreamPolicy]:
         """The policy of each stream, by stream name."""
         return {stream.name: stream.policy for stream in self.streams}
+
+    @property
+    def saves_traffic(self) -> bool:
+        """Whether the link is metered, or events wait longer for their batch than they would for a commit."""
+        return self.metered or self.uplink_linger_ms >= FEW_WRITES.qos0_pause_ms
 
     @property
     def endpoint_limits(self) -> EndpointLimits:

@@ -96,6 +96,9 @@ class SiteRule:
         unnamed = [one for one in running if one.report.through_broker is not False]
         starts_ms = [0 if one.report.through_broker else one.report.started_ms or 0 for one in unnamed]
         self._first_start_ms = min(starts_ms, default=None)
+        stopped = [one for one in self._bridges.values() if not one.is_running(now_ms)]
+        self._last_stop_ms = max((one.written_ms for one in stopped if one.report.through_broker), default=0)
+        """Until then, a bridge behind a broker would have written a site's last will."""
         self._earlier = SiteState.OFFLINE
         """The state of a site whose report is older than all of those bridges."""
         if self._first_start_ms:
@@ -139,7 +142,8 @@ class SiteRule:
             return SiteLiveness(SiteState.SILENT, None, "no bridge is running")
         if self._earlier is SiteState.ONLINE:
             return _ONLINE
-        return SiteLiveness(self._earlier, self._first_start_ms, "it has not reported since its bridge stopped")
+        since_ms = self._first_start_ms or (self._last_stop_ms if self._last_stop_ms > site.written_ms else None)
+        return SiteLiveness(self._earlier, since_ms, "it has not reported since its bridge stopped")
 
     def _by_own_bridge(self, site: SiteRecord, writer: BridgeProcess, *, is_fresh: bool) -> SiteLiveness:
         name, bridge = writer.bridge, self._bridges.get(writer.bridge)

@@ -30,9 +30,10 @@ class Rig:
     def save(self):
         return SNAPSHOT_FORMAT.dump_json(Snapshot(1, "", [], self.engine.state()))
 
-    def restart(self, *rules, saved=None):
+    def restart(self, *rules, saved=None, minute=0):
         saved, self.rules, self.earlier = saved or self.save(), rules or self.rules, self.records()
         self.engine = self._engine()
+        self.engine.edited_ms = at(minute)
         self.engine.load(SNAPSHOT_FORMAT.validate_json(saved).sites)
 
     def send(self, minute, payload, *, delay=10**6, **fields):

@@ -122,3 +122,10 @@ def test_a_failed_probe_is_reported_again_under_the_new_name_of_its_rule():
     rig.restart(WARM | {"name": "thawing"})
     assert [rig.open(), rig.open()] == [[], ["status"]]
     assert [one.unapplied_rules for one in rig.ledger.open.values()] == [("thawing",)]
+
+
+@pytest.mark.parametrize(("minute", "still_open"), [(119, []), (121, ["silent", "warm"])])
+def test_a_longer_time_keeps_the_alarms_of_an_idle_site_that_have_lasted_that_long(minute, still_open):
+    rig = warm_and_silent(WARM, SILENT)
+    rig.restart(WARM | {"for": "2h"}, SILENT | {"silent_for": "2h"}, minute=minute)
+    assert (rig.open(), len(rig.closed)) == (still_open, 2 - len(still_open))

@@ -17,6 +17,7 @@ from tidegate_bridge.uplink import deflate_layer
 from tidegate_bridge.uplink.deflate_layer import DeflateLayer
 from tidegate_bridge.uplink.deflated_packets import DeflatedPackets
 from tidegate_broker import EndpointLimits, MqttEndpoint
+from tidegate_edge.uplink import broker_client, connector
 from tidegate_runtime.address import Address
 from tidegate_wire.mqtt.encode import encode
 from tidegate_wire.mqtt.packets import Connect, Pingreq, ProtocolVersion, Puback, Publish
@@ -172,7 +173,7 @@ async def cheapest_lone_event(site, edge, relay):
         await edge.log.append([event(0, payload=READING % number)])
         await site.all_arrive(edge)
         costs.append((relay.chunks - chunks, relay.bytes_up + relay.bytes_down - size_bytes))
-    return min(costs)
+    return tuple(map(min, zip(*costs, strict=True)))
 
 
 async def test_a_lone_event_takes_two_small_segments_and_survives_lost_acks(site, monkeypatch):
@@ -208,3 +209,17 @@ async def test_a_damaged_packet_ends_only_its_own_connection(site):
         await site.publish(edge, 3)
         await site.all_arrive(edge)
         assert edge.uplink.condition.connects == 1
+
+
+async def test_an_edge_whose_first_connect_was_lost_returns_to_deflate(site, monkeypatch):
+    monkeypatch.setattr(connector, "V5_AGAIN_S", (0.1, 0.2))
+    for module in (connector, broker_client):
+        monkeypatch.setattr(module, "GREETING_TIMEOUT_S", 3)
+    await site.bridge()
+    with Relay(site.port) as relay:
+        relay.swallow(up=True)
+        async with site.edge(relay.port) as edge:
+            await until(lambda: relay.bytes_swallowed)
+            relay.mend()
+            await until(lambda: edge.uplink.condition.connects == 2)
+            assert (await cheapest_lone_event(site, edge, relay))[1] < 110

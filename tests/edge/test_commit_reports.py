@@ -5,6 +5,7 @@ import threading
 import time
 from contextlib import asynccontextmanager
 
+import pytest
 from structlog.testing import capture_logs
 
 from tests.support.device import Device
@@ -105,3 +106,18 @@ async def test_the_edge_logs_what_it_takes_its_disk_for(tmp_path):
         async with edge(tmp_path, sd_card_bytes=0):
             (policy,) = (line["policy"] for line in lines if line["event"] == "edge.commit_policy")
     assert policy == "on a disk that is no SD card (set by sd_card_bytes), events wait up to 40 ms for a shared commit"
+
+
+@pytest.mark.parametrize(
+    ("given", "pauses_ms"),
+    [
+        ({"metered": True, "uplink_linger_ms": 0}, (200, 900)),
+        ({"uplink_linger_ms": 60_000}, (200, 900)),
+        ({"uplink_linger_ms": 100}, (40, 40)),
+        ({"commit_interval_ms_max": 200}, (200, 200)),
+    ],
+    ids=str,
+)
+def test_an_ssd_has_long_pauses_if_the_settings_ask_for_few_batches(tmp_path, given, pauses_ms):
+    settings = EdgeSettings(id="e", uplink="mqtt://127.0.0.1:1", data_dir=tmp_path, sd_card_bytes=0, **given)
+    assert settings.commit_policy(settings.disk())[:2] == pauses_ms

@@ -88,3 +88,8 @@ def test_a_last_will_and_a_foreign_record_keep_what_the_site_last_reported():
     records = [site(software="tidegate-edge 9"), site(5, online=False, time_ms=0), record("plant", b"[]", 1)]
     found = judged(records, [bridge()])["plant"]
     assert (found.state, found.software, found.since_ms) == ("offline", "tidegate-edge 9", 1000 * (NOW_S - 5))
+
+
+def test_an_outage_behind_a_broker_begins_when_the_bridge_stops_and_not_at_the_last_report():
+    plant = judged([OLD], [bridge(age_s=40, through_broker=True), bridge("direct")])["plant"]
+    assert (plant.state, plant.since_ms) == ("offline", 1000 * (NOW_S - 40))

@@ -21,10 +21,10 @@ class CommitPolicy(NamedTuple):
     """See `Urgency` for these two."""
 
     def limited_to(self, limit_ms: int) -> CommitPolicy:
-        """Return the policy in which no pause is longer than this, not even one that repays."""
-        qos0_pause_ms = min(self.qos0_pause_ms, limit_ms)
+        """Return the policy with the operator's limit in place of the disk's. No pause that repays exceeds it."""
+        qos0_pause_ms = min(FEW_WRITES.qos0_pause_ms, limit_ms)
         repay_ms = min(self.repay_ms, limit_ms - qos0_pause_ms)
-        return CommitPolicy(min(self.pause_ms, limit_ms), qos0_pause_ms, self.free_commits_per_s, repay_ms)
+        return CommitPolicy(min(FEW_WRITES.pause_ms, limit_ms), qos0_pause_ms, self.free_commits_per_s, repay_ms)
 
     def urgency(self, streams: Mapping[str, StreamPolicy], stream_of: Callable[[str], str]) -> Urgency | None:
         """Return how streams with a priority above the default are committed early, or None if there are none."""

@@ -58,7 +58,8 @@ class LogSettings(BaseModel):
         ge=0,
         le=1_000_000,
         description="Above this rate of disk writes, the edge delays commits even if devices then fall behind. No "
-        "budget if unset. With 0, every event is committed at once",
+        "budget if unset. With a budget, any disk gets the pauses of an SD card. With 0, every event is committed at "
+        "once",
     )
     commit_interval_ms_max: int | None = Field(
         default=None,
@@ -80,6 +81,11 @@ class LogSettings(BaseModel):
     def stream_policies(self) -> dict[str, StreamPolicy]:
         """The policies by stream. The subclass that knows the streams provides them."""
         return {}
+
+    @property
+    def saves_traffic(self) -> bool:
+        """Whether few batches matter more than latency. The subclass that knows the uplink decides."""
+        return False
 
     @property
     def commit_pause_ms(self) -> int:
@@ -111,7 +117,7 @@ class LogSettings(BaseModel):
 
     def commit_policy(self, disk: Disk) -> CommitPolicy:
         """Return the pauses between commits. Short ones would use up a write budget, which then delays devices."""
-        policy = FEW_WRITES if disk.counts_as_card or self.write_budget_gb_day else LOW_LATENCY
+        policy = FEW_WRITES if disk.counts_as_card or self.write_budget_gb_day or self.saves_traffic else LOW_LATENCY
         limit_ms = 0 if self.disk_write_budget_gb_day == 0 else self.commit_interval_ms_max
         return policy if limit_ms is None else policy.limited_to(limit_ms)
 
@@ -119,7 +125,8 @@ class LogSettings(BaseModel):
         """Return the kind of disk and what follows from it, for the log and for doctor."""
         policy = self.commit_policy(disk)
         wait_ms, qos0_ms = (max(one, self.commit_interval_ms) for one in (policy.pause_ms, policy.qos0_pause_ms))
-        text = f"on {disk.description}{' with a write budget' if self.write_budget_gb_day else ''}, events "
+        reason = " at a site that saves traffic" if self.saves_traffic else ""
+        text = f"on {disk.description}{' with a write budget' if self.write_budget_gb_day else reason}, events "
         text += f"wait up to {wait_ms} ms for a shared commit" if wait_ms else "are committed at once"
         if qos0_ms != wait_ms:
             text += f" ({qos0_ms} ms at QoS 0)"

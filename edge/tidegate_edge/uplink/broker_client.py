@@ -94,6 +94,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         patience: int = 1,
     ) -> None:
         self.mqtt = ClientConnection(connect, packet_bytes_max=INBOUND_BYTES_MAX)
+        self.version = connect.version
         self.local_address = ""
         self.liveness = Liveness(connect.keep_alive_s, patience)
         self.was_taken_over = False
@@ -103,7 +104,6 @@ class BrokerClient(asyncio.BufferedProtocol):
         """If the other side has closed the connection, for how long it had sent nothing before."""
         self._loop = asyncio.get_running_loop()
         self._received_at_s = self._loop.time()
-        self._connect = connect
         self._on_message = on_message
         self._on_lost = on_lost
         self._on_look = on_look
@@ -183,7 +183,7 @@ class BrokerClient(asyncio.BufferedProtocol):
             # Otherwise the last report would not be sent, and the will must replace it.
             if self._is_open and not self._held:
                 self._is_open = False
-                self._write(encode(Disconnect(), self._connect.version))
+                self._write(encode(Disconnect(), self.version))
                 with suppress(TimeoutError):
                     async with closing_timeout(timeout_s):
                         await self._gone.wait()
@@ -232,7 +232,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         if isinstance(exc, ssl.SSLError):
             self._fail(f"no TLS: {tls_failure(exc)}", BrokerUnreachable)
         elif exc is None or isinstance(exc, ConnectionError):
-            self.may_have_refused_size = self._connect.version is ProtocolVersion.V311
+            self.may_have_refused_size = self.version is ProtocolVersion.V311
             self.closed_after_idle_s = self._loop.time() - self._received_at_s if self._is_open else 0.0
             when = "" if self._has_connack else " before it answered CONNECT; its log may say why"
             self._fail(f"the connection ended: the other side closed it{when}")
@@ -251,7 +251,7 @@ class BrokerClient(asyncio.BufferedProtocol):
                 self._answered(packet.packet_id, packet.reason_code)
             case Publish():
                 if packet.qos:
-                    self._write(encode(Puback(packet_id=packet.packet_id), self._connect.version))
+                    self._write(encode(Puback(packet_id=packet.packet_id), self.version))
                 message = packet.topic, packet.payload
                 self._on_message(*(message if self._codec is None else self._codec.inflate(*message)))
             case Pingresp():
@@ -294,7 +294,7 @@ class BrokerClient(asyncio.BufferedProtocol):
                 return self._packet_id
 
     def _request(self, packet: Publish | Subscribe, answered: Answered | None) -> None:
-        self._held.append((packet.packet_id, encode(packet, self._connect.version), answered))
+        self._held.append((packet.packet_id, encode(packet, self.version), answered))
         self._send_held()
 
     def _send_held(self) -> None:
@@ -327,7 +327,7 @@ class BrokerClient(asyncio.BufferedProtocol):
         if self.liveness.is_dead:
             self._fail("the link is down: the other side acknowledges nothing")
         elif self._wants_ping(now_s + LOOK_INTERVAL_S):
-            self._held.append((_PING, encode(Pingreq(), self._connect.version), None))
+            self._held.append((_PING, encode(Pingreq(), self.version), None))
             self._send_held()
 
     def _wants_ping(self, by_s: float) -> bool:

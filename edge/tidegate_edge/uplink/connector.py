@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import random
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -37,6 +38,9 @@ WITHOUT_V5_S: Final = 3_600.0
 """After a broker has ignored an MQTT 5 CONNECT, MQTT 5 is not tried for this long, because the wait would delay every
 reconnect.
 """
+
+V5_AGAIN_S: Final = (120.0, 600.0)
+"""A bridge that seemed not to know MQTT 5 is tried again at a random time in this range, when a storm has passed."""
 
 _log = structlog.get_logger()
 
@@ -89,6 +93,8 @@ class Connector:
         )
         self._patience = PATIENCE.first
         self._without_v5_until_s = 0.0
+        self._v5_again_s = math.inf
+        self._has_retried_v5 = False
         self._keepalive_s = options.keepalive_s
         self._last: BrokerClient | None = None
         self._last_idle_s = 0.0
@@ -100,6 +106,7 @@ class Connector:
             BrokerUnreachable: the connection failed.
         """
         self._follow_idle_timeout()
+        self._v5_again_s = math.inf
         try:
             self._last = await self._open(address, will)
         except BrokerUnreachable as error:
@@ -107,6 +114,19 @@ class Connector:
                 check_soon()
             raise BrokerUnreachable(str(error) + self._misnamed(error) + self._inspected(error)) from error.__cause__
         return self._last
+
+    def reached_bridge(self, client: BrokerClient) -> None:
+        """Note that no broker is in between. Then only a bad link explains MQTT 3.1.1, which has no deflate."""
+        if client.version is ProtocolVersion.V5:
+            self._has_retried_v5 = False
+        elif not self._has_retried_v5:
+            self._without_v5_until_s, self._v5_again_s = 0.0, time.monotonic() + random.uniform(*V5_AGAIN_S)
+
+    def retries_v5(self) -> bool:
+        """Return whether to reconnect now for MQTT 5. That is tried once, because a firewall may block it."""
+        is_due = time.monotonic() >= self._v5_again_s
+        self._has_retried_v5 |= is_due
+        return is_due
 
     def gave_up_batch(self) -> None:
         """Note that a connection was considered dead while a batch was in flight."""

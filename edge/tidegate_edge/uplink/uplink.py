@@ -346,6 +346,8 @@ class Uplink:
                 self._lost("the bridge does not answer, so the edge tries another one")
         elif self._window.is_welcomed:
             self.condition.works()
+            if self._connector.retries_v5():
+                self._lost("the edge reconnects with MQTT 5, which takes fewer bytes")
 
     def _lost(self, reason: str) -> None:
         if self._connection_lost is None:
@@ -413,6 +415,9 @@ class Uplink:
             self._reporter.look()
         if self._latest_streams and self._sending_latest is None:
             self._start_latest(welcome)
+        is_direct = Feature.WATCH in welcome.features and Feature.ROLL_CALL not in welcome.features
+        if is_first and is_direct and self._client is not None:
+            self._connector.reached_bridge(self._client)
         if is_first and Feature.ROLL_CALL in welcome.features and self._may_hear_roll_call and self._client is not None:
             self._may_hear_roll_call = False  # stays so with a broker that hangs up instead of refusing
             self._client.subscribe([ROLL_CALL], self._roll_call_answered)

@@ -371,11 +371,13 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
         found = [skipped("link", "daily traffic is reported only by a running edge that has metrics_listen")]
     if plan.component == "edge" and plan.data_dir is not None:
         from tidegate_edge.event_log.settings import LogSettings  # noqa: PLC0415 - a server lacks this package
+        from tidegate_edge.settings import EdgeSettings  # noqa: PLC0415
 
         with suppress(ValueError):  # another check reports wrong settings
             log = LogSettings.model_validate({**plan.settings, "data_dir": plan.data_dir})
-            found.append(ok("commits", log.describe_commits(log.disk())))
             found += judge_card(running, budget_gb_day=log.write_budget_gb_day, card_bytes=log.card_bytes())
+            edge = EdgeSettings.model_validate({**plan.settings, "data_dir": plan.data_dir})
+            found.append(ok("commits", edge.describe_commits(edge.disk())))
     return found
 
 
