@@ -170,7 +170,8 @@ class Subscriptions(Generic[S]):
         """Return the subscribers of a topic."""
         route = self._routes.get(topic)
         if route is None:
-            if len(self._routes) >= _CACHED_ROUTES_MAX or self._routed_targets >= _CACHED_TARGETS_MAX:
+            routes_max = max(_CACHED_ROUTES_MAX, len(self._exact))  # at a bridge, each site has topics of its own
+            if len(self._routes) >= routes_max or self._routed_targets >= _CACHED_TARGETS_MAX:
                 self.forget_routes()
             route = self._routes[topic] = self._find(topic)
             self._routed_targets += len(route.targets) + sum(len(listeners) for _, listeners in route.groups)

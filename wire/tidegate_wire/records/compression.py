@@ -29,7 +29,11 @@ _ZSTD_BLOCK_COMPRESSED: Final = 2
 _SNAPPY_RATIO_MAX: Final = 22
 """Three bytes of snappy stand for at most 64."""
 _CHUNK_BYTES: Final = 256 * 1024
+_SMALL_BYTES: Final = 2_048
+"""For records up to this size, setting up a compressor takes longer than compressing."""
 _GZIP_WBITS: Final = 31
+_GZIP_SMALL: Final = (28, 5)
+"""`wbits` and `memLevel` for them, with an eighth of the usual memory."""
 _GZIP_LEVEL: Final = 2
 """On sensor readings, this is twice as fast as zlib's default level, and its output is a seventh larger."""
 _GZIP_HEADER_BYTES: Final = 10
@@ -56,12 +60,21 @@ _LZ4_BLOCK_BYTES_MAX: Final = {4: 64 * 1024, 5: 256 * 1024, 6: 1024 * 1024, 7: 4
 
 _spare_decompressors: Final[list[zstandard.ZstdDecompressor]] = []
 """Creating a decompressor takes longer than decompressing a small batch, and threads must not share one."""
+_spare_compressors: Final[list[zstandard.ZstdCompressor]] = []
+"""The same holds for compressors. One that has had a large batch is not kept, because it would keep its memory."""
 
 
 def compress_zstd(data: bytes, level: int = ZSTD_LEVEL_DEFAULT) -> bytes:
     """`data` as one zstd frame with its content size."""
-    # A compressor for each call: sharing one between threads is not safe, and making one takes 10 us a batch.
-    return zstandard.ZstdCompressor(level=level).compress(data)
+    is_kept = level == ZSTD_LEVEL_DEFAULT and len(data) <= _SMALL_BYTES
+    spares = _spare_compressors if is_kept else []
+    try:
+        compressor = spares.pop()
+    except IndexError:
+        compressor = zstandard.ZstdCompressor(level=level)
+    frame = compressor.compress(data)
+    spares.append(compressor)
+    return frame
 
 
 def compress(codec: Compression, data: bytes, bytes_max: int = 2**31 - 1) -> bytes:
@@ -91,7 +104,8 @@ def gzip_pieces(data: bytes, bytes_max: int) -> Iterator[bytes]:
 
     Raises RecordsTooLarge as soon as the pieces exceed `bytes_max` bytes.
     """
-    compressor, view, room = zlib.compressobj(_GZIP_LEVEL, wbits=_GZIP_WBITS), memoryview(data), bytes_max
+    sizes = _GZIP_SMALL if len(data) <= _SMALL_BYTES else (_GZIP_WBITS, zlib.DEF_MEM_LEVEL)
+    compressor, view, room = zlib.compressobj(_GZIP_LEVEL, zlib.DEFLATED, *sizes), memoryview(data), bytes_max
     for start in range(0, len(data) or 1, _CHUNK_BYTES):
         piece = compressor.compress(view[start : start + _CHUNK_BYTES])
         if start + _CHUNK_BYTES >= len(data):
