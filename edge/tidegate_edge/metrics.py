@@ -102,7 +102,7 @@ BACKLOG_DRAIN: Final = gauge(
 RTT: Final = gauge(
     "tidegate_edge_uplink_rtt_seconds",
     "Smoothed time from a batch's PUBACK to the core's acknowledgement. A bridge sends both together if the core "
-    "stores a small batch within 50 ms. Absent before the first batch.",
+    "stores a small batch within 200 ms. Absent before the first batch.",
 )
 NO_BRIDGE: Final = gauge(
     "tidegate_edge_uplink_hears_no_bridge",

@@ -13,7 +13,7 @@ from tidegate_broker.listeners.layer import Layer
 from tidegate_runtime.address import Address
 from tidegate_wire.uplink.messages import UplinkMessageError
 
-PUBACK_DELAY_S_MAX: Final = 0.05
+PUBACK_DELAY_S_MAX: Final = 0.2
 """How long a small batch's PUBACK waits to share a TCP segment with its ack. The headers are larger than both."""
 
 _log = structlog.get_logger()
