@@ -17,8 +17,6 @@ from bench.whole_fleet.sites import VALUES_PER_EVENT
 from tidegate.alarms import ALARMS_STREAM, Alarm
 
 LIMIT_CELSIUS = 60
-NICE = 10
-"""On a server, these have cores of their own. Here they get the time that sites, bridges and the core leave."""
 _RULES = """
 [[alarm]]
 name = "limit"
@@ -43,8 +41,6 @@ class Readers:
         self._metrics = {name: f"127.0.0.1:{free_port()}" for name in (*self.sinks, "alarms")}
         postgres = stack.enter_context(Postgres())
         self._postmaster, self._dsn = psutil.Process(postgres.pid), postgres.new_database()
-        for process in (self._postmaster, *self._postmaster.children()):
-            process.nice(NICE)
         self._rules = directory / "alarms.toml"
         self._rules.write_text(_RULES.format(limit=LIMIT_CELSIUS, silent_s=silent_s))
 
@@ -53,8 +49,7 @@ class Readers:
         commands = {name: ["sink", "postgres", "--dsn", self._dsn] for name in self.sinks}
         commands["alarms"] = ["alarms", "--config", str(self._rules)]
         for name, command in commands.items():
-            reader = self._gateway.start_reader(name, *command, "--metrics-listen", self._metrics[name])
-            psutil.Process(reader.pid).nice(NICE)
+            self._gateway.start_reader(name, *command, "--metrics-listen", self._metrics[name])
 
     def wait_ready(self) -> None:
         for name in self._metrics:
