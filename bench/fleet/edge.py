@@ -151,6 +151,7 @@ class Edge:
         self._began_s, self._handshake = time.monotonic(), Handshake(self._session, is_direct=is_direct)
         if DEFLATE_OFFER in self._connection.offers and self._features != FEATURES_OF_0_3_0:
             self._connection.codec = MessageCodec()
+        self._timeout.is_direct = is_direct
         self._connects += 1
         self._retries = 0
         self._send_hello(self._connection)

@@ -34,7 +34,7 @@ class _Sample(NamedTuple):
     acknowledged: int
     cpu_s: dict[str, float]
     lag_s: dict[str, float]
-    """The acknowledged events that a reader has not handled, in seconds of the fleet's traffic."""
+    """The events that wait for a reader, and those that wait at the sites, in seconds of the fleet's traffic."""
 
     def shares_since(self, earlier: _Sample) -> dict[str, float]:
         seconds = self.time_s - earlier.time_s
@@ -60,7 +60,10 @@ class Steps:
         self._sites.start_sensors(_USUAL_CELSIUS)
         self._sites.loop.run_for(BATCH_INTERVAL_S + CAUGHT_UP_S)
         is_steady = self._wait(
-            lambda: max(self._sample().lag_s.values()) < CAUGHT_UP_S and all(self._readers.written().values())
+            lambda: (
+                max(map(self._sample().lag_s.__getitem__, ("sink", "alarms"))) < CAUGHT_UP_S
+                and all(self._readers.written().values())
+            )
         )
         is_steady &= self._sites.loop.run_until(lambda: self._sites.longest_wait_s < PROMPT_S, BATCH_INTERVAL_S)
         note = "" if is_steady else "NOT REACHED"
@@ -87,8 +90,6 @@ class Steps:
         )
         for name, ms in _quantiles(sites.latencies_ms(first.acknowledged)).items():
             yield _row(f"batch to ack, {name}", ms, "ms", _verdict(ms, P99_MS_MAX) if name == "p99" else "")
-        if (wait_s := sites.longest_wait_s) > BATCH_INTERVAL_S:  # the readers' lag does not show this
-            self.failures.append(f"the gateway did not keep up: events have waited at their sites for {wait_s:.0f} s")
         yield from _lag_rows(samples)
         written = {name: count - written[name] for name, count in self._beside(readers.written).items()}
         yield from self._process_rows(samples[-1].shares_since(first), written)
@@ -151,6 +152,7 @@ class Steps:
     def _sample(self) -> _Sample:
         handled, acknowledged = self._readers.handled(), self._sites.acknowledged
         lag_s = {name: max(0, acknowledged - count) * BATCH_INTERVAL_S / self._size for name, count in handled.items()}
+        lag_s["sites"] = sum(len(site.due_s) for site in self._sites.all) * BATCH_INTERVAL_S / self._size
         cpu_s = {name: cpu_seconds(pid) for name, pid in self._pids().items()}
         return _Sample(time.monotonic(), acknowledged, cpu_s | {"PostgreSQL": self._readers.postgres_cpu_s()}, lag_s)
 

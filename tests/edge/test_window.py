@@ -272,6 +272,9 @@ def test_the_timeout_follows_the_round_trips() -> None:
     for _ in range(50):
         timeout.measured(10.0)
     assert timeout.timeout_ms() == MIN_MS
+    timeout.is_direct = True
+    assert timeout.timeout_ms() == 5 * MIN_MS
+    timeout.is_direct = False
     for _ in range(50):
         timeout.measured(3000.0)
     assert 3000 < timeout.timeout_ms() < 6000

@@ -73,6 +73,8 @@ It is generous, because a needless retransmission is costly on a slow link.
 """
 MIN_MS: Final = 1_000.0
 """The shortest timeout. A healthy core may need half a second to sync its disks."""
+DIRECT_MIN_MS: Final = 5_000.0
+"""The same if no other broker can lose a batch. A retransmission would only add to a busy bridge's work."""
 MAX_MS: Final = 60_000.0
 """The longest timeout, even after exponential backoff."""
 
@@ -80,9 +82,10 @@ MAX_MS: Final = 60_000.0
 class RetransmissionTimeout:
     """Computes the retransmission timeout from measured round trips."""
 
-    __slots__ = ("_smoothed_ms", "_variation_ms")
+    __slots__ = ("_smoothed_ms", "_variation_ms", "is_direct")
 
     def __init__(self) -> None:
+        self.is_direct = False
         self._smoothed_ms: float | None = None
         self._variation_ms = 0.0
 
@@ -104,7 +107,7 @@ class RetransmissionTimeout:
         """How long to wait for the answer to the transmission number `retries` + 1."""
         timeout_ms = START_MS
         if self._smoothed_ms is not None:
-            timeout_ms = max(MIN_MS, self._smoothed_ms + 4 * self._variation_ms)
+            timeout_ms = max(DIRECT_MIN_MS if self.is_direct else MIN_MS, self._smoothed_ms + 4 * self._variation_ms)
         return Backoff(first=timeout_ms, longest=MAX_MS).delay(retries) if retries else min(MAX_MS, timeout_ms)
 
 

@@ -175,6 +175,7 @@ class Window:
     ) -> None:
         """Note that the broker has accepted the subscriptions. `session` is a random token for this connection."""
         self._greeting = Handshake(session, is_direct=is_direct)
+        self.timeout.is_direct = is_direct
         self._broker_limit = limit
         self._sender.connected(now_ms)
         self._now_ms = now_ms
