@@ -43,7 +43,7 @@ from tidegate_wire.uplink.event import (
     partition_for,
 )
 from tidegate_wire.uplink.messages import DIRECT, Ack, Batch, Feature, Hello, Welcome
-from tidegate_wire.uplink.receipts import CHECK_AGAIN, Receipt, Sample, StreamReceipts, is_check_request
+from tidegate_wire.uplink.receipts import CHECK_AGAIN, UNKNOWN, Receipt, Sample, StreamReceipts, is_check_request
 from tidegate_wire.uplink.resumption import OPEN_END, Epoch, StreamLog
 from tidegate_wire.uplink.status_report import Call, DeviceStatus, StatusReport
 from tidegate_wire.uplink.topics import TO_EDGE, UplinkKind, client_id, topic
@@ -245,8 +245,11 @@ class Edge:
             self._partition = partition_for(self.name, partitions)
         if self._receipts():
             verdict = welcome.verdicts.get(STREAM)
-            assert verdict is None or verdict.held[0] >= self.acknowledged_events, f"{self.name}: {verdict}"
-            self._tally.checked.add(self.name)
+            if verdict is not None and verdict.held[0] == UNKNOWN:  # a real edge goes on sending too
+                self._tally.setbacks["receipts not checked in time"] += 1
+            else:
+                assert verdict is None or verdict.held[0] >= self.acknowledged_events, f"{self.name}: {verdict}"
+                self._tally.checked.add(self.name)
         self._has_receipts = Feature.RECEIPTS in welcome.features
         if self._has_receipts:
             self._cluster, self._topic_id = welcome.cluster, welcome.topic_ids.get(STREAM, self._topic_id)
