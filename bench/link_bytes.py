@@ -1,7 +1,7 @@
 """Measures the bytes that an event takes on the uplink, beside a mosquitto bridge: alone, at 40/s, and in a backlog.
 
 Bytes are counted as in `link`. Twenty sensors send either 30 bytes or a zigbee2mqtt reading, with QoS 1. At 40 events/s
-the disk matters, because the events of one commit share a batch.
+the disk matters, because the events of one commit share a batch. A busy machine also makes larger batches.
 """
 
 from __future__ import annotations
@@ -56,10 +56,9 @@ def run(directory: Path) -> list[Measurement]:
     if (program := shutil.which("mosquitto")) is None:
         raise Skipped("mosquitto is not installed")
     rows: list[Measurement] = []
-    with bench_gateway(directory) as gateway, ThreadPoolExecutor(8) as threads:
+    with bench_gateway(directory) as gateway, ThreadPoolExecutor(4) as threads:
         gateway.start("core")
         gateway.start("bridge")
-        scenes = []
         for name, reading in (("small", small_reading), ("zigbee2mqtt", zigbee_reading)):
             sites = {
                 "mosquitto's bridge": mosquitto_behind_relay(program, directory / f"mosquitto-{name}"),
@@ -67,8 +66,7 @@ def run(directory: Path) -> list[Measurement]:
                 "Tidegate on a card": edge_behind_relay(gateway, f"card-{name}", *EAGER, *CARD),
                 "Tidegate with linger": edge_behind_relay(gateway, f"linger-{name}", *EAGER, *LINGER),
             }
-            scenes.append([threads.submit(_measure, f"{who}, {name}", site, reading) for who, site in sites.items()])
-        for theirs, *ours in scenes:
+            theirs, *ours = (threads.submit(_measure, f"{who}, {name}", site, reading) for who, site in sites.items())
             rows += theirs.result()
             for one in ours:
                 rows += [*one.result(), *ratios(one.result(), theirs.result(), "mosquitto")]
