@@ -65,9 +65,9 @@ class LogSettings(BaseModel):
         default=None,
         ge=0,
         le=60_000,
-        description="The longest that an event of any QoS waits for its commit, to save disk writes. If unset, the "
-        "disk decides: 200 on an SD card (900 for QoS 0), and 40 on other disks. A value above 200 implies a budget of "
-        "4 GB a day, unless disk_write_budget_gb_day is set",
+        description="The longest that an event of any QoS waits for its commit, to save disk writes. If unset, it is "
+        "200 (900 for QoS 0) on an SD card, with a write budget, or if the site is metered or has a long linger, and "
+        "otherwise 40. A value above 200 implies a budget of 4 GB a day, unless disk_write_budget_gb_day is set",
     )
     sd_card_bytes: int | None = Field(
         default=None,

@@ -223,3 +223,10 @@ def test_on_a_terminal_it_says_what_it_waits_for_and_no_color_is_obeyed(tmp_path
         assert process.wait(30) == 0
     assert b"timing fdatasync" in shown
     assert (b"\x1b[" in shown) is not no_color
+
+
+def test_doctor_shows_the_pauses_of_a_metered_site(tmp_path):
+    settings = f'id = "a"\nuplink = "mqtt://127.0.0.1:1"\ndata_dir = "{tmp_path}"\nsd_card_bytes = 0\nmetered = true'
+    (tmp_path / "edge.toml").write_text(settings)
+    result = tidegate("doctor", "edge", "--config", "edge.toml", cwd=tmp_path, timeout_s=60)
+    assert "at a site that saves traffic, events wait up to 200 ms" in result.stdout

@@ -376,7 +376,8 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
         with suppress(ValueError):  # another check reports wrong settings
             log = LogSettings.model_validate({**plan.settings, "data_dir": plan.data_dir})
             found += judge_card(running, budget_gb_day=log.write_budget_gb_day, card_bytes=log.card_bytes())
-            edge = EdgeSettings.model_validate({**plan.settings, "data_dir": plan.data_dir})
+            own = {name: value for name, value in plan.settings.items() if name in EdgeSettings.model_fields}
+            edge = EdgeSettings.model_validate(own)
             found.append(ok("commits", edge.describe_commits(edge.disk())))
     return found
 
