@@ -120,3 +120,15 @@ def test_no_report_is_dropped_at_the_memory_limit(monkeypatch):
     for edge in "abc":
         pacing.put(Report(edge, b"12345", is_retained=False))
     assert [report.edge for report in handled] == ["a"]
+
+
+async def test_a_stopping_bridge_can_ask_again_after_a_waiting_request_was_cancelled():
+    async def request(items):
+        return items
+
+    shared = SharedRequest(request)
+    waiting = asyncio.create_task(shared.ask(["cancelled"]))
+    await asyncio.sleep(0)
+    await shared.close()
+    answers = await asyncio.gather(waiting, shared.ask(["goodbye"]), return_exceptions=True)
+    assert (waiting.cancelled(), answers[1]) == (True, ["goodbye"])

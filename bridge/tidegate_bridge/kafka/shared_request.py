@@ -38,7 +38,8 @@ class SharedRequest(Generic[Item, Result]):
         return await asyncio.shield(self._next)
 
     async def close(self) -> None:
-        """Cancel the running request and the next one."""
+        """Cancel the running request and the next one. A later caller gets a new request."""
+        self._items, self._next = [], None
         await cancel_and_wait(self._tasks)
 
     async def _run(self) -> Result:

@@ -245,14 +245,12 @@ class UplinkService:
     async def __aexit__(self, *_: object) -> None:
         await cancel_and_wait(self._tasks)
         self._verifier.close()
-        await self._say_goodbye()
-        await self._hellos.close()
-        await self._authorizer.close()
-        await self._latest.close()
-        await self._producers.close()
-        await self._dispatcher.close()
-        await self._lookup.close()
-        await self.client.close()
+        async with contextlib.AsyncExitStack() as closing:  # it closes the client last, whatever fails before
+            for one in (self.client, self._lookup, self._dispatcher, self._producers):
+                closing.push_async_callback(one.close)
+            for intake in (self._latest, self._authorizer, self._hellos):
+                closing.push_async_callback(intake.close)
+            await self._say_goodbye()
 
     @property
     def core_connections(self) -> int:
@@ -325,13 +323,14 @@ class UplinkService:
         """Flush the edges' last status reports, and report that this bridge stops if it has ever reported."""
         self._report_intake.pacing.flush()
         self.own_reports.put_offline()
-        with contextlib.suppress(TidegateError, TimeoutError):
+        with contextlib.suppress(TimeoutError):
             async with closing_timeout(GOODBYE_S):
                 await asyncio.gather(
                     self._edge_reports.writer.flush(),
                     self.own_reports.writer.flush(),
                     self._producers.flush(),
                     self._births.flush(),
+                    return_exceptions=True,  # otherwise a failure would leave the others running, or skip the closing
                 )
 
     async def _read_producers(self) -> None:
