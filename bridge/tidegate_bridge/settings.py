@@ -118,6 +118,11 @@ class BridgeSettings(BaseModel):
         description="An additional HOST:PORT that serves as both listen and join_listen, for sites that can reach only "
         "one port. Needs listen and site_authority.",
     )
+    shared_advertise: str | None = Field(
+        default=None,
+        examples=["gw.example.com:443"],
+        description="HOST:PORT at which edges reach shared_listen, if a container or a router maps it to another port.",
+    )
     join: str | None = Field(
         default=None,
         examples=["bridge-1.example:8884"],
@@ -272,14 +277,14 @@ class BridgeSettings(BaseModel):
     @property
     def advertised_shared(self) -> str:
         """The same for `shared_listen`."""
-        return self._advertised(self.shared_listen)
+        return (self.shared_listen and self.shared_advertise) or self._advertised(self.shared_listen)
 
     def _advertised(self, listen: str | None) -> str:
         if self.advertise is None or listen is None or not (port := Address.parse(listen).port):
             return ""
         return str(Address(Address.parse(self.advertise).host, port))
 
-    @field_validator("advertise")
+    @field_validator("advertise", "shared_advertise")
     @classmethod
     def _check_advertise(cls, value: str | None) -> str | None:
         if value is not None and ((address := Address.parse(value)).host in ("0.0.0.0", "::") or not address.port):

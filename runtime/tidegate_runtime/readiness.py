@@ -30,6 +30,12 @@ EXITED: Final = "exited: "
 """The status texts. A reason follows the last two."""
 
 _is_announced = False
+_receivers: list[Callable[[str], None]] = []
+
+
+def report_to(receiver: Callable[[str], None]) -> None:
+    """Give each message for systemd to a function. A container uses this."""
+    _receivers.append(receiver)
 
 
 def announce_ready(path: Path | None, **facts: Any) -> None:
@@ -55,11 +61,11 @@ def announce_ready(path: Path | None, **facts: Any) -> None:
 
 async def report_start(check: Callable[[], Awaitable[Readiness]]) -> None:
     """Report to systemd what the component is waiting for, until it works. Return at once without systemd."""
-    if "NOTIFY_SOCKET" not in os.environ:
+    if not _is_heard():
         return
     clock_s, pause_s = asyncio.get_running_loop().time, 0.1
     deadline_s = clock_s() + REPORTING_S
-    while clock_s() < deadline_s:
+    while _receivers or clock_s() < deadline_s:  # a container's setup asks until the service works
         await asyncio.sleep(pause_s := min(1.5 * pause_s, 2.0))
         if missing := (await check()).missing:
             _set_status(WAITING + "; ".join(missing))
@@ -86,7 +92,7 @@ def _set_status(text: str) -> None:
 async def feed_watchdog() -> None:
     """Keep telling systemd that the event loop is running, until cancelled. Return at once if there is no watchdog."""
     asked, pid = os.environ.get("WATCHDOG_USEC", ""), str(os.getpid())
-    if "NOTIFY_SOCKET" in os.environ:
+    if _is_heard():
         asyncio.get_running_loop().call_later(WAITING_S, _notify, "READY=1")
         _notify("STATUS=starting, or waiting for others: see the log")
     if not asked.isdecimal() or not int(asked) or os.environ.get("WATCHDOG_PID", pid) != pid:
@@ -97,8 +103,14 @@ async def feed_watchdog() -> None:
         await asyncio.sleep(int(asked) / 4e6)
 
 
+def _is_heard() -> bool:
+    return bool(_receivers) or "NOTIFY_SOCKET" in os.environ
+
+
 def _notify(state: str) -> None:
     """Send a state as sd_notify(3) does. An address that starts with `@` is abstract."""
+    for receive in _receivers:
+        receive(state)
     if address := os.environ.get("NOTIFY_SOCKET"):
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as systemd:
             systemd.sendto(state.encode(), "\0" + address[1:] if address.startswith("@") else address)

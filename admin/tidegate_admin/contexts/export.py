@@ -15,6 +15,8 @@ from typing import Final
 from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_admin.contexts.option_names import FILE_OPTIONS, LOGIN_OPTIONS
 from tidegate_admin.contexts.store import DEV, Context, ContextFile
+from tidegate_admin.machine.server.record import ServerRecord
+from tidegate_runtime.address import Address
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.kafka_client import client_files
 from tidegate_wire.errors import ConfigError
@@ -47,8 +49,22 @@ def export(context: Context) -> str:
     login = {option: _FILE_NAMES.get(option, value) for option, value in context.login.items()}
     files = {name: base64.b64encode(client_files.read_bytes(path)).decode() for name, path in paths.items()}
     return json.dumps(
-        {"tidegate_context": _FORMAT, "name": context.name, "core": context.core, "login": login, "files": files}
+        {
+            "tidegate_context": _FORMAT,
+            "name": context.name,
+            "core": _from_outside(context),
+            "login": login,
+            "files": files,
+        }
     )
+
+
+def _from_outside(context: Context) -> str:
+    """The context of a gateway in containers has an address that only they reach."""
+    record = ServerRecord.of_containers(context.source.with_name("server.json")) if context.source else None
+    if record and record.outer_ports and context.core.startswith(f"{record.inner_host('core')}:"):
+        return str(Address(record.hosts[0], record.outer_ports.operators))
+    return context.core
 
 
 def store(text: str, file: ContextFile, *, name: str | None, force: bool) -> Context:

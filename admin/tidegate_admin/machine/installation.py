@@ -20,6 +20,7 @@ from pydantic import BaseModel
 
 from tidegate_admin.machine import systemd
 from tidegate_admin.machine.file_groups import give_groups, groups_for
+from tidegate_admin.machine.service_manager import ServiceManager, manager_of
 from tidegate_admin.notices import Notice
 from tidegate_admin.service_names import ServiceName
 from tidegate_admin.settings.loading import load_settings, read_toml, variable_for
@@ -172,6 +173,15 @@ class Installation:
         """Whether systemd is running."""
         return systemd.is_booted(self.root)
 
+    @property
+    def is_managed(self) -> bool:
+        """Whether a command can start and stop the service, through systemd or in its container."""
+        return manager_of(self.root) is not None
+
+    @property
+    def _manager(self) -> ServiceManager:
+        return manager_of(self.root) or systemd.Systemd(self.root)
+
     def settings(self, file: Path | None = None) -> BaseModel:
         """Load the settings as the service will, ignoring the installing user's environment.
 
@@ -258,11 +268,15 @@ class Installation:
         Raises:
             RefusedError: it does not start.
         """
-        systemd.systemctl("daemon-reload")
-        systemd.systemctl("enable", self.unit.name)
-        if self.root == Path("/"):  # the link, and files that the operator just wrote, must survive a power cut
-            os.sync()
-        systemd.restart(self.unit.name)
+        self._manager.start(self.unit.name)
+
+    def stop(self) -> None:
+        """Stop the service for the moment. Raises `RefusedError`."""
+        self._manager.stop(self.unit.name)
+
+    def disable(self) -> None:
+        """Stop the service until the next `start`, also across a reboot. Raises `RefusedError`."""
+        self._manager.disable(self.unit.name)
 
     def confirm_work(self) -> list[Notice]:
         """Wait until the started service works. Return a warning instead if a core node lacks other voters.
@@ -272,7 +286,7 @@ class Installation:
         """
         remedy = f"correct the cause, or change a setting with `{self.name.install_command} --set`"
         try:
-            obstacle = systemd.obstacle_to_work(self.unit.name)
+            obstacle = systemd.obstacle_to_work(self.unit.name, self._manager.state)
         except RefusedError as error:
             error.hint = f"{remedy}; the log has more: {error.hint}"
             raise
@@ -292,11 +306,11 @@ class Installation:
         """
         if not self.unit.exists():
             raise ConfigError(f"nothing is installed: there is no {self.unit}")
-        if self.has_systemd:
-            systemd.systemctl("disable", "--now", self.unit.name)
+        if self.is_managed:
+            self.disable()
         self.unit.unlink()
-        if self.has_systemd:
-            systemd.systemctl("daemon-reload")
+        if self.is_managed:
+            self._manager.reload()
 
     def parse(self, settings_text: str) -> BaseModel:
         """Load the settings from the text of a settings file. Raises `ConfigError` if they are invalid."""

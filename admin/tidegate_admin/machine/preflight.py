@@ -16,6 +16,7 @@ from typing import Final
 from tidegate_admin.machine.doctor.checks import make_plan
 from tidegate_admin.machine.doctor.ports import PortState, measure_port
 from tidegate_admin.machine.installation import Installation
+from tidegate_admin.machine.service_manager import is_in_containers
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.signing import host_name
 from tidegate_runtime.volatile_storage import why_writes_vanish
@@ -133,6 +134,8 @@ def check_ports(
         RefusedError: a port is in use.
         ConfigError: this machine can't listen on an address.
     """
+    if is_in_containers(installation.root):
+        return
     for setting, address in listen_addresses(installation, settings_text).items():
         if only not in ("", setting):
             continue

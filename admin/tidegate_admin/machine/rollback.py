@@ -12,7 +12,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from tidegate_admin.machine import systemd
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import TidegateError
 
@@ -79,10 +78,10 @@ class Rollback:
         installation.start()
 
     def stop(self, installation: Installation) -> None:
-        """Stop an installed service, if systemd is running. A rollback starts it again."""
-        if installation.has_systemd:
+        """Stop an installed service, if a command can. A rollback starts it again."""
+        if installation.is_managed:
             self._stopped.append(installation)
-            systemd.systemctl("stop", installation.unit.name)
+            installation.stop()
 
     def _undo_steps(self) -> Iterator[Callable[[], None]]:
         yield from (one.uninstall for one in reversed(self._started) if one in self._new)

@@ -182,7 +182,7 @@ async def _provide_login(
             ca_dirs = [context.ca_dir] if context.ca_dir else []
             registry = ReaderRegistry(admin, operator, core=context.core, ca_dirs=ca_dirs)
             is_known = name in {reader.name for reader in await registry.readers()}
-            written = await registry.add(name, acls, file, renew=not (is_known and file.exists()))
+            written = await registry.add(name, acls, file, renew=not (is_known and file.exists()), is_here=True)
     except TidegateError as error:
         error.args = (f"the {noun}'s login could not be created in the context {context.name}: {error}",)
         error.hint = "; ".join(

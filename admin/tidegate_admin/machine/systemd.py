@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -60,27 +62,59 @@ def restart(unit: str) -> None:
         systemctl("restart", unit)
     except RefusedError as error:
         if (status := service_state(unit).status).startswith(EXITED):
-            raise _exited(unit, status) from error
+            raise exited(unit, status) from error
         raise
 
 
-def obstacle_to_work(unit: str) -> str:
+@dataclass(frozen=True, slots=True)
+class Systemd:
+    """The `ServiceManager` of a machine on which systemd is running."""
+
+    root: Path
+
+    def start(self, unit: str) -> None:
+        """Enable a service at boot, and start or restart it now."""
+        self.reload()
+        systemctl("enable", unit)
+        if self.root == Path("/"):  # the link, and files that the operator just wrote, must survive a power cut
+            os.sync()
+        restart(unit)
+
+    def stop(self, unit: str) -> None:
+        """Stop a service until the next boot."""
+        systemctl("stop", unit)
+
+    def disable(self, unit: str) -> None:
+        """Stop a service, and don't start it at boot."""
+        systemctl("disable", "--now", unit)
+
+    def reload(self) -> None:
+        """Read the units again."""
+        systemctl("daemon-reload")
+
+    def state(self, unit: str) -> ServiceState:
+        """Return the `service_state`."""
+        return service_state(unit)
+
+
+def obstacle_to_work(unit: str, state_of: Callable[[str], ServiceState] = service_state) -> str:
     """Wait until a started service works. Return an empty text once it does, or else what it is waiting for.
 
     Raises:
         RefusedError: it has exited.
     """
     deadline_s = time.monotonic() + WORKING_WITHIN_S
-    while (state := service_state(unit)).status != WORKING or not state.pid:
+    while (state := state_of(unit)).status != WORKING or not state.pid:
         if not state.pid or state.status.startswith(EXITED):
-            raise _exited(unit, state.status)
+            raise exited(unit, state.status)
         if time.monotonic() > deadline_s:
             return state.status.removeprefix(WAITING) or "it has not reported its state"
         time.sleep(0.2)
     return ""
 
 
-def _exited(unit: str, status: str) -> RefusedError:
+def exited(unit: str, status: str) -> RefusedError:
+    """Return the error for a service that has exited with this status."""
     name = unit.removesuffix(".service")
     reason = status if status.startswith(EXITED) else "exited"
     return RefusedError(f"{name} has {reason}", hint=f"journalctl -u {name} -n 20")

@@ -21,7 +21,7 @@ from tidegate.kafka_admin.errors import ApiMissing, CoreUnreachable, LoginRefuse
 from tidegate_admin.ca import authority as pki
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.machine.rollback import Rollback
-from tidegate_admin.machine.server.settings import READERS_LISTENER
+from tidegate_admin.machine.server.settings import INNER_CORE, READERS_LISTENER, SERVICES_LISTENER
 from tidegate_admin.notices import Notice
 from tidegate_admin.readers.exclusions import REPAIR_HINT, excess_rights, exclusions, owns_sink_groups, shared_groups
 from tidegate_admin.readers.grants import change_acls, share_mappings
@@ -87,8 +87,13 @@ class ReaderRegistry:
             return set(await list_users(self._admin))
         return set()
 
-    async def add(self, name: str, acls: Sequence[Acl], output: Path, *, renew: bool) -> list[Path]:
-        """Add the ACLs, and return the files with new credentials. A reader keeps its credentials unless `renew`."""
+    async def add(
+        self, name: str, acls: Sequence[Acl], output: Path, *, renew: bool, is_here: bool = False
+    ) -> list[Path]:
+        """Add the ACLs, and return the files with new credentials. A reader keeps its credentials unless `renew`.
+
+        One that `is_here` runs beside this command, and so gets the inner address of a gateway in containers.
+        """
         pki.check_name(name)
         everyones = await list_acls(self._admin, AclFilter())
         before = [acl for acl in everyones if acl.principal == principal(name)]
@@ -123,12 +128,15 @@ class ReaderRegistry:
             await self._grant(name, everyones, acls)
             return []
         login = await self._way_to_log_in(name)
+        inner = ",".join(await self._listeners(SERVICES_LISTENER)) if self._core == INNER_CORE else ""
+        if inner and is_here:
+            login = replace(login, servers=inner)
         _check_output(output, replaces=renew or _is_earlier_file(output, login))
         try:
             # This comes first, so that the name counts as a reader's if the command is interrupted.
             await self._grant(name, everyones, acls)
             paths = await self._issue(login, output)
-            await self._try_out(output, acls)
+            await self._try_out(output, acls, inner)
         except (TidegateError, OSError):
             if not before:
                 with suppress(TidegateError):
@@ -211,7 +219,7 @@ class ReaderRegistry:
             checks_hostname=operator.checks_hostname,
         )
         with_password = replace(login, mechanism="SCRAM-SHA-512", password=secrets.token_hex(16))
-        if operator.is_tls and (servers := await self._readers_listeners()):
+        if operator.is_tls and (servers := await self._listeners(READERS_LISTENER)):
             return replace(with_password, servers=",".join(servers), protocol="SASL_SSL")
         if operator.mechanism:
             is_scram = operator.mechanism.startswith("SCRAM")
@@ -229,14 +237,14 @@ class ReaderRegistry:
         pki.read_authority(self._ca_dir)
         return login
 
-    async def _readers_listeners(self) -> list[str]:
-        """The address of each node's listener for readers. Only the built-in core has one."""
+    async def _listeners(self, name: str) -> list[str]:
+        """The address of each node's listener with this name. Only the built-in core has one."""
         addresses = []
         for node in sorted((await self._admin.describe_cluster()).nodes):
             with suppress(CoreUnreachable, RefusedError):
                 settings = await self._admin.describe_settings(node, "advertised.listeners", "tidegate.version")
                 entries = settings.get("advertised.listeners", "").split(",") if "tidegate.version" in settings else ()
-                addresses += [one.partition("://")[2] for one in entries if one.startswith(f"{READERS_LISTENER}://")]
+                addresses += [one.partition("://")[2] for one in entries if one.startswith(f"{name}://")]
         return addresses
 
     async def _issue(self, login: ReaderLogin, output: Path) -> list[Path]:
@@ -256,12 +264,12 @@ class ReaderRegistry:
                 await set_password(self._admin, login.name, login.password)
         return list(files)
 
-    async def _try_out(self, output: Path, acls: Sequence[Acl]) -> None:
+    async def _try_out(self, output: Path, acls: Sequence[Acl], inner: str) -> None:
         """Log in with the new file, as a consumer will."""
         login = Login.from_properties(output)
         for attempts_left in reversed(range(_LOGIN_ATTEMPTS)):
             try:
-                async with KafkaAdmin(login.core, login=login) as reader:
+                async with KafkaAdmin(inner or login.core, login=login) as reader:
                     allowed = await reader.allowed([acls[0].name])
             except CoreUnreachable as error:
                 self._warn(f"the new login could not be tried from this machine: {error}")

@@ -65,6 +65,7 @@ COMMANDS: Final = {
     "acl": ("access.make_acl_app", "Manage the core's access control lists (ACLs)."),
     "monitoring": ("machine.monitoring", "Write Prometheus alert rules and Grafana dashboards."),
     "server": ("server.make_app", "Install, grow, back up or restore a secured gateway."),
+    "service": ("containers.service", "Run one of a gateway's services in its container."),
     "reader": ("reader.make_app", "Give consumers a login and read access."),
     "site": ("site.make_app", "Add, list and revoke sites and their devices."),
     "pki": ("pki.make_app", "Create a certificate authority and TLS certificates."),

@@ -59,11 +59,12 @@ def make(component: Component, called: Sequence[str] = ()) -> Callable[..., None
     Raises:
         ConfigError: a package that the component's settings need is not installed.
     """
-    return make_function(component, _run, help_text=_help(component), called=called)
+    return make_function(component, run_component, help_text=_help(component), called=called)
 
 
 @exit_reported()
-def _run(call: ComponentCall) -> None:
+def run_component(call: ComponentCall) -> None:
+    """Run the component until a signal stops it."""
     gathered = call.gather()
     show_notices(gathered.notices)
     settings = gathered.valid()

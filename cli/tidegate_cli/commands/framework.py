@@ -26,7 +26,7 @@ MAPPING_SECTION: Final = "Mapping settings"
 
 HEADINGS: Final = {
     "Try it": ("demo", "dev", "sim", "verify"),
-    "Run a component": ("server", "edge", "bridge", "core", "sink", "alarms", "init"),
+    "Run a component": ("server", "edge", "bridge", "core", "sink", "alarms", "service", "init"),
     "Read events and send commands": ("tail", "tui", "command", "stream", "group", "mapping"),
     "Operate": (
         "status",
@@ -52,7 +52,8 @@ EXTRAS: Final = {
     **dict.fromkeys(("command", "device", "mapping", "site doctor", "site logs", "status", "tail"), "sdk"),
     **dict.fromkeys(("config apply", "config diff", "config rollback"), "sdk,edge"),
     **dict.fromkeys(("edge backup", "edge import", "edge join", "edge restore"), "edge"),
-    **dict.fromkeys(("server add", "server install", "server join"), "server"),
+    **dict.fromkeys(("server add", "server install", "server join", "service"), "server"),
+    "server setup": "server,sink-postgres,alarms",
     **dict.fromkeys(("pki", "site"), "pki"),
     **dict.fromkeys(("demo", "dev"), "all"),
     "sink postgres": "sink-postgres",

@@ -35,7 +35,7 @@ _NOTED_OPTIONS: Final = (
 )
 """Other options may hold a password."""
 _CHANGE_THE_CORE: Final = ("reader", "user", "acl", "stream", "sink", "alarms", "mapping", "config")
-_LEFT_OUT: Final = (["server", "restore"], ["server", "backup-changes"], ["completion"])
+_LEFT_OUT: Final = (["server", "restore"], ["server", "backup-changes"], ["completion"], ["service"])
 
 
 @contextmanager

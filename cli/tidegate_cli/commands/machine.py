@@ -333,7 +333,7 @@ def _installation(context: typer.Context, root: Path, name: str | None = None) -
 
 
 def _start(installation: Installation) -> bool:
-    if installation.has_systemd:
+    if installation.is_managed:
         installation.start()
         show_notices(warnings := installation.confirm_work())
         if not warnings:
@@ -342,7 +342,7 @@ def _start(installation: Installation) -> bool:
         say(f"{installation.unit.stem} starts when {installation.root} boots")
     else:
         say(f"systemd is not running here; start it with: {shlex.join(installation.command)}")
-    return installation.has_systemd
+    return installation.is_managed
 
 
 def read_token(argument: str | None, file: Path | None) -> str:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tidegate_cli.commands import containers
 from tidegate_cli.commands import server_backup as backup
 from tidegate_cli.commands import server_growth as growth
 from tidegate_cli.commands.failures import say
@@ -58,6 +59,8 @@ def make_app() -> typer.Typer:
     """Build the `tidegate server` command group."""
     app = command_group(HELP)
     app.command("install", help=INSTALL_HELP, short_help="Install a secured gateway on this machine.")(_install)
+    setup = "Install, migrate or restore a gateway in containers."
+    app.command("setup", help=containers.SETUP_HELP, short_help=setup)(containers.setup)
     app.command("add", help=growth.ADD_HELP, short_help="Print the command with which a server joins.")(growth.add)
     app.command("join", help=growth.JOIN_HELP, short_help="Make this machine a core node or a bridge.")(growth.join)
     app.command("backup", help=backup.BACKUP_HELP, short_help="Back up this server, once or daily.")(backup.back_up)
@@ -131,7 +134,7 @@ def _install(
     )
     show_notices(server.notices)
     if new_cluster:
-        then = "" if server.services[0].has_systemd else "once the services run, run `tidegate site sync`; "
+        then = "" if server.services[0].is_managed else "once the services run, run `tidegate site sync`; "
         say(f"note: {then}the sites resend the events that they still have; add the readers and the mappings again")
     say(_next_steps(server))
 
@@ -160,7 +163,7 @@ def _by_component(values: list[str]) -> dict[str, dict[str, str]]:
 
 
 def _next_steps(server: Server) -> str:
-    if server.services[0].has_systemd:
+    if server.services[0].is_managed:
         lines = [f"the gateway at {server.host} is ready; only the sites and readers that you add can connect"]
     else:
         lines = ["systemd is not running here; start the gateway with:"]

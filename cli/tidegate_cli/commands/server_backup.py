@@ -90,6 +90,7 @@ def back_up(
     from tidegate_admin.machine.backup.making import back_up_server
     from tidegate_admin.machine.backup.schedule import Schedule
     from tidegate_admin.machine.server.layout import ServerLayout
+    from tidegate_admin.machine.service_manager import is_in_containers
     from tidegate_admin.units import size
 
     layout, folder = ServerLayout(prepare_root(context, root)), folder.absolute()
@@ -115,6 +116,8 @@ def back_up(
         schedule = Schedule(layout.root)
         if systemd.is_booted(layout.root):
             say(f"{schedule.timer.name} repeats this every night, and keeps {keep} backups")
+        elif is_in_containers(layout.root):
+            say(f"the container admin repeats this every night, and keeps {keep} backups")
         else:
             say(f"systemd is not running here, so {schedule.timer} is written but not started; use cron instead")
 
@@ -164,6 +167,7 @@ def restore(
     from tidegate_admin.machine.backup.history import notices_about_choice
     from tidegate_admin.machine.backup.restoring import restore_server
     from tidegate_admin.machine.backup.takeover import settle
+    from tidegate_admin.machine.containers.requests import Containers
     from tidegate_admin.machine.server.layout import ServerLayout
     from tidegate_admin.machine.server.lost_data import remembered_cluster_id
 
@@ -181,6 +185,7 @@ def restore(
         else:
             _check(backup, with_database=not without_database)
         return
+    context.with_resource(Containers(layout.root).exclusively())
     if only_database:
         show_notices(restore_databases(layout, backup, replace=replace, on_progress=show_progress))
         return
@@ -193,7 +198,7 @@ def restore(
         with_later_nodes=not without_later_nodes,
         with_database=not without_database,
     )
-    _show_restored(layout, backup, restored, wait)
+    show_restored(layout, backup, restored, wait)
     if standby := settle(layout):
         say(f"note: {'; '.join(standby.told())}")
 
@@ -222,7 +227,8 @@ def _drill(backup: ServerBackup, ca_key: Path | None, *, with_database: bool) ->
     say(f"the drill has passed in {span(time.monotonic() - began_s)}; it has sent nothing, and its files are deleted")
 
 
-def _show_restored(layout: ServerLayout, backup: ServerBackup, restored: Restored, wait: float) -> None:
+def show_restored(layout: ServerLayout, backup: ServerBackup, restored: Restored, wait: float) -> None:
+    """Print what came back and what is missing. Raises the first of the failures."""
     from tidegate_admin.units import utc
 
     manifest = backup.manifest
@@ -241,7 +247,7 @@ def _show_restored(layout: ServerLayout, backup: ServerBackup, restored: Restore
         say("if you have removed a site, device or reader after that time, remove it again")
         if restored.awaits_resends:
             show_revoked_sites(layout.pki, manifest.time_ms)
-    is_running = restored.services[0].has_systemd and not restored.failures
+    is_running = restored.services[0].is_managed and not restored.failures
     if restored.awaits_resends and not is_running:
         say(
             f"the backup lacks the events since {restored.since}; the sites resend those that they still have when "
@@ -257,7 +263,7 @@ def _conclude(host: str, restored: Restored) -> None:
         first, *others = restored.failures
         first.args = ("\n".join([f"{host} is restored, but not everything works yet", str(first), *map(str, others)]),)
         raise first
-    if restored.services[0].has_systemd:
+    if restored.services[0].is_managed:
         say(f"{host} is restored; sites and readers reconnect by themselves")
         return
     say(f"{host} is restored; systemd is not running here, so start these, and then run `tidegate site sync`:")

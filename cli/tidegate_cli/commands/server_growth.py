@@ -109,7 +109,7 @@ def join(
     given = parse_settings([value.removeprefix(f"{service.component}.") for value in values or ()])
     joining.install(given, client_properties)
     say(f"{parsed.statement.name} has joined; its settings are in {service.config}")
-    if service.has_systemd:
+    if service.is_managed:
         show_progress(ServiceStarted(service.unit.stem))
     elif not is_node or not joining.is_node_running():
         say(f"systemd is not running here; start it with: {shlex.join(service.command)}")

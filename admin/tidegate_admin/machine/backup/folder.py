@@ -205,7 +205,7 @@ def digest_of(values: object) -> str:
     return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()
 
 
-def _complete(folder: Path) -> list[Path]:
+def finished_backups(folder: Path) -> list[Path]:
     """Return the finished backups in a folder, readable or not. Those of one server are ordered by time."""
     paths = sorted(folder.glob("*-" + "[0-9]" * 8 + "T" + "[0-9]" * 6 + "Z"))
     return [path for path in paths if path.is_dir()]
@@ -214,7 +214,7 @@ def _complete(folder: Path) -> list[Path]:
 def backups_of(folder: Path, host: str) -> list[ServerBackup]:
     """Return one server's backups whose manifest this version can read, oldest first."""
     found = []
-    for path in _complete(folder):
+    for path in finished_backups(folder):
         with suppress(ConfigError, IntegrityError):
             found.append(ServerBackup.open(path))
     return sorted((one for one in found if one.manifest.host == host), key=lambda one: one.manifest.order)
@@ -233,7 +233,7 @@ def find_backup(path: Path, cluster_id: str = "") -> ServerBackup:
         raise ConfigError(f"{path} is not a folder that you may read", hint="mount the backup's disk, and use sudo")
     if path.suffix != PARTIAL_SUFFIX and ((path / MANIFEST_NAME).exists() or (path / _FILES_NAME).exists()):
         return ServerBackup.open(path)
-    complete = _complete(path)
+    complete = finished_backups(path)
     newest = {one.name.rpartition("-")[0]: one for one in complete}
     if not newest:
         is_of_nodes = any(path.glob("node-*/backup.json")) and path.suffix != PARTIAL_SUFFIX

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Final
 
 from tidegate_admin.ca.folder import CaFolder
-from tidegate_admin.machine import systemd
 from tidegate_admin.machine.backup import unpacking
 from tidegate_admin.machine.backup.changes import check_share_answers, core_data, give_up_forgotten, keep_changes
 from tidegate_admin.machine.backup.folder import Entry
@@ -139,13 +138,13 @@ def _update_node(layout: ServerLayout, data_dir: Path, notices: list[Notice], *,
 
 def _restart(service: Installation, notices: list[Notice]) -> None:
     """A sink that does not start must not keep the bridge closed."""
-    if not service.has_systemd:
+    if not service.is_managed:
         text = f"systemd is not running here, so start or restart this yourself: {' '.join(service.command)}"
         notices.append(Notice("warning", text))
         return
     try:
         if service.component == "bridge":  # it would forget why it is closed, and admit revoked sites until the sync
-            systemd.systemctl("stop", service.unit.name)
+            service.stop()
             lists = unpacking.site_lists_on(layout := ServerLayout(service.root))
             unpacking.add_records(layout, [line for file in lists for line in file.read_bytes().splitlines()])
         service.start()

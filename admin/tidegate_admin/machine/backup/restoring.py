@@ -27,6 +27,8 @@ from tidegate_admin.machine.server.certificates import renew_expired
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.lost_data import lacks_only_data
 from tidegate_admin.machine.server.progress import OnProgress
+from tidegate_admin.machine.server.record import ServerRecord
+from tidegate_admin.machine.service_manager import is_in_containers, manager_of
 from tidegate_admin.notices import Notice
 from tidegate_admin.service_names import ServiceName
 from tidegate_runtime.tls.certificates import pem_blocks
@@ -73,7 +75,7 @@ def restore_server(
     with_database: bool = True,
     adapted: Callable[[Combined], Combined] = lambda files: files,
 ) -> Restored:
-    """Restore a server, and start its services if systemd is running.
+    """Restore a server, and start its services if they have a service manager.
 
     With `replace`, the machine's settings and data are set aside. A server that has lost only its data needs no
     `replace`, and keeps its settings. `ca_key` is linked into the CA's folder. A drill has the files `adapted`.
@@ -84,7 +86,7 @@ def restore_server(
     manifest = backup.manifest
     keeps_settings = not replace and lacks_only_data(layout, backup)
     replace = replace or keeps_settings
-    is_used = any((layout.etc / f"{name}.toml").exists() for name in ("core", "bridge")) or layout.pki.exists()
+    is_used = any((layout.etc / f"{name}.toml").exists() for name in ("core", "bridge")) or any(layout.pki.glob("*"))
     if is_used and not replace:
         raise RefusedError(
             f"this machine already has a gateway's files in {layout.etc}, perhaps newer than the backup; {UNCHANGED}",
@@ -199,7 +201,7 @@ def _restore_files(
 ) -> list[Notice]:
     notices = []
     later, own_key = unpacking.later_records(layout, backup), CaFolder(layout.pki).ca.key
-    if layout.etc.is_dir() and any(layout.etc.iterdir()):
+    if any(layout.pki.glob("*")) or set(layout.etc.glob("*")) - {layout.pki}:
         rollback.protect(record := LastBackup.file(layout.etc))
         record.unlink(missing_ok=True)  # if the restore is interrupted, these files must not count as the newest
         aside = unpacking.set_aside(layout, entries, rollback)
@@ -227,10 +229,17 @@ def _restore_files(
 def _install(layout: ServerLayout, host: str, combined: Combined, restored: Restored, rollback: Rollback) -> None:
     """Write the units, after checking that this machine can take the server's place."""
     restored.notices += renew_expired(layout, rollback)
+    is_of_containers = ServerRecord.of_containers(layout.record) is not None
+    if is_of_containers != is_in_containers(layout.root) and manager_of(layout.root):
+        kind = "containers" if is_of_containers else "the packages"
+        raise RefusedError(
+            f"the backup is of a gateway that was installed with {kind}, and has their addresses; {UNCHANGED}",
+            hint=f"restore it with {kind}",
+        )
 
     def install(service: Installation, text: str) -> None:
         check_ports(service, text)
-        if listen := listen_addresses(service, text).get("listen"):
+        if not is_of_containers and (listen := listen_addresses(service, text).get("listen")):
             try:
                 check_host(host, listen.port)
             except ConfigError as error:

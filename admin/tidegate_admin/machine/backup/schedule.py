@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import re
+import shlex
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from tidegate_admin.machine import systemd
 from tidegate_admin.machine.installation import service_program, shipped
-from tidegate_runtime.files import replace_file
+from tidegate_runtime.files import read_text, replace_file
 
 NAME: Final = "tidegate-backup"
+KEEP: Final = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +51,11 @@ class Schedule:
     def writes_to(service_text: str, folder: Path) -> bool:
         """Return whether a unit from `service_text` makes its backups in this folder."""
         return f" server backup {systemd.unit_argument(folder)} " in service_text
+
+    def arguments(self) -> list[str]:
+        """Return the words after `tidegate` with which the timer makes a backup. Without a timer, there are none."""
+        found = self.timer.exists() and re.search(r"(?m)^ExecStart=.*? (server backup .*)", read_text(self.service))
+        return shlex.split(found[1].replace("%%", "%").replace("$$", "$")) if found else []
 
     def install(self, service_text: str) -> None:
         """Write the units for this installation of Tidegate, and start the timer."""

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 
 from tidegate_admin.ca.folder import CaFolder
 from tidegate_admin.ca.rotation import FolderRotation
-from tidegate_admin.machine import systemd
 from tidegate_admin.machine.server.install import admit_sites
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.progress import OnProgress, ServiceStarted
+from tidegate_admin.machine.server.record import ServerRecord
 from tidegate_admin.machine.server.settings import public_address
+from tidegate_admin.machine.service_manager import manager_of
 from tidegate_admin.notices import Notice
 from tidegate_runtime.enrolment import LOST_ROTATION
 from tidegate_runtime.tls.rotations import Step, read_steps
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Starter:
-    """Starts services if systemd is running."""
+    """Starts services if they have a service manager."""
 
     layout: ServerLayout
     host: str
@@ -36,7 +37,7 @@ class Starter:
     def start(self, names: Iterable[str]) -> list[TidegateError]:
         """Return the failures. Each service starts even if an earlier one does not work, which systemd retries."""
         failures = []
-        for service in map(self.layout.installation, names if systemd.is_booted(self.layout.root) else ()):
+        for service in map(self.layout.installation, names if manager_of(self.layout.root) else ()):
             try:
                 service.start()
                 if service.component == "bridge" and dict(service.settings())["join_listen"]:
@@ -55,6 +56,8 @@ def open_bridge(layout: ServerLayout, host: str, notices: list[Notice], node: Re
     if rotation_steps(layout) and FolderRotation(layout.pki).has_new_key:
         text = "the site list can't be synced, because the old CA was retired after this backup"
         raise RefusedError(text, hint="run `sudo tidegate pki rotate --retire` again")
+    if record := ServerRecord.of_containers(layout.record):
+        host = record.inner_host("bridge")
     join = public_address(host, dict(layout.installation("bridge").settings())["join_listen"], "join_listen")
     if obstacle := admit_sites(layout, join, notices, is_restored=True):
         hint = "" if LOST_ROTATION in obstacle else _admission_hint(layout, node)

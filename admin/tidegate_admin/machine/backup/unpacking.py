@@ -99,9 +99,17 @@ def add_sites(layout: ServerLayout, backup: ServerBackup, rollback: Rollback) ->
 
 def copy_settings(layout: ServerLayout, rollback: Rollback) -> Path:
     """Copy /etc/tidegate, and return the copy."""
-    aside = next(path for number in count(1) if not (path := Path(f"{layout.etc}.replaced.{number}")).exists())
+    aside = _copy_beside(layout.etc, rollback)
+    if layout.pki.is_symlink() and any(layout.pki.glob("*")):  # the CA's key stays on its own disk
+        (link := aside / layout.pki.name).unlink()
+        link.symlink_to(_copy_beside(layout.pki.resolve(), rollback))
+    return aside
+
+
+def _copy_beside(folder: Path, rollback: Rollback) -> Path:
+    aside = next(path for number in count(1) if not (path := Path(f"{folder}.replaced.{number}")).exists())
     rollback.protect(aside)
-    return shutil.copytree(layout.etc, aside, symlinks=True)
+    return shutil.copytree(folder, aside, symlinks=True)
 
 
 def set_aside(layout: ServerLayout, entries: Sequence[Entry], rollback: Rollback) -> Path:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import Any, Final
@@ -32,11 +31,13 @@ from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.lost_data import bridge_refusal
 from tidegate_admin.machine.server.new_cluster import check_has_data, give_up_cluster
 from tidegate_admin.machine.server.progress import CaCreated, OnProgress, ServiceStarted
+from tidegate_admin.machine.server.record import OuterPorts, ServerRecord
 from tidegate_admin.machine.server.settings import (
     FORMER_READERS_PORT,
     PORTS,
     READERS_LISTENER,
     bridge_settings,
+    container_settings,
     node_settings,
     public_address,
 )
@@ -47,8 +48,9 @@ from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_admin.sites.registry import SiteRegistry
 from tidegate_runtime.address import Address, MqttUrl
 from tidegate_runtime.enrolment import LOST_ROTATION, SYNC_HINT
+from tidegate_runtime.enrolment.signing import host_name
 from tidegate_runtime.enrolment.site_list import StoredSiteList
-from tidegate_runtime.files import read_text, replace_file
+from tidegate_runtime.files import replace_file
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
@@ -58,22 +60,13 @@ CORE_CONTEXT: Final = "core"
 """The context of the server's own node while the bridge uses Kafka."""
 _CLUSTER_SETTINGS: Final = ("core", "core_nodes_file", "client_properties")
 """The bridge's settings that name its cluster."""
-_SITE_LISTENERS: Final = frozenset({"listen", "join_listen", "shared_listen"})
+_SITE_LISTENERS: Final = frozenset({"listen", "join_listen", "shared_listen", "shared_advertise"})
 _SERVICE_DAYS: Final = 365
 """A node and a bridge renew their certificates. The operator's can't be renewed, so it lasts as long as the CA."""
 _READY_TIMEOUT_S: Final = 90.0
 
 Settings = Mapping[str, Mapping[str, Any]]
 """Settings by component."""
-
-
-@dataclass(frozen=True, slots=True)
-class ServerRecord:
-    """The choices that are kept when the server is installed again."""
-
-    hosts: list[str]
-    """The names in the certificates. Sites and readers connect to the first."""
-    uses_kafka: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,12 +95,13 @@ def install_server(
     use_core: bool = False,
     port: int | None = None,
     new_cluster: bool = False,
+    outer_ports: OuterPorts | None = None,
 ) -> Server:
     """Install a server, or update and restart an installed one. The CA, the data and the settings are kept.
 
     `with_core` adds a core node to a server that uses Kafka. After a move, `use_core` switches the bridge to that node,
     and `client_properties` switches it to Kafka. `port` is one port for all that sites need, and 0 removes it.
-    `new_cluster` gives up a cluster that is lost.
+    `new_cluster` gives up a cluster that is lost. `outer_ports` are those of a gateway in containers.
 
     Raises:
         TidegateError, OSError: the installation failed, and the machine is as it was before. Only an update whose
@@ -116,12 +110,10 @@ def install_server(
     if use_core and client_properties is not None:
         raise ConfigError("--use-core and --client-properties name different clusters; give one of them")
     before, is_new = _record(layout, hosts, client_properties), not layout.record.exists()
-    given = _with_known_ports(layout, given)
     record = replace(before, uses_kafka=client_properties is not None or (before.uses_kafka and not use_core))
-    switches = record != before
+    switches, record = record != before, replace(record, outer_ports=outer_ports or record.outer_ports)
     host, readers_port = record.hosts[0], _readers_port(layout)
-    check_resolves(host)
-    given = _with_shared_port(given, host, port)
+    given = _with_addresses(layout, record, given, port, is_moving=record.outer_ports != before.outer_ports)
     has_node = with_core or not record.uses_kafka or layout.has_service("core")
     services = {name: layout.installation(name) for name in ("core", "bridge")[not has_node :]}
     if unknown := given.keys() - services.keys():
@@ -136,16 +128,14 @@ def install_server(
             copy_properties(client_properties, layout.client_properties, rollback)
         texts = _settings_texts(layout, record, services, given, switches=switches)
         lacks_data = _check_data(layout, record, services, texts, rollback, new_cluster=new_cluster)
-        ports = _check_addresses(host, services, texts)
+        ports = _check_addresses(record, services, texts)
         bridge = dict(services["bridge"].parse(texts["bridge"]))
-        join, uplink = (public_address(host, bridge[setting], setting) for setting in ("join_listen", "listen"))
-        shared = bridge["shared_listen"] and public_address(host, bridge["shared_listen"], "shared_listen")
+        join, uplink, shared = _bridge_addresses(record, bridge)
 
         rollback.protect(layout.record)
-        layout.record.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(layout.record, json.dumps(asdict(record)).encode(), mode=0o644)
+        record.write(layout.record)
         _provide_certificates(layout, record, rollback, on_progress, has_node=has_node)
-        notices = renew_expired(layout, rollback)
+        notices = [*renew_expired(layout, rollback), *_about_former_port(before, record)]
         is_moving = not services["bridge"].config.exists() or _SITE_LISTENERS & given.get("bridge", {}).keys()
         if is_moving and not _knows_addresses(layout, join, uplink, shared):
             rollback.protect(CaFolder(layout.pki).bridge_addresses)
@@ -169,16 +159,54 @@ def install_server(
         host=host,
         services=list(services.values()),
         public_ports=ports,
-        shared_port=shared.port if shared else None,
+        shared_port=shared.port if shared and not record.outer_ports else None,
         is_new=is_new,
         uses_kafka=record.uses_kafka,
         notices=notices,
     )
 
 
+def _with_addresses(
+    layout: ServerLayout, record: ServerRecord, given: Settings, port: int | None, *, is_moving: bool
+) -> Settings:
+    """Check the host, and add the settings that follow from the ports."""
+    if record.outer_ports is None:
+        check_resolves(record.hosts[0])
+        return _with_shared_port(_with_known_ports(layout, given), record.hosts[0], port)
+    for host in record.hosts:
+        if str(host_name(host).value) in ("0.0.0.0", "::"):
+            check_resolves(host)
+    if port is not None:
+        hint = "set TIDEGATE_SITE_PORT in .env, or the chart's value for it"
+        raise ConfigError(f"--port can't publish a container's port; {UNCHANGED}", hint=hint)
+    if not (is_moving and layout.record.exists()):
+        return given
+    outer = {
+        name: {setting: value for setting, value in values.items() if "advertise" in setting}
+        for name, values in container_settings(layout, record, NODE, BRIDGE).items()
+        if layout.has_service(name)
+    }
+    return {name: {**outer.get(name, {}), **given.get(name, {})} for name in {*outer, *given}}
+
+
+def _bridge_addresses(record: ServerRecord, bridge: Mapping[str, Any]) -> tuple[Address, Address, Address | None]:
+    """Return the addresses of the join listener, the uplink and the shared port."""
+    host, inner = record.hosts[0], record.inner_host("bridge")
+    join, uplink = (public_address(inner, bridge[setting], setting) for setting in ("join_listen", "listen"))
+    shared = bridge["shared_listen"] and public_address(host, bridge["shared_listen"], "shared_listen")
+    return join, uplink, Address.parse(bridge["shared_advertise"]) if shared and bridge["shared_advertise"] else shared
+
+
+def _about_former_port(before: ServerRecord, record: ServerRecord) -> list[Notice]:
+    if not (before.outer_ports and record.outer_ports) or before.outer_ports.sites == record.outer_ports.sites:
+        return []
+    text = f"sites that have joined still connect to port {before.outer_ports.sites}, so keep publishing that one too"
+    return [Notice("warning", f"{text}; see `tidegate manual install/containers`")]
+
+
 def _start(services: Mapping[str, Installation], rollback: Rollback, on_progress: OnProgress) -> bool:
-    """Start the services, and return True, if systemd is running."""
-    if not services["bridge"].has_systemd:
+    """Start the services, and return True, if they have a service manager."""
+    if not services["bridge"].is_managed:
         return False
     for service in services.values():
         rollback.start(service)
@@ -202,11 +230,7 @@ def _record(layout: ServerLayout, hosts: Sequence[str], client_properties: Path 
                 hint="for example `sudo tidegate server install --host gw.example.com`",
             )
         return ServerRecord(hosts, uses_kafka=client_properties is not None)
-    try:
-        record = ServerRecord(**json.loads(read_text(layout.record)))
-    except (ValueError, TypeError) as error:
-        example = '{"hosts": ["gw.example.com"], "uses_kafka": false}'
-        raise ConfigError(f"{layout.record} is damaged", hint=f"write it again, like this: {example}") from error
+    record = ServerRecord.read(layout.record)
     if not set(hosts) <= set(record.hosts):
         raise ConfigError(
             f"this server is installed as {', '.join(record.hosts)}, and its certificates and sites depend on that "
@@ -249,7 +273,7 @@ def _check_no_other_gateway(layout: ServerLayout, hosts: list[str]) -> list[str]
             f"name; {UNCHANGED}",
             hint="leave out --host, and give this machine that name; for a new gateway, move the folder away",
         )
-    first = BridgeAddresses.read(layout.pki).joins[0].host if is_restored else None
+    first = BridgeAddresses.read(layout.pki).site_join.host if is_restored else None
     return sorted(known, key=lambda host: host != first)
 
 
@@ -357,6 +381,8 @@ def _settings_texts(
 
 
 def _defaults(layout: ServerLayout, record: ServerRecord, chosen: Settings) -> dict[str, dict[str, str]]:
+    if record.outer_ports:
+        return container_settings(layout, record, NODE, BRIDGE)
     host = record.hosts[0]
     bridge = bridge_settings(layout, BRIDGE, host, core=None, given=chosen["bridge"])
     if "core" not in chosen:
@@ -369,8 +395,12 @@ def _defaults(layout: ServerLayout, record: ServerRecord, chosen: Settings) -> d
     return {"core": node, "bridge": bridge}
 
 
-def _check_addresses(host: str, services: Mapping[str, Installation], texts: Mapping[str, str]) -> dict[str, list[int]]:
+def _check_addresses(
+    record: ServerRecord, services: Mapping[str, Installation], texts: Mapping[str, str]
+) -> dict[str, list[int]]:
     """Check the ports and the host, and return each component's public ports."""
+    if outer := record.outer_ports:
+        return {"core": [outer.operators, outer.readers], "bridge": [outer.sites]}
     listens = {name: listen_addresses(service, texts[name]) for name, service in services.items()}
     users: dict[int, str] = {}
     for name, service in services.items():
@@ -382,7 +412,7 @@ def _check_addresses(host: str, services: Mapping[str, Installation], texts: Map
         listens["bridge"]["join_listen"],
         *([listens["core"]["listen"]] if "core" in listens else []),
     ]
-    check_host(host, *(address.port for address in used_by_this_machine))
+    check_host(record.hosts[0], *(address.port for address in used_by_this_machine))
     return {
         name: [
             address.port for setting, address in addresses.items() if setting not in ("metrics_listen", "shared_listen")
@@ -417,7 +447,7 @@ def _provide_certificates(
             rollback.protect(*own, *issued)
             for file in (*own, *issued):  # half a pair is of no use
                 file.unlink(missing_ok=True)
-            hosts, days = ((), pki.AUTHORITY_DAYS) if role == "admin" else (record.hosts, _SERVICE_DAYS)
+            hosts, days = ((), pki.AUTHORITY_DAYS) if role == "admin" else (record.certified_names, _SERVICE_DAYS)
             pki.issue(layout.pki, name, hosts=hosts, days=days, role=role)
     layout.tls.mkdir(parents=True, exist_ok=True)
     for copy, original in originals.items():

@@ -12,6 +12,7 @@ from tidegate_admin.ca.authority import earliest_start, read_authority
 from tidegate_admin.ca.bridge_addresses import BridgeAddresses
 from tidegate_admin.ca.folder import CaFolder, Invitation
 from tidegate_admin.machine.preflight import check_resolves
+from tidegate_admin.machine.server.record import ServerRecord
 from tidegate_admin.machine.server.token import ServerToken
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_admin.sites.sync import ORDER_S, starts_now_s
@@ -35,6 +36,11 @@ def invite(directory: Path, role: Literal["node", "bridge"], hosts: Sequence[str
     hosts = list(dict.fromkeys(host.strip().strip("[]").removesuffix(".").lower() for host in hosts))
     if len(hosts) > HOSTS_MAX or sum(map(len, hosts)) > 1_000:
         raise ConfigError(f"{len(hosts)} hosts don't fit in a token", hint="give fewer --host options")
+    if ServerRecord.of_containers(directory.with_name("server.json")):
+        raise RefusedError(
+            "a gateway in containers has one node and one bridge, which know each other only by their inner names",
+            hint="for replicas, use your own Kafka (`tidegate manual operate/move`), or install with the packages",
+        )
     check_resolves(hosts[0])
     authority, bridges = read_authority(directory), bridges_of(directory)
     order = authority.state(Statement(kind="list", expires_s=int(time.time()) + ORDER_S))

@@ -75,7 +75,7 @@ class Joining:
         rollback.install(self.service, settings_text)
         rollback.protect(ContextFile.of_machine(self._layout.root).path)
         provide_context(self.service)
-        if not self.service.has_systemd:
+        if not self.service.is_managed:
             return
         rollback.start(self.service)
         if self._is_node:

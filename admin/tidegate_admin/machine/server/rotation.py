@@ -307,14 +307,14 @@ class Rotation:
         # The bridge comes first, because the other nodes need it before this one can be part of a majority.
         servers = ["bridge", "core"] if step.retires else ["bridge"]
         for component in [*servers, *readers]:
-            if bridge.has_systemd and layout.has_service(component):
+            if bridge.is_managed and layout.has_service(component):
                 try:
                     replace(bridge, component=component).start()
                 except TidegateError as error:
                     if component not in readers:
                         raise
                     self._warn(f"tidegate-{component} has not started again: {error}")
-        if not bridge.has_systemd:
+        if not bridge.is_managed:
             self._on_instruction("systemd is not running, so restart this machine's Tidegate services now")
         replace_file(done, mark, mode=0o644)
         return True

@@ -6,12 +6,12 @@ import shlex
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Self
 
-from tidegate_admin.machine import systemd
 from tidegate_admin.machine.backup.database.coverage import postgres_sinks, sinks_to_cover
 from tidegate_admin.machine.backup.database.dumps import dumps_for
 from tidegate_admin.machine.backup.folder import ServerBackup
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.progress import OnProgress, RestoreStep, ServiceStarted
+from tidegate_admin.machine.service_manager import manager_of
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import size
 from tidegate_wire.errors import RefusedError, TidegateError
@@ -100,10 +100,10 @@ def restore_databases(
     if not databases.loads:
         reasons = [one.text for one in databases.notices]
         raise RefusedError("\n".join(["no database was restored", *reasons]))
-    names = filter(layout.has_service, databases.waiting_sinks if systemd.is_booted(layout.root) else ())
+    names = filter(layout.has_service, databases.waiting_sinks if manager_of(layout.root) else ())
     sinks = list(map(layout.installation, names))
     for sink in sinks:
-        systemd.systemctl("disable", "--now", sink.unit.name)
+        sink.disable()
     try:
         failures = databases.load(on_progress)
     finally:  # a load that fails gives the former database its name again

@@ -1,0 +1,84 @@
+# A secured gateway with PostgreSQL, alarms and a nightly backup. Your choices go into the file .env beside this one.
+# See docs/install/containers.md.
+name: tidegate
+
+x-confined: &confined
+  read_only: true
+  tmpfs: ["/tmp:mode=1777"]
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  restart: unless-stopped
+  stop_grace_period: 60s
+  logging: {driver: json-file, options: {max-size: 20m, max-file: "3"}}
+
+x-environment: &environment
+  TIDEGATE_CONTAINER: compose
+  TZ: ${TZ:-UTC}
+
+x-service: &service
+  <<: *confined
+  image: ${TIDEGATE_IMAGE:-tidegate-server}
+  pull_policy: ${TIDEGATE_PULL:-never}
+  environment: *environment
+  volumes: ["gateway:/var/lib/tidegate"]
+
+services:
+  # It sets up the others, makes the backups, and runs your commands: docker compose exec admin tidegate status
+  admin:
+    <<: *service
+    command: [service, admin]
+    environment:
+      <<: *environment
+      TIDEGATE_POSTGRES_HOST: postgres
+      TIDEGATE_SETUP_HOST: ${TIDEGATE_HOST:?write the name at which sites reach this server into .env, such as TIDEGATE_HOST=gw.example.com}
+      TIDEGATE_SETUP_SITE_PORT: ${TIDEGATE_SITE_PORT:-8883}
+      TIDEGATE_SETUP_READER_PORT: ${TIDEGATE_READER_PORT:-9097}
+      TIDEGATE_SETUP_OPERATOR_PORT: ${TIDEGATE_OPERATOR_PORT:-9092}
+      TIDEGATE_SETUP_NOTIFY: ${TIDEGATE_NOTIFY:-}
+      TIDEGATE_SETUP_CREATE_DATABASE: "true"
+      TIDEGATE_SETUP_BACKUPS: /backups
+      TIDEGATE_SETUP_CA_VOLUME: /var/lib/tidegate-ca
+      # The sink pauses before the disk of database_dir is full. All named volumes are on that disk.
+      TIDEGATE_SETUP_SET: |
+        sink-postgres.database_dir=/var/lib/tidegate
+        sink-postgres.metrics_listen=0.0.0.0:9104
+        alarms.metrics_listen=0.0.0.0:9107
+    volumes:
+      - gateway:/var/lib/tidegate
+      - ca:/var/lib/tidegate-ca
+      - postgres-socket:/var/run/postgresql
+      - ${TIDEGATE_BACKUPS:-backups}:/backups:z
+    healthcheck: {interval: 5s, start_period: 5m}
+
+  # The names core, bridge and postgres are in the gateway's certificates and settings.
+  core:
+    <<: *service
+    command: [service, core]
+    ports: ["${TIDEGATE_READER_PORT:-9097}:9097", "${TIDEGATE_OPERATOR_PORT:-9092}:9093"]
+
+  bridge:
+    <<: *service
+    command: [service, bridge]
+    ports: ["${TIDEGATE_SITE_PORT:-8883}:8443"]
+
+  sink-postgres:
+    <<: *service
+    command: [service, sink-postgres]
+
+  alarms:
+    <<: *service
+    command: [service, alarms]
+
+  postgres:
+    <<: *confined
+    image: ${TIDEGATE_POSTGRES_IMAGE:-tidegate-postgres}
+    pull_policy: ${TIDEGATE_PULL:-never}
+    shm_size: 256m
+    volumes: ["postgres:/var/lib/postgresql", "postgres-socket:/var/run/postgresql"]
+
+volumes:
+  gateway:
+  ca:
+  postgres:
+  postgres-socket:
+  backups:
