@@ -23,7 +23,7 @@ OTHER_STREAMS = {
 OTHER_COMMANDS = {
     "returns with the server's files": (
         "core: install; bridge: install; alarms: install uninstall; sink postgres: install uninstall; "
-        "sink parquet: install uninstall; sink mqtt: install uninstall; server: install add join backup; "
+        "sink parquet: install uninstall; sink mqtt: install uninstall; server: install setup add join backup; "
         "site: init add token approve replace rename devices revoke remove sync; pki: init issue rotate; cluster: move"
     ),
     "returns as metadata": "stream: create alter fix; user: add remove; acl: add remove; reader: add remove repair",
@@ -35,7 +35,7 @@ OTHER_COMMANDS = {
         "context: add use remove import; dev: kill-leader kill-broker cut-uplink stop"
     ),
     "changes nothing that lasts": (
-        ": sim tail status tui verify demo doctor version manual completion; alarms: try test list mutes; "
+        ": service sim tail status tui verify demo doctor version manual completion; alarms: try test list mutes; "
         "sink postgres: schema; command: list; stream: list describe; group: list describe; mapping: try list; "
         "device: list; context: list show export; dev: status; cluster: health restart backup; quorum: describe; "
         "user: list; acl: list; server: backup-changes; reader: list; site: list doctor logs; pki: show; config: diff; "
