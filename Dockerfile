@@ -1,40 +1,73 @@
-# Builds three images with only Python and Tidegate: `edge` (the default), `server` (adds core and bridge) and `sink`.
-# The last one also has the alarm service. See docs/install/software.md.
+# Builds four images without a package manager. See docs/install/software.md.
+#   edge      (the default) Python and the edge
+#   sink      adds the sinks and the alarm service
+#   server    adds the core, the bridge, the monitor and the programs that a backup needs
+#   postgres  Debian's PostgreSQL, for the gateway in deploy/
+# Tidegate's own code is the last layer of an image, so a change of the source rebuilds only that layer.
 ARG BASE=docker.io/library/debian:bookworm-slim
 
-FROM ${BASE} AS build-edge
+FROM ${BASE} AS build-postgres
+COPY packaging/container/copy-debian.sh packaging/container/assemble-postgres.sh /steps/
+RUN sh /steps/assemble-postgres.sh
+
+FROM ${BASE} AS build-tools
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends binutils ca-certificates python3 python3-pip
-COPY . /source
-# The build does not see .git. Pass the output of `python3 packaging/commit_version.py`.
-ARG TIDEGATE_BUILD_VERSION
-RUN pip wheel --no-cache-dir --no-deps --wheel-dir /wheel /source \
- && sh /source/packaging/container/assemble.sh edge
 
-FROM build-edge AS build-server
-RUN sh /source/packaging/container/assemble.sh core,bridge
+FROM build-tools AS build-edge
+COPY pyproject.toml packaging/container/requirements.py packaging/container/copy-debian.sh packaging/container/assemble.sh /steps/
+RUN sh /steps/assemble.sh edge
 
 FROM build-edge AS build-sink
-RUN sh /source/packaging/container/assemble.sh sink-postgres,sink-parquet,sink-mqtt,alarms
+RUN sh /steps/assemble.sh edge sink-postgres sink-parquet sink-mqtt alarms
+
+FROM build-sink AS build-server
+RUN sh /steps/assemble.sh edge sink-postgres sink-parquet sink-mqtt alarms server web \
+ && install -d -o 1883 -g 1883 /image/backups /image/var/lib/tidegate-grafana \
+ && install -d -o 1883 -g 1883 -m 700 /image/var/lib/tidegate-ca
+
+FROM build-tools AS build-tidegate
+COPY . /source
+# The build does not see .git. Pass the output of `python3 packaging/commit_version.py`, as `make images` does.
+ARG TIDEGATE_BUILD_VERSION
+RUN sh /source/packaging/container/assemble-tidegate.sh
+
+FROM scratch AS postgres
+COPY --from=build-postgres /image /
+COPY packaging/container/start-postgres.sh /opt/
+ENV PATH=/usr/bin LANG=C.UTF-8 PGDATA=/var/lib/postgresql/data PGUSER=postgres
+USER 1883:1883
+VOLUME /var/lib/postgresql /var/run/postgresql
+EXPOSE 5432
+# SIGINT is PostgreSQL's fast shutdown. After SIGTERM, it would wait for its clients to disconnect.
+STOPSIGNAL SIGINT
+HEALTHCHECK --interval=15s --timeout=10s --start-period=10m CMD ["pg_isready", "--timeout=8"]
+ENTRYPOINT ["sh", "/opt/start-postgres.sh"]
 
 FROM scratch AS runtime
 ENV PATH=/opt/tidegate/bin:/usr/bin \
+    HOME=/var/lib/tidegate \
     PYTHONUTF8=1 \
     SSL_CERT_FILE=/etc/ssl/certs/ca-certificates.crt \
+    TIDEGATE_ROOT=/var/lib/tidegate TIDEGATE_CONTAINER=yes \
     TIDEGATE_EDGE_CONFIG=/etc/tidegate/edge.toml TIDEGATE_EDGE_READY_FILE=/dev/shm/ready.json \
     TIDEGATE_CORE_CONFIG=/etc/tidegate/core.toml TIDEGATE_CORE_READY_FILE=/dev/shm/ready.json \
     TIDEGATE_BRIDGE_CONFIG=/etc/tidegate/bridge.toml TIDEGATE_BRIDGE_READY_FILE=/dev/shm/ready.json
-COPY packaging/container/healthcheck.py /opt/healthcheck.py
 HEALTHCHECK --interval=15s --timeout=10s --start-period=2m \
   CMD ["python", "-IS", "/opt/healthcheck.py", "/dev/shm/ready.json"]
 ENTRYPOINT ["tidegate"]
 
 FROM runtime AS server
+COPY --from=build-postgres /image /
 COPY --from=build-server /image /
+ENV LANG=C.UTF-8
+# Commands such as `tidegate reader add` write their files to the working directory.
+WORKDIR /tmp
 USER 1883:1883
 VOLUME /var/lib/tidegate
 EXPOSE 1884 9092 9102 9103
 CMD ["core"]
+COPY --from=build-tidegate /image /
 
 FROM runtime AS sink
 COPY --from=build-sink /image /
@@ -46,6 +79,7 @@ USER 1883:1883
 VOLUME /var/lib/tidegate
 EXPOSE 9104
 CMD ["sink"]
+COPY --from=build-tidegate /image /
 
 FROM runtime AS edge
 COPY --from=build-edge /image /
@@ -53,3 +87,4 @@ USER 1883:1883
 VOLUME /var/lib/tidegate
 EXPOSE 1883 9101
 CMD ["edge"]
+COPY --from=build-tidegate /edge-image /

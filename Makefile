@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(O
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
+.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-containers images test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -59,7 +59,7 @@ test: $(VENV)/installed
 
 # The tests that `make test` leaves out, except those of the slow jobs.
 test-rest: $(VENV)/installed
-	$(PYTEST) --not-quick -m "not (long or packages or arm64)"
+	$(PYTEST) --not-quick -m "not (long or packages or arm64 or containers)"
 
 # The slow jobs whose inputs have changed, and those whose turn it is (docs/development/ci.md).
 test-due: $(VENV)/installed
@@ -72,6 +72,10 @@ test-jobs: $(VENV)/installed
 # The tests that build and install packages, also for arm64.
 test-packages: $(VENV)/installed
 	$(PYTEST) -m "(packages or arm64) and not long"
+
+# The tests that build the container images and run them under Podman. They need root.
+test-containers: $(VENV)/installed
+	$(PYTEST) -m "not long" tests/containers
 
 # The previous release's SDK tests and the examples of its manual, on this code. RELEASE chooses another one.
 test-previous: $(VENV)/installed
@@ -134,7 +138,7 @@ MINUTES ?= 60
 soak: $(VENV)/installed
 	$(BIN)/python -m tests.soak --minutes $(MINUTES)
 
-check: lint test docs test-rest test-packages
+check: lint test docs test-rest test-packages test-containers
 
 # Building the packages needs only uv, and not the development environment.
 build/packaging/installed: .ci/constraints.txt
@@ -147,6 +151,16 @@ build/packaging/installed: .ci/constraints.txt
 # ONLY chooses packages, such as ONLY='edge:12:arm64 server:12:amd64'. See docs/install/software.md.
 packages: build/packaging/installed
 	build/packaging/bin/python packaging/debian/build.py $(if $(SIGNING_KEY),--signing-key '$(SIGNING_KEY)') $(ONLY)
+
+# The container images, each with the tags `latest` and this commit's version. ONLY chooses images, such as ONLY=edge.
+# OPTIONS go to the build, such as OPTIONS=--platform=linux/arm64. Podman keeps a health check only in Docker's format.
+ENGINE ?= $(shell command -v docker || command -v podman)
+images:
+	@[ -n "$(ENGINE)" ] || { echo "error: make images needs Docker or Podman" >&2; \
+	  echo "hint: on Debian or Ubuntu, run: sudo apt install docker.io" >&2; exit 2; }
+	version=$$($(PYTHON) packaging/commit_version.py) && for image in $(or $(ONLY),edge sink server postgres); do \
+	  BUILDAH_FORMAT=docker $(ENGINE) build $(OPTIONS) --build-arg TIDEGATE_BUILD_VERSION=$$version --target $$image \
+	    --tag tidegate-$$image --tag tidegate-$$image:$$(echo $$version | tr + -) . || exit; done
 
 # Debian machines with real systemd follow the manual, from the packages to their removal. It needs root.
 DEBIAN ?= 12

@@ -58,8 +58,10 @@ WAITING = {
 """They wait for elections, rebalances and timeouts, and compute for a fifth of their time."""
 
 
-NOT_QUICK = ("tests/e2e/", "tests/faults/", "tests/interop/", "tests/machines/")
+NOT_QUICK = ("tests/containers/", "tests/e2e/", "tests/faults/", "tests/interop/", "tests/machines/")
 """These folders run whole gateways, inject faults or use other projects' programs. `make test` leaves them out."""
+
+RUN_FOLDER_VARIABLE = "PYTEST_RUN_FOLDER"
 
 
 def pytest_addoption(parser):
@@ -73,6 +75,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
+    config.addinivalue_line("markers", "containers: like `packages`, for the container images")
     peers.are_forbidden = config.getoption("quick")
     if record := config.getoption("record"):
         config.pluginmanager.register(Recorder(config, record.absolute()))
@@ -84,6 +87,8 @@ def pytest_configure(config):
         os.environ.pop(name, None)
     stack = ExitStack()
     config.add_cleanup(stack.close)
+    if not hasattr(config, "workerinput"):
+        os.environ[RUN_FOLDER_VARIABLE] = stack.enter_context(tempfile.TemporaryDirectory(prefix="tidegate-run-"))
     server_pid = stack.enter_context(fork_server())
     if files_max := config.getoption("cpu_times"):
         config.pluginmanager.register(CpuTimes(files_max, server_pid))
@@ -95,6 +100,12 @@ def pytest_runtest_protocol(item):
         if item.get_closest_marker("real_start") or item.config.getoption("real_start"):
             patch.delenv(client.VARIABLE)
         return (yield)
+
+
+@pytest.fixture(scope="session")
+def run_folder():
+    """A folder that all workers share. Unlike pytest's temporary folders, it is removed after the run."""
+    return Path(os.environ[RUN_FOLDER_VARIABLE])
 
 
 @pytest.fixture(autouse=True)
@@ -110,6 +121,13 @@ def _own_log_settings():
 def pytest_ignore_collect(collection_path, config):
     folder = f"{collection_path.relative_to(config.rootpath).as_posix()}/"
     return (config.getoption("quick") and folder in NOT_QUICK) or None
+
+
+def pytest_itemcollected(item):
+    if item.nodeid.startswith("tests/containers/"):
+        item.add_marker("containers")
+        if not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(1800))  # the first test waits for the build
 
 
 def pytest_collection_modifyitems(config, items):

@@ -5,12 +5,16 @@ runs often and counts towards the container's memory limit.
 """
 
 import json
+import os
 import socket
 import sys
 
 try:
     with open(sys.argv[1], "rb") as ready:  # noqa: PTH123 - see above
         address = json.load(ready)["metrics"]
+        # /dev/shm can outlive a restart, but each start creates /dev/fd. A later step of the clock moves neither time.
+        if os.fstat(ready.fileno()).st_mtime_ns < os.lstat("/dev/fd").st_mtime_ns:
+            sys.exit("the component has not become ready since the container started")
     if address:
         host, _, port = address.rpartition(":")
         with socket.create_connection((host.strip("[]"), int(port)), timeout=8) as part:
@@ -19,4 +23,4 @@ try:
         if b" 200 " not in status:
             sys.exit(f"/healthz answers {status!r}")
 except OSError as error:
-    sys.exit(f"the part does not serve: {error}")
+    sys.exit(f"the component is not serving: {error}")

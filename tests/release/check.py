@@ -19,6 +19,7 @@ STEPS = (
     "docs",
     "test-rest",
     "test-packages",
+    "test-containers",
     "test-pythons",
     "demo-lowest",
     "test-previous",

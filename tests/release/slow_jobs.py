@@ -18,13 +18,19 @@ INPUTS = {
         *("admin/tidegate_admin/machine/", "cli/tidegate_cli/after_upgrade.py", "edge/tidegate_edge/upgrade/"),
         *("docs/install/", "tests/e2e/test_installing.py"),
     ),
-    "arm64": (*_PACKAGES, "Dockerfile", "tests/e2e/test_containers.py"),
-    "test-pythons": (*_LIBRARIES, ".ci/setup", "runtime/tidegate_runtime/tasks.py", "runtime/tidegate_runtime/tls/"),
+    "arm64": (*_PACKAGES, "Dockerfile", "tests/containers/images.py"),
+    "containers": (
+        *_LIBRARIES,
+        *("Dockerfile", ".dockerignore", "compose.yaml", "packaging/container/", "deploy/", "tests/containers/"),
+        *("admin/tidegate_admin/machine/", "runtime/tidegate_runtime/container.py"),
+        *("docs/install/containers.md", "docs/install/kubernetes.md"),
+    ),
+    "test-pythons": (*_LIBRARIES, "runtime/tidegate_runtime/tasks.py", "runtime/tidegate_runtime/tls/"),
     "demo-lowest": _LIBRARIES,
 }
 """The files and folders that concern each job most. A file's `long` tests are a job too, with it as their input."""
 
-MARKERS = ("packages", "arm64")
+MARKERS = ("packages", "arm64", "containers")
 """These jobs are the tests that have the marker. The others in `INPUTS` are targets of make."""
 
 LONG_FILES_MAX = 2
@@ -91,6 +97,8 @@ def make_arguments(root, jobs):
     targets = [job for job in jobs if job in INPUTS and job not in MARKERS]
     tests = [job for job in jobs if job not in targets]
     files = [file for job in tests for file in (_files_with(root, rf"mark\.{job}\b") if job in MARKERS else [job])]
+    if "containers" in jobs:  # tests/conftest.py marks all tests in this folder
+        files += sorted(file.relative_to(root).as_posix() for file in root.glob("tests/containers/test_*.py"))
     return ["test-jobs", *targets, f"JOBS={','.join(tests)}", f"JOB_FILES={' '.join(dict.fromkeys(files))}"]
 
 

@@ -1,0 +1,1 @@
+"""Runs the container images and the Compose files under Podman."""
