@@ -24,7 +24,7 @@ for tool in sh cat ls tar mkdir mv rm chmod sync flock locale; do
   cp -L "$(command -v $tool)" usr/bin
 done
 ln -s ../usr/bin/sh bin/sh
-cp -a --parents /usr/share/zoneinfo /usr/lib/locale/C.utf8 .
+cp -a --parents /usr/share/zoneinfo /usr/lib/locale /image
 # psql needs the terminal descriptions to edit a line.
 cp -aL "$(dpkg-query --listfiles ncurses-base | grep -m1 '/terminfo/x$')/../." usr/share/terminfo
 copy_libraries /image/usr/bin/*
