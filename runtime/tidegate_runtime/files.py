@@ -19,6 +19,8 @@ T = TypeVar("T")
 TEXT_BYTES_MAX: Final = 64 * 1024 * 1024
 """The accounts of 100,000 devices take a quarter of this, so a larger file must be the wrong one."""
 
+STDIN: Final = Path("/dev/stdin")
+
 _MARKS: Final = (  # UTF-32 first, because its mark starts like UTF-16's
     (codecs.BOM_UTF32_LE, "UTF-32"),
     (codecs.BOM_UTF32_BE, "UTF-32"),
@@ -39,7 +41,11 @@ def read_text(path: Path, *, bytes_max: int = TEXT_BYTES_MAX, code_page: str | N
 def read_bytes(path: Path, *, bytes_max: int) -> bytes:
     """Read a file. Raises `ConfigError` if it can't be read, or is too large."""
     try:
-        with _retry_while_in_use(lambda: path.open("rb")) as stream:
+        # Linux can't open stdin by its path if it is a socket or another user's pipe, as it may be in a container.
+        source = os.dup(0) if path == STDIN and not path.is_file() else path
+        with _retry_while_in_use(
+            lambda: os.fdopen(source, "rb") if isinstance(source, int) else source.open("rb")
+        ) as stream:
             content = stream.read(bytes_max + 1)
     except OSError as error:
         raise ConfigError(f"{path}: can't be read: {error.strerror}") from error

@@ -32,11 +32,12 @@ def postgres_programs(system=None):
 class Postgres:
     """It keeps its data and its port over restarts. The superuser `tidegate` logs in with `PASSWORD`."""
 
-    def __init__(self, *options, system=None):
+    def __init__(self, *options, system=None, encoding="UTF8"):
         """`system` is the root folder of another Debian, whose PostgreSQL then runs. That needs root."""
         self.programs = postgres_programs(system) or pytest.skip("PostgreSQL is not installed (Debian: postgresql)")
         self.port = free_port()
         self._options = options
+        self._encoding = encoding
         self._databases = 0
         # PostgreSQL refuses to run as root, and nobody else may enter pytest's folders.
         self._as_user = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"] if os.geteuid() == 0 else []
@@ -50,8 +51,8 @@ class Postgres:
         if self._as_user:
             for path in (self._home, self._home / "password"):
                 os.chown(path, 65534, 65534)
-        options = ["-U", "tidegate", "--pwfile=password", "--auth=password", "-E", "UTF8", "--no-locale", "--no-sync"]
-        command = [*self._as_user, self.programs / "initdb", *options, "data"]
+        options = ["-U", "tidegate", "--pwfile=password", "--auth=password", "--no-locale", "--no-sync"]
+        command = [*self._as_user, self.programs / "initdb", *options, "-E", self._encoding, "data"]
         subprocess.run(command, cwd=self._home, check=True, stdout=subprocess.DEVNULL)
         self.start()
         return self
@@ -79,6 +80,9 @@ class Postgres:
     @property
     def pid(self):
         return self._process.pid
+
+    def log(self):
+        return self._process.output()
 
     def kill(self):
         """kill -9 of the server and of all its processes."""

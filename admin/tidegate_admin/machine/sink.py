@@ -46,16 +46,35 @@ _DESTINATIONS: Final = {"sink-postgres": ("dsn", "table"), "sink-parquet": ("to"
 _LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
-def install_sink(sink: Installation, given: Mapping[str, str]) -> list[Notice]:
-    """As `install_reader`. A sink that has no settings on this machine yet copies all streams."""
+def install_sink(sink: Installation, given: Mapping[str, str], *, create_database: bool = False) -> list[Notice]:
+    """As `install_reader`. A sink that has no settings on this machine yet copies all streams.
+
+    With `create_database`, a PostgreSQL sink first gets its role and database. They stay if the installation fails.
+    """
     notices = []
     if not sink.config.exists() and "stream" not in given:
         notices.append(Notice("note", "the sink copies all streams, also later ones; --set stream=NAME limits it"))
         given = {**given, "stream": _ALL_STREAMS}
+    if create_database:
+        given, created = _with_database(sink, given)
+        notices += created
     notices += install_reader(sink, given)
     if sink.component == "sink-postgres":
         notices += offer_retention(sink, given)
     return notices
+
+
+def _with_database(sink: Installation, given: Mapping[str, str]) -> tuple[dict[str, str], list[Notice]]:
+    from tidegate_admin.machine import sink_database  # noqa: PLC0415 # only this sink's extra has psycopg
+
+    values, before = dict(given), read_toml(sink.config).values if sink.config.exists() else {}
+    if not values.get("dsn", before.get("dsn")):
+        values["dsn"] = sink_database.default_dsn(sink)
+    # Invalid settings must create nothing. The cluster is chosen later.
+    settings = dict(sink.parse(sink.settings_with(values | _cluster("localhost:9092"), {})))
+    _check_destination(sink, settings)
+    further, notices = sink_database.provide_database(sink, settings)
+    return values | further, notices
 
 
 def install_reader(service: Installation, given: Mapping[str, str], replacement: str | None = None) -> list[Notice]:

@@ -83,6 +83,7 @@ _SERVICE: Final = {
 _SINK_SERVICE: Final = {name: (f"{function}_sink", summary) for name, (function, summary) in _SERVICE.items()}
 COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "core": _SERVICE,
+    "sink-postgres": {**_SINK_SERVICE, "install": ("machine.install_postgres", _SERVICE["install"][1])},
     "alarms": {**_SERVICE, "install": ("machine.install_alarms", "Install the systemd service, or replace its rules.")},
     "bridge": {**_SERVICE, "forget": ("bridge_forget.forget", "Stop reporting a bridge that was removed.")},
     "edge": {
@@ -145,7 +146,7 @@ def _add_component(app: typer.Typer, component: Component, completed: Container[
     following = called[len(component.words) :]
     group = command_group()
     if not is_called or any(flag in called for flag in HELP_FLAGS) or (following and following[0][:1].isalpha()):
-        _add(group, _SINK_SERVICE if component.is_sink else COMPONENT_COMMANDS.get(component.name, {}), component)
+        _add(group, COMPONENT_COMMANDS.get(component.name, _SINK_SERVICE if component.is_sink else {}), component)
         if component.name == "sink-postgres":
             from tidegate_cli.commands import sink_postgres  # noqa: PLC0415 # as those of the table
 

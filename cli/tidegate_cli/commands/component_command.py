@@ -148,7 +148,7 @@ def make_function(
         if flag_for(name) not in own
     ]
     settings += [_option(former, model.model_fields[name], hidden=True) for former, name in former_names(model).items()]
-    config_option = typer.Option(help="A TOML file with settings.", show_default=False)
+    config_option = typer.Option(help="A TOML file with settings.", show_default=False, readable=False)
     signature = inspect.Signature(
         [
             keyword("context", typer.Context, None),

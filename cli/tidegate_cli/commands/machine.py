@@ -20,7 +20,7 @@ from tidegate_admin.service_names import ServiceName
 from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.address import AddressError
-from tidegate_runtime.files import decode_text, read_text
+from tidegate_runtime.files import STDIN, decode_text, read_text
 from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -42,14 +42,23 @@ A sink without a login reads from the current context's cluster, for which the c
 For a further sink of this kind, add --name NAME. It gets its own unit, settings file and login, which end in _NAME.
 """
 
+INSTALL_POSTGRES_HELP = f"""{INSTALL_SINK_HELP.replace(" install", " install --create-database", 1)}
+--create-database creates the role tidegate and the database sensors (with --name, sensors_NAME), or those that the
+setting dsn names. It saves a generated password in /etc/tidegate, and changes no role or database that you made.
+"""
+
 INSTALL_ALARMS_HELP = """\b
 Examples:
+  sudo tidegate alarms install --notify https://ops.example/alarms
   sudo tidegate alarms install alarms.toml
   sudo tidegate alarms install --set metrics_listen=127.0.0.1:9107
 
 Check the file, copy it to /etc/tidegate/alarms.toml, and start a systemd service that runs at every boot. Run the
-command again after you change the file. Only the installed settings for the cluster, the login, the metrics and the log
+command again after you change the file. The installed settings for the cluster, the login, the metrics and the log
 are then kept. Without a file, all installed settings and rules are kept. `--set NAME=` removes a setting.
+
+With only a destination, the service sends what `tidegate status` finds, such as an offline site. The destinations of
+--notify are added to those of the file, and stay until you give other ones. `--notify=` removes them.
 
 Unless the settings have a login, the service reads from the current context's cluster, and gets a login of its own.
 """
@@ -151,10 +160,38 @@ def install_sink(context: typer.Context, *, name: SinkName = None, values: Value
     _start(installation)
 
 
+def install_postgres(
+    context: typer.Context,
+    *,
+    create_database: Annotated[
+        bool, typer.Option("--create-database", help="Create the role and the database in the local PostgreSQL.")
+    ] = False,
+    name: SinkName = None,
+    values: Values = None,
+    root: Root = SYSTEM,
+) -> None:
+    """Install the PostgreSQL sink as a service."""
+    installation = _installation(context, root, name)
+    from tidegate_admin.machine import sink
+
+    show_notices(sink.install_sink(installation, parse_settings(values), create_database=create_database))
+    _start(installation)
+
+
 def install_alarms(
     context: typer.Context,
-    file: Annotated[Path | None, typer.Argument(help="A TOML file with the rules.", show_default=False)] = None,
+    file: Annotated[
+        Path | None, typer.Argument(help="A TOML file with the rules, or - for stdin.", show_default=False)
+    ] = None,
     *,
+    notify: Annotated[
+        list[str] | None,
+        typer.Option(metavar="URL", help="A webhook, or an Apprise URL for mail or chat; may be repeated."),
+    ] = None,
+    notify_file: Annotated[
+        Path | None,
+        typer.Option(metavar="FILE", help="Read such URLs, one a line, where other users can't see them; - is stdin."),
+    ] = None,
     values: Values = None,
     root: Root = SYSTEM,
 ) -> None:
@@ -162,8 +199,19 @@ def install_alarms(
     installation = _installation(context, root)
     from tidegate_admin.machine import alarms
 
-    show_notices(alarms.install(installation, file, parse_settings(values)))
+    file, notify_file = (STDIN if one == Path("-") else one for one in (file, notify_file))
+    if file == notify_file == STDIN:
+        raise USAGE_ERROR("stdin can hold either the rules or the URLs; give the other in a file")
+    urls = [*(notify or ()), *(_urls_in(notify_file) if notify_file else ())]
+    show_notices(alarms.install(installation, file, parse_settings(values), notify=urls))
     _start(installation)
+
+
+def _urls_in(file: Path) -> list[str]:
+    lines = map(str.strip, read_text(file).splitlines())
+    if not (urls := [line for line in lines if line and not line.startswith("#")]):
+        raise ConfigError(f"--notify-file: {file} has no URL", hint="write one URL on each line")
+    return urls
 
 
 def uninstall(context: typer.Context, *, root: Root = SYSTEM) -> None:

@@ -1,8 +1,13 @@
 """The alarm service's settings file, as `install`, `init`, `config explain` and `doctor` treat it."""
 
 import json
+import os
+import socket
 import stat
+import subprocess
+import sys
 import tomllib
+from pathlib import Path
 
 import pytest
 
@@ -85,3 +90,48 @@ def test_init_writes_a_private_file_that_can_be_installed(machine):
     machine.must("init", "alarms")
     assert stat.S_IMODE((machine.home / "alarms.toml").stat().st_mode) == 0o600
     machine.must("alarms", "install", "alarms.toml", "--set=core=127.0.0.1:1")
+
+
+def installed(machine):
+    settings = tomllib.loads((machine.etc / "alarms.toml").read_text())
+    return [one["name"] for one in settings.get("alarm", ())], [one["url"] for one in settings.get("notify", ())]
+
+
+def test_the_destinations_of_notify_stay_until_notify_gives_others(machine):
+    first, second, third = (f"{URL}/{number},x" for number in range(3))
+    assert "nobody is notified" in machine.must("alarms", "install", "--set=core=127.0.0.1:1").stderr
+    done = machine.must("alarms", "install", "--notify", first, "--notify", second, "--notify", first)
+    assert (installed(machine), "s3cret" in done.stderr) == (([], [first, second]), False)
+    assert stat.S_IMODE((machine.etc / "alarms.toml").stat().st_mode) == 0o600
+    assert "1 rule and 2 destinations (2 from --notify)" in install(machine, RULE).stderr
+    for own in (NOTIFY, f'notify = [{{url = "{URL}", labels = {{a = "b"}}}}]\n'):
+        assert install(machine, own + RULE, f"--notify={first}").returncode == 0
+        assert installed(machine) == (["warm"], [URL, first])
+        (machine.home / "urls").write_text(f"# on call\n{third}\n{URL}\n")
+        machine.must("alarms", "install", "--notify-file=urls")
+        machine.must("alarms", "install", machine.etc / "alarms.toml")
+        assert installed(machine) == (["warm"], [URL, third])
+    assert "removed 1 destination" in install(machine, RULE).stderr
+    refused = machine.run("alarms", "install", "--notify=htp://s3cret")
+    assert (refused.returncode, "--notify" in refused.stderr, "s3cret" in refused.stderr) == (2, True, False)
+    assert installed(machine) == (["warm"], [third])
+    assert "nobody is notified" in machine.must("alarms", "install", "--notify=").stderr
+    assert installed(machine) == (["warm"], [])
+
+
+def test_rules_come_from_a_pipe_or_a_socket(machine):
+    def alarms(*words, **stdin):
+        command = [Path(sys.executable).with_name("tidegate"), "alarms", *words]
+        return subprocess.run(
+            command, env=os.environ | machine.env, capture_output=True, text=True, check=False, **stdin
+        ).stderr
+
+    text = f'core = "127.0.0.1:1"\n{RULE}{NOTIFY}'
+    assert "1 rule and 1 destination" in alarms("install", "-", input=text)
+    assert "stdin is empty" in alarms("install", "-", input="")
+    assert installed(machine) == (["warm"], [URL])
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.sendall(text.encode())
+        ours.shutdown(socket.SHUT_WR)
+        assert "check the url of that [[notify]] table" in alarms("test", "--config=/dev/stdin", stdin=theirs)

@@ -22,6 +22,11 @@ from tidegate_wire.errors import ConfigError, RefusedError
 
 ADMINISTRATOR: Final = "postgres"
 """The system user who is also a superuser, wherever PostgreSQL comes from a distribution's package."""
+UNLOGGED: Final = (
+    "SET log_statement = none; SET log_min_error_statement = panic; SET log_min_duration_statement = -1; "
+    "SET log_min_duration_sample = -1; SET log_transaction_sample_rate = 0"
+)
+"""Keeps a superuser's further statements out of the server's log, even if they fail."""
 _FOLDERS: Final = ("lib/postgresql/*/bin", "pgsql-*/bin")
 _OPTIONS: Final = "-c search_path=pg_catalog -c statement_timeout=0 -c client_min_messages=error"
 """With this search path, the database's owner can't make a superuser run a function."""

@@ -8,7 +8,8 @@ import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final, Self
+from pathlib import Path
+from typing import Any, Final, Self
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
@@ -20,6 +21,9 @@ from tidegate_runtime.disks.rates import DAY_MS
 from tidegate_runtime.files import read_text
 from tidegate_wire.errors import RefusedError
 
+HOST_VARIABLE: Final = "TIDEGATE_POSTGRES_HOST"
+"""Declares that the server on the local socket has this host name, and trusts its superuser on the socket."""
+DEFAULT_PORT: Final = "5432"
 _SOCKETS: Final = "/var/run/postgresql"
 _STARTED: Final = "SELECT extract(epoch FROM pg_postmaster_start_time())"
 _COUNTED: Final = (
@@ -49,12 +53,16 @@ class Target:
     @classmethod
     def of(cls, layout: ServerLayout, sink: str) -> Self:
         """Read an installed sink's settings. Raises `ConfigError`."""
-        settings = dict(layout.installation(sink).settings())
+        return cls.from_settings(sink, dict(layout.installation(sink).settings()))
+
+    @classmethod
+    def from_settings(cls, sink: str, settings: Mapping[str, Any]) -> Self:
+        """As `of`, for settings that need not be installed."""
         given = {name: str(value) for name, value in conninfo_to_dict(settings["dsn"]).items() if value}
         password, user = given.pop("password", ""), given.get("user", f"tidegate-{sink}")
         if file := settings["dsn_password_file"]:
             password = read_text(file).rstrip("\n")
-        defaults = {"host": given.get("hostaddr", _SOCKETS), "port": "5432", "user": user, "dbname": user}
+        defaults = {"host": given.get("hostaddr", _SOCKETS), "port": DEFAULT_PORT, "user": user, "dbname": user}
         return cls(
             sink=sink,
             table=settings["table"],
@@ -69,6 +77,11 @@ class Target:
         return self.parameters["dbname"]
 
     @property
+    def role(self) -> str:
+        """The sink's role."""
+        return self.parameters["user"]
+
+    @property
     def host(self) -> str:
         """The server's host, or the folder of its socket."""
         return self.parameters.get("hostaddr", self.parameters["host"])
@@ -78,7 +91,7 @@ class Target:
         """Whether the address is one of this machine's. A list of servers, or an entry of pg_service.conf, is not."""
         if "service" in self.parameters or "," in self.host or not self.parameters["port"].isdecimal():
             return False
-        if self.host.startswith("/"):
+        if self.host.startswith("/") or self.host == declared_host():
             return True
         with suppress(OSError, UnicodeError):
             for family, kind, _, _, address in socket.getaddrinfo(self.host, 0, type=socket.SOCK_STREAM):
@@ -105,11 +118,13 @@ class Target:
     def connect(self) -> Client:
         """Log in as the administrator, or else as the sink. The database need not exist. Raises `TidegateError`."""
         own = Client(parameters=self.parameters, password=self.password)
-        if (administrator := self._administrator()) is not None:
-            with suppress(RefusedError):
-                if own.rows(_STARTED) != administrator.rows(_STARTED):  # two servers have the same port
-                    return own.connected()
-            return administrator
+        server = None
+        with suppress(RefusedError):
+            server = self.as_administrator()
+            if own.rows(_STARTED) != server.rows(_STARTED):  # two servers have the same port
+                return own.connected()
+        if server is not None:
+            return server
         try:
             return own.connected()
         except RefusedError:
@@ -117,13 +132,38 @@ class Target:
                 return own.on("postgres").connected()
             raise
 
-    def _administrator(self) -> Client | None:
-        folder = self.host if self.host.startswith("/") else _SOCKETS
-        parameters = {"host": folder, "port": self.parameters["port"], "user": ADMINISTRATOR, "dbname": "postgres"}
-        with suppress(RefusedError, KeyError):
-            if os.geteuid() == 0:
-                return Client(parameters=parameters, system_user=ADMINISTRATOR).connected()
-        return None
+    def as_administrator(self) -> Client:
+        """Log in as the superuser of the local server that has this port. Raises `TidegateError`."""
+        return _log_in(self.host if self.host.startswith("/") else _SOCKETS, self.parameters["port"])
+
+
+def declared_host() -> str | None:
+    """Return the host name of the server in another container whose socket this container shares."""
+    return os.environ.get(HOST_VARIABLE) or None
+
+
+def local_ports() -> list[str]:
+    """Return the ports of the servers that have a socket here. PgBouncer has a socket too, but no lock file."""
+    return sorted(file.name.split(".")[-2] for file in Path(_SOCKETS).glob(".s.PGSQL.*.lock"))
+
+
+def administrator(port: str = DEFAULT_PORT) -> Client | None:
+    """Return the superuser's login to the local server, if it works. Raises `ConfigError` if psql is not installed."""
+    with suppress(RefusedError):
+        return _log_in(_SOCKETS, port)
+    return None
+
+
+def _log_in(folder: str, port: str) -> Client:
+    client = Client(parameters={"host": folder, "port": port, "user": ADMINISTRATOR, "dbname": "postgres"})
+    if declared_host():
+        return client.connected()
+    if os.geteuid() != 0:
+        raise RefusedError(f"only root may act as the user {ADMINISTRATOR}")
+    try:
+        return replace(client, system_user=ADMINISTRATOR).connected()
+    except KeyError:
+        raise RefusedError(f"there is no user {ADMINISTRATOR}") from None
 
 
 def tables_of(client: Client, targets: Iterable[Target], suffix: str = "") -> dict[str, int]:
