@@ -13,7 +13,7 @@ from itertools import count
 from typing import Final
 
 from tidegate_admin.machine.backup.database.dumps import ARCHIVE_NAME, ROLES_NAME, Dump
-from tidegate_admin.machine.backup.database.programs import Client, find_program, literal, quoted
+from tidegate_admin.machine.backup.database.programs import UNLOGGED, Client, find_program, literal, quoted
 from tidegate_admin.machine.backup.database.targets import Target, has_events, identity_of
 from tidegate_admin.machine.preflight import UNCHANGED
 from tidegate_admin.machine.server.layout import ServerLayout
@@ -175,7 +175,7 @@ class Load:
         for target in self.targets:
             if target.password and f"CREATE ROLE {(role := quoted(target.parameters['user']))}" in statements:
                 statements.append(f"ALTER ROLE {role} PASSWORD {literal(target.password)}")
-        server.execute(";\n".join(["SET log_statement = none", "BEGIN", *statements, "COMMIT"]))
+        server.execute(";\n".join([UNLOGGED, "BEGIN", *statements, "COMMIT"]))
 
     def _create_database(self, server: Client) -> list[Notice]:
         """Also give an existing database its owner, grants and settings, which pg_restore only does with --create."""
