@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import socket
 from pathlib import Path
 from typing import Any, Self
 
 from pydantic import BaseModel, ConfigDict, Field, field_validator, model_validator
 
 from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.container_volume import lasting_host_name
 from tidegate_runtime.kafka_client.login import Login, with_core_from_properties
 from tidegate_runtime.tls.identity import ClientTls, TlsIdentity, TlsTrust, client_tls
 from tidegate_wire.uplink import commands
@@ -267,7 +267,10 @@ class BridgeSettings(BaseModel):
     @property
     def name(self) -> str:
         """The bridge's name, which stays the same across restarts."""
-        return self.bridge_id or f"{socket.gethostname()}-{self.listen or MqttUrl.parse(self.broker or '').address}"
+        if self.bridge_id:
+            return self.bridge_id
+        host = lasting_host_name("bridge", is_exclusive=True)
+        return f"{host}-{self.listen or MqttUrl.parse(self.broker or '').address}"
 
     @property
     def advertised_join(self) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import socket
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, Protocol
@@ -13,6 +12,7 @@ from tidegate.checkpoint import Checkpoint
 from tidegate.errors import UnreachableError
 from tidegate.gap import Gap
 from tidegate.sink_report import SinkNotice
+from tidegate_runtime.container_volume import lasting_host_name
 
 StartOffset = int | Literal["earliest", "latest"]
 
@@ -119,4 +119,4 @@ def global_host(host: str) -> str:
         is_local = ipaddress.ip_address(host).is_loopback
     except ValueError:
         is_local = host in {"", "localhost"} or host.startswith("/")
-    return socket.gethostname() if is_local else host
+    return lasting_host_name("sink") if is_local else host

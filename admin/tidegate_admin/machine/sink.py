@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import socket
 import tomllib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -32,6 +31,7 @@ from tidegate_admin.readers.rights import ALARMS_READER, principal, reader_acls
 from tidegate_admin.service_names import installed_services
 from tidegate_admin.settings.loading import read_toml
 from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.container_volume import lasting_host_name
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.kafka_client.client_files import read_bytes
 from tidegate_wire.errors import ConfigError, TidegateError
@@ -180,7 +180,7 @@ def _reader_name(service: Installation) -> str:
     name = ALARMS_READER if service.component == "alarms" else str(service.name)
     if ServerLayout(service.root).record.exists():
         return name
-    return f"{name}.{re.sub(r'[^A-Za-z0-9._]', '_', socket.gethostname())}"[:64]
+    return f"{name}.{re.sub(r'[^A-Za-z0-9._]', '_', lasting_host_name('reader'))}"[:64]
 
 
 async def _provide_login(
