@@ -15,7 +15,8 @@ from tidegate_admin.components import Component
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
 from tidegate_admin.notices import Notice
-from tidegate_admin.settings.loading import GatheredSettings, Origin, Provenance, gather_settings, variable_for
+from tidegate_admin.settings.image_files import beneath_installed_edge, installed_file, named_file, preferring_installed
+from tidegate_admin.settings.loading import GatheredSettings, Origin, Provenance, gather_settings
 from tidegate_wire.uplink.desired_config import overrides_in_words
 
 
@@ -37,12 +38,14 @@ class ComponentCall:
             ConfigError: the file can't be read.
         """
         notices: list[Notice] = []
+        installed = installed_file("edge") if self.component.name == "edge" else None
         gathered = gather_settings(
             self.model,
             component=self.component.name,
             flags=self.flags,
             environment=os.environ,
-            file=self.file,
+            file=installed or self.file,
+            beneath=beneath_installed_edge(installed, self.file) if installed else (),
             from_context=partial(self._from_context, notices) if self.component.is_reader else None,
         )
         return replace(gathered, notices=notices)
@@ -96,6 +99,6 @@ def _with_kept_defaults(gathered: GatheredSettings[Any]) -> GatheredSettings[Bas
 
 
 def config_file_from_environment(component: Component) -> Path | None:
-    """Return the file that `TIDEGATE_<COMPONENT>_CONFIG` names, if any."""
-    path = os.environ.get(variable_for(component.name, "config"))
-    return Path(path) if path else None
+    """Return the file that `TIDEGATE_<COMPONENT>_CONFIG` names, if any. A container prefers the installed one."""
+    file = named_file(component.name)
+    return preferring_installed(component.name, file) if file else installed_file(component.name)

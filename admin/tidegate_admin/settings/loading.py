@@ -160,6 +160,7 @@ _SHOWN_VALUE_LENGTH_MAX: Final = 60
 _TYPO_SIMILARITY: Final = 0.8
 _SUGGESTION_SIMILARITY: Final = 0.6
 
+_SERVICE_LINK: Final = re.compile(r"_(SERVICE_HOST|SERVICE_PORT_\w+|PORT|PORT_\d+_(TCP|UDP|SCTP)\w*)$")
 _TOML_PLACE: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
 
 Settings = TypeVar("Settings", bound=BaseModel)
@@ -271,12 +272,14 @@ def gather_settings(
     component: str,
     flags: Mapping[str, Any],
     environment: Mapping[str, str],
-    file: Path | None,
+    file: Path | ConfigFile | None,
+    beneath: Sequence[ConfigFile] = (),
     from_context: Callable[[Mapping[str, Any]], tuple[str, Mapping[str, str]]] | None = None,
 ) -> GatheredSettings[Settings]:
     """Like `load_settings`, but return the mistakes with the values instead of raising them.
 
     `from_context` receives the values that were given, and returns a context's name and the values that it adds.
+    `beneath` has further files. A later one overrides an earlier one, and `file` overrides them all.
 
     Raises:
         ConfigError: the file can't be read.
@@ -295,13 +298,13 @@ def gather_settings(
         values[name] = _split_list(value, shapes[name])
         provenance[name] = source
 
-    config = None if file is None else read_toml(file)
-    if config is not None:
-        for key, value in config.values.items():
-            if key in shapes or key in former:
-                take(key, value, Provenance(Origin.FILE, config.place((key,))))
-            else:
-                mistakes.append(f"{config.place((key,))} is not a setting of {component}{_suggestion(key, shapes)}")
+    configs = [*beneath, *filter(None, [read_toml(file) if isinstance(file, Path) else file])]
+    files = {former.get(key, key): config for config in configs for key in config.values}
+    for config, key in ((one, key) for one in configs for key in one.values if files[former.get(key, key)] is one):
+        if key in shapes or key in former:
+            take(key, config.values[key], Provenance(Origin.FILE, config.place((key,))))
+        else:
+            mistakes.append(f"{config.place((key,))} is not a setting of {component}{_suggestion(key, shapes)}")
     for name, variable, value in _from_environment(component, shapes, former, environment, mistakes):
         take(name, value, Provenance(Origin.ENVIRONMENT, variable))
     for name, value in flags.items():
@@ -316,7 +319,7 @@ def gather_settings(
     try:
         settings = model.model_validate(values)
     except ValidationError as error:
-        words = _ErrorFormatter(model=model, component=component, shapes=shapes, provenance=provenance, config=config)
+        words = _ErrorFormatter(model=model, component=component, shapes=shapes, provenance=provenance, files=files)
         details = [
             detail for detail in error.errors(include_url=False) if not _is_misspelt(detail, component, mistakes)
         ]
@@ -371,7 +374,7 @@ def _from_environment(
         field = by_variable.get(variable)
         if field is None:
             near = difflib.get_close_matches(variable[len(prefix) :], [f.upper() for f in shapes], 1, _TYPO_SIMILARITY)
-            if near:
+            if near and not _SERVICE_LINK.search(variable):
                 mistakes.append(f"{variable} is not a setting of {component}; did you mean {prefix}{near[0]}?")
         elif shapes[former.get(field, field)].kind is SettingKind.TABLES:
             mistakes.append(f"{variable}: {field} holds tables, so it can be set only in a --config file")
@@ -402,7 +405,8 @@ class _ErrorFormatter:
     component: str
     shapes: Mapping[str, SettingShape]
     provenance: Mapping[str, Provenance]
-    config: ConfigFile | None
+    files: Mapping[str, ConfigFile]
+    """By setting, the file that has it."""
 
     def describe(self, detail: ErrorDetails) -> str:
         """Return the message for one validation error."""
@@ -449,8 +453,8 @@ class _ErrorFormatter:
     def _place(self, keys: Sequence[str | int]) -> str:
         """Where the value at `keys` was given."""
         source = self.provenance[str(keys[0])]
-        if source.origin is Origin.FILE and self.config is not None:
-            return self.config.place(keys)
+        if source.origin is Origin.FILE:
+            return self.files[str(keys[0])].place(keys)
         inside = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in keys[1:])
         return (source.name or f"{self.component}: {keys[0]}") + inside
 
