@@ -22,6 +22,7 @@ from typing import Any, Final, Self
 from tidegate_admin.contexts.option_names import FILE_OPTIONS, LOGIN_OPTIONS
 from tidegate_admin.contexts.running_dev import running_core
 from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.container import is_container
 from tidegate_runtime.files import locked_folder, read_text, replace_file
 from tidegate_runtime.kafka_client.login import PASSWORD_VARIABLE
 from tidegate_wire.errors import ConfigError, UnreachableError
@@ -219,11 +220,15 @@ def visible() -> Saved:
     """Return all contexts that this user sees, and the name of the one that commands use without --context.
 
     That is the first of: TIDEGATE_CONTEXT, the user's current context, the machine's, and a running `tidegate dev`.
+    In a container, the machine's contexts are those in the volume, and then those that are mounted in /etc/tidegate.
     """
     machine, user = ContextFile.of_machine().read(), ContextFile.of_user().read()
+    mounted = ContextFile.of_machine(Path("/")).read() if is_container() else Saved()
     dev = {DEV: Context(name=DEV, core=core.addresses, login=core.login)} if (core := running_core()) else {}
-    current = os.environ.get(CONTEXT_VARIABLE) or user.current or machine.current or next(iter(dev), None)
-    return Saved(current, dev | machine.contexts | user.contexts)
+    current = (
+        os.environ.get(CONTEXT_VARIABLE) or user.current or machine.current or mounted.current or next(iter(dev), None)
+    )
+    return Saved(current, dev | mounted.contexts | machine.contexts | user.contexts)
 
 
 def find(name: str | None = None) -> Context | None:

@@ -41,7 +41,9 @@ _CONFIG: Final = Path("/etc/tidegate/core.toml")
 def back_up(folder: Folder, *, data_dir: DataDir = None, config: Config = _CONFIG) -> None:
     """Back up a node."""
     from tidegate_admin.cluster import backup
+    from tidegate_admin.settings.image_files import preferring_installed
 
+    config = preferring_installed("core", config)
     copy = backup.back_up_node(folder, data_dir, config)
     records = sum(log.records for log in copy.logs.values())
     typer.echo(f"{folder / copy.name}: {len(copy.logs)} partitions, {records:,} records, {copy.size_bytes:,} bytes")
@@ -61,7 +63,9 @@ def restore(
 ) -> None:
     """Restore a node."""
     from tidegate_admin.cluster import backup
+    from tidegate_admin.settings.image_files import preferring_installed
 
+    config = preferring_installed("core", config)
     found = backup.Backup(folder)
     for line in found.description:
         typer.echo(printable(line))
