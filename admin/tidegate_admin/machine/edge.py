@@ -7,10 +7,12 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from tidegate_admin.machine import systemd
+from tidegate_admin.machine.container_edge.volume import ContainerEdge
 from tidegate_admin.machine.copied_card import NEXT_TLS, Owner, Step, next_step, put_aside
 from tidegate_admin.machine.doctor.checks import check_server, make_plan, proxy_in
 from tidegate_admin.machine.doctor.findings import CheckResult
@@ -19,6 +21,7 @@ from tidegate_admin.machine.installation import Installation, holds_password
 from tidegate_admin.machine.join_settings import settings_to_send, with_inherited
 from tidegate_admin.machine.preflight import check_durable, check_ports, check_resolves
 from tidegate_admin.notices import Notice
+from tidegate_admin.settings.image_files import EDGE_LISTENS, beneath_installed_edge, installed_file
 from tidegate_admin.settings.loading import read_toml
 from tidegate_admin.sites.enrolment import digest, enrol, site_settings
 from tidegate_edge.configuration.accounts import FILE_NAMES as ACCOUNT_FILES
@@ -55,46 +58,57 @@ def join_site(
     Raises:
         TidegateError, OSError: the site has not joined; this may be repeated with the same token.
     """
-    site, tls, defaults = site_of(installation), installation.state / "tls", {"metrics_listen": _METRICS_LISTEN}
+    container = installation if isinstance(installation, ContainerEdge) else None
+    declared = container.site_for(token, given, is_renamed=is_renamed) if container else ""
+    check_disk: Callable[[str], None] = container.check_durable if container else partial(check_durable, installation)
+    has_ports = not (installation.is_image or container)  # otherwise the edge will run in another network
+    defaults = {"metrics_listen": EDGE_LISTENS["metrics_listen"] if container else _METRICS_LISTEN}
+    site, tls = site_of(installation), installation.state / "tls"
     step = Step.JOIN_AS_COPY if is_renamed else next_step(installation, site, token, is_at_boot=is_at_boot)
     if site and step is Step.NOTHING:
         text = installation.settings_with(given, defaults)
-        check_durable(installation, text)
+        check_disk(text)
         installation.install(text)
         return site
     own = site_settings(token, installation.on_machine(tls))
-    own["id"] = own["id"] or site_name(installation.root, by_serial=SiteToken.parse(token).statement.by_serial)
+    own["id"] = (
+        own["id"] or declared or site_name(installation.root, by_serial=SiteToken.parse(token).statement.by_serial)
+    )
     before = dict(installation.settings()) if step is Step.JOIN_AS_COPY else {}
     if before and not is_renamed and before["default_stream"] == before["id"]:
         given = {"default_stream": "", **given}  # the first site's readers must not get this site's events
     text = installation.settings_with({**given, **own, "id": before.get("id", own["id"])}, defaults)
     settings = dict(installation.parse(with_values(text, {"id": own["id"]})))
-    check_durable(installation, text)
+    check_disk(text)
     proxy = proxy_in(settings)
     for address in () if proxy else (Address.parse(own["join"]), MqttUrl.parse(own["uplink"]).address):
         check_resolves(address.host)
     may_inherit_ports = REPLACES in SiteToken.parse(token).statement.nonce
-    if not installation.is_image and not may_inherit_ports:
+    if has_ports and not may_inherit_ports:
         check_ports(installation, text)
     installation.link_state_to_its_disk()
     files = installation.state / NEXT_TLS if before else tls
-    chosen = settings_to_send(text, given, defaults)
+    chosen = settings_to_send(container.with_outside_settings(text) if container else text, given, defaults)
     joined = enrol(token, files, proxy, site=own["id"], serial=serial_number(installation.root), settings=chosen)
     replace(Owner.this_machine(installation.root), token=digest(token), has_token_file=is_at_boot).write(files)
     text = with_values(text, {"id": joined.site})
     if site != joined.site:
         text = with_inherited(installation, text, joined.settings, chosen, notify)
-    if not installation.is_image and may_inherit_ports:
+    if has_ports and may_inherit_ports:
         check_ports(installation, text, outcome="the token still works on this machine")
     if is_at_boot and joined.time_s and installation.root == Path("/"):
         _correct_clock(joined.time_s)
     if before and before["id"] != joined.site:
         notify(_leave_site(installation, before["id"], text, is_renamed=is_renamed))
-    if joined.requires_login:
+    # A container listens on every address, also if it lacks the password file of the edge that it replaces.
+    lacks_passwords = joined.settings.get("password_file", "") != "" and "password_file" not in chosen
+    if joined.requires_login or (container and lacks_passwords):
         _require_login(installation.from_here(settings["data_dir"]))
     if before:
         files.rename(tls)
     installation.install(text)
+    for notice in container.warnings() if container else ():
+        notify(notice)
     return joined.site
 
 
@@ -149,7 +163,11 @@ def check_uplink(installation: Installation) -> list[Notice]:
 
 def data_dir_of(config: Path) -> Path:
     """Return the data directory in an edge's settings file. Raises `ConfigError` if there is none."""
-    named = read_toml(config).values.get("data_dir") if config.exists() else None
+    if installed := installed_file("edge"):
+        files = [*beneath_installed_edge(installed, config if config.exists() else None), read_toml(installed)]
+    else:
+        files = [read_toml(config)] if config.exists() else []
+    named = next((one.values["data_dir"] for one in reversed(files) if "data_dir" in one.values), None)
     if not isinstance(named, str):
         raise ConfigError(
             f"{config} does not exist, or does not set data_dir", hint="give the edge's --config or --data-dir"

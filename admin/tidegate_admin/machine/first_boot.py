@@ -38,6 +38,25 @@ _REFUSED_PAUSE_S_MAX: Final = 300.0
 """Each attempt costs about 20 kB, and a refused machine may go on for months."""
 
 
+class JoinRetries:
+    """Decides what to report after a failed attempt to join, and when to try again. `lead` starts each report."""
+
+    def __init__(self, lead: str) -> None:
+        self._lead, self._reported, self._pause_s = lead, "", 1.0
+
+    def news(self, error: Exception) -> str:
+        """Return the report, which is empty if the reason is the same as before."""
+        before = self._reported
+        self._reported = f"{self._lead}: {error}" + f"; {getattr(error, 'hint', '')}".rstrip("; ")
+        return "" if self._reported == before else self._reported
+
+    def pause_s(self, error: Exception) -> float:
+        """Return the time until the next attempt."""
+        is_final = isinstance(error, RefusedError) and not isinstance(error, ApprovalPendingError)
+        self._pause_s = min(1.5 * self._pause_s, _REFUSED_PAUSE_S_MAX if is_final else _PAUSE_S_MAX)
+        return self._pause_s * random.uniform(0.5, 1.0)
+
+
 def is_reusable(token: str) -> bool:
     """Whether a text has the form of a reusable token."""
     return token.count(".") > 1
@@ -76,7 +95,7 @@ def join_at_boot(
 
     The token file and the host name are read for each attempt, so they can be corrected meanwhile.
     """
-    pause_s, reported, is_stopped, notices = 1.0, "", False, list[Notice]()
+    retries, is_stopped, notices = JoinRetries("this machine has not joined yet"), False, list[Notice]()
     while files := _token_files(installation.root):
         try:
             is_stopped |= _stop_edge_of_copy(installation, files[0])
@@ -85,13 +104,10 @@ def join_at_boot(
             if installation.has_systemd:
                 installation.start()
         except (TidegateError, OSError) as error:
-            text = f"this machine has not joined yet: {error}" + f"; {getattr(error, 'hint', '')}".rstrip("; ")
-            if text != reported:
-                notify(Notice("warning", reported := text))
+            if text := retries.news(error):
+                notify(Notice("warning", text))
                 _report(files[0], text)
-            is_final = isinstance(error, RefusedError) and not isinstance(error, ApprovalPendingError)
-            pause_s = min(1.5 * pause_s, _REFUSED_PAUSE_S_MAX if is_final else _PAUSE_S_MAX)
-            sleep(pause_s * random.uniform(0.5, 1.0))
+            sleep(retries.pause_s(error))
             continue
         for notice in notices:
             notify(notice)

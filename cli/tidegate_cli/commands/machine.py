@@ -20,6 +20,7 @@ from tidegate_admin.service_names import ServiceName
 from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.address import AddressError
+from tidegate_runtime.container_volume import volume
 from tidegate_runtime.files import STDIN, decode_text, read_text
 from tidegate_wire.errors import ConfigError
 
@@ -83,6 +84,8 @@ first event. If it fails, you can run it again with the same token.
 
 With --root, prepare a mounted SD card or image instead. There, and in a chroot, a reusable token is only stored, and
 each copy of the image joins at its first boot. A one-time token is used at once, so a copy needs a token of its own.
+
+A container needs no such command: it joins at its first start with TIDEGATE_TOKEN (`tidegate manual sites/containers`).
 """
 
 BACKUP_HELP = """\b
@@ -254,12 +257,12 @@ def join(
     root: Root = SYSTEM,
 ) -> None:
     """Enrol this machine as a site."""
-    from tidegate_admin.machine.doctor.running import send_first_event
     from tidegate_admin.machine.edge import join_site
-    from tidegate_cli.commands.doctor import examine
 
     installation = _installation(context, root)
     if first_boot:
+        if installation.root == volume():
+            raise USAGE_ERROR("a container joins at its first start if you set TIDEGATE_TOKEN or TIDEGATE_TOKEN_FILE")
         if token or token_file or values or proxy or proxy_file or rename_from:
             raise USAGE_ERROR("--first-boot takes the token and the settings from the file tidegate-token")
         _join_at_boot(replace(installation, is_image=False))
@@ -272,16 +275,28 @@ def join(
 
         configure_logs(LogSettings(log_level="warning", log_format="console"))
         site = rename_site(installation, rename_from, token, given, _show)
-    elif not installation.has_systemd and _prepare_image(installation, token, given):
+    elif installation.root != volume() and not installation.has_systemd and _prepare_image(installation, token, given):
         return
     else:
         site = join_site(installation, token, given, notify=_show)
     say(f"{site} has joined; its settings are in {installation.config}")
+    _start_site(installation, token)
+
+
+def _start_site(installation: Installation, token: str) -> None:
+    from tidegate_admin.machine.device_addresses import where_devices_connect
+    from tidegate_admin.machine.doctor.running import send_first_event
+    from tidegate_admin.machine.first_event import store_first_event
+    from tidegate_cli.commands.doctor import examine
+
     if exit_code := examine(ComponentName.EDGE, installation.config, {}, asks_running=False):
         say("hint: fix what failed, then run the same command again")
         raise typer.Exit(exit_code)
-    if _start(installation):
-        say(send_first_event(dict(installation.settings())))
+    is_stored = installation.has_systemd and store_first_event(installation, token)
+    is_running = _start(installation)
+    say("\n".join(where_devices_connect(installation)))
+    if is_running:
+        say(send_first_event(dict(installation.settings()), is_stored=is_stored))
 
 
 def _show(notice: Notice) -> None:
@@ -289,10 +304,13 @@ def _show(notice: Notice) -> None:
 
 
 def _join_at_boot(installation: Installation) -> None:
+    from tidegate_admin.machine.device_addresses import where_devices_connect
     from tidegate_admin.machine.first_boot import join_at_boot
 
     site = join_at_boot(installation, _show)
     say(f"{site} has joined; its settings are in {installation.config}" if site else "there is no token file")
+    if site:
+        say("\n".join(where_devices_connect(installation)))
 
 
 def _prepare_image(installation: Installation, token: str, given: dict[str, str]) -> bool:
@@ -375,12 +393,19 @@ def _installation(context: typer.Context, root: Path, name: str | None = None) -
             f"{root} is a boot partition",
             hint=f"give the card's root partition, or just save the token as {root / 'tidegate-token'}",
         )
+    if component.name == "edge" and root == volume():
+        from tidegate_admin.machine.container_edge.volume import ContainerEdge
+
+        return ContainerEdge(component.name, settings_model(component), root)
     is_image = component.name == "edge" and is_mounted_system(root)
     instance = ServiceName.from_option(component.name, name).instance
     return Installation(component.name, settings_model(component), root, is_image, instance)
 
 
 def _start(installation: Installation) -> bool:
+    if installation.component == "edge" and installation.root == volume():
+        say("now start the edge's container with this volume, or restart it")
+        return False
     if installation.is_managed:
         installation.start()
         show_notices(warnings := installation.confirm_work())

@@ -25,6 +25,7 @@ from tidegate_edge.upgrade import installer
 from tidegate_edge.upgrade.formats import KEPT_BYTES_FOR_OLD_VERSION, READS, check_rollback_is_safe, lacks_kept_events
 from tidegate_edge.upgrade.installer import Phase, Request, State, known_fields
 from tidegate_edge.upgrade.progress import Record, UpgradeProgress
+from tidegate_runtime.container import is_container
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.volatile_storage import why_writes_vanish
 from tidegate_wire.errors import RefusedError
@@ -43,6 +44,7 @@ from tidegate_wire.uplink.upgrade import (
 
 FILE_NAME: Final = "upgrade.json"
 LOOK_INTERVAL_S: Final = 1.0
+IN_CONTAINER: Final = "it runs in a container; start the new image with the same volume"
 
 log = structlog.get_logger()
 
@@ -154,7 +156,7 @@ class RemoteUpgrades:
 
     def _report(self) -> UpgradeReport:
         if not self._is_set_up():
-            return UpgradeReport(state=UpgradeState.NOT_SET_UP)
+            return UpgradeReport(state=UpgradeState.NOT_SET_UP, reason=IN_CONTAINER if is_container() else "")
         report = self._progress.report(self._installer)
         reason = self._disk_trouble or report.reason
         return replace(report, reason=without_secrets("", reason, REASON_LENGTH_MAX))
@@ -174,7 +176,7 @@ class RemoteUpgrades:
         except UplinkMessageError as error:
             raise RefusedError(str(error)) from error
         if request.version and not self._is_set_up():
-            raise RefusedError(NOT_SET_UP)
+            raise RefusedError(self._report().reason or NOT_SET_UP)
         if request.version and (reason := await asyncio.to_thread(why_writes_vanish, installer.CODE)):
             raise RefusedError(f"the next boot would undo the upgrade, because {reason}")
         if request.version and settings.metered and not request.metered:

@@ -107,24 +107,33 @@ def judge_card(running: Running | None, *, budget_gb_day: float, card_bytes: int
         yield warning("card", found, remedy) if causes.is_card_short_lived(rate, card_bytes) else ok("card", found)
 
 
-def send_first_event(settings: Mapping[str, Any]) -> str:
+def forwards_everything(settings: Mapping[str, Any]) -> bool:
+    """Whether an edge's settings leave no doubt that the first event may go to the core."""
+    return "#" in settings["forward"] and not settings.get("local")
+
+
+def send_first_event(settings: Mapping[str, Any], *, is_stored: bool = False) -> str:
     """Publish an event to an edge that has just started, wait until the core has it, and return a message for the user.
+
+    With `is_stored`, the event is in the edge's log already.
 
     Raises:
         UnreachableError: no event arrived in time.
     """
     url = MqttUrl(_from_here(Address.parse(settings["listen"])))
     event = FIRST_EVENT_TOPIC, json.dumps({"edge": settings["id"]}).encode()
-    may_publish = not any(settings.get(name) for name in ("password_file", "acl_file", "local"))
-    may_publish &= "#" in settings["forward"]
+    may_publish = is_stored or (
+        forwards_everything(settings) and not any(map(settings.get, ("password_file", "acl_file")))
+    )
     freed: set[float] = set()
-    is_sent, trouble, deadline_s = False, "the edge does not answer", time.monotonic() + _FIRST_EVENT_S
+    is_sent, trouble, deadline_s = is_stored, "the edge does not answer", time.monotonic() + _FIRST_EVENT_S
     while time.monotonic() < deadline_s:
         running = measure_running(Address.parse(settings["metrics_listen"]))
         if running is not None and not running.missing:
             trouble = running.details.get("uplink_trouble") or "the core has not acknowledged it"
             freed.add(running.total("tidegate_edge_freed_events_total"))
-            if len(freed) > 1:
+            is_drained = running.details.get("uplink_up") and not running.total("tidegate_edge_backlog_events")
+            if len(freed) > 1 or (is_stored and is_drained):
                 return "the first event has arrived in the core"
             if running.details.get("uplink_up") and not may_publish:
                 return (

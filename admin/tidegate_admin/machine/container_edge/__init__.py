@@ -1,0 +1,1 @@
+"""Joins and starts an edge that runs in a container."""
