@@ -31,6 +31,7 @@ from tidegate_cli.commands.framework import LOGIN_SECTION
 from tidegate_cli.commands.loading import compiled_on_use
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.tls_options import ContextName
+from tidegate_runtime.container_volume import volume
 from tidegate_runtime.files import allow_open_files
 from tidegate_runtime.gc_pacing import keep_collecting, keep_collecting_with_few_pauses
 from tidegate_runtime.imports import left_out
@@ -65,6 +66,11 @@ def make(component: Component, called: Sequence[str] = ()) -> Callable[..., None
 @exit_reported()
 def run_component(call: ComponentCall) -> None:
     """Run the component until a signal stops it."""
+    container = None
+    if call.component.name == "edge" and (root := volume()):
+        from tidegate_admin.machine.container_edge.start import ContainerStart  # noqa: PLC0415 # only containers need it
+
+        (container := ContainerStart(call, root, show_notices)).join()
     gathered = call.gather()
     show_notices(gathered.notices)
     settings = gathered.valid()
@@ -79,7 +85,7 @@ def run_component(call: ComponentCall) -> None:
     allow_open_files()
     try:
         run = partial(service.run, run_checks=_run_checks) if call.component.name == "edge" else service.run
-        run_until_stopped(_watched(run, settings, call.component))
+        run_until_stopped(_watched(partial(container.run, run) if container else run, settings, call.component))
     except OSError as error:
         if error.errno not in _UNUSABLE or error.filename is None:
             raise

@@ -1,0 +1,138 @@
+"""An edge runs with its image's variables and a folder as its volume, and joins a real gateway."""
+
+import socket
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+from paho.mqtt import MQTTException, publish
+
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S, Machine
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+class Container(Machine):
+    def __init__(self, directory):
+        super().__init__(directory, systemd=False)
+        self.mounted, self.log = directory / "edge.toml", directory / "edge.log"
+        self.mounted.write_text(
+            f'listen = "127.0.0.1:{self.ports["devices"]}"\nmetrics_listen = "127.0.0.1:0"\n'
+            f'data_dir = "{self.root}/edge"\nallow_volatile_storage = true\n'
+        )
+        self.env |= {"TIDEGATE_CONTAINER": "yes", "TIDEGATE_EDGE_CONFIG": str(self.mounted)}
+
+    def start(self, flags, variables):
+        environment = self.env | {f"TIDEGATE_{name}": str(value) for name, value in variables.items()}
+        with self.log.open("w") as log:
+            command = [sys.executable, "-m", "tidegate", "edge", *flags]
+            self.process = subprocess.Popen(command, env=environment, stdout=log, stderr=log)
+
+    @contextmanager
+    def running(self, *flags, **variables):
+        self.start(flags, variables)
+        try:
+            yield
+            self.process.terminate()
+            assert self.process.wait(30) == 0, self.log.read_text()
+        finally:
+            self.process.kill()
+            self.process.wait()
+
+    def refusal(self, **variables):
+        self.start((), variables)
+        try:
+            assert self.process.wait(PATIENCE_S) != 0
+        finally:
+            self.process.kill()
+        return self.log.read_text()
+
+    def logs(self, text):
+        wait_until(lambda: text in self.log.read_text() or self.process.poll() is not None, PATIENCE_S, text)
+        assert text in self.log.read_text()
+
+
+def send(site, topic, **login):
+    publish.single(topic, "21.5", qos=1, hostname="127.0.0.1", port=site.ports["devices"], auth=login or None)
+
+
+def events(server, stream, count):
+    return server.must("tail", stream, "--from", "earliest", "--count", count).stdout
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Machine(tmp_path_factory.mktemp("server")) as server:
+        server.must(*server.server_install())
+        yield server
+
+
+def test_a_volume_keeps_its_backlog_and_its_site_whatever_token_it_gets(server, tmp_path):
+    edge, other = Container(tmp_path / "mill"), server.token("other")
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        edge.running("--id=mill", f"--uplink=mqtt://127.0.0.1:{silent.getsockname()[1]}"),
+    ):
+        edge.logs("edge.ready")
+        send(edge, "before/joining")
+    assert "the volume has the data of mill, which is kept" in edge.refusal(TOKEN=other)
+
+    added = server.must("site", "add", "mill")
+    with edge.running(TOKEN=added.stdout + added.stderr):
+        edge.logs("uplink.connected")
+        edge.logs("devices need no password")
+        assert "before/joining" in events(server, "events", 1)
+        upgrade = server.run("site", "upgrade", "99.0.0", "mill")
+        assert "it runs in a container" in upgrade.stdout + upgrade.stderr
+    assert "tidegate site replace mill" in Container(tmp_path / "empty").refusal(TOKEN=added.stdout)
+    with edge.running(TOKEN=other):
+        edge.logs("the edge runs as mill, as before")
+        edge.logs("uplink.connected")
+    assert "events of mill" in edge.must("edge", "backup", tmp_path / "mill.db").stderr
+
+    replacement = server.must("site", "replace", "mill").stdout
+    subprocess.run([server.systemctl, "stop", "tidegate-bridge.service"], env=server.env, check=True)
+    with edge.running(TOKEN=replacement):
+        try:
+            edge.logs("edge.ready")
+            send(edge, "while/revoked")
+        finally:
+            subprocess.run([server.systemctl, "restart", "tidegate-bridge.service"], env=server.env, check=True)
+        edge.logs("mill has joined")
+        edge.logs("uplink.connected")
+        assert "while/revoked" in events(server, "events", 2)
+
+
+def test_a_reusable_token_needs_a_name_and_waits_for_approval_across_a_restart(server, tmp_path):
+    edge, file = Container(tmp_path), tmp_path / "token"
+    file.write_text(server.must("site", "token", "--approve").stdout + "default_stream = weir\n")
+    assert "set the variable TIDEGATE_SITE" in edge.refusal(TOKEN_FILE=file)
+    with edge.running(TOKEN_FILE=file, SITE="weir"):
+        edge.logs("weir waits for approval")
+    server.must("site", "approve", "weir")
+    with edge.running(TOKEN_FILE=file, SITE="weir"):
+        edge.logs("uplink.connected")
+    file.unlink()
+    with edge.running(TOKEN_FILE=file):
+        edge.logs("uplink.connected")
+
+    edge.mounted.write_text(edge.mounted.read_text() + 'default_stream = "overridden"\nclient_id_prefix = "later"\n')
+    explained = edge.must("config", "explain", "edge", "--json").stdout
+    assert ('"later"' in explained, '"overridden"' in explained) == (True, False)
+
+
+def test_a_site_whose_device_was_added_first_is_never_open_and_sends_its_first_event(server, tmp_path):
+    token = server.token("plant-1")
+    password = server.must("device", "add", "plant-1/pump").stdout.strip()
+    with Machine(tmp_path) as plant:
+        printed = plant.must(*plant.edge_join(token), "--set=default_stream=plant-1").stderr
+        assert "devices need a user name and a password" in printed
+        assert f"`sudo tidegate edge install --set listen=0.0.0.0:{plant.ports['devices']}`" in printed
+        assert "the first event has arrived in the core" in printed
+        assert '{"edge": "plant-1"}' in events(server, "plant-1", 1)
+        with pytest.raises(MQTTException):
+            send(plant, "anonymous")
+        server.must("device", "sync", "plant-1")
+        send(plant, "logged in", username="pump", password=password)
