@@ -89,6 +89,12 @@ async def test_an_edge_that_does_not_offer_the_feature_gets_no_list(site, bridge
     assert {edge for edge, _ in sent} == {"plant-7"}
 
 
+def test_the_bridge_that_renews_certificates_is_listed_first():
+    hosts = {"bridge-2": "backup.example.com", "bridge-1": "gw.example.com"}
+    advertised = {name: Advertisement(BridgeAddresses(uplink=host), 0) for name, host in hosts.items()}
+    assert current_bridges(advertised, revoked=()).bridges[0].uplink == "gw.example.com"
+
+
 def test_bridges_are_forgotten_after_a_week_or_soon_after_a_revocation():
     ages_ms = {"up": 0, "reissued": 5_000, "down": FORGOTTEN_MS, "gone": FORGOTTEN_MS + 1, "stolen": 61_000}
     advertised = {name: Advertisement(BridgeAddresses(uplink=name), -age_ms) for name, age_ms in ages_ms.items()}

@@ -204,7 +204,7 @@ def the_gateway_is_closed(operator):
 
 def the_first_server_fails(operator):
     fleet = operator.fleet
-    operator.logs("plant-1", '"bridge-2.example.com:8883", "gw.example.com:8883"', "uplink.bridges_learned")
+    operator.logs("plant-1", '"gw.example.com:8883", "bridge-2.example.com:8883"', "uplink.bridges_learned")
     fleet.must("systemctl stop tidegate-bridge tidegate-core", "server")
     operator.logs("plant-1", "bridge-2.example.com:8883", "uplink.connected")
     operator.look("tidegate tail events --count 1", lambda read: "sensors/pump" in read, "server")

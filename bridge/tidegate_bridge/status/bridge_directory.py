@@ -36,14 +36,18 @@ class Advertisement(NamedTuple):
 
 
 def current_bridges(advertised: Mapping[str, Advertisement], revoked: Container[str]) -> BridgeList:
-    """List the bridges that have reported lately. Ages count from the newest report, so an outage forgets none."""
+    """List the bridges that have reported lately. Ages count from the newest report, so an outage forgets none.
+
+    The list is ordered by id. An edge whose `join` address is gone asks the bridges in this order, and of the bridges
+    that `tidegate server` installs, only `bridge-1` renews certificates.
+    """
     newest_first = sorted(advertised.items(), key=lambda item: -item[1].time_ms)
-    current = dict.fromkeys(
-        one.addresses
+    current = {
+        one.addresses: name
         for name, one in newest_first
         if newest_first[0][1].time_ms - one.time_ms <= (REVOKED_FORGOTTEN_MS if name in revoked else FORGOTTEN_MS)
-    )
-    return BridgeList(tuple(sorted(list(current)[:BRIDGES_MAX])))
+    }
+    return BridgeList(tuple(sorted(list(current)[:BRIDGES_MAX], key=current.__getitem__)))
 
 
 class BridgeDirectory:
