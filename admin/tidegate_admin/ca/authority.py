@@ -183,8 +183,8 @@ def renew_if_expired(directory: Path, name: str) -> bool:
     return True
 
 
-def sign_again(authority: Signer, directory: Path, name: str) -> None:
-    """Replace `NAME.crt` with a certificate for the same key, hosts and role. Errors: as `issue`.
+def sign_again(authority: Signer, directory: Path, name: str, more_hosts: Sequence[str] = ()) -> None:
+    """Replace `NAME.crt` with a certificate for the same key, role and hosts, plus `more_hosts`. Errors: as `issue`.
 
     The start time is kept too, so a revocation of the old certificate also covers the new one.
     """
@@ -197,7 +197,7 @@ def sign_again(authority: Signer, directory: Path, name: str) -> None:
         directory,
         name,
         key,
-        hosts=before.hosts,
+        hosts=list(dict.fromkeys([*before.hosts, *more_hosts])),
         days=renewal_days(before),
         starts=before.starts + CLOCK_SLACK,
         role=before.role,

@@ -35,6 +35,7 @@ Examples:
   sudo tidegate server install --host gw.example.com
   sudo tidegate server install --host gw.example.com --client-properties client.properties
   sudo tidegate server install --host gw.example.com --port 443
+  sudo tidegate server install --host iot.example.org --host gw.example.com
 
 Create a certificate authority (CA), and install and start a core node and a bridge with TLS. Only the sites and readers
 that you add can connect. If anything fails, the command undoes its changes.
@@ -80,9 +81,14 @@ def _install(
             "--host",
             metavar="NAME",
             help="The DNS name or IP address at which sites and readers reach this machine. Repeat it to put more "
-            "names into the certificates.",
+            "names into the certificates. An installed gateway keeps its earlier names, and if you add one, the first "
+            "--host becomes the name that new sites and readers get.",
         ),
     ] = None,
+    switch_host: Annotated[
+        bool,
+        typer.Option("--switch-host", help="Give new sites and readers the first --host, even if no name is new."),
+    ] = False,
     port: Annotated[
         int | None,
         typer.Option(
@@ -131,6 +137,7 @@ def _install(
         use_core=use_core,
         port=port,
         new_cluster=new_cluster,
+        switch_host=switch_host,
     )
     show_notices(server.notices)
     if new_cluster:

@@ -85,8 +85,8 @@ def test_a_token_whose_host_does_not_resolve_leaves_nothing(server, tmp_path, mo
 
 def test_installing_again_keeps_the_name_the_ca_and_edited_settings(server, tmp_path):
     server.must(*server.server_install("--set=core.default_partitions=9"))
-    assert "is installed as localhost" in refusal(server, "server", "install", "--host", "127.0.0.1")
     shutil.move(server.etc / "pki", tmp_path / "laptop")
+    assert "needs the CA's folder" in refusal(server, "server", "install", "--host", "127.0.0.1")
     before = server.installed()
     server.must("server", "install")
     assert server.installed() == before

@@ -26,6 +26,7 @@ from tidegate_admin.machine.preflight import (
 )
 from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.machine.server.certificates import renew_expired
+from tidegate_admin.machine.server.hosts import HostChange, normalized, with_hosts
 from tidegate_admin.machine.server.kafka import check_kafka, copy_properties
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.lost_data import bridge_refusal
@@ -96,23 +97,27 @@ def install_server(
     port: int | None = None,
     new_cluster: bool = False,
     outer_ports: OuterPorts | None = None,
+    switch_host: bool = False,
 ) -> Server:
     """Install a server, or update and restart an installed one. The CA, the data and the settings are kept.
 
     `with_core` adds a core node to a server that uses Kafka. After a move, `use_core` switches the bridge to that node,
     and `client_properties` switches it to Kafka. `port` is one port for all that sites need, and 0 removes it.
     `new_cluster` gives up a cluster that is lost. `outer_ports` are those of a gateway in containers.
+    If one of `hosts` is new, or with `switch_host`, the first becomes the main name.
 
     Raises:
         TidegateError, OSError: the installation failed, and the machine is as it was before. Only an update whose
-            services run, but admit no edge, is kept.
+            services run, but admit no edge, is kept, unless it changes the main name.
     """
     if use_core and client_properties is not None:
         raise ConfigError("--use-core and --client-properties name different clusters; give one of them")
+    hosts = normalized(hosts)
     before, is_new = _record(layout, hosts, client_properties), not layout.record.exists()
     record = replace(before, uses_kafka=client_properties is not None or (before.uses_kafka and not use_core))
     switches, record = record != before, replace(record, outer_ports=outer_ports or record.outer_ports)
-    host, readers_port = record.hosts[0], _readers_port(layout)
+    record = with_hosts(layout, record, hosts, switch=switch_host)
+    names, readers_port = HostChange(layout, before, record), _readers_port(layout)
     given = _with_addresses(layout, record, given, port, is_moving=record.outer_ports != before.outer_ports)
     has_node = with_core or not record.uses_kafka or layout.has_service("core")
     services = {name: layout.installation(name) for name in ("core", "bridge")[not has_node :]}
@@ -126,15 +131,16 @@ def install_server(
     with Rollback() as rollback:
         if client_properties is not None:  # the bridge's settings can't be checked without the copy
             copy_properties(client_properties, layout.client_properties, rollback)
-        texts = _settings_texts(layout, record, services, given, switches=switches)
+        texts = _settings_texts(layout, record, services, given, names, switches=switches)
         lacks_data = _check_data(layout, record, services, texts, rollback, new_cluster=new_cluster)
         ports = _check_addresses(record, services, texts)
-        bridge = dict(services["bridge"].parse(texts["bridge"]))
-        join, uplink, shared = _bridge_addresses(record, bridge)
+        settings = {name: dict(service.parse(texts[name])) for name, service in services.items()}
+        join, uplink, shared = _bridge_addresses(record, settings["bridge"])
 
         rollback.protect(layout.record)
-        record.write(layout.record)
+        replace(record, hosts=before.hosts).write(layout.record)  # after a power cut, new names still count as new
         _provide_certificates(layout, record, rollback, on_progress, has_node=has_node)
+        names.apply(settings, rollback)
         notices = [*renew_expired(layout, rollback), *_about_former_port(before, record)]
         is_moving = not services["bridge"].config.exists() or _SITE_LISTENERS & given.get("bridge", {}).keys()
         if is_moving and not _knows_addresses(layout, join, uplink, shared):
@@ -143,26 +149,27 @@ def install_server(
         _save_readers_port(layout, services, texts, readers_port, rollback)
         for name, service in services.items():
             rollback.install(service, texts[name])
+        record.write(layout.record)
         has_moved = is_new or switches or client_properties is not None or "listen" in given.get("core", {})
-        _save_context(layout, record, ",".join(bridge["core"]), rollback, replaces=has_moved)
+        _save_context(layout, record, ",".join(settings["bridge"]["core"]), rollback, replaces=has_moved)
         if has_node and record.uses_kafka:
             _save_node_context(layout, rollback)
         is_restored = (is_new or lacks_data or new_cluster) and bool(CaFolder(layout.pki).sites_with_tokens())
         obstacle = ""
         if _start(services, rollback, on_progress):
             obstacle = admit_sites(layout, join, notices, is_restored=is_restored)
-        if obstacle and is_new:
+        if obstacle and (is_new or names.moves):
             raise _not_admitting(layout, obstacle)
     if obstacle:  # undoing an update would not bring back another machine
         raise _not_admitting(layout, obstacle)
     return Server(
-        host=host,
+        host=record.hosts[0],
         services=list(services.values()),
         public_ports=ports,
         shared_port=shared.port if shared and not record.outer_ports else None,
         is_new=is_new,
         uses_kafka=record.uses_kafka,
-        notices=notices,
+        notices=[*notices, *names.restart_readers(), *names.notices(hosts)],
     )
 
 
@@ -219,9 +226,8 @@ def _not_admitting(layout: ServerLayout, obstacle: str) -> TidegateError:
     return bridge_refusal(layout) or UnreachableError(f"the bridge admits no edge: {obstacle}", hint=hint)
 
 
-def _record(layout: ServerLayout, hosts: Sequence[str], client_properties: Path | None) -> ServerRecord:
-    """Return what this server is, after checking that the options don't contradict what is installed."""
-    hosts = list(dict.fromkeys(host.strip().strip("[]").removesuffix(".").lower() for host in hosts))
+def _record(layout: ServerLayout, hosts: list[str], client_properties: Path | None) -> ServerRecord:
+    """Return the installed server's record, or that of a new server."""
     if not layout.record.exists():
         hosts = _check_no_other_gateway(layout, hosts)
         if not hosts:
@@ -230,14 +236,7 @@ def _record(layout: ServerLayout, hosts: Sequence[str], client_properties: Path 
                 hint="for example `sudo tidegate server install --host gw.example.com`",
             )
         return ServerRecord(hosts, uses_kafka=client_properties is not None)
-    record = ServerRecord.read(layout.record)
-    if not set(hosts) <= set(record.hosts):
-        raise ConfigError(
-            f"this server is installed as {', '.join(record.hosts)}, and its certificates and sites depend on that "
-            f"name; {UNCHANGED}",
-            hint="leave out --host; to start again with another name, see `tidegate manual install/gateway`",
-        )
-    return record
+    return ServerRecord.read(layout.record)
 
 
 def _node_login(layout: ServerLayout) -> Login:
@@ -271,7 +270,8 @@ def _check_no_other_gateway(layout: ServerLayout, hosts: list[str]) -> list[str]
         raise ConfigError(
             f"the CA's folder {layout.pki} is that of the server {', '.join(known)}, and its sites connect to that "
             f"name; {UNCHANGED}",
-            hint="leave out --host, and give this machine that name; for a new gateway, move the folder away",
+            hint="give this machine that name, install without --host, and then add the new name; for a new gateway, "
+            "move the folder away",
         )
     first = BridgeAddresses.read(layout.pki).site_join.host if is_restored else None
     return sorted(known, key=lambda host: host != first)
@@ -363,9 +363,15 @@ def _check_empty_node(layout: ServerLayout, settings: Mapping[str, Any]) -> bool
 
 
 def _settings_texts(
-    layout: ServerLayout, record: ServerRecord, services: Mapping[str, Installation], given: Settings, *, switches: bool
+    layout: ServerLayout,
+    record: ServerRecord,
+    services: Mapping[str, Installation],
+    given: Settings,
+    names: HostChange,
+    *,
+    switches: bool,
 ) -> dict[str, str]:
-    """Existing settings are kept, except the addresses that follow a port which `given` changes, or a switch."""
+    """Existing settings are kept, except the addresses that follow the main name, a changed port or a switch."""
     existing = {name: read_toml(one.config).values if one.config.exists() else {} for name, one in services.items()}
     before = _defaults(layout, record, existing)
     after = _defaults(layout, record, {name: {**existing[name], **given.get(name, {})} for name in services})
@@ -376,7 +382,7 @@ def _settings_texts(
         }
         if switches and name == "bridge":
             following |= {setting: after[name].get(setting) for setting in _CLUSTER_SETTINGS}
-        texts[name] = service.settings_with({**following, **given.get(name, {})}, after[name])
+        texts[name] = service.settings_with({**names.settings(name), **following, **given.get(name, {})}, after[name])
     return texts
 
 
@@ -457,8 +463,10 @@ def _provide_certificates(
 
 
 def _save_context(layout: ServerLayout, record: ServerRecord, core: str, rollback: Rollback, *, replaces: bool) -> None:
-    file, name = ContextFile.of_machine(layout.root), record.hosts[0]
-    if replaces or name not in file.read().contexts:
+    """The context keeps its name when the main name changes, because scripts use it."""
+    saved = (file := ContextFile.of_machine(layout.root)).read().contexts
+    name = next((host for host in record.hosts if host in saved and saved[host].uses_ca(layout.pki)), record.hosts[0])
+    if replaces or name not in saved:
         login = (
             {"client_properties": str(layout.client_properties)} if record.uses_kafka else layout.tls_settings(ADMIN)
         )

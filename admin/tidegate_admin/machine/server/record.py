@@ -27,10 +27,12 @@ class ServerRecord:
     """The choices that are kept when the server is installed again."""
 
     hosts: list[str]
-    """The server's public names. Sites and readers connect to the first."""
+    """The server's public names. The first is the main name, which new sites and readers get."""
     uses_kafka: bool
     outer_ports: OuterPorts | None = None
     """Only a gateway in containers has them."""
+    backup_host: str = ""
+    """The name that the backups had when the main name first changed. They keep it, and so stay one series."""
 
     @property
     def certified_names(self) -> list[str]:
@@ -60,10 +62,20 @@ class ServerRecord:
         except ConfigError:
             return None
 
+    @classmethod
+    def of_renamed(cls, file: Path) -> Self | None:
+        """Return the record if the file exists, and the server's main name has ever changed."""
+        try:
+            return record if (record := cls.read(file)).backup_host else None
+        except ConfigError:
+            return None
+
     def write(self, file: Path) -> None:
         """Replace the file. Versions up to 0.4.0 refuse a key that they don't know, so an unused one is left out."""
         values: dict[str, object] = {"hosts": self.hosts, "uses_kafka": self.uses_kafka}
         if self.outer_ports:
             values["outer_ports"] = self.outer_ports._asdict()
+        if self.backup_host:
+            values["backup_host"] = self.backup_host
         file.parent.mkdir(parents=True, exist_ok=True)
         replace_file(file, json.dumps(values).encode(), mode=0o644)
