@@ -253,7 +253,7 @@ def show_restored(layout: ServerLayout, backup: ServerBackup, restored: Restored
             f"the backup lacks the events since {restored.since}; the sites resend those that they still have when "
             "the services work, and `sudo tidegate status` shows what came back"
         )
-    _conclude(manifest.host, restored)
+    _conclude(restored.host, restored)
     if restored.awaits_resends and is_running:
         follow_resends(layout.root, wait)
 

@@ -104,10 +104,14 @@ class Files:
         return (own == theirs or bool(own & theirs)) and bool(self.content(_CA) or not earlier.content(_CA))
 
     def node_addresses(self) -> set[str]:
-        """Return the addresses of the nodes that the server's commands use."""
+        """Return the addresses of the other nodes that the server's commands use. Its own address may change."""
+        own = None
+        with suppress(ValueError):
+            own = tomllib.loads(self.content(f"{_ETC}/core.toml").decode("utf-8-sig")).get("advertise")
         with suppress(ValueError, KeyError, TypeError, AttributeError):
             contexts = tomllib.loads(self.content(_CONTEXTS).decode())["contexts"].values()
-            return {address for one in contexts if "tls_certificate" in one for address in one["core"].split(",")}
+            used = (address for one in contexts if "tls_certificate" in one for address in one["core"].split(","))
+            return {address for address in used if address != own}
         return set()
 
     def _authorities(self) -> set[bytes]:
@@ -230,6 +234,16 @@ def combine(layout: ServerLayout, backup: ServerBackup, *, keeps_settings: bool 
         undoes_rollback=undoes_rollback,
         forgotten=None if undoes_rollback else forgotten,
     )
+
+
+def hosts_of(layout: ServerLayout, backup: ServerBackup) -> set[str]:
+    """Return all names that the server has after a restore of this backup. Raises as `combine`."""
+    hosts = {backup.manifest.host}
+    for entry in combine(layout, backup).entries:
+        if layout.root / entry.name == layout.record:
+            with suppress(ValueError, KeyError, TypeError):
+                hosts.update(json.loads(entry.content or b"")["hosts"])
+    return hosts
 
 
 def combine_forgotten(layout: ServerLayout, forgotten: Forgotten, backup_name: str) -> Combined:

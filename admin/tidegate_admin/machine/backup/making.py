@@ -34,6 +34,7 @@ from tidegate_admin.machine.backup.share import orders_in
 from tidegate_admin.machine.backup.takeover import check_may_write, settle
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.lost_data import bridge_refusal, known_cluster
+from tidegate_admin.machine.server.record import ServerRecord
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import size
 from tidegate_runtime.address import Address
@@ -152,7 +153,7 @@ def _back_up(
 ) -> MadeBackup:
     services = layout.installed()
     settings = {name: dict(layout.installation(name).settings()) for name in services}
-    host, data_dir = _host(settings), settings.get("core", {}).get("data_dir")
+    host, data_dir = _host(layout, settings), settings.get("core", {}).get("data_dir")
     if data_dir:
         _check_has_cluster(layout, has_own_bridge=not settings.get("bridge", {}).get("client_properties"))
     staging = _make_staging(layout, folder / f"{host.replace(':', '_')}{PARTIAL_SUFFIX}", data_dir, cleanup)
@@ -271,8 +272,10 @@ def _has_events(backup: ServerBackup) -> bool:
     return any(log.records for name, log in logs.items() if not name.startswith(("tidegate.", "__")))
 
 
-def _host(settings: Mapping[str, Mapping[str, Any]]) -> str:
-    """The name at which other machines reach this server."""
+def _host(layout: ServerLayout, settings: Mapping[str, Mapping[str, Any]]) -> str:
+    """The name at which other machines reach this server, or did before its main name changed."""
+    if record := ServerRecord.of_renamed(layout.record):
+        return record.backup_host
     own = settings.get("bridge") or settings["core"]
     host = Address.parse(own["advertise"]).host if own["advertise"] else ""
     return host or os.uname().nodename

@@ -127,6 +127,7 @@ def _remember(node: Installation, cluster_id: str, rollback: Rollback) -> None:
 def _surviving_cluster(settings: dict[str, Any], later: Iterable[str]) -> ClusterInfo | None:
     """Return the cluster, if the other nodes have elected a controller among themselves."""
     learned = LearnedAddresses(settings["voters_file"], ",".join(settings["voters"])).entries
+    learned = [one for one in learned if not str(one).startswith(f"{settings['node_id']}@")]  # its name may be gone
     addresses = {str(voter).rpartition("@")[2] for voter in (*settings["voters"], *learned, *later)}
     addresses -= {settings["advertise"], settings["listen"]}
     identity = TlsIdentity.of(settings["tls_certificate"], settings["tls_key"], settings["tls_authorities"])

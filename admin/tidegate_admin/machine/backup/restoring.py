@@ -42,6 +42,8 @@ if TYPE_CHECKING:
 class Restored:
     """A restored server."""
 
+    host: str
+    """The server's main name. Its backups may have an earlier one."""
     services: list[Installation]
     changes_ms: int
     """The accounts, readers and sites are as they were at this time."""
@@ -101,6 +103,7 @@ def restore_server(
     schedule = Schedule(layout.root)
     daily = next((one for one in entries if layout.root / one.name == schedule.service), None)
     restored = Restored(
+        host=manifest.host,
         services=[layout.installation(name) for name in combined.services],
         changes_ms=combined.time_ms,
         since="the snapshot" if manifest.forgotten_order else manifest.moment,
@@ -117,7 +120,9 @@ def restore_server(
                     restored.notices.append(Notice("warning", text))
         files = [one for one in entries if one is not daily]
         restored.notices += _restore_files(layout, backup, files, ca_key, rollback)
-        _install(layout, manifest.host, combined, restored, rollback)
+        if renamed := ServerRecord.of_renamed(layout.record):
+            restored.host = renamed.hosts[0]
+        _install(layout, restored.host, combined, restored, rollback)
         databases = Databases.planned(layout, backup) if with_database else Databases()
         node = None
         if copy := backup.node_copy():
@@ -145,7 +150,7 @@ def restore_server(
     restored.awaits_resends = node is not None and _is_gateways_cluster(layout) and not node.is_replicated
     restored.offset_lines = node.offset_lines if node is not None and _is_gateways_cluster(layout) else []
     restored.is_self_contained = restored.awaits_resends and not (node and node.waits_for)
-    _bring_up(Starter(layout, manifest.host, node, on_progress), restored, databases, unit)
+    _bring_up(Starter(layout, restored.host, node, on_progress), restored, databases, unit)
     return restored
 
 

@@ -20,12 +20,14 @@ from tidegate_admin.machine.backup.database.dumps import dumps_for
 from tidegate_admin.machine.backup.database.restoring import restore_databases
 from tidegate_admin.machine.backup.folder import ServerBackup, find_backup, finished_backups
 from tidegate_admin.machine.backup.last import LastBackup
+from tidegate_admin.machine.backup.later import hosts_of
 from tidegate_admin.machine.backup.making import back_up_server
 from tidegate_admin.machine.backup.restoring import Restored, restore_server
 from tidegate_admin.machine.backup.schedule import KEEP, Schedule
 from tidegate_admin.machine.containers.database import has_lost_tables, wait_for_postgres
 from tidegate_admin.machine.containers.declared import Applied
 from tidegate_admin.machine.containers.requests import Containers
+from tidegate_admin.machine.server.hosts import normalized
 from tidegate_admin.machine.server.install import install_server
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.lost_data import remembered_cluster_id
@@ -119,7 +121,7 @@ class Setup:
         layout, unfinished = self.layout, self._containers.folder / "restoring"
         if (layout.record.exists() and not unfinished.exists()) or (backup := self._newest_backup()) is None:
             return
-        if backup.manifest.host not in (host.lower().strip("[].") for host in self.declared.hosts):
+        if hosts_of(layout, backup).isdisjoint(normalized(self.declared.hosts)):
             raise ConfigError(
                 f"{self.declared.backups} has the backups of {backup.manifest.host}, which is not this gateway's name",
                 hint="to restore that gateway, give its name as the host; for a new one, use an empty folder",
@@ -171,6 +173,7 @@ class Setup:
             given=given,
             on_progress=self.on_progress,
             outer_ports=declared.ports,
+            switch_host=bool(declared.hosts) and f"{_OWN}hosts" in changes,
         )
         self.on_notices([*server.notices, *(() if server.is_new else migrate_gateway(layout.root))])
         self._applied.save("server", values)
