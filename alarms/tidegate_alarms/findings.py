@@ -23,6 +23,7 @@ from tidegate_alarms.episodes import alarm_id
 from tidegate_alarms.journal import Journal
 from tidegate_runtime import causes
 from tidegate_runtime.enrolment import RECOVER_HINT
+from tidegate_runtime.hints import reworded
 
 INTERVAL_S_MAX: Final = 30.0
 _PAUSE_FACTOR: Final = 5
@@ -185,7 +186,7 @@ def _problem(alert: Alert, bridges_started_ms: int | None) -> Problem:
     site = alert.subject.removeprefix("edge:") if alert.subject.startswith("edge:") else ""
     text = f"{alert.text.removesuffix('.')}."
     key, has_lasted = f"{alert.subject} {kind}", alert.kind in _ABOUT_ROOM
-    is_urgent = alert.cause is causes.BRIDGE_CLOSED and RECOVER_HINT.lower() in alert.hint.lower()
+    is_urgent = alert.cause is causes.BRIDGE_CLOSED and reworded(RECOVER_HINT).lower() in alert.hint.lower()
     return Problem(
         key,
         text,

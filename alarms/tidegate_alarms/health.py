@@ -10,6 +10,7 @@ from tidegate import StreamPartition
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate.sink_report import SinkReport
 from tidegate_alarms.episodes import alarm_id
+from tidegate_runtime.hints import reworded
 
 EVIDENCE_MS: Final = 30_000
 """How long evidence of work counts. It covers a start, a takeover, and two missed reports of the active instance."""
@@ -110,8 +111,8 @@ class Health:
             state="raised",
             rule=STATUS_RULE,
             field=_KEY,
-            text=f"The alarm service can't work, so no other alarm is sent ({self.problem}). {_HINT}",
-            hint=_HINT,
+            text=reworded(f"The alarm service can't work, so no other alarm is sent ({self.problem}). {_HINT}"),
+            hint=reworded(_HINT),
             began_ms=since_ms,
             raised_ms=now_ms,
         )

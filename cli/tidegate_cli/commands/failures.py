@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import typer
 
+from tidegate_runtime.hints import reworded
 from tidegate_runtime.observability.journal import is_journal, with_priority
 from tidegate_wire.errors import TidegateError
 
@@ -33,6 +34,7 @@ USAGE_ERROR: Final[type[Any]] = next(kind for kind in typer.BadParameter.__mro__
 
 def say(line: str) -> None:
     """Print a message on stderr. Stdout is reserved for data."""
+    line = reworded(line)
     typer.echo(with_priority(line, line.partition(":")[0]) if is_journal() else line, err=True)
 
 

@@ -17,6 +17,7 @@ from tidegate_admin.extras import extra_required
 from tidegate_cli.commands.failures import failures_reported
 from tidegate_cli.commands.kept_changes import changes_kept
 from tidegate_cli.commands.platforms import check_platform
+from tidegate_runtime.hints import reworded
 
 HELP_FLAGS: Final = ("-h", "--help")
 
@@ -116,18 +117,22 @@ def _write_parameters(parameters: list[Any], context: Any, formatter: Any) -> No
     for parameter in parameters:
         if row := parameter.get_help_record(context):
             usual = "Arguments" if parameter.param_type_name == "argument" else "Options"
-            sections[getattr(parameter, "rich_help_panel", None) or usual].append(row)
+            sections[getattr(parameter, "rich_help_panel", None) or usual].append((row[0], reworded(row[1])))
     for heading, rows in sections.items():
         if rows:
             with formatter.section(heading):
                 formatter.write_dl(rows)
 
 
+def _with_reworded_help(keywords: dict[str, Any]) -> dict[str, Any]:
+    return keywords | {name: reworded(keywords[name]) for name in ("help", "short_help") if keywords.get(name)}
+
+
 class Command(TyperCommand):
     """A command that does something."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
-        super().__init__(*arguments, **keywords)
+        super().__init__(*arguments, **_with_reworded_help(keywords))
         self.params.append(_debug_option())
 
     def invoke(self, ctx: Any) -> Any:
@@ -144,7 +149,7 @@ class Group(TyperGroup):
     """A command with subcommands. Some groups, such as `tidegate edge`, also do something by themselves."""
 
     def __init__(self, *arguments: Any, **keywords: Any) -> None:
-        super().__init__(*arguments, **keywords)
+        super().__init__(*arguments, **_with_reworded_help(keywords))
         if self.invoke_without_command:
             self.params.append(_debug_option())
 

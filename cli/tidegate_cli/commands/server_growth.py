@@ -15,6 +15,7 @@ from tidegate_admin.machine.server.progress import CaCreated, NodeGrowing, Progr
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.machine import SYSTEM, Root, TokenFile, Values, parse_settings, prepare_root, read_token
 from tidegate_cli.commands.tls_options import with_ca_dir
+from tidegate_runtime.hints import reworded
 
 ADD_HELP = """\b
 Examples:
@@ -78,7 +79,7 @@ def add(
     name, until = token.statement.name, time.strftime("%F %H:%M %Z", time.localtime(token.statement.expires_s))
     signer = ServerSigner(directory, token) if wait else None
     who = "this command" if wait else f"process {start_in_background(directory, token)}"
-    typer.echo(f"sudo tidegate server join {token.text}")
+    typer.echo(reworded(f"sudo tidegate server join {token.text}"))
     say(f"run that on {token.statement.hosts[0]} before {until}; {who} waits here to sign the certificate of {name}")
     if signer is not None:
         signer.run()

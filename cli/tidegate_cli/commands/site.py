@@ -20,6 +20,7 @@ from tidegate_cli.commands import resends, site_desired, site_diagnostics, site_
 from tidegate_cli.commands.csv_options import Encoding
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
+from tidegate_cli.commands.join_line import explain_join_line, join_line
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.rollouts import finished
 from tidegate_cli.commands.selection import SelectLabels
@@ -123,8 +124,6 @@ Issue a certificate and a key for each device in a CSV file with the columns `si
 have a certificate are skipped. A device's certificate gives access to its own site's edge only.
 """
 
-_JOIN = "sudo tidegate edge join"
-
 Name = Annotated[str, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)]
 Force = Annotated[bool, typer.Option("--force", help="Accept a name that the CA's folder does not know.")]
 Bridges = Annotated[
@@ -225,7 +224,8 @@ def _add(  # one parameter per option
                 "give either the site's name or --from FILE", hint="for example `tidegate site add plant-7`"
             )
         elif "/" not in name:
-            typer.echo(f"{_JOIN} {registry.token(name, hosts=host or (), hours=hours, labels=given)}")
+            typer.echo(join_line(registry.token(name, hosts=host or (), hours=hours, labels=given)))
+            explain_join_line()
         elif host:
             raise ConfigError("--host is only for sites, because nothing connects to a device")
         elif given:
@@ -235,12 +235,14 @@ def _add(  # one parameter per option
 
 
 def _print_tokens(tokens: Mapping[str, str | None]) -> None:
-    rows = [(name, f"{_JOIN} {token}") for name, token in tokens.items() if token is not None]
+    rows = [(name, join_line(token)) for name, token in tokens.items() if token is not None]
     sys.stdout.write(csv_text([("site", "command"), *rows]))
     sys.stdout.flush()
     others = len(tokens) - len(rows)
     existing = f"; the other {others} exist, and get one with --renew" if others > 0 else ""
     say(f"{len(rows)} of {len(tokens)} sites got a token{existing}")
+    if rows:
+        explain_join_line()
 
 
 @with_ca_dir

@@ -17,6 +17,7 @@ from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.sites.labels import format_labels, parse_labels
 from tidegate_admin.units import format_duration, parse_duration_ms
 from tidegate_cli.commands.failures import USAGE_ERROR, say
+from tidegate_cli.commands.join_line import explain_join_line, join_line
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.rollouts import Channel, cluster_of, finished
 from tidegate_cli.commands.terminal import table
@@ -187,7 +188,8 @@ def replace(  # one parameter per option
         say(f"the new edge is upgraded to {done.version}")
     with_image = f"boot a fresh card whose machine takes the name {name}, or " if done.takes_image else ""
     say(f"within {expires}, {with_image}save this line as tidegate-token on a fresh card's boot partition:")
-    typer.echo(f"sudo tidegate edge join {done.token}")
+    typer.echo(join_line(done.token))
+    explain_join_line()
 
 
 @with_login
@@ -212,7 +214,7 @@ def rename(
     finally:
         show_notices(registry.notices)
     say(f"within a day, run this line at {old}:")
-    typer.echo(f"sudo tidegate edge join --rename-from {old} {signed}")
+    typer.echo(join_line(f"--rename-from {old} {signed}"))
 
 
 def _validity_s(text: str, *, days_max: int) -> float:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
 
+from tidegate_runtime.hints import reworded
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 
 EXIT_SETTINGS: Final = ConfigError.exit_code
@@ -45,7 +46,7 @@ class Finding:
 
     @classmethod
     def from_dict(cls, fields: Mapping[str, Any]) -> Finding:
-        """Read a finding that an edge has sent. A verdict of a later version counts as a warning."""
+        """Read a finding that an edge has worded for its own machine. An unknown verdict counts as a warning."""
         verdict = next((one for one in CheckResult if one.value == fields.get("verdict")), CheckResult.WARNING)
         check, found, remedy = (str(fields.get(name, "")) for name in ("check", "found", "remedy"))
         exit_code = next(
@@ -61,14 +62,16 @@ def ok(check: str, found: str) -> Finding:
 
 def warning(check: str, found: str, remedy: str) -> Finding:
     """Report a problem that does not stop the component."""
-    return Finding(check=check, verdict=CheckResult.WARNING, found=found, remedy=remedy)
+    return Finding(check=check, verdict=CheckResult.WARNING, found=reworded(found), remedy=reworded(remedy))
 
 
 def failed(check: str, found: str, remedy: str, exit_code: int = EXIT_REFUSED) -> Finding:
     """Report a problem that stops the component, or that loses events."""
-    return Finding(check=check, verdict=CheckResult.FAILED, found=found, remedy=remedy, exit_code=exit_code)
+    return Finding(
+        check=check, verdict=CheckResult.FAILED, found=reworded(found), remedy=reworded(remedy), exit_code=exit_code
+    )
 
 
 def skipped(check: str, found: str, remedy: str = "") -> Finding:
     """Report that a check could not be made."""
-    return Finding(check=check, verdict=CheckResult.SKIPPED, found=found, remedy=remedy)
+    return Finding(check=check, verdict=CheckResult.SKIPPED, found=reworded(found), remedy=reworded(remedy))

@@ -13,6 +13,7 @@ from tidegate_admin.machine.doctor.findings import Finding, failed, ok, skipped,
 from tidegate_admin.machine.doctor.mqtt import TIMEOUT_S
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import RECOVER_HINT, SYNC_HINT, ask
+from tidegate_runtime.hints import reworded
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import TidegateError
 from tidegate_wire.extras import install_command
@@ -45,7 +46,7 @@ def check_own_gateway(core: str | None) -> list[Finding]:
     with suppress(TidegateError, OSError):
         for context in ContextFile.of_machine().read().contexts.values():
             if core and context.ca_dir and context.covers(core):
-                return [one for one in check_against_folder(context.ca_dir) if one.remedy == RECOVER_HINT]
+                return [one for one in check_against_folder(context.ca_dir) if one.remedy == reworded(RECOVER_HINT)]
     return []
 
 
