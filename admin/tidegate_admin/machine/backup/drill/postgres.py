@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import time
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
@@ -18,30 +21,42 @@ from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.units import number_of
 from tidegate_wire.errors import ConfigError, IntegrityError, RefusedError
 
+_START_TIMEOUT_S: Final = 60.0
+
 
 def start_servers(sandbox: Sandbox, dumps: Sequence[Dump]) -> None:
     """Start empty servers, and direct the sinks to them. Raises `TidegateError` or `OSError`."""
     for number, record in enumerate(one.record for one in dumps):
         initdb, home = find_program("initdb", record.major_version).resolve(), sandbox.work / f"postgres-{number}"
         try:
-            user = as_user(ADMINISTRATOR)
+            user = {} if os.geteuid() else as_user(ADMINISTRATOR)
         except KeyError:
             raise ConfigError(f"there is no user {ADMINISTRATOR}", hint="run `sudo apt install postgresql`") from None
         home.mkdir(mode=0o700)
-        os.chown(home, user["user"], user["group"])
-        run(initdb, "--auth=trust", "--encoding=UTF8", "--no-sync", home, **user)
+        os.chown(home, user.get("user", -1), user.get("group", -1))
+        run(initdb, f"--username={ADMINISTRATOR}", "--auth=trust", "--encoding=UTF8", "--no-sync", home, **user)
         settings = {"port": str(record.port), "listen_addresses": "", "unix_socket_directories": str(home)}
         settings |= {"dynamic_shared_memory_type": "mmap", "wal_level": "minimal", "max_wal_senders": "0"}
         settings |= {"fsync": "off", "min_wal_size": "32MB", "max_wal_size": "64MB"}
         settings["shared_preload_libraries"] = "timescaledb" if "timescaledb" in record.extensions else ""
         with (home / "postgresql.conf").open("a", encoding="utf-8") as file:
             file.writelines(f"{name} = {literal(value)}\n" for name, value in settings.items())
-        try:
-            run(initdb.with_name("pg_ctl"), "start", "--wait", f"--pgdata={home}", f"--log={home}/log", **user)
-        except RefusedError as error:
-            log = " ".join((home / "log").read_text(encoding="utf-8", errors="replace").split())
-            raise RefusedError(f"PostgreSQL does not start: {log}") from error
+        _start(initdb.with_name("postgres"), home, user)
         sandbox.overrides |= {sink: partial(_redirected, sink, home, record) for sink in record.sinks}
+
+
+def _start(program: Path, home: Path, user: Mapping[str, Any]) -> None:
+    """pg_ctl would move the server out of the drill's process group, which is killed at the end."""
+    with (home / "log").open("wb") as output:
+        process = subprocess.Popen([program, "-D", home], stdout=output, stderr=output, **user)
+    deadline_s = time.monotonic() + _START_TIMEOUT_S
+    while process.poll() is None and time.monotonic() < deadline_s:
+        with suppress(FileNotFoundError):
+            if (home / "postmaster.pid").read_bytes().split()[-1:] == [b"ready"]:
+                return
+        time.sleep(0.1)
+    log = " ".join((home / "log").read_text(encoding="utf-8", errors="replace").split())
+    raise RefusedError(f"PostgreSQL does not start: {log}")
 
 
 def _redirected(sink: str, home: Path, record: Record, settings: Mapping[str, Any]) -> dict[str, object]:

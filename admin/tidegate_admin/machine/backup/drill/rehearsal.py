@@ -24,6 +24,7 @@ from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.server.progress import Progress, RestoreStep
 from tidegate_admin.notices import Notice
 from tidegate_admin.units import number_of, utc
+from tidegate_runtime.container import is_container
 from tidegate_wire.errors import IntegrityError, RefusedError, TidegateError
 
 _START_TIMEOUT_S: Final = 600.0
@@ -116,7 +117,7 @@ def _run(service: Installation, folder: Path, *, until_end: bool = False) -> Non
 
 
 def _main() -> None:
-    if os.getpid() != 1:
+    if os.getpid() != 1 and not is_container():
         sys.exit("run `tidegate server restore FOLDER --drill` instead, which isolates this process")
     task, sys.stdout = json.loads(sys.argv[1]), sys.stderr
     try:

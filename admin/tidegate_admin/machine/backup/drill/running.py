@@ -1,4 +1,4 @@
-"""Runs the drill's process in namespaces of its own, passes on what it reports, and deletes all that it has written."""
+"""Runs the drill's process in isolation, passes on what it reports, and deletes all that it has written."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import os
 import select
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -16,55 +17,56 @@ from pathlib import Path
 from typing import IO, Final
 
 from tidegate_admin.machine.backup.database.dumps import dumps_for
+from tidegate_admin.machine.backup.drill.isolation import PATH, another_disk_hint, isolating_command
 from tidegate_admin.machine.backup.folder import ServerBackup
 from tidegate_admin.machine.server.progress import OnProgress, RestoreStep
 from tidegate_admin.units import size
+from tidegate_runtime.container import VARIABLE, is_container
 from tidegate_runtime.disks.room import room_bytes
 from tidegate_wire import errors
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError
 
 _PREFIX: Final = "tidegate-drill-"
-_PATH: Final = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-_ISOLATED: Final = ("unshare", "--net", "--mount", "--ipc", "--pid", "--kill-child", "--mount-proc")
-"""When the first process of a PID namespace exits, the kernel kills all the others."""
 _ERRORS: Final = (ConfigError, errors.UnreachableError, RefusedError, errors.IntegrityError)
 _ROOM_INTERVAL_S: Final = 0.5
 _POSTGRES_BYTES: Final = 128 * 1024**2
 """An empty server, and its write-ahead log."""
-_ANOTHER_DISK: Final = "choose a folder on another disk with `sudo TMPDIR=FOLDER tidegate ...`, or use another machine"
 
 
 def run_drill(backup: ServerBackup, *, ca_key: Path | None, with_database: bool, on_progress: OnProgress) -> None:
     """Rehearse the restore of a backup. Raises `TidegateError` or `OSError` unless it works."""
-    if os.geteuid():
-        raise ConfigError("a drill needs root, to read the backup and to switch off its own network", hint="use sudo")
-    if not all(shutil.which(name, path=_PATH) for name in ("ip", "unshare", "setpriv", "mount")):
-        raise ConfigError(
-            "a drill needs the programs ip and unshare", hint="run `sudo apt install iproute2 util-linux`"
-        )
+    isolating = isolating_command(backup.path)
     with _work_folder() as work, (work / "drill.log").open("w+", errors="replace") as log:
         _check_room(backup, work.parent, with_database=with_database)
         task = {"backup": str(backup.path), "ca_key": ca_key and str(ca_key.absolute()), "with_database": with_database}
         program = [sys.executable, "-m", f"{__package__}.rehearsal", json.dumps(task)]
-        environment = {name: os.environ[name] for name in ("PYTHONPATH",) if name in os.environ}
-        environment |= {"PATH": f"{_PATH}:{os.environ.get('PATH', '')}", "HOME": str(work), "LC_ALL": "C.UTF-8"}
+        environment = {name: os.environ[name] for name in ("PYTHONPATH", VARIABLE) if name in os.environ}
+        environment |= {"PATH": f"{PATH}:{os.environ.get('PATH', '')}", "HOME": str(work), "LC_ALL": "C.UTF-8"}
         environment["TIDEGATE_ROOT"] = str(work / "root")
-        command = ["setpriv", "--pdeathsig=KILL", *_ISOLATED, *program]
+        environment["TMPDIR"] = str(work)  # a container's /tmp may be read-only
         with subprocess.Popen(
-            command, bufsize=0, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, env=environment, cwd=work
+            [*isolating, *program],
+            start_new_session=True,
+            bufsize=0,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            env=environment,
+            cwd=work,
         ) as process:
             assert process.stdout is not None
             try:
                 while line := _next_line(process.stdout, work.parent):
                     _pass_on(json.loads(line), work, on_progress)
-            except BaseException:
-                process.kill()
-                process.communicate()  # the pipe closes when the namespace's first process has died
-                raise
+                os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)  # the group's id stays reserved
+            finally:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.communicate()  # the pipe closes when the drill's first process has died
         if process.returncode:
             log.seek(0)
             reason = "".join(log.read().splitlines()[-1:]) or f"exit code {process.returncode}"
-            raise RefusedError(f"the drill could not run: {reason}", hint="in a container, it needs CAP_SYS_ADMIN")
+            hint = "in a container, it needs CAP_SYS_ADMIN" if isolating else ""
+            raise RefusedError(f"the drill could not run: {reason}", hint=hint)
 
 
 def _next_line(output: IO[bytes], folder: Path) -> bytes:
@@ -72,7 +74,7 @@ def _next_line(output: IO[bytes], folder: Path) -> bytes:
     while True:
         readable, _, _ = select.select([output], [], [], _ROOM_INTERVAL_S)
         if room_bytes(folder) < 0:
-            raise RefusedError(f"the drill has stopped: the disk of {folder} is nearly full", hint=_ANOTHER_DISK)
+            raise RefusedError(f"the drill has stopped: the disk of {folder} is nearly full", hint=another_disk_hint())
         if readable:
             return output.readline()
 
@@ -88,10 +90,11 @@ def _pass_on(report: dict[str, str], work: Path, on_progress: OnProgress) -> Non
 @contextmanager
 def _work_folder() -> Iterator[Path]:
     """Yield a new folder, which is locked while it is in use. Those of drills that were killed are deleted."""
-    parent = Path(os.environ.get("TMPDIR") or "/var/tmp").resolve()
+    volume = os.environ.get("TIDEGATE_ROOT") if is_container() else None
+    parent = Path(volume or os.environ.get("TMPDIR") or "/var/tmp").resolve()
     for folder in parent.glob(f"{_PREFIX}*"):
         with suppress(OSError):
-            if folder.lstat().st_uid == 0 and any(folder.iterdir()):
+            if folder.lstat().st_uid == os.geteuid() and any(folder.iterdir()):
                 with _deleted_afterwards(folder):
                     pass
     with _deleted_afterwards(work := Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))):
@@ -120,5 +123,5 @@ def _check_room(backup: ServerBackup, folder: Path, *, with_database: bool) -> N
     if needed_bytes > (spare_bytes := max(0, room_bytes(folder))):
         raise RefusedError(
             f"the drill needs {size(needed_bytes)} in {folder}, whose disk can spare {size(spare_bytes)}",
-            hint=_ANOTHER_DISK,
+            hint=another_disk_hint(),
         )

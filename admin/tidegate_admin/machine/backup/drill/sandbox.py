@@ -13,9 +13,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args
 
+from tidegate_admin.machine.backup.drill.isolation import check_container
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup
 from tidegate_admin.machine.backup.later import Combined
 from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_runtime.container import is_container
 from tidegate_runtime.files import decode_text
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import ConfigError, RefusedError
@@ -40,6 +42,9 @@ class Sandbox:
 
     def enter(self) -> None:
         """Make the backups read-only, and let every address lead to this namespace."""
+        if is_container():  # only its engine can do that
+            check_container(self._backup.path)
+            return
         run("ip", "link", "set", "lo", "up")
         run("ip", "route", "add", "local", "0.0.0.0/0", "dev", "lo")
         with suppress(RefusedError, OSError):  # IPv6 may be switched off
