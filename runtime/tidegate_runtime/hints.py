@@ -23,6 +23,7 @@ _PHRASES: Final = {
     "; under systemd, list the folder in ReadWritePaths=": "; in a container, put the folder on a writable volume",
     ", such as with `sudo apt clean`": " on the host",
     " (`sudo apt install postgresql`)": "",
+    "; on Debian, `apt install default-jre-headless`": "",
     " (sudo ss -ltnp)": " on the host",
     "from the apt repository": "from the package repository",
     "tidegate-edge and an apt repository": "tidegate-edge and its repository",

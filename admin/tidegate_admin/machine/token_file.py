@@ -17,7 +17,7 @@ _SETTING: Final = re.compile(r"""\s*([\w-]+)\s*=\s*(["']?)(.*?)\2\s*""")
 _OPTION: Final = re.compile(r"(?s)(?:--|[\u2013\u2014]-?)([a-z][a-z-]*)(?:=(.*))?")
 """A word processor turns two hyphens into a dash."""
 _OPTIONS: Final = ("set", "proxy")
-_OTHER_OUTPUT: Final = re.compile(r"\s*(```|the token \w+ admits |.*\btidegate site (add|token|replace)\b)")
+_OTHER_OUTPUT: Final = re.compile(r"\s*(```|note: |the token \w+ admits |.*\btidegate site (add|token|replace)\b)")
 _BEFORE_COMMENT: Final = re.compile(r"""(?:'[^']*'|"(?:\\.|[^"\\])*"|\\.|(?<=\S)#|[^#])*""")
 _CONTINUATION: Final = re.compile(r"(\\|(?<=\s)[`^])\s*$")
 _STRAIGHT_QUOTES: Final = str.maketrans("\u2018\u2019\u201c\u201d\u201e", '\'\'"""')
