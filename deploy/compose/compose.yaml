@@ -76,6 +76,17 @@ services:
     shm_size: 256m
     volumes: ["postgres:/var/lib/postgresql", "postgres-socket:/var/run/postgresql"]
 
+  # It rehearses a restore in an anonymous volume: docker compose run --rm drill
+  drill:
+    <<: *service
+    profiles: [drill]
+    command: [server, restore, /backups, --drill]
+    restart: "no"
+    network_mode: none
+    extra_hosts: ["core:127.0.0.1", "bridge:127.0.0.1"]
+    volumes: [/var/lib/tidegate, "${TIDEGATE_BACKUPS:-backups}:/backups:ro,z"]
+    healthcheck: {disable: true}
+
 volumes:
   gateway:
   ca:
