@@ -35,6 +35,7 @@ from tidegate_admin.machine.doctor.machine import (
     measure_versions,
 )
 from tidegate_admin.machine.doctor.mqtt import MqttAnswer, check_mqtt, measure_mqtt
+from tidegate_admin.machine.doctor.other_container import other_container
 from tidegate_admin.machine.doctor.ports import judge_port, measure_port
 from tidegate_admin.machine.doctor.running import judge_card, judge_running, measure_running
 from tidegate_admin.machine.doctor.service import Service, running_service
@@ -51,6 +52,7 @@ from tidegate_admin.machine.doctor.tls import judge_exposure, judge_identity
 from tidegate_admin.service_names import ServiceName
 from tidegate_runtime.address import Address, AddressError, MqttUrl
 from tidegate_runtime.causes import VOLATILE_STORAGE
+from tidegate_runtime.container import is_container
 from tidegate_runtime.enrolment import ask
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.proxy import ProxyUrl
@@ -197,14 +199,17 @@ def checks(plan: Plan, *, asks_running: bool = True) -> Iterator[Check]:
     yield from _data_dir_checks(plan)
     if plan.component is not None and plan.config is not None:
         yield Check(doing="reading the settings file", run=partial(judge_config_mode, plan.component, plan.config))
-        yield Check(doing="reading the unit", run=partial(judge_service, plan.component, plan.config, plan.settings))
+        if not is_container():
+            yield Check(
+                doing="reading the unit", run=partial(judge_service, plan.component, plan.config, plan.settings)
+            )
     if plan.tls is not None:
         yield Check(doing="reading the certificate", run=partial(_certificate, plan, plan.tls))
     if plan.password_file is not None or plan.acl_file is not None:
         yield Check(doing="reading device accounts", run=lambda: [judge_accounts(plan.password_file, plan.acl_file)])
     if plan.component == "edge" and plan.data_dir is not None:
         yield Check(doing="reading central accounts", run=partial(_central_accounts, plan))
-    for setting, address in plan.listens.items():
+    for setting, address in () if other_container(plan.component, plan.config) else plan.listens.items():
         yield Check(doing=f"trying port {address}", run=partial(_port, plan, setting, address))
     yield Check(doing="connecting", run=partial(_connections, plan, asks_running=asks_running))
 
@@ -220,6 +225,8 @@ def _from_outside(plan: Plan, service: Service) -> list[Finding]:
 
 
 def _kernel(plan: Plan) -> list[Finding]:
+    if container := other_container(plan.component, plan.config):
+        return [judge_clock(measure_clock()), container.judge_limits()]
     service = running_service(plan.component, plan.config)
     limits = measure_limits() if service is None else service.limits()
     return [
@@ -325,7 +332,8 @@ def _connections(plan: Plan, *, asks_running: bool) -> list[Finding]:
     if answers and plan.component is None:
         found += check_against_folder(Path("pki")) or check_own_gateway(plan.core)
     if asks_running and plan.tls is not None and "join_listen" in plan.listens:
-        found += check_at_bridge(plan.listens["join_listen"], plan.tls)
+        listen, container = plan.listens["join_listen"], other_container(plan.component, plan.config)
+        found += check_at_bridge(container.address_of(listen) if container else listen, plan.tls)
     return found + _running(plan, uplink_answers=answers) if asks_running else found
 
 
@@ -360,6 +368,8 @@ def _join(address: str, identity: TlsIdentity, proxy: ProxyUrl | None) -> Findin
 
 def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
     listen = plan.listens.get("metrics_listen")
+    if container := other_container(plan.component, plan.config):
+        return list(container.judge(listen, uplink_answers=uplink_answers))
     running, found = None, []
     if listen is not None and measure_port("metrics_listen", listen).error == errno.EADDRINUSE:
         running = measure_running(listen)
