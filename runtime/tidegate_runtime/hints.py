@@ -93,6 +93,8 @@ def _place(found: re.Match[str]) -> str:
 def _own_command(found: re.Match[str]) -> str:
     if not _engine():
         return found[1]
+    if _engine() == "compose" and found[1].endswith(" /mnt/backup --drill"):
+        return "docker compose run --rm drill"
     return re.sub(r"^(tidegate server \w+) (?:FOLDER|/mnt/backup)(?: --daily)?(?!\S)", r"\1 /backups", found[1])
 
 

@@ -7,9 +7,12 @@ import os
 import shutil
 import socket
 import struct
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
+from tidegate_admin.machine.doctor.ports import measure_port
+from tidegate_runtime.address import Address
 from tidegate_runtime.container import VARIABLE, is_container
 from tidegate_wire.errors import ConfigError
 
@@ -58,6 +61,17 @@ def check_container(backup: Path) -> None:
             "--add-host bridge:127.0.0.1 -v FOLDER:/backups:ro IMAGE server restore /backups --drill`"
         )
     raise ConfigError(f"a drill needs an isolated container of its own, but this one {problem}", hint=hint)
+
+
+def check_hosts(hosts: Iterable[str]) -> None:
+    """Raise `ConfigError` unless each name leads to this container, whose /etc/hosts the drill can't change."""
+    for host in hosts:
+        if measure_port("host", Address(host, 0)).error:
+            raise ConfigError(
+                f"the backup's services connect to {host}, which does not lead to this container",
+                hint=f"start the container with `--add-host {host}:127.0.0.1` (extra_hosts in Compose); "
+                "an IP address needs a drill on a machine with the packages",
+            )
 
 
 def _network_interfaces() -> list[str]:

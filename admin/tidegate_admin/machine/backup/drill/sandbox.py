@@ -13,10 +13,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, get_args
 
-from tidegate_admin.machine.backup.drill.isolation import check_container
+from tidegate_admin.machine.backup.drill.isolation import check_container, check_hosts
 from tidegate_admin.machine.backup.folder import Entry, ServerBackup
 from tidegate_admin.machine.backup.later import Combined
 from tidegate_admin.machine.server.layout import ServerLayout
+from tidegate_admin.machine.server.record import INNER_HOSTS
+from tidegate_runtime.address import Address
 from tidegate_runtime.container import is_container
 from tidegate_runtime.files import decode_text
 from tidegate_runtime.toml_text import with_values
@@ -52,7 +54,7 @@ class Sandbox:
             Path("/proc/sys/net/ipv6/ip_nonlocal_bind").write_text("1", encoding="ascii")
         for path in {self._backup.path, *self._backup.path.parent.glob("*Z/")}:
             run("mount", "--no-mtab", "--bind", "--read-only", path, path)
-        names = f"localhost {socket.gethostname()} {self._backup.manifest.host}"
+        names = f"localhost {socket.gethostname()} {self._backup.manifest.host} {' '.join(INNER_HOSTS)}"
         (self.work / "hosts").write_text(f"127.0.0.1 {names}\n", encoding="utf-8")
         run("mount", "--no-mtab", "--bind", self.work / "hosts", "/etc/hosts")
         for sockets in filter(Path.is_dir, map(Path, ("/run/postgresql", "/run/nscd"))):
@@ -76,6 +78,8 @@ class Sandbox:
             values = tomllib.loads(text := decode_text(entry.content, source=entry.name))
         except (ValueError, ConfigError):  # it is no service's file, or the restore is going to report it
             return entry
+        if is_container() and file.stem == "core":
+            check_hosts(Address.parse(values[name]).host for name in ("advertise", "join") if values.get(name))
         with (self.work / "hosts").open("a", encoding="utf-8") as hosts:
             hosts.writelines(f"127.0.0.1 {name}\n" for name in re.findall(r"([\w.-]+):\d+", text))
         paths = [
