@@ -147,10 +147,12 @@ build/packaging/installed: .ci/constraints.txt
 	$(@D)/bin/pip install --quiet --disable-pip-version-check --only-binary :all: --constraint $< uv
 	touch $@
 
-# Debian packages in dist/. With SIGNING_KEY, a key in your GnuPG keyring, also a signed apt repository in dist/apt/.
+# Debian packages in dist/, and a signed apt repository in dist/apt/. With APT_URL, the address at which you serve it,
+# the files also add it to a machine. SIGNING_KEY names a key in your GnuPG keyring, instead of a generated one.
 # ONLY chooses packages, such as ONLY='edge:12:arm64 server:12:amd64'. See docs/install/software.md.
 packages: build/packaging/installed
-	build/packaging/bin/python packaging/debian/build.py $(if $(SIGNING_KEY),--signing-key '$(SIGNING_KEY)') $(ONLY)
+	build/packaging/bin/python packaging/debian/build.py $(if $(SIGNING_KEY),--signing-key '$(SIGNING_KEY)') \
+		$(if $(APT_URL),--apt-url '$(APT_URL)') $(ONLY)
 
 # The container images, each with the tags `latest` and this commit's version. ONLY chooses images, such as ONLY=edge.
 # OPTIONS go to the build, such as OPTIONS=--platform=linux/arm64. Podman keeps a health check only in Docker's format.

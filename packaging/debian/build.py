@@ -1,4 +1,4 @@
-"""Builds Tidegate's Debian packages and, with a signing key, an apt repository. `make packages` runs it.
+"""Builds Tidegate's Debian packages and a signed apt repository. `make packages` runs it.
 
 A package is a virtual environment of the system's Python in /usr/lib/tidegate. All dependencies are wheels, so any
 machine can build for every release and architecture.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import itertools
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -20,7 +21,8 @@ from typing import Final
 
 from deb import CHECKOUT, DEBIAN, EXTRAS, MACHINES, BuildError, Target, add_script, pack, script_text, uv, write
 from dependencies import Dependencies, build_dependencies, licence_of
-from repository import export_key, publish
+from repository import build_repository_package, publish
+from signing import signing_key
 
 _HOME: Final = "usr/lib/tidegate"
 _PROGRAM: Final = f"""#!/{_HOME}/bin/python
@@ -93,26 +95,54 @@ def build_package(target: Target, wheel: Path, dependencies: Dependencies, outpu
     return file
 
 
-def build(targets: list[Target], dist: Path, signing_key: str | None, *, is_fast: bool) -> None:
-    """Build each target into a folder of its own, which then holds exactly the two files to install."""
-    if signing_key:
-        export_key(signing_key)  # a wrong key fails before the long part
+def build(targets: list[Target], dist: Path, chosen_key: str | None, url: str | None, *, is_fast: bool) -> None:
+    """Build the packages and the repository. Unless a key or a URL asks for it, the repository is optional."""
+    repository, is_required = dist / "apt", bool(chosen_key or url)
+    if is_required:
+        with signing_key(chosen_key, repository):  # a wrong key fails before the long part
+            pass
+    by_suite = build_files(targets, dist, is_fast=is_fast)
+    try:
+        with signing_key(chosen_key, repository) as key:
+            publish(repository, by_suite, key)
+            if url:
+                for target in targets:
+                    print(os.path.relpath(build_repository_package(target, url, key, dist / target.folder)))
+    except (BuildError, OSError) as error:
+        if is_required:
+            raise
+        print(f"warning: the packages are built, but they are not in an apt repository: {error}", file=sys.stderr)
+    else:
+        print(_instructions(os.path.relpath(dist), url))
+
+
+def _instructions(dist: str, url: str | None) -> str:
+    steps = [
+        f"Copy it to the web server at {url}, pool/ before dists/." if url else "Copy it to any static web server.",
+        *([] if url else ["Build again with its address: make packages APT_URL=http://apt.example.com"]),
+        f"Copy tidegate-edge*.deb to a site, from the folder {dist}/debian-* for its system.",
+        "Run this there: sudo apt install ./tidegate-edge*.deb",
+    ]
+    title = f"\n{dist}/apt is a signed apt repository. To install sites that `tidegate site upgrade` can upgrade:"
+    return "\n".join([title, *(f"  {number}. {step}" for number, step in enumerate(steps, 1))])
+
+
+def build_files(targets: list[Target], dist: Path, *, is_fast: bool) -> dict[str, list[Path]]:
+    """Build each target into a folder, which then holds only the files to install. Return the files of each suite."""
     by_suite = defaultdict(list)
     with tempfile.TemporaryDirectory() as directory:
         uv("build", "--wheel", f"--build-constraints={CHECKOUT}/.ci/constraints.txt", f"--out-dir={directory}")
         (wheel,) = Path(directory).glob("*.whl")
         for target in targets:
             dependencies = build_dependencies(target, wheel, is_fast=is_fast)
-            output = dist / f"debian-{target.debian}-{target.architecture}"
+            output = dist / target.folder
             for earlier in output.glob(f"{target.package}*.deb"):
                 earlier.unlink()
             package = build_package(target, wheel, dependencies, output, is_fast=is_fast)
             for file in (package, Path(shutil.copy(dependencies.file, output))):
                 print(f"{os.path.relpath(file)} ({file.stat().st_size / 1e6:.1f} MB)", flush=True)
                 by_suite[target.codename].append(file)
-    if signing_key:
-        publish(dist / "apt", by_suite, signing_key)
-        print(f"{os.path.relpath(dist / 'apt')} is a signed apt repository")
+    return by_suite
 
 
 def main() -> None:
@@ -121,15 +151,18 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("targets", nargs="*", help=f"the packages to build, by default all: {' '.join(known)}")
     parser.add_argument("--dist", type=Path, default=CHECKOUT / "dist", help="the folder to write to")
-    parser.add_argument("--signing-key", help="a GnuPG key; with it, DIST/apt becomes a signed apt repository")
+    parser.add_argument("--signing-key", help="a GnuPG key that signs DIST/apt, instead of a generated one")
+    parser.add_argument("--apt-url", help="the address at which your machines will reach DIST/apt")
     parser.add_argument("--fast", action="store_true", help="compress quickly, for tests")
     options = parser.parse_args()
     if unknown := set(options.targets) - known.keys():
         parser.error(f"there is no package {', '.join(sorted(unknown))}; choose from {' '.join(known)}")
+    if options.apt_url and not re.fullmatch(r"https?://[\w.:\[\]-]+(/[\w.~%+/-]*)?", options.apt_url, re.ASCII):
+        parser.error("APT_URL must be http://HOST[:PORT][/PATH] or https://..., without a password")
     os.umask(0o022)
     targets = [known[name] for name in options.targets or known]
     try:
-        build(targets, options.dist.resolve(), options.signing_key, is_fast=options.fast)
+        build(targets, options.dist.resolve(), options.signing_key, options.apt_url, is_fast=options.fast)
     except (BuildError, OSError) as error:
         sys.exit(f"error: {error}")
 

@@ -39,6 +39,11 @@ class Target:
         return f"tidegate-{self.role}"
 
     @property
+    def folder(self) -> str:
+        """The name of the folder with the files for this release and architecture."""
+        return f"debian-{self.debian}-{self.architecture}"
+
+    @property
     def codename(self) -> str:
         """The release's code name, which is its suite in the apt repository."""
         return DEBIAN[self.debian][0]

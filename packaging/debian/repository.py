@@ -5,10 +5,15 @@ from __future__ import annotations
 import filecmp
 import gzip
 import shutil
+import tempfile
+import time
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Final
 
-from deb import MACHINES, BuildError, run, write
+from deb import EXTRAS, MACHINES, BuildError, Target, pack, run, write
+
+KEY_NAME: Final = "tidegate.asc"
 
 
 def export_key(key: str) -> str:
@@ -28,7 +33,36 @@ def publish(repository: Path, files: Mapping[str, list[Path]], key: str) -> None
         for package in packages:
             _add(package, pool / package.name)
         _index(repository, suite, key)
-    write(repository / "tidegate.asc", export_key(key))
+    write(repository / KEY_NAME, export_key(key))
+
+
+def build_repository_package(target: Target, url: str, key: str, output: Path) -> Path:
+    """Build the package that gives a machine the repository's address and key, and return its file.
+
+    It is not published, so neither changes with an upgrade or a rollback. Both are conffiles, so that dpkg respects an
+    operator who edits or renames them.
+    """
+    keyring, name = f"/etc/apt/keyrings/{KEY_NAME}", f"{target.package}-repository"
+    files = {
+        keyring: export_key(key),
+        "/etc/apt/sources.list.d/tidegate.list": f"deb [signed-by={keyring}] {url} {target.codename} main\n",
+    }
+    version = time.strftime("%Y%m%d.%H%M%S", time.gmtime())  # the address may change without a commit
+    others = ", ".join(f"tidegate-{role}-repository" for role in EXTRAS if role != target.role)
+    fields = {
+        "Package": name,
+        "Version": target.revised(version),
+        "Architecture": target.architecture,
+        "Conflicts": others,
+        "Replaces": others,
+        "Description": "address and key of your apt repository for Tidegate",
+    }
+    with tempfile.TemporaryDirectory() as directory:
+        tree, file = Path(directory, "tree"), output / target.file_name(name, version)
+        for path, text in {**files, "/DEBIAN/conffiles": "".join(f"{path}\n" for path in files)}.items():
+            write(tree / path.lstrip("/"), text)
+        pack(tree, fields, file, is_fast=False)
+    return file
 
 
 def _add(package: Path, published: Path) -> None:

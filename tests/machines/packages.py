@@ -71,16 +71,17 @@ class Packages:
         architecture: str = "",
         releases: tuple[int, ...] = (DEBIAN,),
         tree: Path = CHECKOUT,
+        url: str = "",
     ) -> None:
         """Build `edge` or `server`, and add them to the repository. `version` replaces that of the commit."""
         targets = [f"{role}:{one}:{architecture or self.architecture}" for role in roles for one in releases]
         environment = ("env", f"GNUPGHOME={self.keyring}", f"TIDEGATE_BUILD_VERSION={version}")
-        options = ("--fast", f"--dist={self.dist}", f"--signing-key={KEY}")
+        options = ("--fast", f"--dist={self.dist}", f"--signing-key={KEY}", *([f"--apt-url={url}"] if url else []))
         run(*environment, sys.executable, tree / "packaging/debian/build.py", *options, *targets)
 
     def publish_edge(self, version: str, fault: Fault | None = None, *, new_libraries: bool = False) -> None:
         """Add another version of `tidegate-edge` to the repository, by repacking the one that was built last."""
-        (built,) = (file for file in self.files("edge") if "-deps-" not in file.name)
+        (built,) = (file for file in self.files("edge") if file.name.startswith("tidegate-edge_"))
         with tempfile.TemporaryDirectory() as directory:
             tree = Path(directory, "tree")
             run("dpkg-deb", "--raw-extract", built, tree)
@@ -92,7 +93,7 @@ class Packages:
                 module = about.parent / fault[0]
                 module.write_text(module.read_text() + fault[1])
             if new_libraries:
-                (libraries,) = (file for file in self.files("edge") if file != built)
+                (libraries,) = (file for file in self.files("edge") if "-deps-" in file.name)
                 old, other = libraries.name.partition("_")[0], Path(directory, "libraries")
                 new = f"tidegate-edge-deps-{version.replace('.', 'x')}"
                 run("dpkg-deb", "--raw-extract", libraries, other)
