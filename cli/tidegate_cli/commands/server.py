@@ -185,7 +185,9 @@ def _next_steps(server: Server) -> str:
     if server.uses_kafka:
         lines.append("  Check Kafka:    sudo tidegate doctor")
     lines += [
-        "  Add a site:     sudo tidegate site add plant-1",
+        "  Store in SQL:   sudo tidegate sink postgres install --create-database",
+        "  Get alarms:     sudo tidegate alarms install --notify URL",
+        "  Add a site:     sudo tidegate site add plant-1 --device pump",
         "  Add a reader:   sudo tidegate reader add dashboards --stream events",
         "  Back it up:     sudo tidegate server backup /mnt/backup --daily",
     ]
