@@ -31,11 +31,11 @@ from tidegate_runtime.files import replace_file
 from tidegate_runtime.tls.certificates import pem_blocks
 from tidegate_runtime.tls.identity import read_certificate
 
-SET_UP = ("1. Install the server", "2. Add a site", "3. Give a device a password", "4. Give a consumer a login")
+SET_UP = ("1. Install the server", "2. Add a site", "4. Give a consumer a login")
 FIRST_PAGE = manual("install/gateway", *SET_UP)
 SECOND_PAGE = manual("operate/servers", "Add core nodes", "Add a second bridge")
 HEALTH = manual("operate/servers", "Check the cluster's health")
-FIRST_PAGE_COMMANDS_MAX = 6
+FIRST_PAGE_COMMANDS_MAX = 5
 SERVERS = {
     "server": "10.0.0.1",
     "core-2": "10.0.0.2",
@@ -96,6 +96,7 @@ class Operator:
     def __init__(self, fleet):
         self.fleet, self.rounds, self.has_traffic = fleet, 0, False
         self.took_s, self.troubles_seen, self.pump = [], set(), None
+        self._password = ""
         self._copied = {}
         """What was printed, by how the page shortens it."""
 
@@ -124,10 +125,13 @@ class Operator:
         printed = self.fleet.must(command, step.machine)
         assert is_quoted(step.quoted, printed), f"{command}\n{printed}"
         if re.match(r"sudo tidegate (site|server) (add|replace)", command):
-            short = step.quoted[-1]
+            short = [line for line in step.quoted if not line.startswith("#")][-1]
             self._copied[short] = next(one for one in printed.splitlines() if is_quoted([short], one))
-        if command == "sudo tidegate device add plant-1/pump":
-            self.pump = Pump(self.fleet, re.search(r"(?m)^\S{12,}$", printed)[0])
+        if found := re.search(r"# password of pump: (\S+)", printed):
+            self._password = found[1]
+        if self._password and self.pump is None and "plant-1 has joined" in printed:
+            self.look("sudo tidegate device sync plant-1 --check", lambda shown: "plant-1: in sync" in shown, "server")
+            self.pump = Pump(self.fleet, self._password)
 
     def look(self, command, is_so, machine=""):
         deadline_s = time.monotonic() + PATIENCE_S

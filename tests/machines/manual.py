@@ -11,6 +11,7 @@ from tests.machines.roots import CHECKOUT
 from tests.support.machines import Step, is_quoted, steps_of
 from tests.support.markdown import blocks_of
 
+README: Final = "../README"
 _TOKEN: Final = re.compile(r"\beyJ[\w=-]+\.\.\.")
 """How the manual abbreviates a token that an earlier command printed."""
 
@@ -24,7 +25,7 @@ def commands_of(page: str, heading: str, tree: Path = CHECKOUT) -> list[Step]:
     for block in blocks_of(section):
         if block.language == "console":
             steps += steps_of(block.text)
-        elif block.language == "sh":
+        elif block.language == "sh" and page != README:  # there, it is the alternative with pip
             steps += [Step("", line, ()) for line in block.text.replace("\\\n", "").splitlines()]
     assert steps, f"{page} has no commands below {heading!r}"
     return steps

@@ -1,7 +1,6 @@
 """Runs the sinks' pages as printed, without sudo and with the test's addresses."""
 
 import os
-import shlex
 import subprocess
 import sys
 import time
@@ -57,11 +56,12 @@ def test_the_postgres_page(server, postgres):
     server.etc.mkdir(parents=True, exist_ok=True)
     (server.etc / "postgres.password").write_text(PASSWORD)
     text = page("data/postgres", {"@127.0.0.1/": f"@127.0.0.1:{postgres.port}/", "/etc/tidegate": str(server.etc)})
-    install, psql, remap, retention, schema = programs_of(text, "sh")
+    text = text.replace("-iu postgres psql sensors", f"psql {postgres.dsn('sensors')}")
+    _, install, psql, remap, retention, schema = programs_of(text, "sh")  # tests/machines runs --create-database
     dsn, (report, gaps, problems) = postgres.dsn("sensors"), programs_of(text, "sql")
     shell(server, f"{install.strip()} --set metrics_listen=127.0.0.1:0")
     wait_until(lambda: row_count(dsn, "readings_fields"), DEADLINE_S, "the reading is in the database")
-    printed = [shell(server, f"PGPASSWORD={shlex.quote(PASSWORD)} {psql}"), shell(server, remap)]
+    printed = [shell(server, psql), shell(server, remap)]
     for output, shown in zip(printed, programs_of(text, "text"), strict=True):
         assert " ".join(shown.split()) in " ".join(output.split())
     shell(server, retention)

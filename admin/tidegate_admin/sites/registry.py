@@ -93,10 +93,21 @@ class SiteRegistry:
         BridgeAddresses(bridges, uplink.strip(), shared, readers_port).write(self._directory)
         return site_authority(self._directory)
 
-    def token(self, name: str, *, hosts: Sequence[str], hours: float, labels: Mapping[str, str] | None = None) -> str:
-        """Create a token with which one machine can join as `name`, and set its labels. No bridge is contacted."""
+    def token(
+        self,
+        name: str,
+        *,
+        hosts: Sequence[str],
+        hours: float,
+        labels: Mapping[str, str] | None = None,
+        requires_login: bool = False,
+    ) -> str:
+        """Create a token with which one machine can join as `name`, and set its labels. No bridge is contacted.
+
+        With `requires_login`, its edge admits no anonymous device, even if the site has no account yet.
+        """
         self._check_site(self._taken_names(), name, hosts)
-        return self._add({name: ListedSite(hosts, labels or {})}, [name], hours)[name]
+        return self._add({name: ListedSite(hosts, labels or {})}, [name], hours, requires_login=requires_login)[name]
 
     def add_listed(
         self,
@@ -144,10 +155,17 @@ class SiteRegistry:
         is_site = role == "edge" or folder.has_site(name)
         return "the gateway's own certificates or logins" if GATEWAY_NAME.fullmatch(name) and not is_site else ""
 
-    def _add(self, sites: Mapping[str, ListedSite], new: Sequence[str], hours: float) -> dict[str, str]:
+    def _add(
+        self, sites: Mapping[str, ListedSite], new: Sequence[str], hours: float, *, requires_login: bool = False
+    ) -> dict[str, str]:
         listed = StoredSiteList(self._folder.site_list)
         existing = {*self._taken_names().values(), *listed.joined.keys() - listed.removed}.intersection(new)
-        tokens = {name: self._join_token(name, sites[name].hosts, hours, revokes=name in existing) for name in new}
+        tokens = {
+            name: self._join_token(
+                name, sites[name].hosts, hours, revokes=name in existing, requires_login=requires_login
+            )
+            for name in new
+        }
         if existing:
             self.notices.append(Notice("note", f"{some_names(existing)} had a token or certificate before; {_AGAIN}"))
         with self._inventory.locked():
@@ -157,7 +175,14 @@ class SiteRegistry:
         return tokens
 
     def _join_token(
-        self, name: str, hosts: Sequence[str], hours: float, *, revokes: bool = False, inherits: bool = False
+        self,
+        name: str,
+        hosts: Sequence[str],
+        hours: float,
+        *,
+        revokes: bool = False,
+        inherits: bool = False,
+        requires_login: bool = False,
     ) -> str:
         starts_s, nonce = starts_now_s(), secrets.token_hex(8)
         if inherits:
@@ -170,7 +195,7 @@ class SiteRegistry:
             starts_s=starts_s,
             expires_s=int(time.time() + hours * 3_600),
             hosts=[str(host_name(host).value) for host in hosts],
-            nonce=nonce + REQUIRES_LOGIN if self._inventory.requires_login(name) else nonce,
+            nonce=nonce + REQUIRES_LOGIN if requires_login or self._inventory.requires_login(name) else nonce,
         )
         if len(signed := self._signer.state(self.addressed(token))) > _TOKEN_CHARS_MAX:
             raise ConfigError(f"{len(hosts)} hosts don't fit in a token", hint="give fewer --host options")

@@ -23,7 +23,7 @@ from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.rollouts import Channel, Wait, cluster_of, finished, sum_up
 from tidegate_cli.commands.selection import SelectLabels
 from tidegate_cli.commands.terminal import printable
-from tidegate_cli.commands.tls_options import Core, with_ca_dir, with_login
+from tidegate_cli.commands.tls_options import Core, find_cluster, with_ca_dir, with_login
 from tidegate_runtime.csv_tables import csv_text
 from tidegate_wire.errors import ConfigError, RefusedError, UnreachableError
 from tidegate_wire.uplink.device_accounts import Account
@@ -204,6 +204,41 @@ class _Job:
             )
         if Status.NO_ANSWER in states and self.wait_s:
             raise UnreachableError("not every site has answered yet", hint=f"check later with {check}")
+
+
+def add_with_site(
+    site: str, names: list[str], add_site: Callable[[], str], *, directory: Path, core: str | None, login: LoginOptions
+) -> None:
+    """Implement `site add --device`. `add_site` returns the join command, and is called once the names are checked."""
+    from tidegate_edge.devices.central_access import CentralUser
+
+    for name in names:
+        CentralUser.of(name, Account())
+    core, login = find_cluster(core, login)
+    if core is None:
+        raise ConfigError("--device needs the gateway, but no context is current", hint="give --core or --context")
+    job = _Job(directory, core, login, "", 0)
+    rollout, command = job.rollout(), add_site()
+
+    def edit(editor: AccountEditor) -> None:
+        existing = Inventory(directory).accounts(site)
+        for name in dict.fromkeys(names):
+            if name in existing:
+                say(f"note: the account {site}/{name} exists; `tidegate device passwd` gives it a new password")
+            else:
+                editor.add(_target(f"{site}/{name}", None, everywhere=False), Account())
+
+    def show(changes: Changes) -> None:
+        typer.echo(command)
+        for device, password in changes.passwords.items():  # as comments, the lines are harmless in a token file
+            typer.echo(printable(f"# password of {device.name}: {password}"))
+        show_notices(changes.notices)
+
+    async def change() -> list[AccountsResult]:
+        """It is no news that a site which has yet to join gets its accounts later."""
+        return [one for one in await rollout.change(edit, show) if one.state is not Status.QUEUED]
+
+    job.report(change(), say)
 
 
 @with_login

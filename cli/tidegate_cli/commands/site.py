@@ -16,7 +16,15 @@ from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.extras import extra_required
 from tidegate_admin.notices import Notice
 from tidegate_admin.sites.labels import format_labels, parse_labels
-from tidegate_cli.commands import resends, site_desired, site_diagnostics, site_labels, site_tokens, site_upgrade
+from tidegate_cli.commands import (
+    device,
+    resends,
+    site_desired,
+    site_diagnostics,
+    site_labels,
+    site_tokens,
+    site_upgrade,
+)
 from tidegate_cli.commands.csv_options import Encoding
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
@@ -53,12 +61,16 @@ once for each bridge. New sites join at the bridge that was named last; the othe
 ADD_HELP = """\b
 Examples:
   tidegate site add plant-7
+  tidegate site add plant-7 --device pump --device boiler
   tidegate site add plant-7 --host 10.0.1.7 --hours 72 --label region=north
   tidegate site add --from sites.csv --hours 720 > tokens.csv
   tidegate site add plant-7/boiler
 
 Print a one-time command with which a machine joins as this site. For SITE/DEVICE, the printed command has that device's
 certificate request signed. Keep the command secret: anyone who has it can use it.
+
+--device creates an account as `tidegate device add` does, and prints its password in a comment after the command. The
+command then opens port 1883 to the site's network, for devices that log in. An account that exists keeps its password.
 
 If the site exists, its earlier certificates and tokens are revoked once an edge with the new token has been the site's
 only edge online for a minute.
@@ -123,6 +135,8 @@ Examples:
 Issue a certificate and a key for each device in a CSV file with the columns `site` and `device`. Devices that already
 have a certificate are skipped. A device's certificate gives access to its own site's edge only.
 """
+
+_OPEN = "--set listen=0.0.0.0:1883"
 
 Name = Annotated[str, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)]
 Force = Annotated[bool, typer.Option("--force", help="Accept a name that the CA's folder does not know.")]
@@ -194,6 +208,7 @@ def _init(
         say(f"copy {registry.open(join=join, uplink=uplink)} to every bridge, as its site_authority, and nowhere else")
 
 
+@with_login
 @with_ca_dir
 def _add(  # one parameter per option
     name: Annotated[
@@ -211,9 +226,16 @@ def _add(  # one parameter per option
         typer.Option(help="A DNS name or IP address that devices connect to with TLS; may be repeated."),
     ] = None,
     hours: Annotated[float, typer.Option(min=0, max=24 * 365, help="How many hours the token is valid for.")] = 24,
+    devices: Annotated[
+        list[str] | None, typer.Option("--device", metavar="NAME", help="Give this device a password; may be repeated.")
+    ] = None,
+    core: Annotated[str | None, typer.Option(metavar="HOST:PORT", help="The core, for --device.")] = None,
     directory: Path,
+    login: LoginOptions,
 ) -> None:
     given = parse_labels(labels or ())
+    if devices and (name is None or "/" in name):
+        raise ConfigError("--device needs the name of one site", hint="for many, use `tidegate device add --from FILE`")
     with _registry(directory) as registry:
         if file is not None and name is None:
             _print_tokens(
@@ -223,6 +245,13 @@ def _add(  # one parameter per option
             raise ConfigError(
                 "give either the site's name or --from FILE", hint="for example `tidegate site add plant-7`"
             )
+        elif devices:
+            token = partial(registry.token, name, hosts=host or (), hours=hours, labels=given, requires_login=True)
+            with extra_required("site add --device", "server"):
+                device.add_with_site(
+                    name, devices, lambda: f"{join_line(token())} {_OPEN}", directory=directory, core=core, login=login
+                )
+            explain_join_line()
         elif "/" not in name:
             typer.echo(join_line(registry.token(name, hosts=host or (), hours=hours, labels=given)))
             explain_join_line()

@@ -1,0 +1,41 @@
+"""`site add --device` on a real gateway, with its whole output as the site's token file."""
+
+import re
+from contextlib import suppress
+
+import pytest
+from paho.mqtt import MQTTException, publish
+
+from tests.support.processes import wait_until
+from tests.support.server import PATIENCE_S, Machine
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+def admits(plant, auth):
+    with suppress(MQTTException):
+        publish.single("sensors/any", "1", 1, hostname="127.0.0.1", port=plant.ports["devices"], auth=auth)
+        return True
+    return False
+
+
+def test_the_printed_passwords_are_the_only_way_in(tmp_path):
+    with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant") as plant:
+        server.must(*server.server_install())
+        for words in (("plant-1", "--device=a+b"), ("plant-1", "--device="), ("plant-1/pump", "--device=pump")):
+            assert server.run("site", "add", *words).returncode == 2
+        assert "plant-1" not in server.must("site", "list").stdout
+
+        first = server.must("site", "add", "plant-1", "--device=pump", "--device=pump")
+        assert first.stderr == ""
+        assert re.match(r"sudo tidegate edge join \S+ --set listen=0.0.0.0:1883\n", first.stdout)
+        assert server.must("site", "add", "plant-1", "--device=pump").stdout.count("\n") == 1
+        last = server.must("site", "add", "plant-1", "--device=pump", "--device=boiler")
+        logins = re.findall(r"# password of (\w+): (\w+)", first.stdout + last.stdout)
+        assert [name for name, _ in logins] == ["pump", "boiler"]
+
+        (plant.home / "token").write_text(last.stdout)
+        plant.must(*plant.edge_join("--token-file=token"))
+        assert not admits(plant, None)
+        auths = [{"username": name, "password": password} for name, password in logins]
+        wait_until(lambda: all(admits(plant, one) for one in auths), PATIENCE_S, "the devices log in")
