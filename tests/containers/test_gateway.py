@@ -1,0 +1,178 @@
+"""Follows docs/install/containers.md in real containers, while a device keeps publishing."""
+
+import json
+import re
+import shutil
+import threading
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from itertools import count
+
+import pytest
+
+from tests.containers.engine import ADDRESS, DEADLINE_S
+from tests.containers.images import ROOT
+from tests.support.markdown import manual, programs_of
+from tests.support.peers import require_peer
+from tests.support.processes import wait_until
+
+pytestmark = pytest.mark.timeout(1800)
+
+PAGE = "install/containers"
+OUTER_PORTS = {"TIDEGATE_SITE_PORT": "443", "TIDEGATE_READER_PORT": "19097", "TIDEGATE_OPERATOR_PORT": "19092"}
+
+
+def commands(heading):
+    text = "".join(programs_of(manual(PAGE, heading), "console")).replace("\\\n", "")
+    return re.findall(r"(?m)^[\w-]+\$ (.*)", text)
+
+
+class Recipient(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.server.titles.append(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["title"])
+        self.send_response(200)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+class User:
+    """Types the manual's commands, with this test's values in the place of its examples."""
+
+    def __init__(self, engine, folder, stack):
+        self.engine, self.folder = engine, shutil.copytree(ROOT / "deploy/compose", folder / "compose")
+        with engine.inside():
+            self.recipient = stack.enter_context(HTTPServer((ADDRESS, 0), Recipient))
+        self.recipient.titles = []
+        threading.Thread(target=self.recipient.serve_forever).start()
+        stack.callback(self.recipient.shutdown)
+        self.values = {
+            "ntfys://ntfy.example.com/plant": f"json://{ADDRESS}:{self.recipient.server_port}",
+            "/mnt/backup": str(folder / "backup"),
+            "sudo ": "",
+        }
+        self.acknowledged = []
+
+    def type(self, *lines, check=True):
+        script = "\n".join(lines)
+        for example, value in self.values.items():
+            script = script.replace(example, value)
+        done = self.engine.shell(script, cwd=self.folder, env=OUTER_PORTS, check=check, input="")
+        return done.stdout + done.stderr
+
+    def admin(self, command, **options):
+        return self.type(f"docker compose exec admin {command}", **options)
+
+    def publish(self, topic, celsius, login=True):
+        words = ["-h", ADDRESS, "-q", "1", "-t", topic, "-m", json.dumps({"celsius": celsius})]
+        words += ["-u", "pump", "-P", self.values["PASSWORD"]] if login else []
+        return self.engine.run("timeout", "5", require_peer("mosquitto_pub"), *words, check=False).returncode == 0
+
+    @contextmanager
+    def publishing(self):
+        def publish():
+            for number in count():
+                self.acknowledged += [number] if self.publish("counter", number) else []
+                if stop.wait(0.5):
+                    return
+
+        stop, thread = threading.Event(), threading.Thread(target=publish)
+        thread.start()
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join()
+
+    def check_readings(self):
+        """Every reading so far, and one that is published from now on, is in SQL once."""
+        before = len(self.acknowledged)
+        wait_until(lambda: len(self.acknowledged) > before, DEADLINE_S, "the edge acknowledges a reading")
+        wanted = set(self.acknowledged)
+        wait_until(lambda: wanted <= self._rows().keys(), DEADLINE_S, "SQL has every acknowledged reading")
+        assert set(self._rows().values()) == {1}
+
+    def _rows(self):
+        query = "SELECT json->>'celsius' FROM readings, pg_sleep(1) WHERE topic = 'counter'"
+        return Counter(map(int, self.sql(query).split()))
+
+    def sql(self, query):
+        return self.engine.docker("exec", "tidegate-postgres-1", "psql", "sensors", "-tAc", query)
+
+    def check_alarm(self, topic):
+        assert self.publish(topic, -3)
+        wanted = f"ALARM: freezer too warm at plant-1, {topic}"
+        wait_until(lambda: any(wanted in one for one in self.recipient.titles), DEADLINE_S, wanted)
+
+
+@pytest.fixture
+def user(engine, tmp_path):
+    with ExitStack() as stack:
+        yield (one := User(engine, tmp_path, stack))
+        print(one.type("docker compose logs --tail 40 || true", "docker logs --tail 20 edge", check=False))  # noqa: T201
+
+
+def start(user):
+    *on_server, at_site = commands("Start the gateway")
+    assert len(on_server + commands("Add alarm rules")) <= 5
+    said = user.type(*on_server)
+    user.values["eyJraW5k..."] = re.search(r"(?m)^tidegate edge join (\S+)", said)[1]
+    user.values["PASSWORD"] = re.search(r"password of pump: (\S+)", said)[1]
+    user.type(at_site)
+    (user.folder / "alarms.toml").write_text(*programs_of(manual(PAGE), "toml"))
+    user.type(*commands("Add alarm rules"))
+    user.engine.wait_until_healthy("edge")
+    assert not user.publish("counter", -1, login=False)
+    wait_until(lambda: user.publish("hello", 0), DEADLINE_S, "the site has its account")
+    publish, query = commands("See a reading in SQL")
+    user.type(publish)
+    wait_until(lambda: "plant-1 | freezers/1 | -18.5" in user.type(query), DEADLINE_S, "the reading is in SQL")
+
+
+def check_confinement_and_outer_ports(user):
+    for name in user.engine.docker("ps", "--format={{.Names}}").split():
+        found = user.engine.inspect(name)
+        assert (found["Config"]["User"], found["HostConfig"]["ReadonlyRootfs"]) == ("1883:1883", True)
+    key = "ls /var/lib/tidegate/etc/tidegate/pki/authority.key"
+    user.admin(key)
+    assert "No such file" in user.type(f"docker compose exec bridge {key}", check=False)
+
+    said = user.type(*commands("Run commands"), "docker compose logs admin")
+    assert "1 of 1 online" in said
+    assert not re.search("sudo|systemctl|journalctl", said)
+    assert "gw.example.com:19097" in (user.folder / "dashboards.properties").read_text()
+    assert "-18.5" in user.type(f"{require_peer('kcat')} -F dashboards.properties -C -t events -e")
+    laptop = f"XDG_CONFIG_HOME={user.folder} tidegate"
+    user.admin(f"tidegate context export | {laptop} context import")
+    assert "events" in user.type(f"{laptop} stream list")
+
+
+def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_property):
+    start(user)
+    with user.publishing():
+        user.check_alarm("freezers/2")
+        check_confinement_and_outer_ports(user)
+
+        user.type("docker compose kill", "docker compose down", "docker kill edge", "docker rm edge")
+        user.type(commands("Start the gateway")[-1], *commands("Keep the backups on another disk"))
+        user.check_readings()
+
+        user.engine.newer_image("tidegate-server", "9.0.0")
+        user.type(*commands("Upgrade"))
+        assert re.search(r"bridge-1.* 9\.0\.0", user.admin("tidegate version --all"))
+        user.check_readings()
+
+        assert "The old CA is retired" in user.type(*commands("Replace the CA"))
+        user.check_readings()
+
+        user.sql("CREATE TABLE notes AS SELECT 'only the dump has this'")
+        assert "includes the PostgreSQL database sensors" in user.admin("tidegate server backup /backups")
+        user.check_readings()  # the backup lacks some of these
+        user.type("docker compose kill", "docker compose down --volumes")
+        assert "gw.example.com is restored" in user.type(*commands("Restore"))
+        user.check_readings()
+        assert user.sql("TABLE notes") == "only the dump has this"
+        user.check_alarm("freezers/3")
+    record_property("readings", len(user.acknowledged))
