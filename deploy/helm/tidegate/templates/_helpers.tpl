@@ -1,0 +1,83 @@
+{{- define "tidegate.name" -}}
+{{- contains "tidegate" .Release.Name | ternary .Release.Name (print "tidegate-" .Release.Name) | replace "." "-" -}}
+{{- end }}
+
+{{- define "tidegate.workload" -}}
+-n {{ .Release.Namespace }} deploy/{{ include "tidegate.name" . }}
+{{- end }}
+
+{{- define "tidegate.labels" -}}
+{{- dict "app.kubernetes.io/name" "tidegate" "app.kubernetes.io/instance" .Release.Name | toJson -}}
+{{- end }}
+
+{{/* The outer ports, as JSON. Tokens and the core's metadata contain them, so Kubernetes must not choose them. */}}
+{{- define "tidegate.ports" -}}
+{{- $ports := dict "sites" 8883 "readers" 9097 "operators" 9092 }}
+{{- if eq .Values.service.type "NodePort" }}
+  {{- $ports = dict "sites" 30883 "readers" 30097 "operators" 30092 }}
+{{- end }}
+{{- mergeOverwrite $ports (.Values.service.ports | default dict) | toJson -}}
+{{- end }}
+
+{{/* The containers by name, as JSON. Each has its resources, ports, settings and Secrets. */}}
+{{- define "tidegate.containers" -}}
+{{- $values := deepCopy .Values }}
+{{- $all := dict "bridge" (set $values.bridge "ports" (dict "sites" 8443 "metrics-bridge" 9102)) }}
+{{- if not $values.kafka.secret }}
+  {{- $_ := set $all "core" (set $values.core "ports" (dict "readers" 9097 "operators" 9093 "metrics-core" 9103)) }}
+{{- end }}
+{{- $readers := dict "alarms" $values.alarms }}
+{{- range $kind, $sink := $values.sinks }}
+  {{- if or $sink.dsn $sink.settings }}
+    {{- $_ := set $readers (print "sink-" $kind) $sink }}
+  {{- end }}
+{{- end }}
+{{- $secrets := list $values.kafka.secret }}
+{{- range $name, $one := $readers }}
+  {{- $port := get (dict "sink-postgres" 9104 "sink-parquet" 9105 "sink-mqtt" 9106 "alarms" 9107) $name }}
+  {{- $login := $one.kafkaSecret | default $values.kafka.secret }}
+  {{- if and $login (not $values.kafka.secret) }}
+    {{- fail (printf "%s has a kafkaSecret, but the gateway uses its built-in core; also set kafka.secret" $name) }}
+  {{- end }}
+  {{- $settings := dict "metrics_listen" (print "0.0.0.0:" $port) }}
+  {{- with $login }}{{ $_ := set $settings "client_properties" (printf "/secrets/%s/client.properties" .) }}{{ end }}
+  {{- with $one.dsn }}{{ $_ := set $settings "dsn" . }}{{ end }}
+  {{- with $one.passwordSecret }}{{ $_ := set $settings "dsn_password_file" (printf "/secrets/%s/password" .) }}{{ end }}
+  {{- range $key, $value := $one.settings }}{{ $_ := set $settings $key $value }}{{ end }}
+  {{- $own := list $login $one.passwordSecret $one.secret | compact | uniq }}
+  {{- $ports := dict (print "metrics-" ($name | trimPrefix "sink-" | replace "postgres" "sql")) $port }}
+  {{- $_ := set $all $name (dict "resources" $one.resources "ports" $ports "settings" $settings "secrets" $own) }}
+  {{- $secrets = concat $secrets $own }}
+{{- end }}
+{{- set $all "admin" (set $values.admin "secrets" ($secrets | compact | uniq)) | toJson -}}
+{{- end }}
+
+{{/* The options of `tidegate server setup`, as JSON. */}}
+{{- define "tidegate.setup" -}}
+{{- $lines := list }}
+{{- range $name, $one := include "tidegate.containers" . | fromJson }}
+  {{- range $key, $value := $one.settings }}
+    {{- if not (kindIs "invalid" $value) }}
+      {{- $lines = append $lines (printf "%s.%s=%s" $name $key (kindIs "string" $value | ternary $value (toJson $value))) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+{{- $ports := include "tidegate.ports" . | fromJson }}
+{{- $options := dict
+  "HOST" (required "host is missing; give the name at which sites connect, such as --set host=gw.example.com" .Values.host)
+  "SITE_PORT" $ports.sites "READER_PORT" $ports.readers "OPERATOR_PORT" $ports.operators
+  "BACKUPS" "/backups" "CA_VOLUME" "/var/lib/tidegate-ca" "RULES" "/rules/alarms.toml" "SET" (join "\n" $lines)
+}}
+{{- with .Values.kafka.secret }}{{ $_ := set $options "CLIENT_PROPERTIES" (printf "/secrets/%s/client.properties" .) }}{{ end }}
+{{- toJson $options -}}
+{{- end }}
+
+{{/* A variable's value. Kubernetes expands $(NAME) in it, and reduces $$ to $. */}}
+{{- define "tidegate.literal" -}}
+{{- toString . | replace "$" "$$" | quote -}}
+{{- end }}
+
+{{/* A Secret's own name may be too long for a volume, or have dots. */}}
+{{- define "tidegate.secretVolume" -}}
+secret-{{ sha256sum . | trunc 12 }}
+{{- end }}

@@ -1,0 +1,44 @@
+{{- $service := .Values.service }}
+{{- $ports := include "tidegate.ports" . | fromJson }}
+{{- if .Values.kafka.secret }}{{ $ports = pick $ports "sites" }}{{ end }}
+{{- range $service.formerSitePorts }}{{ $_ := set $ports (print "sites-" .) (float64 .) }}{{ end }}
+{{- if ne (len $ports) (values $ports | uniq | len) }}
+  {{- fail (printf "service.ports and service.formerSitePorts use a port twice: %s" (toJson $ports)) }}
+{{- end }}
+{{- with lookup "v1" "Service" .Release.Namespace (include "tidegate.name" .) }}
+  {{- range .spec.ports }}
+    {{- $isKept := or (eq (int .port) (int $ports.sites)) (hasKey $ports (print "sites-" .port)) }}
+    {{- if and (eq .name "sites") (not $isKept) }}
+      {{- fail (printf "sites that have joined connect to port %v; add it to service.formerSitePorts, or run `helm uninstall` first if no site has joined" .port) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "tidegate.name" . }}
+  namespace: {{ quote .Release.Namespace }}
+  labels: {{ include "tidegate.labels" . }}
+  {{- with $service.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
+spec:
+  type: {{ $service.type }}
+  selector: {{ include "tidegate.labels" . }}
+  # A pod is not ready while any of its containers fails. A broken sink must not disconnect the sites.
+  publishNotReadyAddresses: true
+  {{- if ne $service.type "ClusterIP" }}
+  externalTrafficPolicy: {{ $service.externalTrafficPolicy | default (eq $service.type "NodePort" | ternary "Cluster" "Local") }}
+  {{- end }}
+  {{- with $service.loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
+  ports:
+    {{- range $name, $port := $ports }}
+    - name: {{ $name }}
+      port: {{ $port }}
+      targetPort: {{ splitList "-" $name | first }}
+      {{- if eq $service.type "NodePort" }}
+      nodePort: {{ $port }}
+      {{- end }}
+    {{- end }}
