@@ -191,7 +191,7 @@ class Setup:
                 notices = install_sink(service, _settings_in(changes), create_database=creates)
             else:
                 rules = declared.rules if f"{_OWN}rules" in changes else None
-                notify = declared.notify if f"{_OWN}notify" in changes else ()
+                notify = (declared.notify or [""]) if f"{_OWN}notify" in changes else ()
                 notices = alarms.install(service, rules, _settings_in(values if rules else changes), notify=notify)
             self.on_notices(notices)
             service.start()
