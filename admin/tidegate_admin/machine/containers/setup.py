@@ -185,7 +185,14 @@ class Setup:
         changes, is_installed = self._applied.changes(name, values), self.layout.has_service(name)
         if self._applied.has(name) and not is_installed and changes.keys() <= _own().keys():
             return  # the operator has uninstalled it
-        creates = declared.creates_database and name == _POSTGRES and self._needs_new_database(is_installed)
+        has_database = declared.creates_database and name == _POSTGRES
+        if _settings_in(changes) and not (name in declared.settings or name == "alarms" or has_database):
+            service.uninstall()  # it is no longer declared, so it has no container either
+            service.config.replace(service.config.with_suffix(".removed"))
+            self._applied.save(name, values)
+            self.on_notices([Notice("note", f"uninstalled {service.unit.stem}, because its settings were removed")])
+            return
+        creates = has_database and self._needs_new_database(is_installed)
         if changes or creates:
             if name != "alarms":
                 notices = install_sink(service, _settings_in(changes), create_database=creates)
