@@ -38,6 +38,7 @@ services:
       TIDEGATE_SETUP_CREATE_DATABASE: "true"
       TIDEGATE_SETUP_BACKUPS: /backups
       TIDEGATE_SETUP_CA_VOLUME: /var/lib/tidegate-ca
+      TIDEGATE_SETUP_GRAFANA_VOLUME: /var/lib/tidegate-grafana
       # The sink pauses before the disk of database_dir is full. All named volumes are on that disk.
       TIDEGATE_SETUP_SET: |
         sink-postgres.database_dir=/var/lib/tidegate
@@ -46,6 +47,7 @@ services:
     volumes:
       - gateway:/var/lib/tidegate
       - ca:/var/lib/tidegate-ca
+      - grafana-setup:/var/lib/tidegate-grafana
       - postgres-socket:/var/run/postgresql
       - ${TIDEGATE_BACKUPS:-backups}:/backups:z
     healthcheck: {interval: 5s, start_period: 5m}
@@ -87,9 +89,47 @@ services:
     volumes: [/var/lib/tidegate, "${TIDEGATE_BACKUPS:-backups}:/backups:ro,z"]
     healthcheck: {disable: true}
 
+  # COMPOSE_PROFILES=grafana in .env adds these two. The container admin writes their configuration and passwords.
+  grafana:
+    <<: *confined
+    profiles: [grafana]
+    image: ${TIDEGATE_GRAFANA_IMAGE:-docker.io/grafana/grafana:12.4.15}
+    depends_on: {admin: {condition: service_healthy}}
+    user: "1883:0"
+    # The image's own script would start Grafana with the password admin if it could not read the file.
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        export GF_SECURITY_ADMIN_PASSWORD="$$(cat /var/lib/tidegate-grafana/admin.password)"
+        : "$${GF_SECURITY_ADMIN_PASSWORD:?the setup has not written it yet, see the log of the container admin}"
+        exec /run.sh
+    environment:
+      GF_PATHS_PROVISIONING: /var/lib/tidegate-grafana/provisioning
+      GF_ANALYTICS_REPORTING_ENABLED: "false"
+      GF_PLUGINS_PREINSTALL_DISABLED: "true"
+    ports: ["${TIDEGATE_GRAFANA_ADDRESS:-127.0.0.1}:${TIDEGATE_GRAFANA_PORT:-3000}:3000"]
+    volumes: ["grafana:/var/lib/grafana", "grafana-setup:/var/lib/tidegate-grafana:ro"]
+
+  prometheus:
+    <<: *confined
+    profiles: [grafana]
+    image: ${TIDEGATE_PROMETHEUS_IMAGE:-docker.io/prom/prometheus:v3.5.0}
+    depends_on: {admin: {condition: service_healthy}}
+    command:
+      - --config.file=/var/lib/tidegate-grafana/prometheus/prometheus.yml
+      - --enable-feature=auto-reload-config
+      - --storage.tsdb.path=/prometheus
+      - --storage.tsdb.retention.time=15d
+      - --storage.tsdb.retention.size=2GB
+    volumes: ["prometheus:/prometheus", "grafana-setup:/var/lib/tidegate-grafana:ro"]
+
 volumes:
   gateway:
   ca:
   postgres:
   postgres-socket:
   backups:
+  grafana-setup:
+  grafana:
+  prometheus:

@@ -96,6 +96,9 @@ def setup(
     notify: Annotated[str, _option("notify", "The URL that gets the alarms. Spaces separate several.")] = "",
     backups: Annotated[Path | None, _option("backups", "The folder for the nightly backups.")] = None,
     ca_volume: Annotated[Path | None, _option("ca-volume", "A folder for the CA that the services lack.")] = None,
+    grafana_volume: Annotated[
+        Path | None, _option("grafana-volume", "A folder that gets the configuration of Grafana and Prometheus.")
+    ] = None,
     values: Annotated[
         list[str] | None,
         typer.Option(
@@ -127,6 +130,7 @@ def setup(
         notify=notify.split(),
         backups=backups,
         ca_volume=ca_volume,
+        grafana_volume=grafana_volume,
     )
     Setup(
         layout=layout,

@@ -26,6 +26,7 @@ from tidegate_admin.machine.backup.restoring import Restored, restore_server
 from tidegate_admin.machine.backup.schedule import KEEP, Schedule
 from tidegate_admin.machine.containers.database import has_lost_tables, wait_for_postgres
 from tidegate_admin.machine.containers.declared import Applied
+from tidegate_admin.machine.containers.grafana import provide_grafana
 from tidegate_admin.machine.containers.requests import Containers
 from tidegate_admin.machine.server.hosts import normalized
 from tidegate_admin.machine.server.install import install_server
@@ -58,6 +59,7 @@ class Declared:
     notify: Sequence[str] = field(repr=False)
     backups: Path | None
     ca_volume: Path | None
+    grafana_volume: Path | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,7 +82,10 @@ class Setup:
             named = {*self.declared.settings, *self.layout.installed(), "alarms"}.difference(_SERVER)
             readers = sorted(named | {_POSTGRES} if self.declared.creates_database else named, reverse=True)
             failures: list[TidegateError] = []
-            for step in (*(partial(self._provide_reader, name) for name in readers), self._provide_backup):
+            steps = [partial(self._provide_reader, name) for name in readers]
+            if self.declared.grafana_volume is not None:
+                steps.append(partial(provide_grafana, self.layout, self.declared.grafana_volume))
+            for step in (*steps, self._provide_backup):
                 try:
                     step()
                 except TidegateError as error:
