@@ -21,6 +21,11 @@ x-service: &service
   pull_policy: ${TIDEGATE_PULL:-never}
   environment: *environment
   volumes: ["gateway:/var/lib/tidegate"]
+  healthcheck:  # the services wait for the setup, which may be a restore
+    test: [CMD, python, -IS, /opt/healthcheck.py, /dev/shm/ready.json]
+    interval: 15s
+    timeout: 10s
+    start_period: 5m
 
 services:
   # It sets up the others, makes the backups, and runs your commands: docker compose exec admin tidegate status
@@ -49,8 +54,7 @@ services:
       - ca:/var/lib/tidegate-ca
       - grafana-setup:/var/lib/tidegate-grafana
       - postgres-socket:/var/run/postgresql
-      - ${TIDEGATE_BACKUPS:-backups}:/backups:z
-    healthcheck: {interval: 5s, start_period: 5m}
+      - ${TIDEGATE_BACKUPS:-backups}:/backups
 
   # The names core, bridge and postgres are in the gateway's certificates and settings.
   core:
@@ -86,7 +90,7 @@ services:
     restart: "no"
     network_mode: none
     extra_hosts: ["core:127.0.0.1", "bridge:127.0.0.1"]
-    volumes: [/var/lib/tidegate, "${TIDEGATE_BACKUPS:-backups}:/backups:ro,z"]
+    volumes: [/var/lib/tidegate, "${TIDEGATE_BACKUPS:-backups}:/backups:ro"]
     healthcheck: {disable: true}
 
   # COMPOSE_PROFILES=grafana in .env adds these two. The container admin writes their configuration and passwords.
