@@ -1,13 +1,13 @@
 # Builds four images without a package manager. See docs/install/software.md.
-#   edge      (the default) Python and the edge
-#   sink      adds the sinks and the alarm service
-#   server    adds the core, the bridge, the monitor and the programs that a backup needs
+#   edge      (the default) only what an edge needs
+#   sink      the sinks and the alarm service
+#   server    all components and commands, with PostgreSQL's programs and a shell
 #   postgres  Debian's PostgreSQL, for the gateway in deploy/
 # Tidegate's own code is the last layer of an image, so a change of the source rebuilds only that layer.
 ARG BASE=docker.io/library/debian:bookworm-slim
 
 FROM ${BASE} AS build-postgres
-COPY packaging/container/copy-debian.sh packaging/container/assemble-postgres.sh /steps/
+COPY packaging/container/copy-debian.sh packaging/container/assemble-postgres.sh packaging/container/start-postgres.sh /steps/
 RUN sh /steps/assemble-postgres.sh
 
 FROM ${BASE} AS build-tools
@@ -18,13 +18,12 @@ FROM build-tools AS build-edge
 COPY pyproject.toml packaging/container/requirements.py packaging/container/copy-debian.sh packaging/container/assemble.sh /steps/
 RUN sh /steps/assemble.sh edge
 
-FROM build-edge AS build-sink
-RUN sh /steps/assemble.sh edge sink-postgres sink-parquet sink-mqtt alarms
-
-FROM build-sink AS build-server
-RUN sh /steps/assemble.sh edge sink-postgres sink-parquet sink-mqtt alarms server web \
- && install -d -o 1883 -g 1883 /image/backups /image/var/lib/tidegate-grafana \
- && install -d -o 1883 -g 1883 -m 700 /image/var/lib/tidegate-ca
+# The images `sink` and `server` share these libraries as one layer.
+FROM build-edge AS build-server
+RUN sh /steps/assemble.sh edge server web sink-postgres sink-parquet sink-mqtt alarms \
+ && install -D -m 644 -t /server-image/etc /image/etc/passwd /image/etc/group \
+ && install -d -o 1883 -g 1883 /server-image/backups /server-image/var/lib/tidegate-grafana \
+ && install -d -o 1883 -g 1883 -m 700 /server-image/var/lib/tidegate-ca
 
 FROM build-tools AS build-tidegate
 COPY . /source
@@ -34,7 +33,6 @@ RUN sh /source/packaging/container/assemble-tidegate.sh
 
 FROM scratch AS postgres
 COPY --from=build-postgres /image /
-COPY packaging/container/start-postgres.sh /opt/
 ENV PATH=/usr/bin LANG=C.UTF-8 PGDATA=/var/lib/postgresql/data PGUSER=postgres
 USER 1883:1883
 VOLUME /var/lib/postgresql /var/run/postgresql
@@ -58,8 +56,9 @@ HEALTHCHECK --interval=15s --timeout=10s --start-period=2m \
 ENTRYPOINT ["tidegate"]
 
 FROM runtime AS server
-COPY --from=build-postgres /image /
 COPY --from=build-server /image /
+COPY --from=build-postgres /image /
+COPY --from=build-server /server-image /
 ENV LANG=C.UTF-8
 # Commands such as `tidegate reader add` write their files to the working directory.
 WORKDIR /tmp
@@ -70,7 +69,7 @@ CMD ["core"]
 COPY --from=build-tidegate /image /
 
 FROM runtime AS sink
-COPY --from=build-sink /image /
+COPY --from=build-server /image /
 ENV TIDEGATE_SINK_POSTGRES_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_POSTGRES_READY_FILE=/dev/shm/ready.json \
     TIDEGATE_SINK_PARQUET_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_PARQUET_READY_FILE=/dev/shm/ready.json \
     TIDEGATE_SINK_MQTT_CONFIG=/etc/tidegate/sink.toml TIDEGATE_SINK_MQTT_READY_FILE=/dev/shm/ready.json \

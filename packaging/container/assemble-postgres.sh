@@ -7,7 +7,7 @@ apt-get update
 major=$(apt-cache depends postgresql | sed -n 's/^ *Depends: postgresql-\([0-9]*\)$/\1/p')
 unpacked="postgresql-$major postgresql-client-$major"
 # The two packages are only unpacked. Installing them would add Perl, and LLVM for the optional JIT compiler.
-apt-get install --yes --no-install-recommends tzdata \
+DEBIAN_FRONTEND=noninteractive apt-get install --yes --no-install-recommends tzdata \
   $(apt-cache depends $unpacked | sed -n '/libllvm/d; s/^ *Depends: \(lib.*\)/\1/p')
 cd /tmp
 apt-get download $unpacked
@@ -31,3 +31,4 @@ copy_libraries /image/usr/bin/*
 copy_package_records dash coreutils tar util-linux libc-bin tzdata ncurses-base
 make_system_files postgres /var/lib/postgresql
 install -d -o 1883 -g 1883 var/run/postgresql
+install -D -m 644 -t opt /steps/start-postgres.sh

@@ -16,7 +16,8 @@ copy_to() {
 }
 
 # A container can't write bytecode. An edge's image saves the bytecode of the other components.
-python3 -m compileall -q -j 0 -x '/site-packages/tidegate_(alarms|bridge|core|devtools|sinks|tui)/' "$packages"
+python3 -m compileall -q -j 0 -x '/site-packages/tidegate_(alarms|bridge|core|devtools|sim|sinks|tui)/' "$packages"
 copy_to /edge-image
 python3 -m compileall -q -j 0 "$packages"
 copy_to /image
+rm -r /opt/tidegate /wheel

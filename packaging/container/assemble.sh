@@ -17,14 +17,21 @@ packages=/opt/tidegate/lib/$python/site-packages
 # Remove zstandard's PyPy backend and the debugging symbols, which saves 25 MB.
 rm -f "$packages"/zstandard/_cffi*.so
 strip --preserve-dates "$packages"/zstandard/*.so "$packages"/cryptography/hazmat/bindings/*.so
-# Precompile bytecode: the container can't write it, and starts three times slower without it. pygments is barely used.
-unused='pygments/lexers|pyarrow/tests'
+rm -rf "$packages"/pyarrow/include "$packages"/pyarrow/tests
+# Precompile bytecode: the container can't write it, and starts three times slower without it. These are barely used.
+unused='pygments/lexers|pydantic/v1|cffi|pycparser'
 # An edge's image also saves the bytecode of the libraries that draw in a terminal.
-[ "$*" != edge ] || unused='pygments|rich|markdown_it'
+[ "$*" != edge ] || unused="$unused|pygments|rich|markdown_it"
 python3 -m compileall -q -j 0 -x "/site-packages/($unused)/" "$packages"
 
 cp -au --parents /usr/bin/python3 "/usr/bin/$python" "/usr/lib/$python" /etc/ssl/certs/ca-certificates.crt /image
 (cd "/image/usr/lib/$python" && rm -rf distutils lib2to3 pydoc_data test sitecustomize.py lib-dynload/_dbm.* lib-dynload/nis.* lib-dynload/_test*)
+if [ "$*" = edge ]; then
+  # An edge does not import these modules, so their source is enough.
+  rare='(unittest|xml|xmlrpc|multiprocessing|wsgiref)/.*|encodings/.*/(cp|mac|iso).*'
+  rare="$rare|__pycache__/(_pydecimal|_pyio|doctest|imaplib|mailbox|optparse|pdb|pickletools|pydoc|turtle)\..*"
+  find /image/usr/lib -name '*.pyc' -regextype posix-extended -regex "/image/usr/lib/$python/($rare)" -delete
+fi
 copy_libraries "/usr/bin/$python"
 copy_package_records "$python-minimal" "lib$python-stdlib" ca-certificates
 make_system_files tidegate /var/lib/tidegate

@@ -67,7 +67,7 @@ def _build_base(folder):
     container = _buildah(folder, "from", "scratch")
     _buildah(folder, "add", container, base, "/")
     _buildah(folder, "config", "--env=PATH=/usr/sbin:/usr/bin", container)
-    _buildah(folder, "commit", "--rm", container, "base")
+    _buildah(folder, "commit", "--disable-compression", "--rm", container, "base")
     shutil.rmtree(base)
 
 
@@ -75,5 +75,11 @@ def _build_targets(folder):
     version = run(sys.executable, ROOT / "packaging/commit_version.py")
     options = ["--layers", "--pull-never", f"--volume={folder}/wheels:/wheels:ro", "--build-arg=BASE=localhost/base"]
     options.append(f"--build-arg=TIDEGATE_BUILD_VERSION={version}")
-    for target in TARGETS:
+
+    def build(target):
         _buildah(folder, "build", *options, f"--target={target}", f"--tag=built-{target}", ROOT)
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(build, ("edge", "postgres")))  # they have no step in common
+    build("server")
+    build("sink")
