@@ -44,6 +44,7 @@ network_config_dir = "/run/networks"
 runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "file"
+volume_path = "{folder}/volumes"
 """
 _STORAGE_CONF = """
 [storage]
@@ -56,7 +57,9 @@ additionalimagestores = ["{images}/store"]
 _START = f"""
 mount --bind hosts /etc/hosts
 mount --bind resolv.conf /etc/resolv.conf
-for folder in /run /dev/shm /var/lib; do mount -t tmpfs -o mode=755 tmpfs $folder; done
+# Unmounting a container syncs the whole file system of its top layer, which can take a minute on a busy disk.
+mkdir store
+for folder in /run /dev/shm /var/lib store; do mount -t tmpfs -o mode=755 tmpfs $folder; done
 ip link set lo up
 ip address add {ADDRESS}/32 dev lo
 exec catatonit -- "$@"
@@ -175,7 +178,7 @@ class Engine:
     def _configure(self):
         folder = self._folder
         compose = shutil.which("docker-compose", path=ROOT / "build/compose/bin") or require_peer("docker-compose")
-        (folder / "containers.conf").write_text(_CONTAINERS_CONF)
+        (folder / "containers.conf").write_text(_CONTAINERS_CONF.format(folder=folder))
         (folder / "storage.conf").write_text(_STORAGE_CONF.format(folder=folder, images=self._images))
         (folder / "hosts").write_text(f"127.0.0.1 localhost\n{ADDRESS} {' '.join(NAMES)}\n")
         (folder / "resolv.conf").write_text(f"nameserver {ADDRESS}\n")
