@@ -61,6 +61,12 @@ def test_a_ready_file_from_before_the_start_of_the_container_does_not_count(engi
         engine.docker("restart", "--time=0", "waiting")
 
 
+def test_commands_find_contexts_that_are_mounted_in_etc(engine, tmp_path):
+    (tmp_path / "contexts.toml").write_text('[contexts.lab]\ncore = "127.0.0.1:9192"\n')
+    mount = f"--volume={tmp_path}/contexts.toml:/etc/tidegate/contexts.toml:ro"
+    assert "127.0.0.1:9192" in engine.docker("run", mount, "tidegate-sink", "context", "list")
+
+
 def add_playground_images(engine):
     """Use the names that Compose would give the images. The broker's image has this machine's mosquitto."""
     for name in ("edge", "core", "bridge", "sink-parquet"):

@@ -23,7 +23,8 @@ def describe(site: Path, name: str, *lines: str, installer: str = "pip") -> None
         ("tidegate-edge", "sink-postgres", "tidegate-server"),
         ("tidegate-server", "amqtt", ".venv/bin/pip install '.[amqtt]'"),
         ("container", "core", "docker build --target server ."),
-        ("container", "tui", ".venv/bin/pip install '.[tui]'"),
+        ("container", "tui", "docker build --target server ."),
+        ("container", "frames", ".venv/bin/pip install '.[frames]'"),
     ],
 )
 def test_an_installation_without_pip_names_what_has_the_extra(tmp_path, monkeypatch, installer, extra, expected):

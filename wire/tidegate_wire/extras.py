@@ -12,7 +12,7 @@ from typing import Final
 _ONLY_WITH_PIP: Final = {"amqtt", "frames"}
 """The extras that are not part of `all`, and so are in no Debian package."""
 _IMAGES: Final = {
-    **dict.fromkeys(("admin", "admin,pki", "bridge", "core"), "server"),
+    **dict.fromkeys(("admin", "admin,pki", "bridge", "core", "tui", "web"), "server"),
     **dict.fromkeys(("sdk", "sparkplug", "sink-mqtt", "sink-parquet", "sink-postgres", "alarms"), "sink"),
     "edge": "edge",
 }
