@@ -114,6 +114,7 @@ def test_a_reusable_token_needs_a_name_and_waits_for_approval_across_a_restart(s
     server.must("site", "approve", "weir")
     with edge.running(TOKEN_FILE=file, SITE="weir"):
         edge.logs("uplink.connected")
+        assert "this container's edge listens on it" in edge.run("doctor", "edge").stdout
     file.unlink()
     with edge.running(TOKEN_FILE=file):
         edge.logs("uplink.connected")

@@ -14,6 +14,7 @@ from typing import Final
 from tidegate_admin.machine.doctor.findings import EXIT_SETTINGS, Finding, failed, ok, warning
 from tidegate_admin.machine.doctor.service import Service
 from tidegate_runtime.address import Address
+from tidegate_runtime.container import is_container
 
 _LISTEN: Final = "0A"
 """The LISTEN state in /proc/net/tcp."""
@@ -109,6 +110,8 @@ def judge_port(state: PortState, *, component: str, service: Service | None = No
             return ok(check, f"{service.unit} listens on it")
         who = ", ".join(state.holders) or "a process that only root can see (sudo ss -ltnp)"
         if any(re.search(rf"\btidegate {component.replace('-', ' ')}", holder) for holder in state.holders):
+            if is_container():  # only its own processes are visible
+                return ok(check, f"this container's {component} listens on it")
             return warning(
                 check,
                 f"taken by {who}",
