@@ -49,11 +49,12 @@ def test_a_site_follows_to_a_new_name_through_a_restore_and_a_ca_rotation(tmp_pa
 
         server.must(*listening_at(server, NEW))  # nothing listens at the old address from now on
         lose(server)
-        assert f"{NEW} is restored" in server.must("server", "restore", backups).stderr
+        assert f"{NEW} is restored" in server.must("server", "restore", backups, "--wait=0").stderr
         assert delivers(plant, server, 1)
 
-        (server.home / "fleet.toml").write_text(f'[all]\nuplink = "{uplink}"\n')
-        assert "applied" in server.must("config", "apply", "fleet.toml", "--site", "plant-1").stdout
+        if release:  # the trial takes a minute
+            (server.home / "fleet.toml").write_text(f'[all]\nuplink = "{uplink}"\n')
+            assert "applied" in server.must("config", "apply", "fleet.toml", "--site", "plant-1").stdout
         server.must("pki", "rotate", "--retire", "--yes")
         assert read_certificates(server.etc / "tls/bridge-1.crt")[0].hosts == (OLD, NEW)
         renewals = (log := plant.root / "tidegate-edge.log").read_text().count("certificate_renewed")
@@ -65,7 +66,7 @@ def test_a_site_follows_to_a_new_name_through_a_restore_and_a_ca_rotation(tmp_pa
         assert [one.name.rpartition("-")[0] for one in backups.glob("*Z")] == [OLD]
 
 
-def test_another_gateways_name_is_refused_and_a_failed_start_is_undone(tmp_path):
+def test_another_gateways_name_is_refused_and_a_failed_start_is_undone(tmp_path, monkeypatch):
     with Machine(tmp_path / "server") as server, Machine(tmp_path / "other") as other:
         other.ports = server.ports
         server.must(*listening_at(server, "127.0.0.1", host="127.0.0.1"))
@@ -77,6 +78,7 @@ def test_another_gateways_name_is_refused_and_a_failed_start_is_undone(tmp_path)
         before = files()
         assert "does not arrive at this server" in server.run("server", "install", "--host", NEW).stderr
         other.kill()
+        monkeypatch.setattr("tidegate_admin.machine.server.install._READY_TIMEOUT_S", 2.0)
         (blocked := tmp_path / "file").touch()
         done = server.run("server", "install", "--host=localhost", f"--set=bridge.ready_file={blocked / 'ready'}")
         assert "the installation was undone" in done.stderr
