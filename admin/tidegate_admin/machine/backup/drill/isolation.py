@@ -52,6 +52,8 @@ def check_container(backup: Path) -> None:
         problem = f"has a network ({', '.join(interfaces)})"
     elif not os.statvfs(backup).f_flag & os.ST_RDONLY:
         problem = f"has not mounted {backup.parent} read-only"
+    elif not os.geteuid():
+        problem = "runs as root, which PostgreSQL refuses"
     else:
         return
     hint = "run `docker compose run --rm drill`"

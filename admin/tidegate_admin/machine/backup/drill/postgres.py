@@ -15,7 +15,7 @@ from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from tidegate_admin.machine.backup.database.dumps import Dump, Record
 from tidegate_admin.machine.backup.database.programs import ADMINISTRATOR, as_user, find_program, literal
-from tidegate_admin.machine.backup.database.targets import Target, tables_of
+from tidegate_admin.machine.backup.database.targets import HOST_VARIABLE, Target, tables_of
 from tidegate_admin.machine.backup.drill.sandbox import Sandbox, run
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.units import number_of
@@ -26,6 +26,7 @@ _START_TIMEOUT_S: Final = 60.0
 
 def start_servers(sandbox: Sandbox, dumps: Sequence[Dump]) -> None:
     """Start empty servers, and direct the sinks to them. Raises `TidegateError` or `OSError`."""
+    os.environ[HOST_VARIABLE] = "localhost"  # these servers trust their superuser, as the gateway's container does
     for number, record in enumerate(one.record for one in dumps):
         initdb, home = find_program("initdb", record.major_version).resolve(), sandbox.work / f"postgres-{number}"
         try:
