@@ -149,6 +149,15 @@ def check_confinement_and_outer_ports(user):
     assert "events" in user.type(f"{laptop} stream list")
 
 
+def check_doctor_and_drill(user):
+    found = user.admin("tidegate doctor bridge")
+    assert ("running bridge: is ready" in found, "admits edges" in found, ": free" in found) == (True, True, False)
+    refusal = user.admin("tidegate server restore /backups --drill", check=False)
+    assert "has a network" in refusal
+    said = user.type(re.search("hint: run `(.*)`", refusal)[1])
+    assert ("ready for 1 site" in said, "has continued in the restored database" in said) == (True, True), said
+
+
 def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_property):
     start(user)
     with user.publishing():
@@ -169,6 +178,7 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
 
         user.sql("CREATE TABLE notes AS SELECT 'only the dump has this'")
         assert "includes the PostgreSQL database sensors" in user.admin("tidegate server backup /backups")
+        check_doctor_and_drill(user)
         user.check_readings()  # the backup lacks some of these
         user.type("docker compose kill", "docker compose down --volumes")
         assert "gw.example.com is restored" in user.type(*commands("Restore"))
