@@ -152,6 +152,8 @@ def check_confinement_and_outer_ports(user):
 def check_doctor_and_drill(user):
     found = user.admin("tidegate doctor bridge")
     assert ("running bridge: is ready" in found, "admits edges" in found, ": free" in found) == (True, True, False)
+    found = user.type("docker compose exec core tidegate doctor core")
+    assert ("tidegate-core listens on it" in found, "/backups" in found) == (True, False), found
     refusal = user.admin("tidegate server restore /backups --drill", check=False)
     assert "has a network" in refusal
     said = user.type(re.search("hint: run `(.*)`", refusal)[1])

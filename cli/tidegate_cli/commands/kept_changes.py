@@ -10,6 +10,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
+from tidegate_runtime.container import is_container
+
 _PROBES: Final = ("status", "doctor")
 WRITE_RECORDS: Final = ("mapping", "alarms", "config", "site", "device", "command", "bridge", "server", "status")
 """The internal streams are read after these commands. `status` writes nothing, but catches up on missed changes."""
@@ -76,12 +78,22 @@ def _note(words: Sequence[str], context: Any, root: Path) -> None:
         note_command(root / "etc/tidegate", typed)
 
 
+def _is_beside_a_service(root: Path) -> bool:
+    """A service's container lacks the backups and the CA's folder. `admin` keeps the changes within a minute."""
+    from tidegate_admin.machine.doctor.service import running_service
+    from tidegate_admin.service_names import installed_services
+
+    return any(running_service(one.component, root / f"etc/tidegate/{one}.toml") for one in installed_services(root))
+
+
 def _keep(words: Sequence[str], root: Path) -> None:
     if sys.platform != "linux":  # a server needs Linux
         return
     etc = root / "etc/tidegate"
     has_backup = os.access(etc / "last-backup.json", os.F_OK)
     if not (has_backup or (words[0] in _CHANGE_THE_CORE and os.access(etc / "core.toml", os.F_OK))):
+        return
+    if is_container() and _is_beside_a_service(root):
         return
     from tidegate_admin.machine.backup.changes import copy_core_metadata, keep_changes
     from tidegate_admin.machine.server.layout import ServerLayout
