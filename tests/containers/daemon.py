@@ -15,7 +15,7 @@ from datetime import datetime
 from pathlib import Path
 
 SOCKET = "/run/podman.sock"
-START_INTERVAL_S = 2
+START_INTERVAL_S = 5
 """As under Docker, a container is checked more often during its start period."""
 
 
@@ -48,7 +48,7 @@ def main():
     sys.stdout.flush()
     checks = {}
     with ThreadPoolExecutor(16) as pool:
-        while not select.select([sys.stdin], [], [], 1)[0]:
+        while not select.select([sys.stdin], [], [], 2)[0]:
             for container in get("containers/json") or ():
                 last = checks.get(start := (container["Id"], container["StartedAt"]))
                 if last is None or (last.done() and last.result() <= time.monotonic()):

@@ -22,7 +22,7 @@ TEST_FILES = {
         *(f"tests/sinks/test_postgres_{name}.py" for name in ("partitions", "remap", "summaries", "values")),
     ),
 }
-"""tests/conftest.py gives each job's marker to the tests in these files and folders, except to the quick ones."""
+"""tests/conftest.py gives each marker to the tests in these files and folders, except to the quick ones."""
 
 _LIBRARIES = ("pyproject.toml", ".ci/constraints.txt")
 _PACKAGES = (*_LIBRARIES, "packaging/", "tests/machines/")
@@ -33,7 +33,7 @@ INPUTS = {
         *("docs/install/", "tests/e2e/test_installing.py"),
     ),
     "arm64": (*_PACKAGES, "Dockerfile", "tests/containers/images.py"),
-    "containers": (
+    "test-containers": (
         *_LIBRARIES,
         *("Dockerfile", ".dockerignore", "compose.yaml", "packaging/container/", "deploy/", "tests/containers/"),
         *("admin/tidegate_admin/machine/", "runtime/tidegate_runtime/container.py"),
@@ -53,7 +53,7 @@ INPUTS = {
 }
 """The files and folders that concern each job most. A file's `long` tests are a job too, with it as their input."""
 
-MARKERS = ("packages", "arm64", *TEST_FILES)
+MARKERS = ("packages", "arm64", "kafka", "sinks")
 """These jobs are the tests that have the marker. The others in `INPUTS` are targets of make."""
 
 LONG_FILES_MAX = 2

@@ -50,12 +50,12 @@ def test_every_job_gets_its_turn_when_nothing_changes(project):
 def test_a_changed_input_starts_its_job_also_from_an_earlier_commit_of_the_change(project):
     commit(project, 10, {"Dockerfile": "b"})
     commit(project, 11, {"README.md": "a"})
-    assert due(project) == FIRST_TURN | {"arm64", "containers"}
+    assert due(project) == FIRST_TURN | {"arm64", "test-containers"}
     commit(project, 20, {"README.md": "b"})
     assert due(project) == FIRST_TURN
-    assert due(project, CI_BASE="HEAD~3") == FIRST_TURN | {"arm64", "containers"}
+    assert due(project, CI_BASE="HEAD~3") == FIRST_TURN | {"arm64", "test-containers"}
     subprocess.run(["git", "update-ref", "refs/remotes/origin/HEAD", "HEAD~3"], cwd=project, check=True)
-    assert due(project) == FIRST_TURN | {"arm64", "containers"}
+    assert due(project) == FIRST_TURN | {"arm64", "test-containers"}
 
 
 @pytest.mark.parametrize("base", ["", "0" * 40])
@@ -72,17 +72,17 @@ def test_the_most_changed_long_files_run_and_the_others_are_named(project):
 
 def test_make_runs_exactly_the_tests_of_the_jobs(project):
     commit(project, 1, {"tests/test_mixed.py": source_of_tests("long", *MARKERS), "pytest.ini": ""})
-    commit(project, 2, {"tests/containers/test_folder.py": source_of_tests("slow")})
+    commit(project, 2, {"tests/sinks/test_faults.py": source_of_tests("slow")})
     command = f"PYTEST={sys.executable} -m pytest -v -p tests.conftest"
     make = ["make", "-f", ROOT / "Makefile", "VENV=none", "--old-file=none/installed", command]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
-    arguments = make_arguments(project, ["arm64", LONG_FILES[1], "containers"])
+    arguments = make_arguments(project, ["arm64", LONG_FILES[1], "sinks"])
     output = subprocess.check_output([*make, *arguments], cwd=project, env=environment, text=True)
     assert re.findall(r"tests/(\S+) PASSED", output) == [
         "test_mixed.py::test_arm64",
-        "test_mixed.py::test_containers",
+        "test_mixed.py::test_sinks",
         "test_1.py::test_long",
-        "containers/test_folder.py::test_slow",
+        "sinks/test_faults.py::test_slow",
     ]
 
 
