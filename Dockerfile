@@ -60,8 +60,6 @@ COPY --from=build-server /image /
 COPY --from=build-postgres /image /
 COPY --from=build-server /server-image /
 ENV LANG=C.UTF-8
-# Commands such as `tidegate reader add` write their files to the working directory.
-WORKDIR /tmp
 USER 1883:1883
 VOLUME /var/lib/tidegate
 EXPOSE 1884 9092 9102 9103

@@ -32,6 +32,7 @@ services:
   admin:
     <<: *service
     command: [service, admin]
+    working_dir: /tmp  # commands such as `reader add` write their files there
     environment:
       <<: *environment
       TIDEGATE_POSTGRES_HOST: postgres

@@ -42,7 +42,7 @@ for name in ("psql", "pg_dump", "pg_dumpall", "pg_restore", "initdb", "postgres"
     subprocess.run(f"{name} --version && {find_program(name)} --version", shell=True, check=True)
 for name in ("/backups", "/var/lib/tidegate-ca", "/var/lib/tidegate-grafana", "/var/run/postgresql"):
     assert (pathlib.Path(name).stat().st_uid, list(pathlib.Path(name).iterdir())) == (1883, []), name
-subprocess.run("ls / >listing && tar -cf archive listing && cat listing", shell=True, check=True)
+subprocess.run("cd /tmp && ls / >listing && tar -cf archive listing && cat listing", shell=True, check=True)
 assert locale.setlocale(locale.LC_ALL, "") == "C.UTF-8"
 zoneinfo.ZoneInfo("Europe/Berlin")
 """

@@ -54,6 +54,7 @@ spec:
           image: {{ required "image is missing; push tidegate-server to your registry, and give --set image=REGISTRY/tidegate-server:TAG" $.Values.image | quote }}
           imagePullPolicy: {{ $.Values.imagePullPolicy }}
           args: [service, {{ $service }}, --ready-file=/dev/shm/{{ $service }}.json]
+          workingDir: /tmp
           env:
             - {name: TIDEGATE_CONTAINER, value: kubernetes}
             - {name: TIDEGATE_WORKLOAD, value: {{ include "tidegate.workload" $ | quote }}}
