@@ -81,18 +81,21 @@ class Setup:
             self._provide_server()
             named = {*self.declared.settings, *self.layout.installed(), "alarms"}.difference(_SERVER)
             readers = sorted(named | {_POSTGRES} if self.declared.creates_database else named, reverse=True)
-            failures: list[TidegateError] = []
-            steps = [partial(self._provide_reader, name) for name in readers]
+            steps: dict[str, Callable[[], None]] = {name: partial(self._provide_reader, name) for name in readers}
             if self.declared.grafana_volume is not None:
-                steps.append(partial(provide_grafana, self.layout, self.declared.grafana_volume))
-            for step in (*steps, self._provide_backup):
-                try:
-                    step()
-                except TidegateError as error:
-                    failures.append(error)
-        if failures:
-            failures[0].args = ("\n".join(map(str, failures)),)
-            raise failures[0]
+                steps["Grafana"] = partial(provide_grafana, self.layout, self.declared.grafana_volume)
+            steps["the backup"] = self._provide_backup
+            failed = [name for name, step in steps.items() if not self._succeeds(step)]
+        if failed:
+            raise RefusedError(f"sites can connect, but the setup of {' and '.join(failed)} has failed, as shown above")
+
+    def _succeeds(self, step: Callable[[], None]) -> bool:
+        try:
+            step()
+        except TidegateError as error:
+            self.on_notices([Notice("warning", "; ".join(filter(None, [str(error), error.hint])))])
+            return False
+        return True
 
     @property
     def _containers(self) -> Containers:

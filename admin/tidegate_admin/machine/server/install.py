@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -18,13 +17,17 @@ from tidegate_admin.desired.publishing import publish_folder
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.preflight import (
     UNCHANGED,
-    all_interfaces,
-    check_host,
-    check_ports,
-    check_resolves,
-    listen_addresses,
 )
 from tidegate_admin.machine.rollback import Rollback
+from tidegate_admin.machine.server.addresses import (
+    about_former_port,
+    bridge_addresses,
+    check_addresses,
+    known_readers_port,
+    knows_addresses,
+    save_readers_port,
+    with_addresses,
+)
 from tidegate_admin.machine.server.certificates import renew_expired
 from tidegate_admin.machine.server.hosts import HostChange, normalized, with_hosts
 from tidegate_admin.machine.server.kafka import check_kafka, copy_properties
@@ -34,9 +37,11 @@ from tidegate_admin.machine.server.new_cluster import check_has_data, give_up_cl
 from tidegate_admin.machine.server.progress import CaCreated, OnProgress, ServiceStarted
 from tidegate_admin.machine.server.record import OuterPorts, ServerRecord
 from tidegate_admin.machine.server.settings import (
+    ADMIN,
+    BRIDGE,
     FORMER_READERS_PORT,
-    PORTS,
-    READERS_LISTENER,
+    NODE,
+    Settings,
     bridge_settings,
     container_settings,
     node_settings,
@@ -47,16 +52,14 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.settings.loading import read_toml
 from tidegate_admin.sites.bridge_client import BridgeClient
 from tidegate_admin.sites.registry import SiteRegistry
-from tidegate_runtime.address import Address, MqttUrl
+from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment import LOST_ROTATION, SYNC_HINT
-from tidegate_runtime.enrolment.signing import host_name
 from tidegate_runtime.enrolment.site_list import StoredSiteList
 from tidegate_runtime.files import replace_file
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_runtime.tls.identity import TlsIdentity, TlsTrust
 from tidegate_wire.errors import ConfigError, RefusedError, TidegateError, UnreachableError
 
-NODE, BRIDGE, ADMIN = "core-1", "bridge-1", "admin"
 CORE_CONTEXT: Final = "core"
 """The context of the server's own node while the bridge uses Kafka."""
 _CLUSTER_SETTINGS: Final = ("core", "core_nodes_file", "client_properties")
@@ -65,9 +68,6 @@ _SITE_LISTENERS: Final = frozenset({"listen", "join_listen", "shared_listen", "s
 _SERVICE_DAYS: Final = 365
 """A node and a bridge renew their certificates. The operator's can't be renewed, so it lasts as long as the CA."""
 _READY_TIMEOUT_S: Final = 90.0
-
-Settings = Mapping[str, Mapping[str, Any]]
-"""Settings by component."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,8 +117,8 @@ def install_server(
     record = replace(before, uses_kafka=client_properties is not None or (before.uses_kafka and not use_core))
     switches, record = record != before, replace(record, outer_ports=outer_ports or record.outer_ports)
     record = with_hosts(layout, record, hosts, switch=switch_host)
-    names, readers_port = HostChange(layout, before, record), _readers_port(layout)
-    given = _with_addresses(layout, record, given, port, is_moving=record.outer_ports != before.outer_ports)
+    names, readers_port = HostChange(layout, before, record), known_readers_port(layout)
+    given = with_addresses(layout, record, given, port, is_moving=record.outer_ports != before.outer_ports)
     has_node = with_core or not record.uses_kafka or layout.has_service("core")
     services = {name: layout.installation(name) for name in ("core", "bridge")[not has_node :]}
     if unknown := given.keys() - services.keys():
@@ -133,20 +133,20 @@ def install_server(
             copy_properties(client_properties, layout.client_properties, rollback)
         texts = _settings_texts(layout, record, services, given, names, switches=switches)
         lacks_data = _check_data(layout, record, services, texts, rollback, new_cluster=new_cluster)
-        ports = _check_addresses(record, services, texts)
+        ports = check_addresses(record, services, texts)
         settings = {name: dict(service.parse(texts[name])) for name, service in services.items()}
-        join, uplink, shared = _bridge_addresses(record, settings["bridge"])
+        join, uplink, shared = bridge_addresses(record, settings["bridge"])
 
         rollback.protect(layout.record)
         replace(record, hosts=before.hosts).write(layout.record)  # after a power cut, new names still count as new
         _provide_certificates(layout, record, rollback, on_progress, has_node=has_node)
         names.apply(settings, rollback)
-        notices = [*renew_expired(layout, rollback), *_about_former_port(before, record)]
+        notices = [*renew_expired(layout, rollback), *about_former_port(before, record)]
         is_moving = not services["bridge"].config.exists() or _SITE_LISTENERS & given.get("bridge", {}).keys()
-        if is_moving and not _knows_addresses(layout, join, uplink, shared):
+        if is_moving and not knows_addresses(layout, join, uplink, shared):
             rollback.protect(CaFolder(layout.pki).bridge_addresses)
             SiteRegistry(layout.pki).open(join=str(join), uplink=f"mqtts://{uplink}", shared=shared)
-        _save_readers_port(layout, services, texts, readers_port, rollback)
+        save_readers_port(layout, services, texts, readers_port, rollback)
         for name, service in services.items():
             rollback.install(service, texts[name])
         record.write(layout.record)
@@ -171,44 +171,6 @@ def install_server(
         uses_kafka=record.uses_kafka,
         notices=[*notices, *names.restart_readers(), *names.notices(hosts)],
     )
-
-
-def _with_addresses(
-    layout: ServerLayout, record: ServerRecord, given: Settings, port: int | None, *, is_moving: bool
-) -> Settings:
-    """Check the host, and add the settings that follow from the ports."""
-    if record.outer_ports is None:
-        check_resolves(record.hosts[0])
-        return _with_shared_port(_with_known_ports(layout, given), record.hosts[0], port)
-    for host in record.hosts:
-        if str(host_name(host).value) in ("0.0.0.0", "::"):
-            check_resolves(host)
-    if port is not None:
-        hint = "set TIDEGATE_SITE_PORT in .env, or the chart's value for it"
-        raise ConfigError(f"--port can't publish a container's port; {UNCHANGED}", hint=hint)
-    if not (is_moving and layout.record.exists()):
-        return given
-    outer = {
-        name: {setting: value for setting, value in values.items() if "advertise" in setting}
-        for name, values in container_settings(layout, record, NODE, BRIDGE).items()
-        if layout.has_service(name)
-    }
-    return {name: {**outer.get(name, {}), **given.get(name, {})} for name in {*outer, *given}}
-
-
-def _bridge_addresses(record: ServerRecord, bridge: Mapping[str, Any]) -> tuple[Address, Address, Address | None]:
-    """Return the addresses of the join listener, the uplink and the shared port."""
-    host, inner = record.hosts[0], record.inner_host("bridge")
-    join, uplink = (public_address(inner, bridge[setting], setting) for setting in ("join_listen", "listen"))
-    shared = bridge["shared_listen"] and public_address(host, bridge["shared_listen"], "shared_listen")
-    return join, uplink, Address.parse(bridge["shared_advertise"]) if shared and bridge["shared_advertise"] else shared
-
-
-def _about_former_port(before: ServerRecord, record: ServerRecord) -> list[Notice]:
-    if not (before.outer_ports and record.outer_ports) or before.outer_ports.sites == record.outer_ports.sites:
-        return []
-    text = f"sites that have joined still connect to port {before.outer_ports.sites}, so keep publishing that one too"
-    return [Notice("warning", f"{text}; see `tidegate manual install/containers`")]
 
 
 def _start(services: Mapping[str, Installation], rollback: Rollback, on_progress: OnProgress) -> bool:
@@ -277,57 +239,6 @@ def _check_no_other_gateway(layout: ServerLayout, hosts: list[str]) -> list[str]
     return sorted(known, key=lambda host: host != first)
 
 
-def _with_known_ports(layout: ServerLayout, given: Settings) -> Settings:
-    """Over a restored CA's folder, listen where its sites connect."""
-    if layout.record.exists() or not CaFolder(layout.pki).bridge_addresses.exists():
-        return given
-    known = BridgeAddresses.read(layout.pki)
-    addresses = {"listen": MqttUrl.parse(known.uplink).address, "join_listen": known.joins[0]}
-    addresses |= {"shared_listen": known.shared} if known.shared else {}
-    listens = {name: str(Address(all_interfaces(one.host), one.port)) for name, one in addresses.items()}
-    return {**given, "bridge": {**listens, **given.get("bridge", {})}}
-
-
-def _readers_port(layout: ServerLayout) -> int | None:
-    """Return the gateway's port for readers, or None if it is from before the CA's folder had that."""
-    with suppress(ConfigError):
-        return BridgeAddresses.read(layout.pki).readers_port
-    return None if layout.record.exists() else PORTS[READERS_LISTENER]
-
-
-def _save_readers_port(
-    layout: ServerLayout,
-    services: Mapping[str, Installation],
-    texts: Mapping[str, str],
-    port: int | None,
-    rollback: Rollback,
-) -> None:
-    """Added nodes get this port, and so does a server that is installed over a restored CA's folder."""
-    if port is None:
-        return
-    node = dict(services["core"].parse(texts["core"])) if "core" in services else {}
-    for entry in node.get("listeners", ()):
-        if entry.startswith(f"{READERS_LISTENER}="):
-            port = Address.parse(entry.rpartition("/")[2]).port
-    if (known := BridgeAddresses.read(layout.pki)).readers_port != port:
-        rollback.protect(CaFolder(layout.pki).bridge_addresses)
-        replace(known, readers_port=port).write(layout.pki)
-
-
-def _with_shared_port(given: Settings, host: str, port: int | None) -> Settings:
-    if port is None:
-        return given
-    listen = str(Address(all_interfaces(host), port)) if port else ""
-    return {**given, "bridge": {**given.get("bridge", {}), "shared_listen": listen}}
-
-
-def _knows_addresses(layout: ServerLayout, join: Address, uplink: Address, shared: Address | None) -> bool:
-    with suppress(ConfigError):
-        known = BridgeAddresses.read(layout.pki)
-        return (known.joins[0], known.uplink, known.shared) == (join, f"mqtts://{uplink}", shared)
-    return False
-
-
 def _check_data(
     layout: ServerLayout,
     record: ServerRecord,
@@ -394,37 +305,11 @@ def _defaults(layout: ServerLayout, record: ServerRecord, chosen: Settings) -> d
     if "core" not in chosen:
         return {"bridge": bridge}
     join = public_address(host, chosen["bridge"].get("join_listen", bridge["join_listen"]), "join_listen")
-    port = _readers_port(layout) or FORMER_READERS_PORT
+    port = known_readers_port(layout) or FORMER_READERS_PORT
     node = node_settings(layout, NODE, host, node_id=1, join=str(join), readers_port=port, given=chosen["core"])
     if not record.uses_kafka:
         bridge = bridge_settings(layout, BRIDGE, host, core=node["advertise"], given=chosen["bridge"])
     return {"core": node, "bridge": bridge}
-
-
-def _check_addresses(
-    record: ServerRecord, services: Mapping[str, Installation], texts: Mapping[str, str]
-) -> dict[str, list[int]]:
-    """Check the ports and the host, and return each component's public ports."""
-    if outer := record.outer_ports:
-        return {"core": [outer.operators, outer.readers], "bridge": [outer.sites]}
-    listens = {name: listen_addresses(service, texts[name]) for name, service in services.items()}
-    users: dict[int, str] = {}
-    for name, service in services.items():
-        check_ports(service, texts[name], prefix=f"{name}.")
-        for setting, address in listens[name].items():
-            if address.port and (other := users.setdefault(address.port, f"{name}.{setting}")) != f"{name}.{setting}":
-                raise ConfigError(f"{other} and {name}.{setting} both use port {address.port}; {UNCHANGED}")
-    used_by_this_machine = [
-        listens["bridge"]["join_listen"],
-        *([listens["core"]["listen"]] if "core" in listens else []),
-    ]
-    check_host(record.hosts[0], *(address.port for address in used_by_this_machine))
-    return {
-        name: [
-            address.port for setting, address in addresses.items() if setting not in ("metrics_listen", "shared_listen")
-        ]
-        for name, addresses in listens.items()
-    }
 
 
 def _provide_certificates(

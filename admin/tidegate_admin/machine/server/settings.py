@@ -15,6 +15,10 @@ from tidegate_admin.machine.server.record import ServerRecord
 from tidegate_runtime.address import Address, AddressError
 from tidegate_wire.errors import ConfigError
 
+Settings = Mapping[str, Mapping[str, Any]]
+"""Settings by component."""
+
+NODE, BRIDGE, ADMIN = "core-1", "bridge-1", "admin"
 READERS_LISTENER: Final = "readers"
 """The name of the core's listener at which readers log in with a password."""
 
