@@ -6,8 +6,10 @@ import shutil
 import threading
 from collections import Counter
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import count
+from pathlib import Path
 
 import pytest
 
@@ -16,6 +18,7 @@ from tests.containers.images import ROOT
 from tests.support.markdown import manual, programs_of
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
+from tidegate_admin.machine.backup.last import LastBackup
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -149,6 +152,12 @@ def check_confinement_and_outer_ports(user):
     assert "events" in user.type(f"{laptop} stream list")
 
 
+def let_a_night_pass(user):
+    volume = user.engine.docker("volume", "inspect", "--format={{.Mountpoint}}", "tidegate_gateway")
+    last = LastBackup.read(etc := Path(volume, "etc/tidegate"))
+    replace(last, daily_time_ms=last.daily_time_ms - 24 * 3_600_000).write(etc)
+
+
 def check_doctor_and_drill(user):
     found = user.admin("tidegate doctor bridge")
     assert ("running bridge: is ready" in found, "admits edges" in found, ": free" in found) == (True, True, False)
@@ -172,16 +181,17 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
 
         user.engine.newer_image("tidegate-server", "9.0.0")
         user.type(*commands("Upgrade"))
+        user.sql("CREATE TABLE notes AS SELECT 'only the dump has this'")
+        let_a_night_pass(user)
         assert re.search(r"bridge-1.* 9\.0\.0", user.admin("tidegate version --all"))
         user.check_readings()
+        check_doctor_and_drill(user)
+        dumped = "includes the PostgreSQL database sensors"
+        wait_until(lambda: dumped in user.type("sleep 1; docker compose logs admin"), DEADLINE_S, "the nightly backup")
 
         assert "The old CA is retired" in user.type(*commands("Replace the CA"))
-        user.check_readings()
+        user.check_readings()  # the backup lacks some of these, and is from before the new CA
 
-        user.sql("CREATE TABLE notes AS SELECT 'only the dump has this'")
-        assert "includes the PostgreSQL database sensors" in user.admin("tidegate server backup /backups")
-        check_doctor_and_drill(user)
-        user.check_readings()  # the backup lacks some of these
         user.type("docker compose kill", "docker compose down --volumes")
         assert "gw.example.com is restored" in user.type(*commands("Restore"))
         user.check_readings()

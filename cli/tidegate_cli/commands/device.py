@@ -212,6 +212,7 @@ def add_with_site(
     """Implement `site add --device`. `add_site` returns the join command, and is called once the names are checked."""
     from tidegate_edge.devices.central_access import CentralUser
 
+    names = [name.removeprefix(f"{site}/") for name in names]  # as `device add` has them
     for name in names:
         CentralUser.of(name, Account())
     core, login = find_cluster(core, login)

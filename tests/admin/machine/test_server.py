@@ -137,7 +137,7 @@ def test_a_restored_ca_folder_keeps_the_readers_port_of_its_version(server, tmp_
         return ServerLayout(machine.root).installation("core").settings().advertised_listeners
 
     # Another test's server may listen on a default port.
-    monkeypatch.setattr("tidegate_admin.machine.server.install.check_ports", lambda *_, **__: None)
+    monkeypatch.setattr("tidegate_admin.machine.server.addresses.check_ports", lambda *_, **__: None)
     assert install(server) == ("readers=localhost:9097",)
     restored = Machine(tmp_path / "restored", systemd=False)
     shutil.copytree(server.etc / "pki", pki := restored.etc / "pki")
