@@ -43,6 +43,8 @@ def with_given(text: str, tables: Sequence[Mapping[str, Any]]) -> str:
         for index in reversed(range(len(present))):
             if present[index] in earlier:
                 del document["notify"][index]
+        if not own:  # it would be written as an empty inline list
+            del document["notify"]
         text = document.as_string()
     elif tomllib.loads(text).get("notify") == own:  # TOML can't append a table to an inline list
         text = with_values(text, {"notify": None}) + "".join(f"\n[[notify]]\n{settings_lines(one)}" for one in own)

@@ -32,7 +32,6 @@ See `tidegate manual install/containers`.
 
 SETUP_HELP = """\b
 Examples:
-  tidegate server setup
   tidegate server setup --host gw.example.com --create-database --backups /backups
 
 Bring a gateway in containers to the declared state, and check that its services work. The container admin runs this at

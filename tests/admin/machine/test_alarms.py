@@ -115,6 +115,8 @@ def test_the_destinations_of_notify_stay_until_notify_gives_others(machine):
     refused = machine.run("alarms", "install", "--notify=htp://s3cret")
     assert (refused.returncode, "--notify" in refused.stderr, "s3cret" in refused.stderr) == (2, True, False)
     assert installed(machine) == (["warm"], [third])
+    machine.must("alarms", "install", "--notify", first)
+    assert installed(machine) == (["warm"], [first])
     assert "nobody is notified" in machine.must("alarms", "install", "--notify=").stderr
     assert installed(machine) == (["warm"], [])
 

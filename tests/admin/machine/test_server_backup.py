@@ -268,7 +268,8 @@ def test_install_over_restored_files_renews_what_has_expired_or_says_that_it_can
     shutil.copytree(tmp_path / "copy", (server.etc / restored).resolve())
     options = [one for one in server.server_install() if "bridge.listen" not in one and "join_listen" not in one]
 
-    assert "localhost" in server.run("server", "install", "--host", "127.0.0.1").stderr
+    refused = server.run("server", "install", "--host", "127.0.0.1").stderr
+    assert ("data is gone" if (server.etc / "server.json").exists() else "localhost") in refused
     if restored == ".":  # these are the settings of a server that has run
         assert "the core's data is gone" in server.run(*options).stderr
         options.append("--new-cluster")

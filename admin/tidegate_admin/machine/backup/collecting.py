@@ -67,7 +67,7 @@ def _check_restorable(layout: ServerLayout, settings: Mapping[str, Mapping[str, 
     """Running services don't notice a lost file, so backups without it would replace all those that have it."""
     needed = [values[name] for values in settings.values() for name in _NEEDED_FILES if values.get(name)]
     if layout.pki.is_symlink():
-        needed.append(layout.pki)
+        needed += [layout.pki, CaFolder(layout.pki).ca.certificate]  # a lost volume comes back empty
     problems = [f"{path} is missing" for path in needed if path.is_relative_to(layout.root) and not path.exists()]
     try:
         check_folder(layout.pki)
