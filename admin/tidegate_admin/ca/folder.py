@@ -145,6 +145,11 @@ class CaFolder:
         return self.path / "accounts"
 
     @property
+    def has_files(self) -> bool:
+        """Whether the folder exists and is not empty."""
+        return any(self.ca.certificate.parent.glob("*"))
+
+    @property
     def has_ca(self) -> bool:
         """Whether the CA's certificate exists, and this user may enter the folder."""
         return os.access(self.ca.certificate, os.F_OK)

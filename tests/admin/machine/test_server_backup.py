@@ -344,6 +344,8 @@ def test_the_backup_of_a_damaged_server_replaces_no_good_one(server, folder, tmp
     path.rename(tmp_path / "intact")
     if name == "pki":
         path.symlink_to(tmp_path / "unmounted")
+        assert server.run("server", "backup", folder, "--keep=1").returncode == 5
+        (tmp_path / "unmounted").mkdir()  # as a container's lost volume comes back
     elif name.startswith("pki/"):
         path.write_text("{")
     done = server.run("server", "backup", folder, "--keep=1")

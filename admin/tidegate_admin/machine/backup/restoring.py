@@ -88,7 +88,9 @@ def restore_server(
     manifest = backup.manifest
     keeps_settings = not replace and lacks_only_data(layout, backup)
     replace = replace or keeps_settings
-    is_used = any((layout.etc / f"{name}.toml").exists() for name in ("core", "bridge")) or any(layout.pki.glob("*"))
+    is_used = (
+        any((layout.etc / f"{name}.toml").exists() for name in ("core", "bridge")) or CaFolder(layout.pki).has_files
+    )
     if is_used and not replace:
         raise RefusedError(
             f"this machine already has a gateway's files in {layout.etc}, perhaps newer than the backup; {UNCHANGED}",
@@ -206,7 +208,7 @@ def _restore_files(
 ) -> list[Notice]:
     notices = []
     later, own_key = unpacking.later_records(layout, backup), CaFolder(layout.pki).ca.key
-    if any(layout.pki.glob("*")) or set(layout.etc.glob("*")) - {layout.pki}:
+    if CaFolder(layout.pki).has_files or set(layout.etc.glob("*")) - {layout.pki}:
         rollback.protect(record := LastBackup.file(layout.etc))
         record.unlink(missing_ok=True)  # if the restore is interrupted, these files must not count as the newest
         aside = unpacking.set_aside(layout, entries, rollback)

@@ -100,7 +100,7 @@ def add_sites(layout: ServerLayout, backup: ServerBackup, rollback: Rollback) ->
 def copy_settings(layout: ServerLayout, rollback: Rollback) -> Path:
     """Copy /etc/tidegate, and return the copy."""
     aside = _copy_beside(layout.etc, rollback)
-    if layout.pki.is_symlink() and any(layout.pki.glob("*")):  # the CA's key stays on its own disk
+    if layout.pki.is_symlink() and CaFolder(layout.pki).has_files:  # the CA's key stays on its own disk
         (link := aside / layout.pki.name).unlink()
         link.symlink_to(_copy_beside(layout.pki.resolve(), rollback))
     return aside

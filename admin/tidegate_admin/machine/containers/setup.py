@@ -143,7 +143,7 @@ class Setup:
             self.on_progress(event)
 
         self.on_progress(RestoreStep(f"the volume has no gateway, so {backup.path} is restored"))
-        replace = unfinished.exists() or any(layout.pki.glob("*"))
+        replace = unfinished.exists() or CaFolder(layout.pki).has_files
         unfinished.touch()
         try:
             restored = restore_server(layout, backup, ca_key=None, replace=replace, on_progress=on_progress)
