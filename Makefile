@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(O
 # The tests start thousands of processes; without cached bytecode each one compiles all that it imports.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-containers test-peers images test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
+.PHONY: demo demo-kafka dev test test-rest test-due test-jobs test-packages test-containers images test-previous test-long test-all test-pythons test-planted test-loaded release-check site-programs faults simulate soak check demo-lowest lint bench docs picture packages test-machines clean
 
 $(VENV)/installed: pyproject.toml
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Tidegate needs Python >= 3.11; set PYTHON=/path/to/python3.11")'
@@ -59,7 +59,7 @@ test: $(VENV)/installed
 
 # The tests that `make test` leaves out, except those of the slow jobs.
 test-rest: $(VENV)/installed
-	$(PYTEST) --not-quick -m "not (long or packages or arm64 or containers or kafka or sinks)"
+	$(PYTEST) --not-quick -m "not (long or packages or arm64 or containers)"
 
 # The slow jobs whose inputs have changed, and those whose turn it is (docs/development/ci.md).
 test-due: $(VENV)/installed
@@ -78,10 +78,6 @@ test-packages: $(VENV)/installed
 test-containers: WORKERS = 2
 test-containers: $(VENV)/installed
 	$(PYTEST) -m "not long" tests/containers
-
-# The slow jobs that run against Apache Kafka and the sinks' destinations.
-test-peers: $(VENV)/installed
-	$(PYTEST) -m "(kafka or sinks) and not long"
 
 # The previous release's SDK tests and the examples of its manual, on this code. RELEASE chooses another one.
 test-previous: $(VENV)/installed
@@ -144,7 +140,7 @@ MINUTES ?= 60
 soak: $(VENV)/installed
 	$(BIN)/python -m tests.soak --minutes $(MINUTES)
 
-check: lint test docs test-rest test-packages test-containers test-peers
+check: lint test docs test-rest test-packages test-containers
 
 # Building the packages needs only uv, and not the development environment.
 build/packaging/installed: .ci/constraints.txt

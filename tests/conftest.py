@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from xdist.scheduler import LoadFileScheduling
 
 from tests.release.record import Recorder
-from tests.release.slow_jobs import TEST_FILES, job_of
+from tests.release.slow_jobs import job_of
 from tests.support import peers
 from tests.support.cpu_times import CpuTimes
 from tests.support.forking import client
@@ -75,8 +75,7 @@ def pytest_addoption(parser):
 
 
 def pytest_configure(config):
-    for job in TEST_FILES:
-        config.addinivalue_line("markers", f"{job}: like `packages`, for the files in tests/release/slow_jobs.py")
+    config.addinivalue_line("markers", "containers: like `packages`, for the container images")
     peers.are_forbidden = config.getoption("quick")
     if record := config.getoption("record"):
         config.pluginmanager.register(Recorder(config, record.absolute()))
@@ -125,11 +124,10 @@ def pytest_ignore_collect(collection_path, config):
 
 
 def pytest_itemcollected(item):
-    for job, files in TEST_FILES.items():
-        if item.nodeid.startswith(files) and not _is_quick(item):
-            item.add_marker(job)
-    if item.get_closest_marker("containers") and not item.get_closest_marker("timeout"):
-        item.add_marker(pytest.mark.timeout(1800))  # the first test waits for the build
+    if item.nodeid.startswith("tests/containers/"):
+        item.add_marker("containers")
+        if not item.get_closest_marker("timeout"):
+            item.add_marker(pytest.mark.timeout(1800))  # the first test waits for the build
 
 
 def pytest_collection_modifyitems(config, items):

@@ -20,7 +20,6 @@ STEPS = (
     "test-rest",
     "test-packages",
     "test-containers",
-    "test-peers",
     "test-pythons",
     "demo-lowest",
     "test-previous",

@@ -10,20 +10,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-TEST_FILES = {
-    "containers": ("tests/containers/",),
-    "kafka": (
-        *("tests/faults/test_on_apache_kafka.py", "tests/interop/test_hosted_kafka.py"),
-        *(f"tests/interop/test_kafka_{name}.py" for name in ("logins", "loses_topics", "replicas")),
-        *("tests/interop/test_move_cluster.py", "tests/interop/test_sinks_on_apache_kafka.py"),
-    ),
-    "sinks": (
-        "tests/sinks/test_faults.py",
-        *(f"tests/sinks/test_postgres_{name}.py" for name in ("partitions", "remap", "summaries", "values")),
-    ),
-}
-"""tests/conftest.py gives each marker to the tests in these files and folders, except to the quick ones."""
-
 _LIBRARIES = ("pyproject.toml", ".ci/constraints.txt")
 _PACKAGES = (*_LIBRARIES, "packaging/", "tests/machines/")
 INPUTS = {
@@ -39,21 +25,12 @@ INPUTS = {
         *("admin/tidegate_admin/machine/", "runtime/tidegate_runtime/container.py"),
         *("docs/install/containers.md", "docs/install/kubernetes.md"),
     ),
-    "kafka": (
-        *(*TEST_FILES["kafka"], ".ci/constraints.txt", "tests/support/apache_kafka.py", "tests/interop/apache_kafka/"),
-        *("bridge/tidegate_bridge/kafka/", "bridge/tidegate_bridge/uplink/", "runtime/tidegate_runtime/kafka_client/"),
-        *("admin/tidegate_admin/cluster/", "sdk/tidegate/kafka_admin/", "wire/tidegate_wire/kafka/"),
-    ),
-    "sinks": (
-        *(*TEST_FILES["sinks"], ".ci/constraints.txt", "sdk/"),
-        *(f"sinks/tidegate_sinks/{name}" for name in ("runner.py", "postgres/", "parquet/", "mqtt/")),
-    ),
     "test-pythons": (*_LIBRARIES, "runtime/tidegate_runtime/tasks.py", "runtime/tidegate_runtime/tls/"),
     "demo-lowest": _LIBRARIES,
 }
 """The files and folders that concern each job most. A file's `long` tests are a job too, with it as their input."""
 
-MARKERS = ("packages", "arm64", "kafka", "sinks")
+MARKERS = ("packages", "arm64")
 """These jobs are the tests that have the marker. The others in `INPUTS` are targets of make."""
 
 LONG_FILES_MAX = 2
@@ -120,8 +97,6 @@ def make_arguments(root, jobs):
     targets = [job for job in jobs if job in INPUTS and job not in MARKERS]
     tests = [job for job in jobs if job not in targets]
     files = [file for job in tests for file in (_files_with(root, rf"mark\.{job}\b") if job in MARKERS else [job])]
-    listed = tuple(name for job in jobs for name in TEST_FILES.get(job, ()))
-    files += [file for file in _files_with(root, "") if file.startswith(listed)]
     return ["test-jobs", *targets, f"JOBS={','.join(tests)}", f"JOB_FILES={' '.join(dict.fromkeys(files))}"]
 
 

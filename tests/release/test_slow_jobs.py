@@ -72,18 +72,12 @@ def test_the_most_changed_long_files_run_and_the_others_are_named(project):
 
 def test_make_runs_exactly_the_tests_of_the_jobs(project):
     commit(project, 1, {"tests/test_mixed.py": source_of_tests("long", *MARKERS), "pytest.ini": ""})
-    commit(project, 2, {"tests/sinks/test_faults.py": source_of_tests("slow")})
     command = f"PYTEST={sys.executable} -m pytest -v -p tests.conftest"
     make = ["make", "-f", ROOT / "Makefile", "VENV=none", "--old-file=none/installed", command]
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "MAKEFLAGS": ""}
-    arguments = make_arguments(project, ["arm64", LONG_FILES[1], "sinks"])
+    arguments = make_arguments(project, ["arm64", LONG_FILES[1]])
     output = subprocess.check_output([*make, *arguments], cwd=project, env=environment, text=True)
-    assert re.findall(r"tests/(\S+) PASSED", output) == [
-        "test_mixed.py::test_arm64",
-        "test_mixed.py::test_sinks",
-        "test_1.py::test_long",
-        "sinks/test_faults.py::test_slow",
-    ]
+    assert re.findall(r"tests/(\S+) PASSED", output) == ["test_mixed.py::test_arm64", "test_1.py::test_long"]
 
 
 def test_the_inputs_exist():
