@@ -87,11 +87,11 @@ COMPONENT_COMMANDS: Final[Mapping[str, Mapping[str, tuple[str, str]]]] = {
     "alarms": {**_SERVICE, "install": ("machine.install_alarms", "Install the systemd service, or replace its rules.")},
     "bridge": {**_SERVICE, "forget": ("bridge_forget.forget", "Stop reporting a bridge that was removed.")},
     "edge": {
-        "join": ("machine.join", "Enrol this machine as a site, using a join token."),
+        "join": ("edge_join.join", "Enrol this machine as a site, using a join token."),
         **_SERVICE,
         "import": ("edge_import.convert", "Convert a mosquitto.conf into edge settings."),
-        "backup": ("machine.backup", "Back up the event log to a file."),
-        "restore": ("machine.restore", "Restore the event log from a backup."),
+        "backup": ("edge_backup.backup", "Back up the event log to a file."),
+        "restore": ("edge_backup.restore", "Restore the event log from a backup."),
     },
 }
 """Like `COMMANDS`, for the subcommands of a component, such as `tidegate edge join`."""

@@ -12,8 +12,9 @@ from typing import Annotated
 import typer
 
 from tidegate_admin.machine.server.progress import CaCreated, NodeGrowing, Progress, RestoreStep, ServiceStarted
+from tidegate_cli.commands.edge_join import TokenFile, read_token
 from tidegate_cli.commands.failures import say
-from tidegate_cli.commands.machine import SYSTEM, Root, TokenFile, Values, parse_settings, prepare_root, read_token
+from tidegate_cli.commands.machine import SYSTEM, Root, Values, parse_settings, prepare_root
 from tidegate_cli.commands.tls_options import with_ca_dir
 from tidegate_runtime.hints import reworded
 
