@@ -74,8 +74,7 @@ test-packages: $(VENV)/installed
 	$(PYTEST) -m "(packages or arm64) and not long"
 
 # The tests that build the container images and run them under Podman. They need root.
-# All containers together get the CPU share of one process, so few other tests may run beside them.
-test-containers: WORKERS = 2
+# All containers together get the CPU share of one process, so no other tests run beside them.
 test-containers: $(VENV)/installed
 	$(PYTEST) -m "not long" tests/containers
 

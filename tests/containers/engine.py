@@ -17,7 +17,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.containers.images import ROOT, TARGETS, VARIABLE
+from tests.containers.images import ROOT, TARGETS, has_current_source
 from tests.support.netns import set_namespace
 from tests.support.peers import require_peer
 from tests.support.processes import wait_until
@@ -167,7 +167,7 @@ class Engine:
 
     def _derive(self, built, tag, *, has_source):
         """Give an image its name. A kept image also gets the modules that have changed since it was built."""
-        if has_source and os.environ.get(VARIABLE):
+        if has_source and not has_current_source(self._images):
             project = tomllib.loads((ROOT / "pyproject.toml").read_text())
             folders = [str(ROOT / one) for one in project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]]
             update = [sys.executable, str(Path(__file__).with_name("update_source.py")), f".{_PACKAGES}", *folders]

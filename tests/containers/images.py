@@ -43,8 +43,19 @@ def build_once(folder):
         if not (folder / "complete").exists():
             if "localhost/base" not in _buildah(folder, "images"):
                 _build_base(folder)
+            commit = _commit()
             _build_targets(folder)
-            (folder / "complete").touch()
+            (folder / "complete").write_text(commit)
+
+
+def has_current_source(folder):
+    """Whether the images are known to be built from the checkout as it is now."""
+    built = (folder / "complete").read_text()
+    return VARIABLE not in os.environ or (built == _commit() and not built.endswith("-dirty"))
+
+
+def _commit():
+    return run("git", "describe", "--always", "--dirty", cwd=ROOT)
 
 
 def _buildah(folder, *arguments):
