@@ -47,10 +47,12 @@ def test_the_first_key_signs_every_build_and_is_never_replaced(tmp_path):
     trusted = shutil.copy(dist / "apt/tidegate.asc", tmp_path)
     shutil.rmtree(dist)
     assert "is a signed apt repository" in build(dist, tmp_path)[1]
-    (tmp_path / "sources.list").write_text(f"deb [arch=amd64 signed-by={trusted}] file:{dist}/apt bookworm main\n")
+    source = f"deb [arch=arm64,armhf signed-by={trusted}] file:{dist}/apt bookworm main\n"
+    (tmp_path / "sources.list").write_text(source)
     folders = "".join(f'Dir::{name} "{tmp_path}";' for name in ("Etc", "State", "Cache"))
     (config := tmp_path / "config").write_text(f'{folders} APT::Sandbox::User "root";')
-    subprocess.run(["apt-get", "update", "--error-on=any"], env=os.environ | {"APT_CONFIG": str(config)}, check=True)
+    update = ["env", f"APT_CONFIG={config}", "apt-get", "update", "--error-on=any", "--quiet=0"]
+    assert "armhf" not in subprocess.run(update, capture_output=True, text=True, check=True).stderr
 
     assert_has_no_repository("is not installed", dist, tmp_path, PATH=str(tmp_path))
     assert_has_no_repository("is missing", dist, other)

@@ -86,7 +86,7 @@ def _index(repository: Path, suite: str, key: str) -> None:
         "Suite": suite,
         "Codename": suite,
         "Components": "main",
-        "Architectures": " ".join(MACHINES),
+        "Architectures": " ".join([*MACHINES, "armhf"]),  # apt on a 64-bit Raspberry Pi OS would note its absence
     }
     options = [f"-oAPT::FTPArchive::Release::{name}={value}" for name, value in fields.items()]
     release = run("apt-ftparchive", *options, "release", folder)
