@@ -44,6 +44,9 @@
   {{- with $one.dsn }}{{ $_ := set $settings "dsn" . }}{{ end }}
   {{- with $one.passwordSecret }}{{ $_ := set $settings "dsn_password_file" (printf "/secrets/%s/password" .) }}{{ end }}
   {{- range $key, $value := $one.settings }}{{ $_ := set $settings $key $value }}{{ end }}
+  {{- if regexMatch "://[^/@]*:[^/@]+@|(^|[ ?&])password *=" (toString $settings.dsn) }}
+    {{- fail "the dsn has a password, which everyone who may read the Deployment would see; move it to sinks.postgres.passwordSecret" }}
+  {{- end }}
   {{- $own := list $login $one.passwordSecret $one.secret | compact | uniq }}
   {{- $ports := dict (print "metrics-" ($name | trimPrefix "sink-" | replace "postgres" "sql")) $port }}
   {{- $_ := set $all $name (dict "resources" $one.resources "ports" $ports "settings" $settings "secrets" $own) }}
