@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from tidegate.alarms import STATUS_RULE, Alarm
 from tidegate_admin.cluster.stream_catalog import read_returned
 from tidegate_admin.machine.backup.report import backup_alerts
+from tidegate_admin.machine.containers.failure import setup_alerts
 from tidegate_admin.state.alarm_causes import SERVICE_STUCK
 from tidegate_admin.state.alerts import all_findings
 from tidegate_admin.state.disks.findings import doubtful_disks
@@ -138,7 +139,7 @@ async def watch_status(
         snapshot = await take_snapshot(cluster.admin, core=cluster.core, login=cluster.login, followed=edges)
         alerts = [finding.as_alert(snapshot.now_ms) for finding in all_findings(snapshot)]
         alerts += (await read_returned(cluster.admin, snapshot.now_ms)).alerts
-        alerts += backup_alerts(cluster.login, snapshot.now_ms)
+        alerts += setup_alerts(snapshot.now_ms) + backup_alerts(cluster.login, snapshot.now_ms)
         found = problems_in(snapshot, alerts, own())
         changes = problems.update(found, journal.open.values(), wall_ms(), _hidden_in(snapshot, alerts))
         await journal.publish(with_unwatched(alarm, engine) for alarm in changes)

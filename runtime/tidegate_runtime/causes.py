@@ -311,6 +311,7 @@ MANY_ELECTIONS: Final = Cause("elections", _WARNING, ("ManyElections",))
 CLUSTER_LOST: Final = Cause("lost", _CRITICAL)
 STREAM_RETURNED: Final = Cause("returned", _WARNING)
 BACKUP: Final = Cause("backup", _WARNING)
+SETUP_FAILED: Final = Cause("setup failed", _WARNING)
 DISK_FILLS: Final = Cause("disk fills", _WARNING)
 
 # Consumer groups, which include sinks.

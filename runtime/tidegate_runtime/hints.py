@@ -54,7 +54,6 @@ _BEFORE_SETTINGS: Final = (
     r" (?=/etc/tidegate\b)"
 )
 """A gateway's settings are in its volume. An error about a file that the user has named keeps its path."""
-_ADD_DESTINATION: Final = "add one with `tidegate alarms install --notify URL`"
 _LOG: Final = r"([Rr]un |[Ss]ee |and )?(`?)journalctl((?: -u tidegate-[\w-]+)+)(?: -n (\d+))?\2"
 _CONTROL: Final = r"([Rr]un:? |stop each with )?(`?)(?:sudo )?systemctl (start|stop|restart|status) tidegate-([\w-]+)\2"
 
@@ -69,7 +68,6 @@ def reworded(message: str) -> str:
         message = re.sub(pattern, replacement, message)
     if _engine():
         message = re.sub(_ITS_MACHINE, _place, message)
-        message = message.replace("give --config a file with [[notify]] tables", _ADD_DESTINATION)
         root = os.environ.get("TIDEGATE_ROOT", "").rstrip("/")
         message = re.sub(_BEFORE_SETTINGS, lambda found: found[0] + root, message)
     return re.sub(_CONTROL, _control, re.sub(_LOG, _log, re.sub(_SUDO, _own_command, message)))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import getpass
-import logging
 import secrets
 import socket
 import threading
@@ -22,7 +21,7 @@ from tidegate.consumer import Consumer
 from tidegate.errors import ConfigError, UnknownStreamError, UnreachableError
 from tidegate.event import Event
 from tidegate.kafka_errors import NOT_AUTHORIZED, Client, MissingRightError, translated
-from tidegate.kafka_settings import login_settings
+from tidegate.kafka_settings import LibrdkafkaLog, login_settings
 from tidegate.options import CommandOptions
 from tidegate.site_state import LastReports, SiteStatus
 from tidegate_runtime.kafka_client.login import Login
@@ -52,8 +51,6 @@ UNCONFIRMED_MAX: Final = 1_000
 """The most commands that may await the core's acknowledgement. Further ones wait."""
 HISTORY_COUNT: Final = 100_000
 _POLL_S: Final = 0.1
-
-_log = logging.getLogger("tidegate.gateway")
 
 
 class Sent:
@@ -197,7 +194,7 @@ class Gateway:
                 "allow.auto.create.topics": False,
                 "message.timeout.ms": round(1000 * self._timeout_s),
                 "topic.metadata.propagation.max.ms": round(1000 * self._timeout_s / 3),
-                "logger": _log,
+                "logger": LibrdkafkaLog(),
             }
             with translated(Client(self._core, self._login)):
                 self._producer = Producer(settings | login_settings(self._login))

@@ -57,6 +57,7 @@ class User:
             "sudo ": "",
         }
         self.acknowledged = []
+        self._connection = threading.Lock()  # a second connection of the device would take over its first
 
     def type(self, *lines, check=True):
         script = "\n".join(lines)
@@ -71,7 +72,8 @@ class User:
     def publish(self, topic, celsius, login=True):
         words = ["-h", ADDRESS, "-q", "1", "-t", topic, "-m", json.dumps({"celsius": celsius})]
         words += ["-u", "pump", "-P", self.values["PASSWORD"]] if login else []
-        return self.engine.run("timeout", "5", require_peer("mosquitto_pub"), *words, check=False).returncode == 0
+        with self._connection:
+            return not self.engine.run("timeout", "30", require_peer("mosquitto_pub"), *words, check=False).returncode
 
     @contextmanager
     def publishing(self):
@@ -152,6 +154,13 @@ def check_confinement_and_outer_ports(user):
     assert "events" in user.type(f"{laptop} stream list")
 
 
+def check_failed_setup(user):
+    refusal = user.admin("tidegate server setup --notify htp://s3cret@ops", check=False)
+    status = " ".join(user.admin("tidegate status").split())
+    assert "last setup failed: sites can connect, but alarms is not set up: the URL for alarms" in status
+    assert "s3cret" not in refusal + status
+
+
 def let_a_night_pass(user):
     volume = user.engine.docker("volume", "inspect", "--format={{.Mountpoint}}", "tidegate_gateway")
     last = LastBackup.read(etc := Path(volume, "etc/tidegate"))
@@ -174,10 +183,12 @@ def test_a_gateway_keeps_every_reading_through_its_whole_life(user, record_prope
     with user.publishing():
         user.check_alarm("freezers/2")
         check_confinement_and_outer_ports(user)
+        check_failed_setup(user)
 
         user.type("docker compose kill", "docker compose down", "docker kill edge", "docker rm edge")
         user.type(commands("Start the gateway")[-1], *commands("Keep the backups on another disk"))
         user.check_readings()
+        assert "setup failed" not in user.admin("tidegate status")
 
         user.engine.newer_image("tidegate-server", "9.0.0")
         user.type(*commands("Upgrade"))

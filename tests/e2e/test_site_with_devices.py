@@ -22,8 +22,8 @@ def admits(plant, auth):
 def test_the_printed_passwords_are_the_only_way_in(tmp_path):
     with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant") as plant:
         server.must(*server.server_install())
-        for words in (("plant-1", "--device=a+b"), ("plant-1", "--device="), ("plant-1/pump", "--device=pump")):
-            assert server.run("site", "add", *words).returncode == 2
+        for site, device in (("plant-1", "a+b"), ("plant-1", ""), ("plant-1", "a,b"), ("plant-1/pump", "pump")):
+            assert server.run("site", "add", site, f"--device={device}").returncode == 2
         assert "plant-1" not in server.must("site", "list").stdout
 
         first = server.must("site", "add", "plant-1", "--device=pump", "--device=pump")

@@ -36,6 +36,8 @@ from typing import Final, NamedTuple
 from tidegate_runtime.files import replace_file
 from tidegate_wire.errors import ConfigError
 
+LOST_CA_HINT: Final = "mount its disk or volume; if that is lost, run `sudo tidegate server restore FOLDER --replace`"
+
 CA_CERTIFICATE: Final = "authority.crt"
 """The name of the CA's certificate, in this folder and wherever it is copied to."""
 SITE_CA: Final = "site-authority.pem"

@@ -45,7 +45,7 @@ def install(
         text = with_values(text, {name: value for name, value in before.items() if name in kept})
         given = {name: str(Path(own[name]).absolute()) for name in FILE_OPTIONS if name in own} | dict(given)
     if notify:
-        text = with_given(installed if text is None else text, _destinations(service, notify))
+        text = with_given(installed if text is None else text, destinations(service, notify))
     elif text is not None and not given_in(text):  # an edited copy of the installed file has them already
         text = with_given(text, given_in(installed))
     notices = install_reader(service, given, text)
@@ -83,9 +83,15 @@ def _read_rules(service: Installation, file: Path) -> str:
     return text
 
 
-def _destinations(service: Installation, urls: Sequence[str]) -> list[dict[str, str]]:
-    """Check the URLs, and return a table for each."""
+def destinations(service: Installation, urls: Sequence[str]) -> list[dict[str, str]]:
+    """Check the URLs, and return a table for each. A `ConfigError` leaves out the URL, which may have a password."""
     tables = [{"url": url} for url in dict.fromkeys(map(str.strip, urls)) if url]
-    flags = {**_ANY_CLUSTER, "notify": tables}
-    load_settings(service.model, component=service.component, flags=flags, environment={}, file=None)
+    for number, table in enumerate(tables, 1):
+        flags = {**_ANY_CLUSTER, "notify": [table]}
+        try:
+            load_settings(service.model, component=service.component, flags=flags, environment={}, file=None)
+        except ConfigError as error:
+            which = f"URL {number}" if tables[1:] else "the URL"
+            text = str(error).replace("--notify[0].url", f"{which} for alarms (--notify) is wrong")
+            raise ConfigError(text, hint="see `tidegate manual data/notifications`") from error
     return tables

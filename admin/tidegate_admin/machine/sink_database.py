@@ -67,7 +67,7 @@ def provide_database(sink: Installation, settings: Mapping[str, Any]) -> tuple[d
         _create_database(server, target)
         notices.append(Notice("note", f"created the database {target.name}"))
     elif owner != target.role:
-        _check_rights(server, target, owner)
+        _check_rights(server, target, owner, notices)
     if problem := _login_problem(Target.from_settings(target.sink, {**settings, "dsn_password_file": file})):
         raise RefusedError(
             f"the database {target.name} exists, but the role {target.role} can't log in to it: {problem}",
@@ -176,7 +176,7 @@ def _create_database(server: Client, target: Target) -> None:
         server.execute(f"{statement} LC_COLLATE 'C' LC_CTYPE 'C'")
 
 
-def _check_rights(server: Client, target: Target, owner: str) -> None:
+def _check_rights(server: Client, target: Target, owner: str, done: list[Notice]) -> None:
     role, schema = literal(target.role), target.table.rpartition(".")[0]
     query = f"SELECT 1 FROM pg_namespace WHERE nspname !~ '^pg_' AND has_schema_privilege({role}, oid, 'CREATE')"
     if schema:
@@ -184,7 +184,8 @@ def _check_rights(server: Client, target: Target, owner: str) -> None:
     if not server.on(target.name).rows(query):
         grant = f"GRANT USAGE, CREATE ON SCHEMA {quoted(schema or 'public')} TO {quoted(target.role)}"
         raise RefusedError(
-            f"the database {target.name} belongs to {owner}, and the role {target.role} may not create tables in it",
+            f"the database {target.name} belongs to {owner}, and the role {target.role} may not create tables in it"
+            + "".join(f" ({one.text})" for one in done),
             hint=f"run `{grant}` in that database and repeat the command, or {_OTHER_NAMES}",
         )
 

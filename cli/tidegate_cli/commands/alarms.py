@@ -39,6 +39,7 @@ arrived, and names each period that it could not judge.
 
 TEST_HELP: Final = """\b
 Examples:
+  sudo tidegate alarms test
   tidegate alarms test --config alarms.toml
 
 Send a test message to each destination. If all confirm it, call heartbeat_url once. The exit code is 3 if a destination
@@ -120,7 +121,8 @@ def _test(call: ComponentCall) -> None:
 
     notifiers = notifiers_of((settings := _settings(call)).notify, settings.zone)
     if not notifiers and not settings.heartbeat_url:
-        raise ConfigError("there is no destination to test", hint="give --config a file with [[notify]] tables")
+        hint = "add one with `sudo tidegate alarms install --notify URL`, and test the installed ones without --config"
+        raise ConfigError("these settings have no destination to test", hint=hint)
     failures = []
     for notifier in notifiers:
         try:
@@ -129,7 +131,8 @@ def _test(call: ComponentCall) -> None:
         except UnreachableError as error:
             failures.append(f"{notifier.name}: {error}")
     if failures:
-        raise UnreachableError("\n".join(failures), hint="check the url of that [[notify]] table, counted from 1")
+        hint = "check the url of that [[notify]] table or --notify option; they are counted from 1"
+        raise UnreachableError("\n".join(failures), hint=hint)
     if settings.heartbeat_url:
         try:
             Heartbeat(settings.heartbeat_url.get_secret_value()).call()

@@ -110,6 +110,7 @@ def setup(
 ) -> None:
     """Set up, migrate or restore a gateway in containers."""
     _require_container()
+    from tidegate_admin.machine.containers.failure import SetupFailure
     from tidegate_admin.machine.containers.setup import Declared, Setup
     from tidegate_admin.machine.server.layout import ServerLayout
     from tidegate_admin.machine.server.record import OuterPorts
@@ -117,27 +118,30 @@ def setup(
     from tidegate_cli.commands.server_growth import show_progress
 
     layout = ServerLayout(prepare_root(context, root))
-    if not (hosts := host.replace(",", " ").split()):
-        raise ConfigError("the host is empty", hint="give the DNS name or IP address at which sites reach this server")
-    declared = Declared(
-        hosts=hosts,
-        ports=OuterPorts(site_port, reader_port, operator_port),
-        client_properties=client_properties,
-        settings=_by_service([*os.environ.get(_SET_VARIABLE, "").splitlines(), *(values or ())]),
-        creates_database=create_database,
-        rules=rules,
-        notify=notify.split(),
-        backups=backups,
-        ca_volume=ca_volume,
-        grafana_volume=grafana_volume,
-    )
-    Setup(
-        layout=layout,
-        declared=declared,
-        on_progress=show_progress,
-        on_notices=show_notices,
-        on_restored=partial(show_restored, layout, wait=0),
-    ).run()
+    with SetupFailure(layout.root).recorded():
+        if not (hosts := host.replace(",", " ").split()):
+            raise ConfigError(
+                "the host is empty", hint="give the DNS name or IP address at which sites reach this server"
+            )
+        declared = Declared(
+            hosts=hosts,
+            ports=OuterPorts(site_port, reader_port, operator_port),
+            client_properties=client_properties,
+            settings=_by_service([*os.environ.get(_SET_VARIABLE, "").splitlines(), *(values or ())]),
+            creates_database=create_database,
+            rules=rules,
+            notify=notify.split(),
+            backups=backups,
+            ca_volume=ca_volume,
+            grafana_volume=grafana_volume,
+        )
+        Setup(
+            layout=layout,
+            declared=declared,
+            on_progress=show_progress,
+            on_notices=show_notices,
+            on_restored=partial(show_restored, layout, wait=0),
+        ).run()
     say(f"the gateway at {hosts[0]} is ready; sites connect to port {site_port}, after `tidegate site add NAME`")
 
 

@@ -214,6 +214,10 @@ def add_with_site(
 
     names = [name.removeprefix(f"{site}/") for name in names]  # as `device add` has them
     for name in names:
+        if "," in name:
+            raise ConfigError(
+                f"--device takes one name, but {name[:80]!r} has a comma", hint="repeat it for each device"
+            )
         CentralUser.of(name, Account())
     core, login = find_cluster(core, login)
     if core is None:

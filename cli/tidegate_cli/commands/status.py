@@ -48,6 +48,7 @@ def status(
     """Print the state of the gateway."""
     from tidegate_admin.cluster.stream_catalog import read_returned
     from tidegate_admin.machine.backup.report import backup_report
+    from tidegate_admin.machine.containers.failure import setup_alerts
     from tidegate_admin.machine.server.lost_data import cluster_alerts, diagnose
     from tidegate_admin.state.failed_probes import failed_probe_notes
     from tidegate_admin.state.once import take_snapshot
@@ -68,7 +69,8 @@ def status(
         raise
     snapshot = replace(snapshot, alerts=(*cluster_alerts(core, snapshot.now_ms), *snapshot.alerts, *returned.alerts))
     if backup := backup_report(login.context):
-        snapshot = replace(snapshot, alerts=(*snapshot.alerts, *backup.alerts(snapshot.now_ms)))
+        own = (*setup_alerts(snapshot.now_ms), *backup.alerts(snapshot.now_ms))
+        snapshot = replace(snapshot, alerts=(*snapshot.alerts, *own))
     if as_json:
         typer.echo(json.dumps(status_report.to_fields(snapshot, backup) | {"notes": notes}))
     else:

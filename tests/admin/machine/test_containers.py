@@ -14,6 +14,7 @@ from tests.support.processes import wait_until
 from tidegate_admin.machine.backup.schedule import Schedule
 from tidegate_admin.machine.containers import requests
 from tidegate_admin.machine.containers.declared import Applied
+from tidegate_admin.machine.containers.failure import setup_alerts
 from tidegate_admin.machine.containers.jobs import is_backup_due
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.record import OuterPorts, ServerRecord
@@ -58,6 +59,18 @@ def test_a_waiting_service_stops_at_a_signal(containers, tmp_path):
         line = process.stderr.readline()
         process.send_signal(signal.SIGTERM)
     assert (line, process.returncode) == ("waiting until a command starts alarms\n", 0)
+
+
+@pytest.mark.slow
+def test_a_wrong_destination_ends_the_first_start_before_anything_is_installed(containers, tmp_path, monkeypatch):
+    monkeypatch.setenv("TIDEGATE_SETUP_HOST", "localhost")
+    monkeypatch.setenv("TIDEGATE_SETUP_NOTIFY", "http://127.0.0.1/alarms htp://s3cret@127.0.0.1")
+    command = [*TIDEGATE, "service", "admin", f"--ready-file={tmp_path}/ready.json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert (done.returncode, ServerLayout(tmp_path).record.exists()) == (2, False)
+    (alert,) = setup_alerts(0)
+    assert "URL 2 for alarms (--notify) is wrong" in alert.text
+    assert "s3cret" not in done.stderr + alert.text
 
 
 def test_a_service_without_a_container_is_not_reported_as_started(containers, monkeypatch):

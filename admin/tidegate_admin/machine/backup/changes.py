@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.ca.folder import LOST_CA_HINT, CaFolder
 from tidegate_admin.machine.backup.database.coverage import update_coverage
 from tidegate_admin.machine.backup.last import Forgotten, KeptChanges, LastBackup, Problem
 from tidegate_admin.machine.backup.share import Share, ShareHangsError, run_folder
@@ -71,7 +71,7 @@ def keep_changes(
                 return []
         with _locked(run_folder(layout.root), timeout_s) as is_alone:
             if not is_alone:
-                text = "another command is still waiting for the backup share, so changes are not with the backup yet"
+                text = "another command is still busy with the backup's folder, so changes are not with the backup yet"
                 return [Notice("warning", f"{text}; see `sudo tidegate status`")]
             update_coverage(layout)
             standby, order = settle(layout), KeptChanges.read(layout.etc).order
@@ -187,7 +187,7 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
         return Problem("hangs", text, "check the file server; changes are written to it once it answers again")
     except TidegateError as error:
         reason = str(error).removeprefix("no backup was made, because ")
-        return Problem("changes", f"{lacks}, because {reason}", "repair that, and then make a new backup")
+        return Problem("changes", f"{lacks}, because {reason}", error.hint or "repair that, and then make a new backup")
     except OSError as error:
         if kept.orders[path] != kept.order:
             text = f"{lacks}, because {path} can't be written: {error}"
@@ -200,7 +200,7 @@ def _packed(layout: ServerLayout, kept: KeptChanges, backup: Path, *, with_ca_ke
 
     has_ca = CaFolder(layout.pki).has_ca
     if kept.backup_with_ca == str(backup) and not has_ca:
-        raise IntegrityError(f"the CA's folder {layout.pki} is gone")
+        raise IntegrityError(f"the CA's folder {layout.pki} is gone", hint=LOST_CA_HINT)
     kept.backup_with_ca = str(backup) if has_ca else ""
     return own_files(layout, kept.order, with_ca_key=with_ca_key).encode()
 

@@ -17,6 +17,7 @@ from typing import Final
 
 from tidegate_admin.machine.backup.last import LastBackup
 from tidegate_admin.machine.backup.schedule import Schedule
+from tidegate_admin.machine.containers.failure import SetupFailure
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_runtime.readiness import announce_ready
 from tidegate_wire.errors import ConfigError
@@ -50,6 +51,8 @@ def run_jobs(layout: ServerLayout, ready_file: Path) -> int:
                 return exit_code
             if is_set_up := not exit_code:
                 announce_ready(ready_file, metrics=None)
+            elif not (failure := SetupFailure(layout.root)).file.exists():  # it had no chance to give a reason
+                failure.write(f"`tidegate server setup` has exited with code {exit_code}")
         time.sleep(_CHANGES_EVERY_S if is_set_up else _SETUP_RETRY_S)
         last, backup = LastBackup.read(layout.etc), Schedule(layout.root).arguments()
         if backup and time.monotonic() >= next_backup_s and is_backup_due(last.daily_time_ms, time.time()):

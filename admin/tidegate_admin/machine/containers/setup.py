@@ -78,6 +78,8 @@ class Setup:
         with self._containers.exclusively():
             self._link_ca_folder()
             self._restore_if_lost()
+            if not self.layout.record.exists():  # no site depends on this gateway yet, so a mistake can end its start
+                alarms.destinations(self.layout.installation("alarms"), self.declared.notify)
             self._provide_server()
             named = {*self.declared.settings, *self.layout.installed(), "alarms"}.difference(_SERVER)
             readers = sorted(named | {_POSTGRES} if self.declared.creates_database else named, reverse=True)
@@ -85,17 +87,9 @@ class Setup:
             if self.declared.grafana_volume is not None:
                 steps["Grafana"] = partial(provide_grafana, self.layout, self.declared.grafana_volume)
             steps["the backup"] = self._provide_backup
-            failed = [name for name, step in steps.items() if not self._succeeds(step)]
-        if failed:
-            raise RefusedError(f"sites can connect, but the setup of {' and '.join(failed)} has failed, as shown above")
-
-    def _succeeds(self, step: Callable[[], None]) -> bool:
-        try:
-            step()
-        except TidegateError as error:
-            self.on_notices([Notice("warning", "; ".join(filter(None, [str(error), error.hint])))])
-            return False
-        return True
+            failures = [f"{name} is not set up: {why}" for name, step in steps.items() if (why := _failure_of(step))]
+        if failures:
+            raise RefusedError("sites can connect, but " + ";\n".join(failures))
 
     @property
     def _containers(self) -> Containers:
@@ -243,6 +237,14 @@ class Setup:
             with_ca_key = "--without-ca-key" not in schedule.arguments()
             made = back_up_server(self.layout, folder, keep=KEEP, with_ca_key=with_ca_key)
             self.on_notices([*made.notices, Notice("note", f"{made.backup.path} is the first of the nightly backups")])
+
+
+def _failure_of(step: Callable[[], None]) -> str:
+    try:
+        step()
+    except TidegateError as error:
+        return "; ".join(filter(None, [str(error), error.hint]))
+    return ""
 
 
 def _own(**values: object) -> dict[str, str]:

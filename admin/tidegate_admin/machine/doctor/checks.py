@@ -284,6 +284,8 @@ def _central_accounts(plan: Plan) -> list[Finding]:
     if stored.damage:
         remedy = f"run `tidegate device sync {plan.settings.get('id', 'SITE')}` on the gateway"
         return [failed("central accounts", f"their devices can't log in, because {stored.damage}", remedy)]
+    if not stored.access.users:
+        return [ok("central accounts", "none so far; the edge gets them from the gateway while it is connected")]
     return [ok("central accounts", f"{len(stored.access.users):,} from `tidegate device`")]
 
 

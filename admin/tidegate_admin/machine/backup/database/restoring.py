@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Self
 
 from tidegate_admin.machine.backup.database.coverage import postgres_sinks, sinks_to_cover
 from tidegate_admin.machine.backup.database.dumps import dumps_for
-from tidegate_admin.machine.backup.folder import ServerBackup
+from tidegate_admin.machine.backup.folder import ServerBackup, finished_backups
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.progress import OnProgress, RestoreStep, ServiceStarted
 from tidegate_admin.machine.service_manager import manager_of
@@ -46,7 +46,7 @@ class Databases:
                 plan.notices.append(load)
                 continue
             plan.loads.append(load)
-            if not dump.record.has_events:
+            if not dump.record.has_events and finished_backups(backup.path.parent) != [backup.path]:
                 text = f"the sink's table is empty in {dump.path}; if it was emptied by mistake, restore an older "
                 plan.notices.append(Notice("warning", text + "backup's folder with --only-database --replace"))
             if is_older:
