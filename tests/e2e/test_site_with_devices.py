@@ -22,7 +22,7 @@ def admits(plant, auth):
 def test_the_printed_passwords_are_the_only_way_in(tmp_path):
     with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant") as plant:
         server.must(*server.server_install())
-        for site, device in (("plant-1", "a+b"), ("plant-1", ""), ("plant-1", "a,b"), ("plant-1/pump", "pump")):
+        for site, device in (*(("plant-1", one) for one in ("a+b", "", "a,b", "mill/a")), ("plant-1/pump", "pump")):
             assert server.run("site", "add", site, f"--device={device}").returncode == 2
         assert "plant-1" not in server.must("site", "list").stdout
 

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from datetime import UTC, datetime, tzinfo
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, cast
@@ -43,7 +44,7 @@ Examples:
   tidegate alarms test --config alarms.toml
 
 Send a test message to each destination. If all confirm it, call heartbeat_url once. The exit code is 3 if a destination
-or the heartbeat fails.
+or the heartbeat fails. Without --config, the command tests the installed service's destinations.
 """
 
 LIST_HELP: Final = """\b
@@ -119,9 +120,9 @@ def _test(call: ComponentCall) -> None:
     from tidegate_alarms.heartbeat import Heartbeat
     from tidegate_alarms.notifier import notifiers_of
 
-    notifiers = notifiers_of((settings := _settings(call)).notify, settings.zone)
+    notifiers = notifiers_of((settings := _settings(_with_destinations(call))).notify, settings.zone)
     if not notifiers and not settings.heartbeat_url:
-        hint = "add one with `sudo tidegate alarms install --notify URL`, and test the installed ones without --config"
+        hint = "without --config, this tests the installed ones, which `sudo tidegate alarms install --notify URL` sets"
         raise ConfigError("these settings have no destination to test", hint=hint)
     failures = []
     for notifier in notifiers:
@@ -139,6 +140,17 @@ def _test(call: ComponentCall) -> None:
         except UnreachableError as error:
             raise UnreachableError(f"heartbeat: {error}", hint="check heartbeat_url") from error
         typer.echo("heartbeat: sent")
+
+
+def _with_destinations(call: ComponentCall) -> ComponentCall:
+    """A call without a file or a destination of its own means the installed service."""
+    from tidegate_admin.contexts.store import ContextFile
+
+    installed = ContextFile.of_machine().path.with_name("alarms.toml")
+    if call.file is not None or not installed.exists():
+        return call
+    own = cast("AlarmSettings | None", call.gather().settings)
+    return call if own and (own.notify or own.heartbeat_url) else replace(call, file=installed)
 
 
 def _list(call: ComponentCall, *, since: str, as_json: bool) -> None:

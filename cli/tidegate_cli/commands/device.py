@@ -218,6 +218,9 @@ def add_with_site(
             raise ConfigError(
                 f"--device takes one name, but {name[:80]!r} has a comma", hint="repeat it for each device"
             )
+        if "/" in name:
+            hint = "if the slash is part of its user name, add it with `tidegate device add`"
+            raise ConfigError(f"{name[:80]!r} looks like a device of another site than {site}", hint=hint)
         CentralUser.of(name, Account())
     core, login = find_cluster(core, login)
     if core is None:

@@ -184,11 +184,11 @@ def _next_steps(server: Server) -> str:
     lines += ["", "Next:", f"  Open TCP {for_sites}{for_others}."]
     if server.uses_kafka:
         lines.append("  Check Kafka:    sudo tidegate doctor")
-    lines += [
+    first_steps = [
         "  Store in SQL:   sudo tidegate sink postgres install --create-database",
         "  Get alarms:     sudo tidegate alarms install --notify URL",
         "  Add a site:     sudo tidegate site add plant-1 --device pump",
         "  Add a reader:   sudo tidegate reader add dashboards --stream events",
         "  Back it up:     sudo tidegate server backup /mnt/backup --daily",
     ]
-    return "\n".join(lines)
+    return "\n".join(lines + first_steps if server.is_new else lines)

@@ -132,6 +132,7 @@ def test_rules_come_from_a_pipe_or_a_socket(machine):
     assert "1 rule and 1 destination" in alarms("install", "-", input=text)
     assert "stdin is empty" in alarms("install", "-", input="")
     assert installed(machine) == (["warm"], [URL])
+    assert "error: destination 1 (webhook)" in alarms("test")
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.sendall(text.encode())
