@@ -111,7 +111,8 @@ def test_settings_stay_text_and_only_admin_has_the_ca_and_the_backups():
         ({"bridge": {"settings": {"log_level": "info\ncore.node_id=2"}}}, "log_level"),
         ({"service": {"ports": {"sites": 9092}}}, "use a port twice"),
         ({"alarms": {"kafkaSecret": "login"}}, "also set kafka.secret"),
-        ({"sinks": {"postgres": {"dsn": "postgresql://me:wet@db/sensors"}}}, "passwordSecret"),
+        ({"sinks": {"postgres": {"dsn": "postgresql://me:w/et@db/sensors"}}}, "passwordSecret"),
+        ({"sinks": {"mqtt": {"settings": {"broker": "mqtts://me:wet@broker"}}}}, "broker_password_file"),
         ({"sinks": {"postgres": {"dsn": "host=db password=wet"}}}, "passwordSecret"),
     ],
 )

@@ -16,6 +16,7 @@ from tidegate_cli.commands.failures import USAGE_ERROR
 from tidegate_cli.commands.framework import LOGIN_SECTION
 from tidegate_cli.commands.notices import show_notices
 from tidegate_runtime.address import Address, AddressError
+from tidegate_runtime.container import is_container
 from tidegate_runtime.signals import run_until_stopped
 from tidegate_wire.errors import ConfigError
 
@@ -131,6 +132,15 @@ def find_cluster(core: str | None, login: LoginOptions) -> tuple[str | None, Log
     return found.core, found.login
 
 
+def _explain_failed_setup() -> None:
+    """A gateway in containers has no context until its first setup has succeeded."""
+    if is_container():
+        from tidegate_admin.machine.containers.failure import setup_alerts  # noqa: PLC0415 # only containers need it
+
+        if alerts := setup_alerts(0):
+            raise ConfigError(alerts[0].text, hint=alerts[0].hint)
+
+
 def with_login(command: Command) -> Command:
     """Give a command the options of `with_login_options` and --context, and fill in `core` and `login` from a context.
 
@@ -145,6 +155,7 @@ def with_login(command: Command) -> Command:
         if needs_core:
             core, login = find_cluster(core, login)
             if core is None:
+                _explain_failed_setup()
                 raise USAGE_ERROR("missing option '--core', and no context is current (see `tidegate context --help`)")
         command(**arguments, core=core, login=login, **({_CONTEXT.name: context_name} if has_context else {}))
 

@@ -14,7 +14,6 @@ from tests.support.processes import wait_until
 from tidegate_admin.machine.backup.schedule import Schedule
 from tidegate_admin.machine.containers import requests
 from tidegate_admin.machine.containers.declared import Applied
-from tidegate_admin.machine.containers.failure import setup_alerts
 from tidegate_admin.machine.containers.jobs import is_backup_due
 from tidegate_admin.machine.server.layout import ServerLayout
 from tidegate_admin.machine.server.record import OuterPorts, ServerRecord
@@ -68,9 +67,9 @@ def test_a_wrong_destination_ends_the_first_start_before_anything_is_installed(c
     command = [*TIDEGATE, "service", "admin", f"--ready-file={tmp_path}/ready.json"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
     assert (done.returncode, ServerLayout(tmp_path).record.exists()) == (2, False)
-    (alert,) = setup_alerts(0)
-    assert "URL 2 for alarms (--notify) is wrong" in alert.text
-    assert "s3cret" not in done.stderr + alert.text
+    status = subprocess.run([*TIDEGATE, "status"], capture_output=True, text=True, check=False).stderr
+    assert "last setup failed: URL 2 for alarms (--notify) is wrong" in status
+    assert "s3cret" not in done.stderr + status
 
 
 def test_a_service_without_a_container_is_not_reported_as_started(containers, monkeypatch):

@@ -187,7 +187,9 @@ def _bring_up_to_date(layout: ServerLayout, kept: KeptChanges, path: str, timeou
         return Problem("hangs", text, "check the file server; changes are written to it once it answers again")
     except TidegateError as error:
         reason = str(error).removeprefix("no backup was made, because ")
-        return Problem("changes", f"{lacks}, because {reason}", error.hint or "repair that, and then make a new backup")
+        if error.hint == LOST_CA_HINT:
+            return Problem("changes", f"{reason}, so later changes are not kept with the backup", LOST_CA_HINT)
+        return Problem("changes", f"{lacks}, because {reason}", "repair that, and then make a new backup")
     except OSError as error:
         if kept.orders[path] != kept.order:
             text = f"{lacks}, because {path} can't be written: {error}"

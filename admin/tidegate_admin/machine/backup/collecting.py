@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from tidegate_admin.ca.check import check_folder
-from tidegate_admin.ca.folder import CaFolder
+from tidegate_admin.ca.folder import LOST_CA_HINT, CaFolder
 from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.machine.backup.folder import Entry
 from tidegate_admin.machine.backup.last import KeptChanges, LastBackup
@@ -66,8 +66,8 @@ def collect(
 def _check_restorable(layout: ServerLayout, settings: Mapping[str, Mapping[str, Any]]) -> None:
     """Running services don't notice a lost file, so backups without it would replace all those that have it."""
     needed = [values[name] for values in settings.values() for name in _NEEDED_FILES if values.get(name)]
-    if layout.pki.is_symlink():
-        needed += [layout.pki, CaFolder(layout.pki).ca.certificate]  # a lost volume comes back empty
+    if layout.pki.is_symlink() and not CaFolder(layout.pki).has_ca:  # a lost volume comes back empty
+        raise IntegrityError(f"no backup was made, because the CA in {layout.pki} is missing", hint=LOST_CA_HINT)
     problems = [f"{path} is missing" for path in needed if path.is_relative_to(layout.root) and not path.exists()]
     try:
         check_folder(layout.pki)

@@ -53,5 +53,5 @@ def setup_alerts(now_ms: int) -> list[Alert]:
         if root := volume():
             reason, hint = json.loads(SetupFailure(root).file.read_bytes())
             text = f"The gateway's last setup failed: {reason}"
-            return [Finding(SETUP_FAILED, "setup", text, f"{hint[:1].upper()}{hint[1:]}.").as_alert(now_ms)]
+            return [Finding(SETUP_FAILED, "gateway", text, f"{hint[:1].upper()}{hint[1:]}.").as_alert(now_ms)]
     return []

@@ -87,7 +87,9 @@ class Setup:
             if self.declared.grafana_volume is not None:
                 steps["Grafana"] = partial(provide_grafana, self.layout, self.declared.grafana_volume)
             steps["the backup"] = self._provide_backup
-            failures = [f"{name} is not set up: {why}" for name, step in steps.items() if (why := _failure_of(step))]
+            failures = [
+                f"{name} is not as declared: {why}" for name, step in steps.items() if (why := _failure_of(step))
+            ]
         if failures:
             raise RefusedError("sites can connect, but " + ";\n".join(failures))
 
@@ -152,7 +154,7 @@ class Setup:
         layout, declared = self.layout, self.declared
         if layout.authorities.exists() and not CaFolder(layout.pki).has_ca:
             raise IntegrityError(
-                f"the CA's folder {layout.pki.resolve()} is empty, so no site can be added",
+                f"the CA's folder {layout.pki} is empty, so no site can be added",
                 hint=f"mount its volume, or run `tidegate server restore {declared.backups or 'FOLDER'} --replace`",
             )
         values = {f"{one}.{name}": text for one in _SERVER for name, text in declared.settings.get(one, {}).items()}

@@ -44,8 +44,10 @@
   {{- with $one.dsn }}{{ $_ := set $settings "dsn" . }}{{ end }}
   {{- with $one.passwordSecret }}{{ $_ := set $settings "dsn_password_file" (printf "/secrets/%s/password" .) }}{{ end }}
   {{- range $key, $value := $one.settings }}{{ $_ := set $settings $key $value }}{{ end }}
-  {{- if regexMatch "://[^/@]*:[^/@]+@|(^|[ ?&])password *=" (toString $settings.dsn) }}
-    {{- fail "the dsn has a password, which everyone who may read the Deployment would see; move it to sinks.postgres.passwordSecret" }}
+  {{- range $key, $place := dict "dsn" "sinks.postgres.passwordSecret" "broker" "sinks.mqtt.secret, and set broker_password_file" }}
+    {{- if regexMatch "://[^/@]*:[^@?]+@|(^|[ ?&])password *=" (get $settings $key | toString) }}
+      {{- fail (printf "the %s has a password, which everyone who may read the Deployment would see; move it to %s" $key $place) }}
+    {{- end }}
   {{- end }}
   {{- $own := list $login $one.passwordSecret $one.secret | compact | uniq }}
   {{- $ports := dict (print "metrics-" ($name | trimPrefix "sink-" | replace "postgres" "sql")) $port }}
