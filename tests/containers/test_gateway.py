@@ -157,7 +157,7 @@ def check_confinement_and_outer_ports(user):
 def check_failed_setup(user):
     refusal = user.admin("tidegate server setup --notify htp://s3cret@ops", check=False)
     status = " ".join(user.admin("tidegate status").split())
-    assert "last setup failed: sites can connect, but alarms is not as declared: the URL for alarms" in status
+    assert "last setup failed: sites can connect, but setting up alarms failed: the URL for alarms" in status
     assert "s3cret" not in refusal + status
 
 

@@ -88,7 +88,7 @@ class Setup:
                 steps["Grafana"] = partial(provide_grafana, self.layout, self.declared.grafana_volume)
             steps["the backup"] = self._provide_backup
             failures = [
-                f"{name} is not as declared: {why}" for name, step in steps.items() if (why := _failure_of(step))
+                f"setting up {name} failed: {why}" for name, step in steps.items() if (why := _failure_of(step))
             ]
         if failures:
             raise RefusedError("sites can connect, but " + ";\n".join(failures))
