@@ -71,7 +71,9 @@ def test_the_parquet_sink_writes_each_event_once(exfat, has_topic_ids):
         for stream, count in EVENTS.items():
             files = PartitionFiles(Folder(exfat), Source(stream, "cluster", stream if has_topic_ids else ""), 0, None)
             files.append([event(offset, device=stream) for offset in range(count)], 0)
-    rows = [row for file in exfat.rglob("*.parquet") for row in pyarrow.parquet.read_table(file).to_pylist()]
+    # With a path, one of Arrow's threads may still have the file open when the disk is unmounted.
+    contents = [pyarrow.BufferReader(file.read_bytes()) for file in exfat.rglob("*.parquet")]
+    rows = [row for content in contents for row in pyarrow.parquet.read_table(content).to_pylist()]
     assert Counter(row["device"] for row in rows) == EVENTS
 
 
