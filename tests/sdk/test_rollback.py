@@ -14,6 +14,7 @@ from tests.sdk.streams import numbers
 from tests.sinks.rig import DEADLINE_S, create_stream
 from tests.support.apache_kafka import ApacheKafka
 from tidegate import Consumer, ConsumerLimits, Table
+from tidegate.checkpoint import Checkpoint
 from tidegate.errors import CommitRefusedError
 from tidegate.reading import recovery
 from tidegate.reading.reader_connection import ReaderConnection
@@ -251,6 +252,27 @@ async def test_a_newer_backup_after_an_older_one_brings_back_events_that_no_prog
             produce(core, first, first + 99)
             await asyncio.gather(*(one.run() for one in programs))
     assert [sorted(one.numbers) for one in programs] == [[*range(1, 401)]] * 2
+
+
+async def test_a_checkpoint_shortly_before_the_end_of_a_jump_goes_back(tmp_path):
+    """Two restores in quick succession leave such a checkpoint."""
+    with BuiltInSnapshots(tmp_path) as cluster:
+        core, nothing = create_stream(cluster.core, "events"), tmp_path / "no.toml"
+        program, scout = Program(core, stores="checkpoints"), Program(core, stores="next_offsets")
+        produce(core, 1, 100)
+        await program.run()
+        produce(core, 101, 200)
+        back_up_node(tmp_path / "backup", cluster.data, nothing)
+        cluster.stop()
+        Backup(tmp_path / "backup").restore_node(1, cluster.data, nothing, replace=True)
+        cluster.start()
+        produce(core, 201, 300)
+        await scout.run()
+        checkpoint, lost = Checkpoint.decode(program.stored["events", 0]), scout.stored["events", 0] - 110
+        last = checkpoint.fingerprints[-1]._replace(offset=lost)
+        program.stored["events", 0] = checkpoint.at(lost + 1, [last]).encode()
+        await program.run()
+    assert program.numbers == [*range(1, 301)]
 
 
 async def test_a_group_does_not_wait_for_the_session_of_a_client_that_could_not_leave(tmp_path, monkeypatch):

@@ -18,8 +18,8 @@ from tidegate import kafka_errors
 from tidegate.checkpoint import Fingerprint
 from tidegate.event import StreamPartition, to_event
 from tidegate.kafka_settings import LibrdkafkaLog, ReaderOptions, configuration
-from tidegate.rollback.jump_lookup import LEAP_MIN
 from tidegate.rollback.rollback_rule import Found
+from tidegate_wire.kafka.offset_jumps import JUMPED_MIN
 
 _SETTINGS: Final = {
     "group.id": "tidegate-without-group",
@@ -134,7 +134,7 @@ class RecordProbe:
         error, offset, found = message.error(), message.offset() or 0, self._found[partition]
         if error is None or error.code() == KafkaError._PARTITION_EOF:
             self._heard_s = self._assigned_s[partition] = time.monotonic()
-            if offset - wanted[0] >= LEAP_MIN:
+            if offset > wanted[0] and offset >= JUMPED_MIN:
                 self.leaps.add(partition)
             while wanted and wanted[0] < offset:
                 found[wanted.popleft()] = "passed"
@@ -161,7 +161,7 @@ class RecordProbe:
             while wanted and not low <= wanted[0] < high:
                 offset = wanted.popleft()
                 found[offset] = "deleted" if offset < low else "lost"
-                if offset >= high or low - offset >= LEAP_MIN:
+                if offset >= high or low >= JUMPED_MIN:
                     self.leaps.add(partition)
 
 
