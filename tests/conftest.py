@@ -11,11 +11,13 @@ from pathlib import Path
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
+from paho.mqtt import client as paho
 from xdist.scheduler import LoadFileScheduling
 
 from tests.release.record import Recorder
 from tests.release.slow_jobs import job_of
 from tests.support import peers
+from tests.support.client_sockets import closed_when_freed
 from tests.support.cpu_times import CpuTimes
 from tests.support.forking import client
 from tests.support.forking.running import fork_server
@@ -116,6 +118,15 @@ def _own_log_settings():
         patch.setattr(structlog, "configure", lambda **given: configure(**given | {"cache_logger_on_first_use": False}))
         yield
     structlog.reset_defaults()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _pahos_wake_up_sockets():
+    """paho-mqtt closes them only in the client's finalizer, which the garbage collector may run after theirs."""
+    new_pair = paho._socketpair_compat
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(paho, "_socketpair_compat", lambda: tuple(map(closed_when_freed, new_pair())))
+        yield
 
 
 def pytest_ignore_collect(collection_path, config):

@@ -28,7 +28,7 @@ from tests.support.processes import wait_until
 
 of_admin: Any = confluent_kafka.admin  # its stubs do not export what stands in it
 
-# aiokafka and kafka-python leave the sockets open of nodes that refuse them.
+# aiokafka leaves a socket open if a node refuses it.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 
 TIMEOUT_S = 60.0

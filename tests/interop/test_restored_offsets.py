@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -79,9 +78,8 @@ def counts(cluster):
     return stream["events"], group["lag"], *(one["lag"] for one in status["groups"] if one["name"] == "billing")
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")  # kafka-python leaks the socket of each refused connection
-def test_consumers_that_reset_to_the_latest_offset_get_every_new_event_and_no_count_includes_the_jump(tmp_path, caplog):
-    caplog.set_level(logging.CRITICAL, "kafka")  # a captured error would keep its socket until the session ends
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # aiokafka leaves a socket open if a node refuses it
+def test_consumers_that_reset_to_the_latest_offset_get_every_new_event_and_no_count_includes_the_jump(tmp_path):
     stop, readers = threading.Event(), {}
     with Cluster(tmp_path, 1) as cluster, ThreadPoolExecutor(9) as pool:
 
