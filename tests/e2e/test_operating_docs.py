@@ -7,6 +7,7 @@ import re
 import shlex
 import sqlite3
 import subprocess
+import sys
 import tomllib
 from collections.abc import Iterator
 from contextlib import closing
@@ -176,6 +177,8 @@ def test_settings_metrics_and_tables_that_are_named_are_there() -> None:
     known += (ROOT / "docs/prometheus/prometheus.yml").read_text(encoding="utf-8")
     known += "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("*/tidegate*/**/*.py"))
     known += " ".join(path.stem for path in (*ROOT.glob("tests/**/test_*.py"), *ROOT.glob("packaging/*.py")))
+    schema = [Path(sys.executable).with_name("tidegate"), "sink", "postgres", "schema", "--table", "readings"]
+    known += " " + subprocess.check_output(list(map(str, schema)), text=True)  # the sink derives its tables' names
     named = {
         name
         for code in re.findall(r"`([^`]+)`", prose_of(TEXT))
