@@ -24,6 +24,13 @@ def _add_sidebar(_app: Sphinx, page: str, source: list[str]) -> None:
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {section.splitlines()[0]}\n\n{pages}\n```\n"
 
 
+def _show_examples(_app: Sphinx, _page: str, source: list[str]) -> None:
+    """Show an example's text after each paragraph that starts with a link to it. The link downloads the file."""
+    paragraph = r"(?<=\n\n)\[[^]]+\]\(((?:\.\./)+examples/\S+?\.(py|sh|sql|toml))\).*\n(?:.+\n)*"
+    source[0] = re.sub(paragraph, r"\g<0>\n```{literalinclude} \1\n:language: \2\n```\n", source[0])
+
+
 def setup(app: Sphinx) -> None:
     """Register with Sphinx, which then also reports each page that no index lists."""
     app.connect("source-read", _add_sidebar)
+    app.connect("source-read", _show_examples)

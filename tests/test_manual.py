@@ -42,7 +42,9 @@ def test_every_page_and_heading_in_a_message_exists_and_none_is_a_path():
     assert paths == [], "write `tidegate manual PAGE#HEADING`"
     texts += [(file, file.read_text(encoding="utf-8")) for file in pages().values()]
     named = {
-        name for _, text in texts for name in re.findall(r"tidegate\s+manual\s+(?!tidegate|PAGE)(\w[\w/#-]*)", text)
+        name
+        for _, text in texts
+        for name in re.findall(r"tidegate\s+manual\s+(?!tidegate|PAGE)(\w(?:\.?[\w/#-])*)", text)
     }
     assert len(named) > 15
     for name in named:

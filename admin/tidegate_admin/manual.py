@@ -1,4 +1,4 @@
-"""Finds the pages of the manual, which every installation has among its code.
+"""Finds the pages of the manual and its examples, which every installation has among its code.
 
 A message names a page as a command, such as `tidegate manual operate/backup`, and never as a path. It may be read on
 another machine than the one that wrote it.
@@ -15,15 +15,19 @@ from tidegate_wire.errors import ConfigError
 
 CONTENTS: Final = "README"
 _BESIDE_THE_MANUAL: Final = ("CHANGELOG", "SECURITY")
+_EXAMPLE_SUFFIXES: Final = (".py", ".sh", ".sql", ".toml")
 _BLOCK_OR_HEADING: Final = re.compile(r"^```(?s:.*?)^```$|^(#+) +(.+)$", re.MULTILINE)
 
 
 def pages() -> dict[str, Path]:
-    """Return each page's file by its name, such as `operate/backup`."""
+    """Return each page's file by its name, such as `operate/backup`. An example's name is its path."""
     package = Path(__file__).parent
     top = package / "shipped" if (package / "shipped").is_dir() else package.parents[1]
     files = sorted((top / "docs").rglob("*.md"))
     found = {file.relative_to(top / "docs").with_suffix("").as_posix(): file for file in files}
+    examples = sorted(file for file in (top / "examples").rglob("*") if file.suffix in _EXAMPLE_SUFFIXES)
+    found |= {file.relative_to(top).as_posix(): file for file in examples}
+    found["examples"] = found["examples/README"] = top / "examples/README.md"
     return found | {name: top / f"{name}.md" for name in _BESIDE_THE_MANUAL}
 
 

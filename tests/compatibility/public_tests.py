@@ -1,8 +1,8 @@
 """Chooses those tests of a release that use Tidegate as a user's program does.
 
 A test in `tests/sdk/` is public unless it uses a name of the SDK that is not public. A test
-elsewhere is public if it takes a program in Python, SQL or the shell from the manual. What a test uses includes the
-fixtures, helpers and constants of its own file.
+elsewhere is public if it takes a program in Python, SQL or the shell from the manual, or a file from `examples/`.
+What a test uses includes the fixtures, helpers and constants of its own file.
 """
 
 import ast
@@ -17,7 +17,7 @@ def public_tests(tree):
     """Yield pytest's ids of the public tests in a source tree."""
     for file in sorted(tree.glob("tests/**/test_*.py")):
         path, text = file.relative_to(tree).as_posix(), file.read_text("utf-8")
-        if (is_sdk := path.startswith("tests/sdk/")) or "programs_of" in text:
+        if (is_sdk := path.startswith("tests/sdk/")) or "programs_of" in text or "support.examples" in text:
             module = ast.parse(text)
             definitions, private = _definitions(module), _private_imports(module)
             for name in definitions:
@@ -59,5 +59,7 @@ def _used_by(name, definitions, seen):
 
 
 def _takes_program(node):
+    if isinstance(node, ast.Call) and ast.unparse(node.func) == "example":
+        return True
     is_call = isinstance(node, ast.Call) and ast.unparse(node.func) == "programs_of"
     return is_call and all(getattr(language, "value", None) in _LANGUAGES for language in node.args[1:])

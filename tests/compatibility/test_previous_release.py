@@ -19,6 +19,7 @@ MANUAL_TESTS = """
 (PROGRAM,) = programs_of(PAGE)
 def test_python(): run(PROGRAM)
 def test_sql(): run(programs_of(PAGE, "sql"))
+def test_file(): run(example("tutorial/plot.py"))
 def test_output(): programs_of(PAGE, "text")
 """
 
@@ -31,7 +32,8 @@ def write(file, text):
 def test_the_rule_follows_fixtures_and_constants(tmp_path):
     write(tmp_path / "tests/sdk/test_a.py", SDK_TESTS)
     write(tmp_path / "tests/sinks/test_b.py", MANUAL_TESTS)
-    assert [test.partition("::")[2] for test in public_tests(tmp_path)] == ["test_public", "test_python", "test_sql"]
+    chosen = [test.partition("::")[2] for test in public_tests(tmp_path)]
+    assert chosen == ["test_public", "test_python", "test_sql", "test_file"]
 
 
 @pytest.mark.slow

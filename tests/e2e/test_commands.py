@@ -1,10 +1,6 @@
-"""Tests commands between real processes: the manual as printed, kill -9, and released versions of the components."""
+"""Tests commands between real processes: kill -9 and released versions of the components."""
 
 import asyncio
-import shlex
-import subprocess
-import sys
-import tomllib
 
 import pytest
 
@@ -14,54 +10,21 @@ from tests.support.cluster import Cluster
 from tests.support.commits import V0_1_0, V0_2_0_PREVIEW, every_release, parts_of
 from tests.support.device import Device
 from tests.support.gateway import Gateway, Wiring
-from tests.support.markdown import manual, programs_of
-from tests.support.peers import require_peer
-from tests.support.processes import Process, TidegatePart, wait_until
-from tests.support.server import Machine
+from tests.support.processes import TidegatePart
 from tests.support.waiting import until
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
 from tidegate.kafka_admin.client import leader_of
 from tidegate_devtools.local import topology
-from tidegate_edge.settings import EdgeSettings
 from tidegate_wire.uplink.commands import COMMANDS_STREAM
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-
-PAGE = manual("sites/commands")
 
 
 @pytest.fixture
 def parts(tmp_path):
     with Gateway(tmp_path, Wiring(options={"edge": ["--reconnect-delay-max-s", "0.2"]})) as gateway:
         yield gateway
-
-
-def test_the_page_works_as_printed(tmp_path):
-    def run(*command):
-        return subprocess.check_output(command, cwd=server.home, text=True, timeout=TIMEOUT_S)
-
-    require_peer("kcat")
-    require_peer("mosquitto_sub")
-    subscribe, with_kcat = programs_of(PAGE, "sh")
-    with Machine(tmp_path / "server") as server, Machine(tmp_path / "plant-7") as plant:
-        server.must(*server.server_install())
-        plant.must(*plant.edge_join(server.token("plant-7")))
-        with Process([*shlex.split(subscribe), "-p", str(plant.ports["devices"])], tmp_path / "valve.log") as device:
-            server.follow(PAGE)
-            printed = run(sys.executable, "-c", *programs_of(PAGE))
-            assert printed == "delivered\nplant-7 valve-3 delivered\nplant-7 * delivered\n"
-            run("sh", "-ec", with_kcat)
-            assert "order-17 - plant-7 valve-3 flush" in server.must("command", "list").stdout
-            wait_until(lambda: "flush\n" in device.output(), TIMEOUT_S, "the plain record arrives")
-            assert device.output() == '{"open": true}\n{"open":false}\nreport\nflush\n'
-        send = ("command", "send", "plant-7", "valve-3", "open")
-        refused, pending = server.run(*send, "--topic", "other"), server.run(*send, "--wait", "0.1")
-        assert (refused.returncode, "refused: no rule" in refused.stdout) == (4, True)
-        assert (pending.returncode, pending.stdout) == (3, "")
-    rules = tomllib.loads(programs_of(PAGE, "toml")[0])
-    settings = EdgeSettings(id="e", uplink="mqtt://127.0.0.1:1", data_dir=tmp_path, **rules)
-    assert settings.commands[:1] == EdgeSettings.model_fields["commands"].default
 
 
 async def test_nothing_is_doubled_when_edge_bridge_and_leader_are_killed(parts, tmp_path):

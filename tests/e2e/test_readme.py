@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.examples import EXAMPLES
 from tests.support.markdown import manual, programs_of
 from tests.support.netns import Network
 from tests.support.peers import require_peer
@@ -26,8 +27,7 @@ def test_the_tutorial_plots_readings_that_were_taken_during_an_outage(tmp_path):
     (kcat,) = re.findall("`(kcat .*)`", page)
     require_peer("kcat")
     start, *steps = programs_of(page, "sh")
-    for name, program in zip(re.findall(r"Save this program as `(.*?)`", page), programs_of(page), strict=True):
-        (tmp_path / name).write_text(program)
+    (tmp_path / "examples").symlink_to(EXAMPLES)
     environment = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "XDG_STATE_HOME": str(tmp_path)}
     with (
         Network(0) as network,

@@ -1,11 +1,13 @@
-"""The programs of the SDK's page run as printed, and the page leaves nothing of the public API out."""
+"""The SDK's examples run, and its page leaves nothing of the public API out."""
 
 from __future__ import annotations
 
 import inspect
 import re
+import sqlite3
 import subprocess
 import sys
+from contextlib import chdir, closing
 from pathlib import Path
 
 import pytest
@@ -13,13 +15,22 @@ import pytest
 import tidegate
 import tidegate.errors
 from tests.sdk.streams import Core
+from tests.support.examples import EXAMPLES, example
 from tests.support.markdown import manual, programs_of
-from tests.support.processes import wait_until
+from tests.support.processes import Process, wait_until
 from tidegate import Consumer, ConsumerLimits, Event
 from tidegate_wire.uplink.status_report import StatusReport
 
 TEXT = manual("data/python")
-PROGRAMS = [*programs_of(TEXT), *programs_of(manual("data/completeness"))]
+PRINTED = {
+    "read_events.py": r"plant-7 d-0 plant/7/d-0 b'.*100}'",
+    "highest_temperatures.py": r"shop-1 +freezers/1 .* -12\.5",
+    "service.py": r"plant-7.*d-0.*100}",
+    "store_in_sqlite.py": r"stored \d+ events",
+    "last_values.py": r"plant-7 d-0 b'.*100}'",
+    "count_by_minute.py": r"plant-7 d-0 2023-11-14 22:14:00\+00:00 25",
+    "complete_times.py": r"the core has all that plant-7 received before 2023-11-14 22:1",
+}
 
 
 @pytest.fixture(scope="module")
@@ -27,6 +38,9 @@ def telemetry(core: Core) -> Core:
     core.produce("events", 100)
     producer = core.producer()
     producer.produce("events", b"open", b"door")
+    for celsius in (b"-12.5", b"-18"):
+        headers = {"edge": "shop-1", "topic": "freezers/1"}
+        producer.produce("events", b'{"celsius": %b}' % celsius, b"freezer-1", headers=headers)
     report = StatusReport(edge="plant-7", online=False, time_ms=1_700_000_100_000)
     producer.produce("tidegate.edges", report.encode(), b"plant-7")
     assert producer.flush(20) == 0
@@ -34,27 +48,23 @@ def telemetry(core: Core) -> Core:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(len(PROGRAMS)))
-def test_a_program_of_the_documentation_runs(telemetry: Core, tmp_path: Path, number: int) -> None:
-    program = PROGRAMS[number]
+@pytest.mark.parametrize("name", sorted(file.name for file in EXAMPLES.glob("python/*.py")))
+def test_an_example_prints_what_the_stream_holds(telemetry: Core, tmp_path: Path, name: str) -> None:
     (tmp_path / "reports.properties").write_text(f"bootstrap.servers={telemetry.address}\n")
-    output = tmp_path / "output"
-    with output.open("w") as file:
-        process = subprocess.Popen(
-            [sys.executable, "-u", "-c", program], stdout=file, stderr=subprocess.STDOUT, cwd=tmp_path
-        )
-        try:
-            wait_until(lambda: process.poll() is not None or output.stat().st_size > 0, 30, "the program prints")
-        finally:
-            process.kill()
-            process.wait()
-    printed = output.read_text()
-    assert printed
-    assert "Traceback" not in printed, printed
+    command = [sys.executable, "-u", str(example(f"python/{name}"))]
+    with chdir(tmp_path), Process(command, tmp_path / "output") as program:
+        wait_until(lambda: not program.running() or re.search(PRINTED[name], program.output()), 60, "it prints")
+    assert re.search(PRINTED[name], program.output())
+    assert "Traceback" not in program.output()
+    if name == "store_in_sqlite.py":
+        with closing(sqlite3.connect(tmp_path / "readings.db")) as db:
+            assert all(db.execute("SELECT (SELECT count(*) FROM readings), count(*) FROM offsets").fetchone())
 
 
-def test_the_documentation_has_programs() -> None:
-    assert len(PROGRAMS) >= 5
+@pytest.mark.slow
+def test_the_fragment_on_the_page_runs() -> None:
+    (fragment,) = programs_of(TEXT)
+    assert "{'celsius': -12}" in subprocess.check_output([sys.executable, "-c", fragment], text=True)
 
 
 @pytest.mark.parametrize("name", sorted(name for name in (*dir(Event), *dir(Consumer)) if not name.startswith("_")))

@@ -13,11 +13,13 @@ Examples:
   tidegate manual
   tidegate manual operate/troubleshooting
   tidegate manual install/software#uninstall
+  tidegate manual examples/cold-chain/alarms.toml > alarms.toml
   tidegate manual CHANGELOG
   tidegate manual SECURITY#report-a-bug
 
 Print a page of this version's manual as Markdown, or one section of it. Without a page, print the table of contents.
-To follow a link, give its target as the page. The command needs no network.
+To follow a link, give its target as the page. `tidegate manual examples` lists the example programs and settings.
+The command needs no network.
 """
 
 
