@@ -18,9 +18,13 @@ def uninstall_server(layout: ServerLayout) -> Iterator[str]:
     schedule, installed = Schedule(layout.root), layout.installed()
     if not installed and not schedule.timer.exists():
         raise ConfigError(f"nothing is installed: {schedule.timer.parent} has no core node, bridge or sink")
+    services = [layout.installation(name) for name in reversed(installed)]
+    for service in services:  # all stop before any unit goes, or the backup could record a server that is half removed
+        if service.is_managed:
+            service.stop()
     if schedule.timer.exists():
         schedule.uninstall()
         yield schedule.timer.name
-    for service in map(layout.installation, reversed(installed)):
+    for service in services:
         service.uninstall()
         yield service.unit.stem
