@@ -170,11 +170,25 @@ def parse_duration_ms(text: str, what: str) -> int:
 
 
 def _duration_ms(text: str) -> int | None:
+    return int(exact_duration_ms(text) or 0) or None
+
+
+def exact_duration_ms(text: str) -> Fraction | None:
+    """Return the length of a duration with units, which may be zero. Return None for any other text."""
     terms = re.findall(_TERM, text) if re.fullmatch(f"(?:{_TERM})+", text) else []
     if any(unit == "M" or unit.lower() not in _DURATIONS for _, unit in terms):  # M may have been meant as months
         return None
-    duration_ms = int(sum(Fraction(number) * _DURATIONS[unit.lower()] for number, unit in terms))
-    return duration_ms if 0 < duration_ms <= _INT64_MAX else None
+    duration_ms = Fraction(sum(Fraction(number) * _DURATIONS[unit.lower()] for number, unit in terms))
+    return duration_ms if terms and duration_ms <= _INT64_MAX else None
+
+
+def exact_size_bytes(text: str) -> Fraction | None:
+    """Likewise for a size. A part of a byte is dropped, unless that would leave zero, which often means no limit."""
+    term = re.fullmatch(_TERM, text)
+    if term is None or term[2].lower() not in _SIZES:
+        return None
+    size_bytes = Fraction(term[1]) * _SIZES[term[2].lower()]
+    return Fraction(int(size_bytes) or size_bytes) if size_bytes <= _INT64_MAX else None
 
 
 def parse_size_bytes(text: str, what: str) -> int:
@@ -185,9 +199,7 @@ def parse_size_bytes(text: str, what: str) -> int:
     """
     if text.strip().lower() in _NO_LIMIT:
         return UNLIMITED
-    term = re.fullmatch(_TERM, text.strip())
-    size_bytes = int(Fraction(term[1]) * _SIZES.get(term[2].lower(), 0)) if term else 0
-    if not 0 < size_bytes <= _INT64_MAX:
+    if not (size_bytes := int(exact_size_bytes(text.strip()) or 0)):
         raise ConfigError(
             f"{what}: {text!r} is not a size",
             hint="give a number above 0 with a unit, such as 500MB or 10GiB; or give unlimited",

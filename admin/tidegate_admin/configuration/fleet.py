@@ -7,7 +7,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from tidegate_admin.settings.loading import ConfigFile
+from tidegate_admin.settings.loading import ConfigFile, KeyPath
+from tidegate_admin.settings.quantities import in_numbers
 from tidegate_admin.sites.labels import Labels, Selector
 from tidegate_runtime.address import hide_password
 from tidegate_runtime.desired.declarations import DeclaredSettings, Layer
@@ -156,10 +157,13 @@ class FleetFile:
             )
             patterns = []
         devices = self._table(*keys, "devices")
+        unreadable: dict[KeyPath, str] = {}
+        settings = in_numbers(settings, unreadable.__setitem__)
+        self._mistakes += [f"{place([*keys, *path])}: {why}" for path, why in unreadable.items()]
         try:
             check_values(settings, devices)
             for name, value in settings.items():
-                if why := self._mistake_in(name, value):
+                if all(path[0] != name for path in unreadable) and (why := self._mistake_in(name, value)):
                     self._mistakes.append(f"{place([*keys, name])}: {why}")
             Document(settings=settings, devices=devices)
             return Layer(settings, devices, Match(frozenset(patterns), selector.values))

@@ -24,6 +24,7 @@ from tidegate_admin.machine.service_manager import ServiceManager, manager_of
 from tidegate_admin.notices import Notice
 from tidegate_admin.service_names import ServiceName
 from tidegate_admin.settings.loading import load_settings, read_toml, variable_for
+from tidegate_admin.settings.quantities import in_numbers
 from tidegate_runtime.address import Address
 from tidegate_runtime.enrolment.renewal import successors_in
 from tidegate_runtime.files import read_text, replace_file
@@ -222,7 +223,8 @@ class Installation:
         values = {name: None if value == "" and name in removable else value for name, value in values.items()}
         text = with_values(text, {**defaults, **values})
         parsed = dict(self.parse(text))
-        return with_values(text, {name: parsed[name] for name in values if _is_literal(parsed.get(name), values[name])})
+        given = in_numbers(values)  # a version that the site may return to takes no units
+        return with_values(text, {name: parsed[name] for name in given if _is_literal(parsed.get(name), given[name])})
 
     def install(self, settings_text: str, *, gives_groups: bool = True) -> None:
         """Write the settings and the unit. Nothing is written unless all checks pass.
@@ -438,11 +440,11 @@ class Installation:
         return not path.is_relative_to(self.state) and _is_private_mode(path.stat().st_mode)
 
 
-def _is_literal(parsed: object, given: str | None) -> bool:
+def _is_literal(parsed: object, given: object) -> bool:
     """Whether a value of --set is a boolean or a plain number, which TOML writes without quotes."""
     if given is None or not isinstance(parsed, int | float):
         return False
-    return isinstance(parsed, bool) or re.fullmatch(r"-?\d{1,18}(\.\d+)?", given) is not None
+    return isinstance(parsed, bool) or re.fullmatch(r"-?\d{1,18}(\.\d+)?", str(given)) is not None
 
 
 def _is_private_mode(mode: int) -> bool:

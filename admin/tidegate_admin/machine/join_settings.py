@@ -10,6 +10,7 @@ from typing import Any, Final
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.preflight import UNCHANGED, check_ports
 from tidegate_admin.notices import Notice
+from tidegate_admin.settings.quantities import in_numbers
 from tidegate_edge.configuration.desired import SITE_ONLY, TODAYS_NAMES
 from tidegate_runtime.enrolment.site_list import settings_fit
 from tidegate_runtime.toml_text import with_values
@@ -31,7 +32,7 @@ _LISTENS: Final = frozenset({"listen", "tls_listen", "listen_ws", "listen_wss"})
 
 def settings_to_send(settings_text: str, given: Mapping[str, str], defaults: Mapping[str, str]) -> dict[str, Any]:
     """Return the settings for the site list. None stands for a value that stays here, and "" for a removed one."""
-    values = {name: "" for name, value in given.items() if not value} | tomllib.loads(settings_text)
+    values = {name: "" for name, value in given.items() if not value} | in_numbers(tomllib.loads(settings_text))
     chosen = {
         name: None if name in _STAYS and value != "" else value
         for name, value in values.items()

@@ -25,6 +25,7 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from tidegate_admin.notices import Notice
+from tidegate_admin.settings.quantities import in_numbers, quantity_of
 from tidegate_admin.settings.shapes import (
     SettingKind,
     SettingShape,
@@ -161,6 +162,7 @@ _TYPO_SIMILARITY: Final = 0.8
 _SUGGESTION_SIMILARITY: Final = 0.6
 
 _SERVICE_LINK: Final = re.compile(r"_(SERVICE_HOST|SERVICE_PORT_\w+|PORT|PORT_\d+_(TCP|UDP|SCTP)\w*)$")
+_UNQUOTED_UNIT: Final = re.compile(r"= *[0-9.]+ ?[A-Za-z]")
 _TOML_PLACE: Final = re.compile(r" \(at line (\d+), column (\d+)\)$")
 
 Settings = TypeVar("Settings", bound=BaseModel)
@@ -201,7 +203,7 @@ class GatheredSettings(Generic[Settings]):
     settings: Settings | None
     """None if there is any mistake."""
     values: Mapping[str, Any]
-    """The raw values by field. Settings that were not given are absent."""
+    """The unchecked values by field. Settings that were not given are absent."""
     provenance: Mapping[str, Provenance]
     mistakes: Sequence[str]
     """One line for each mistake."""
@@ -316,10 +318,14 @@ def gather_settings(
             take(name, value, Provenance(Origin.CONTEXT, f"context {context}"))
 
     settings = None
+    unreadable: dict[KeyPath, str] = {}
+    values = in_numbers(values, unreadable.__setitem__)
     try:
         settings = model.model_validate(values)
     except ValidationError as error:
-        words = _ErrorFormatter(model=model, component=component, shapes=shapes, provenance=provenance, files=files)
+        words = _ErrorFormatter(
+            model=model, component=component, shapes=shapes, provenance=provenance, files=files, unreadable=unreadable
+        )
         details = [
             detail for detail in error.errors(include_url=False) if not _is_misspelt(detail, component, mistakes)
         ]
@@ -343,10 +349,12 @@ def read_toml(file: Path) -> ConfigFile:
         if place is None:
             raise ConfigError(f"{file}: is not TOML: {error}") from error
         reason = str(error)[: place.start()]
-        found = text.split("\n")[int(place[1]) - 1][int(place[2]) - 1 :][:1]
+        line = text.split("\n")[int(place[1]) - 1]
+        found = line[int(place[2]) - 1 :][:1]
         if not found.isascii():  # word processors and web pages insert look-alike characters
             reason = f"{unicodedata.name(found, 'a strange character').lower()} instead of a plain one"
-        raise ConfigError(f"{file}:{place[1]}: is not TOML: {reason} in column {place[2]}") from error
+        hint = 'a number with a unit needs quotes, such as "10m"' if _UNQUOTED_UNIT.search(line) else ""
+        raise ConfigError(f"{file}:{place[1]}: is not TOML: {reason} in column {place[2]}", hint=hint) from error
     except RecursionError as error:
         raise ConfigError(f"{file}: a value has too many levels of lists or tables") from error
     except ValueError as error:  # Python's limit on the digits of an integer
@@ -407,6 +415,8 @@ class _ErrorFormatter:
     provenance: Mapping[str, Provenance]
     files: Mapping[str, ConfigFile]
     """By setting, the file that has it."""
+    unreadable: Mapping[KeyPath, str]
+    """Why each of these values is no duration or size."""
 
     def describe(self, detail: ErrorDetails) -> str:
         """Return the message for one validation error."""
@@ -438,6 +448,8 @@ class _ErrorFormatter:
         if detail["type"] in {"value_error", "assertion_error"}:
             return f"{where}: {_own_message(detail)}"
         shown = "the value" if holds_secret(owner) else _shown(detail["input"])
+        if quantity := quantity_of(str(keys[-1])):
+            return f"{where}: " + self.unreadable.get(location, f"{shown} is not {shape.allowed}, in {quantity.unit}")
         is_one_table = shape.kind is SettingKind.TABLES and shape.item and isinstance(detail["input"], dict)
         return f"{where}: {shown} is not {shape.allowed}" + (
             f"; write [[{name}]]" if is_one_table and keys == [name] else ""

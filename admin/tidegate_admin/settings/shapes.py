@@ -12,6 +12,8 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin
 from pydantic import AliasChoices, BaseModel, SecretStr
 from pydantic.fields import FieldInfo
 
+from tidegate_admin.settings.quantities import quantity_of
+
 
 class SettingKind(Enum):
     """How a setting is written on the command line."""
@@ -161,19 +163,12 @@ def _bounds(metadata: tuple[Any, ...]) -> str:
     return f" {' and '.join(found)}" if found else ""
 
 
-_UNITS = (
-    ("bytes_per_s", "bytes a second"),
-    ("_ms", "milliseconds"),
-    ("_s", "seconds"),
-    ("_seconds", "seconds"),
-    ("_minutes", "minutes"),
-    ("_bytes", "bytes"),
-    ("_events", "events"),
-    ("_batches", "batches"),
-)
+_COUNTS = (("_events_per_s", "events a second"), ("_events", "events"), ("_batches", "batches"))
 
 
 def unit_of(name: str) -> str:
     """Return the unit in a setting's name, such as milliseconds for `linger_ms`; empty if it has none."""
+    if quantity := quantity_of(name):
+        return quantity.unit
     bare = "_" + name.removesuffix("_max").removesuffix("_min")
-    return next((unit for suffix, unit in _UNITS if bare.endswith(suffix)), "")
+    return next((unit for suffix, unit in _COUNTS if bare.endswith(suffix)), "")

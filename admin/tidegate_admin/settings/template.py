@@ -15,6 +15,7 @@ from pydantic import BaseModel
 
 from tidegate_admin.ca.folder import CA_CERTIFICATE
 from tidegate_admin.settings.facts import SettingFacts, setting_facts
+from tidegate_admin.settings.quantities import quantity_of
 from tidegate_admin.settings.shapes import fields_by_key, nested_model
 from tidegate_runtime.toml_text import settings_lines
 from tidegate_wire.errors import ConfigError
@@ -173,6 +174,8 @@ def _further_settings(model: type[BaseModel], shown: Container[str], component: 
 def _words(fact: SettingFacts) -> list[str]:
     ways = "" if fact.only_in_file else f" Also {fact.option} or {fact.variable}."
     limits = f"{fact.allowed[0].upper()}{fact.allowed[1:]}{f', in {fact.unit}' if fact.unit else ''}."
+    if quantity := quantity_of(fact.name):
+        limits += f" Or a {quantity.kind} in quotes, such as {quantity.examples}."
     return [*_comment(fact.description), *_comment(limits + ways)]
 
 

@@ -264,9 +264,7 @@ class Installer:
 
     def _install(self) -> None:
         with _dpkg_lock(_LOCK_WAIT_S):
-            trial_s = _settings(SETTINGS).get("trial_s", TRIAL_S)
-            if type(trial_s) is not int or not 10 <= trial_s <= 86_400:
-                raise StepError(f"trial_s in {SETTINGS} must be a whole number from 10 to 86400")
+            trial_s = trial_seconds(_settings(SETTINGS).get("trial_s", TRIAL_S))
             candidate = _candidate(self.state.version)
             _run("dpkg", "--configure", "--pending")  # apt refuses to work after any interrupted installation
             _save_previous()
@@ -457,6 +455,17 @@ def _download_error(text: str) -> StepError:
         if re.search(pattern, text):
             return StepError(reason)
     return StepError(text, is_temporary=not _PERMANENT.search(text))
+
+
+def trial_seconds(given: object) -> int:
+    """Read `trial_s`. This file can't import the parser of the other settings. Raises `StepError`."""
+    term = r"([0-9]{1,9}(?:\.[0-9]+)?) ?(s|min|m|h|d) ?"
+    if isinstance(given, str) and re.fullmatch(f"(?:{term})+", given):
+        units_s = {"s": 1, "min": 60, "m": 60, "h": 3_600, "d": 86_400}
+        given = round(sum(float(number) * units_s[unit] for number, unit in re.findall(term, given)))
+    if type(given) is not int or not 10 <= given <= 86_400:
+        raise StepError(f'trial_s in {SETTINGS} must be a whole number from 10 to 86400, or a duration such as "10m"')
+    return given
 
 
 def _settings(path: Path) -> dict[str, Any]:

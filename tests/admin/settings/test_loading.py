@@ -121,7 +121,7 @@ def test_variables_of_others_are_passed_over() -> None:
         ({"mode": "quick"}, "--mode: 'quick' is not one of slow, fast"),
         ({"colour": "green"}, "--colour: 'green' is not one of red, blue, any"),
         ({"sync": "maybe"}, "--sync: 'maybe' is not true or false"),
-        ({"interval_s": "0"}, "--interval-s: '0' is not a number above 0"),
+        ({"interval_s": "0"}, "--interval-s: '0' is not a number above 0, in seconds"),
         ({"mode": "fast"}, "gate: mode fast does not go with sync: set sync to false"),
         ({"node_id": "9" * 100}, f"--node-id: '{'9' * 56}... is not an integer of at least 0 and of at most 1000"),
     ],
@@ -136,7 +136,10 @@ def test_each_mistake_has_a_line_wherever_it_stands(tmp_path: Path) -> None:
         f"{file}:2: lisen is not a setting of gate; did you mean listen?",
         "--node-id: 'x' is not an integer of at least 0 and of at most 1000",
         "TIDEGATE_GATE_MODE: 'no' is not one of slow, fast",
-        f"{file}:1: interval_s: 'often' is not a number above 0",
+        (
+            f"{file}:1: interval_s: 'often' is not a duration; "
+            "give a number of seconds, or one with a unit, such as 30s, 10m or 7d"
+        ),
     ]
 
 
@@ -149,7 +152,7 @@ def test_mistakes_inside_tables_name_the_place(tmp_path: Path) -> None:
         f"{file}:4: streams[0].filter is unknown; did you mean filters?",
         f"{file}:5: streams[1].name is missing: text",
         f"{file}:7: streams[1].filters[0]: 1 is not text",
-        f"{file}:6: streams[1].retention_ms: 0 is not an integer of at least 1",
+        f"{file}:6: streams[1].retention_ms: 0 is not an integer of at least 1, in milliseconds",
     ]
 
 
@@ -223,7 +226,7 @@ def test_a_former_name_counts_in_every_place_with_that_places_rank(tmp_path):
     assert pause({}) == 2
     assert pause({}, TIDEGATE_GATE_PAUSE_SECONDS="3") == 3
     assert pause({"pause_seconds": "4"}, TIDEGATE_GATE_PAUSE_S="3") == 4
-    with pytest.raises(ConfigError, match="--pause-seconds: 'x' is not an integer"):
+    with pytest.raises(ConfigError, match="--pause-seconds: 'x' is not a duration"):
         pause({"pause_seconds": "x"})
     with pytest.raises(ConfigError, match="are the same setting, pause_s"):
         pause({"pause_seconds": "4", "pause_s": "5"})

@@ -12,6 +12,7 @@ from typing import Any, Final
 from tidegate_admin.machine.installation import Installation
 from tidegate_admin.machine.rollback import Rollback
 from tidegate_admin.notices import Notice
+from tidegate_admin.settings.quantities import in_numbers
 from tidegate_runtime.files import read_text, replace_file
 from tidegate_runtime.toml_text import with_values
 from tidegate_wire.errors import ConfigError, TidegateError
@@ -26,7 +27,7 @@ def keeping_data(service: Installation, earlier: str, later: str) -> tuple[str, 
 
     The files that the settings name need not exist yet. Raises `TidegateError` or `ValueError` for invalid settings.
     """
-    old, new = tomllib.loads(earlier), tomllib.loads(later)
+    old, new = in_numbers(tomllib.loads(earlier)), in_numbers(tomllib.loads(later))
     kept: dict[str, Any] = {name: old.get(name) for name in _OF_THE_DATA if old.get(name) != new.get(name)}
     lines, command = [], service.name.install_command
     retentions = (name for name in new if name.endswith("_retention_days"))

@@ -20,6 +20,7 @@ from tidegate_admin.machine.preflight import UNCHANGED
 from tidegate_admin.notices import Notice
 from tidegate_admin.settings.image_files import beneath_installed_edge
 from tidegate_admin.settings.loading import ConfigFile, GatheredSettings, Origin, gather_settings, key_lines
+from tidegate_admin.settings.quantities import in_numbers
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.event_log.storage.database import read_only
 from tidegate_edge.event_log.storage.wal import wal_of
@@ -148,7 +149,7 @@ class ContainerEdge(Installation):
     def warnings(self) -> list[Notice]:
         """Return what may surprise the operator of an edge that has just joined."""
         gathered, texts = self.gather(), []
-        for name, value in tomllib.loads(self._text()).items():
+        for name, value in in_numbers(tomllib.loads(self._text())).items():
             source = gathered.provenance.get(name)
             if source and source.origin is not Origin.FILE and str(gathered.values[name]) != str(value):
                 texts.append(f"{source.name} overrides the {name} that the edge has joined with")
