@@ -30,7 +30,7 @@ MISTAKES_MAX: Final = 100
 _HASH_BYTES: Final = 64
 _SHA512: Final = "6"
 _PBKDF2: Final = "7"
-_AGAIN: Final = "set the password again with `tidegate passwd`, or `mosquitto_passwd -H sha512-pbkdf2`"
+_AGAIN: Final = "set the password again with `tidegate device password-file`, or `mosquitto_passwd -H sha512-pbkdf2`"
 
 
 class UnsupportedAccountError(ConfigError):

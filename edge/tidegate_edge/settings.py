@@ -88,7 +88,8 @@ class EdgeSettings(LogSettings, UplinkSettings):
     )
     password_file: Path | None = Field(
         default=None,
-        description="Device accounts in mosquitto's format (see `tidegate passwd`). If set, devices at listen must "
+        description="Device accounts in mosquitto's format (see `tidegate device password-file`). "
+        "If set, devices at listen must "
         "log in",
     )
     acl_file: Path | None = Field(

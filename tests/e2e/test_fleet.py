@@ -124,7 +124,7 @@ class Operator:
             return
         printed = self.fleet.must(command, step.machine)
         assert is_quoted(step.quoted, printed), f"{command}\n{printed}"
-        if re.match(r"sudo tidegate (site|server) (add|replace)", command):
+        if re.match(r"sudo tidegate ((site|server) (add|replace)|device enrol)", command):
             short = [line for line in step.quoted if not line.startswith("#")][-1]
             self._copied[short] = next(one for one in printed.splitlines() if is_quoted([short], one))
         if found := re.search(r"# password of pump: (\S+)", printed):
@@ -513,7 +513,7 @@ def all_goes_wrong(operator):
 def the_revoked_are_out(operator):
     fleet = operator.fleet
     operator.look("tidegate doctor edge", lambda told: is_quoted(["failed ... revoked..."], told), "plant-1")
-    fleet.must("tidegate site revoke plant-2/boiler", "server")
+    fleet.must("tidegate device revoke plant-2/boiler", "server")
     for bridge in BRIDGES:  # the edge tries both
         operator.look("journalctl -u tidegate-bridge", lambda log: "is revoked (it names 'plant-1')" in log, bridge)
     operator.look("cat var/lib/tidegate/edge/revoked.json", lambda names: "plant-2/boiler" in names, "plant-2")
@@ -521,7 +521,7 @@ def the_revoked_are_out(operator):
     fleet.must("tidegate acl add analyst --allow read --stream plant-2", "server")
     read = f"{KCAT.replace('admin', 'analyst')} -t plant-2"
     operator.look(read, lambda values: values.splitlines()[1:3] == ["71", "12"])
-    fleet.must("tidegate site revoke analyst", "server")
+    fleet.must("tidegate pki revoke analyst", "server")
     for node in NODES:
         operator.look("cat var/lib/tidegate/core/revoked.json", lambda names: "analyst" in names, node)
     assert fleet.type(f"{read} -m 2")[0] != 0

@@ -789,7 +789,7 @@ CAUSES = [
     Cause(
         a_site_gets_an_empty_disk, "lost its device accounts", "device sync plant", "EdgeLacksAccounts", is_long=True
     ),
-    Cause(a_bridge_is_taken_away, "spare has been offline", "tidegate bridge forget spare", "PartDown", is_long=True),
+    Cause(a_bridge_is_taken_away, "spare has been offline", "tidegate server remove spare", "PartDown", is_long=True),
     Cause(the_node_dies, "be reached", "tidegate doctor", "PartDown", is_long=True),
 ]
 CAUSES_ALONE = [

@@ -142,7 +142,7 @@ class AccountEditor:
             return
         accounts = self._existing(target)
         if not all(account.password_hash for account in accounts.values()):
-            self._warn("the device's certificate stays valid, without this ACL; see `tidegate site revoke`")
+            self._warn("the device's certificate stays valid, without this ACL; see `tidegate device revoke`")
         for device in accounts:
             self._set(device, None)
 

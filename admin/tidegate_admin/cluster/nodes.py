@@ -23,7 +23,7 @@ _REASSIGN: Final = "kafka-reassign-partitions.sh, which can throttle the moves a
 
 async def add_node(admin: KafkaAdmin, node: int, *, replicas: int, only_plan: bool) -> AsyncIterator[str]:
     """Move a fair share of the partitions to a running node."""
-    await _require_built_in_core(admin, "node add", kafka_tool=_REASSIGN)
+    await _require_built_in_core(admin, "server rebalance", kafka_tool=_REASSIGN)
     if not _find(await check_health(admin), node).answers:
         raise UnreachableError(f"node {node} does not answer", hint="start it first; nothing was moved")
     placement = await nodes.read_placement(admin)
@@ -38,7 +38,7 @@ async def add_node(admin: KafkaAdmin, node: int, *, replicas: int, only_plan: bo
 
 async def drain_node(admin: KafkaAdmin, node: int, *, only_plan: bool) -> AsyncIterator[str]:
     """Move everything off a node, and remove it from the cluster."""
-    await _require_built_in_core(admin, "node drain", kafka_tool=_REASSIGN)
+    await _require_built_in_core(admin, "server remove NODE", kafka_tool=_REASSIGN)
     found = await check_health(admin)
     _find(found, node)
     others = [one.node for one in found.nodes if one.answers and one.node != node]
@@ -57,7 +57,6 @@ async def drain_node(admin: KafkaAdmin, node: int, *, only_plan: bool) -> AsyncI
             break
     async for line in nodes.retire(admin, node):
         yield line
-    yield f"node {node} is out of the cluster: stop it permanently, or it will rejoin the next time it starts"
 
 
 async def restart_nodes(admin: KafkaAdmin, command: str | None) -> AsyncIterator[str]:
@@ -93,7 +92,7 @@ async def describe_quorum(admin: KafkaAdmin) -> voters.MetadataQuorum:
 
 async def set_voter(admin: KafkaAdmin, node: int, *, votes: bool) -> voters.MetadataQuorum:
     """Add a node to the voters or remove it, and return the resulting quorum."""
-    await _require_built_in_core(admin, "quorum add|remove", kafka_tool="kafka-metadata-quorum.sh")
+    await _require_built_in_core(admin, "server quorum add|remove", kafka_tool="kafka-metadata-quorum.sh")
     await (voters.add_voter if votes else voters.remove_voter)(admin, node)
     return await describe_quorum(admin)
 

@@ -64,7 +64,7 @@ def _login(settings: EdgeSettings, listeners: list[ListenerSettings]) -> str:
     if any(one.allow_anonymous for one in rules):
         return "devices need no password, because allow_anonymous is set"
     if not settings.central_accounts:
-        add = "`tidegate passwd` for the edge's password_file"
+        add = "`tidegate device password-file` for the edge's password_file"
     if has_accounts or all(one.password_file for one in rules):
         return f"devices need a user name and a password; to add a device, run {add}"
     return f"devices need no password, so anyone who can connect may publish; to require passwords, run {add}"

@@ -184,7 +184,7 @@ class ReaderRegistry:
         if name == self._operator.name():
             raise RefusedError(f"{name} is the login that this command uses")
         if not await self._take_away(name):
-            self._warn(f"{name} had no password; if it has a certificate, run `tidegate site revoke {name}` at the CA")
+            self._warn(f"{name} had no password; if it has a certificate, run `tidegate pki revoke {name}` at the CA")
 
     async def _take_away(self, name: str) -> bool:
         """Return whether any credentials were found."""

@@ -286,7 +286,7 @@ class SiteRegistry:
         With `remove`, also revoke the site's devices and delete their files from the folder.
         """
         if remove and "/" in name:
-            raise ConfigError(f"{name} is a device", hint=f"tidegate site revoke {name}")
+            raise ConfigError(f"{name} is a device", hint=f"tidegate device revoke {name}")
         for part in name.split("/", 1):
             check_name(part)
         if not (force or self._folder.has_record_of(name) or name in self._applicants()):
@@ -296,7 +296,8 @@ class SiteRegistry:
             )
         by_hand = self._folder.issued(name).certificate
         if remove and by_hand.exists() and (role := read_certificate(by_hand).role) not in (None, "edge"):
-            raise ConfigError(f"{name} is not a site: its role is {role}", hint=f"tidegate site revoke {name}")
+            command = "server remove" if role in ("node", "bridge") else "pki revoke"
+            raise ConfigError(f"{name} is not a site: its role is {role}", hint=f"tidegate {command} {name}")
         self.lock_out(name, remove=remove)
         if remove:
             self._folder.remove_site(name)
@@ -439,7 +440,7 @@ class SiteRegistry:
             )
         return difference
 
-    def issue_devices(self, file: Path, *, days: int, renew: bool, encoding: str = "UTF-8") -> dict[Path, bool]:
+    def issue_devices(self, file: Path, *, days: float, renew: bool, encoding: str = "UTF-8") -> dict[Path, bool]:
         """Issue certificates for a CSV list of devices, and return whether each one is new. A mistake issues none."""
         issued, revoked = {}, StoredSiteList(self._folder.site_list).revoked
         sites = self._inventory.possible_sites()

@@ -179,7 +179,7 @@ def gone_bridges(snapshot: Snapshot) -> Iterator[Finding]:
     for bridge in snapshot.bridges:
         if bridge.health is Health.DOWN:
             text = f"Bridge {bridge.name} has been offline for {age(bridge.reported_at_ms, snapshot.now_ms)}."
-            hint = f"{_AT_BRIDGE} If it was removed, run `tidegate bridge forget {quote(bridge.name)}`."
+            hint = f"{_AT_BRIDGE} If it is gone for good, run `tidegate server remove {quote(bridge.name)}`."
             yield Finding(causes.BRIDGE_GONE, f"bridge:{bridge.name}", text, hint, bridge.reported_at_ms)
 
 

@@ -2,17 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from tidegate import Consumer
 from tidegate.event import StreamPartition
 from tidegate.kafka_admin import KafkaAdmin
-from tidegate.site_state import LastReports
+from tidegate.site_state import BridgeRecord, LastReports
 from tidegate_admin.state.poller import wall_ms
 from tidegate_runtime.kafka_client.login import Login
 from tidegate_wire.errors import ConfigError, RefusedError
 from tidegate_wire.records import RecordBatchBuilder
 from tidegate_wire.uplink.event import BRIDGES_STREAM
+
+
+async def read_bridges(
+    core: str, login: Login | None
+) -> tuple[Mapping[str, BridgeRecord], Mapping[str, StreamPartition]]:
+    """Return each bridge's last report, and the partition that has it."""
+    reports, partitions = LastReports(), {}
+    async with Consumer(BRIDGES_STREAM, core=core, until_end=True, wait_for_streams=True, login=login) as consumer:
+        async for event in consumer:
+            reports.add_bridge(event)
+            partitions[event.device] = StreamPartition(BRIDGES_STREAM, event.partition)
+    return reports.bridges(), partitions
 
 
 async def forget_bridges(admin: KafkaAdmin, names: Sequence[str], *, core: str, login: Login | None) -> None:
@@ -22,12 +34,8 @@ async def forget_bridges(admin: KafkaAdmin, names: Sequence[str], *, core: str, 
         ConfigError: no such bridge has reported.
         RefusedError: a bridge is still running, or the login may not write the stream.
     """
-    reports, partitions, now_ms = LastReports(), {}, wall_ms()
-    async with Consumer(BRIDGES_STREAM, core=core, until_end=True, wait_for_streams=True, login=login) as consumer:
-        async for event in consumer:
-            reports.add_bridge(event)
-            partitions[event.device] = StreamPartition(BRIDGES_STREAM, event.partition)
-    bridges = reports.bridges()
+    now_ms = wall_ms()
+    bridges, partitions = await read_bridges(core, login)
     for name in names:
         if name not in bridges or name not in partitions:
             raise ConfigError(f"no bridge named {name} has reported", hint="`tidegate version --all` lists the bridges")

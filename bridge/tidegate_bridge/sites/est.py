@@ -89,7 +89,7 @@ def _token(authorization: bytes) -> str:
             return base64.b64decode(secret).partition(b":")[2].decode()
         if scheme.lower() == b"bearer":
             return secret.strip().decode()
-    raise BadRequestError(HTTPStatus.UNAUTHORIZED, "the password is the token of `tidegate site add SITE/DEVICE`")
+    raise BadRequestError(HTTPStatus.UNAUTHORIZED, "the password is the token of `tidegate device enrol SITE/DEVICE`")
 
 
 def _key(body: bytes) -> str:

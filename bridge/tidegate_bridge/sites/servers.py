@@ -136,7 +136,7 @@ class Servers:
         if self._list.known.keys.get(token.nonce, except_by) != except_by:
             raise RefusedError(
                 f"this token was already used: a machine has joined as {token.name} with it",
-                hint=f"if that machine is not yours, run `tidegate site revoke {token.name}`; {NEW_SERVER_TOKEN}",
+                hint=f"if that machine is not yours, run `tidegate server revoke {token.name}`; {NEW_SERVER_TOKEN}",
             )
 
 

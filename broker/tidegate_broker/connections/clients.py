@@ -78,7 +78,8 @@ class Clients(Generic[C]):
                 now_s,
                 peer=connection.peer,
                 other_peer=predecessor.peer,
-                hint="two clients with the same client id keep disconnecting each other: give each an id of its own",
+                hint="two clients with the same client id keep disconnecting each other: give each an id of its own, "
+                "and an account of its own unless theirs is --shared",
             )
         else:
             log.info("mqtt_session_taken_over", client_id=client_id, peer=connection.peer, other_peer=predecessor.peer)

@@ -14,7 +14,9 @@ from tidegate_cli.commands.tls_options import Core, ask_core, with_login
 
 HELP = """\b
 Examples:
-  tidegate bridge forget old-server-0.0.0.0:8883
+  tidegate server remove bridge-2
+
+This former command does only the last step of `tidegate server remove`.
 
 Record that a stopped bridge will not come back. `tidegate status` and the monitor stop reporting it, and edges no
 longer fail over to it. If the bridge runs again, it is listed again.

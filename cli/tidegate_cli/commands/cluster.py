@@ -1,4 +1,4 @@
-"""Implements `tidegate node` and `tidegate cluster`: adding and draining nodes, health checks, rolling restarts."""
+"""Implements `tidegate cluster`, with its health check and its rolling restart."""
 
 # ruff: noqa: PLC0415  # `tidegate --help` must not load a client
 from __future__ import annotations
@@ -28,34 +28,6 @@ WATCH_S: Final = 1.0
 ANSWER_S: Final = 10.0
 """The timeout for each request of `health`, so that a hung machine does not delay the report about it."""
 
-NODE_HELP = """\b
-Examples:
-  tidegate node add 4 --core 127.0.0.1:9092
-  tidegate node drain 3 --core 127.0.0.1:9092
-
-Move partitions onto a node of the built-in core, or off it. The cluster keeps accepting events meanwhile. To install a
-new node, use `tidegate server add node`.
-"""
-
-ADD_HELP = """\b
-Examples:
-  tidegate node add 4 --core 127.0.0.1:9092 --plan
-  tidegate node add 2 --core 127.0.0.1:9092 --replicas 3
-
-Move a fair share of the replicas and partition leaders to a node. The node must already be running in the cluster.
-
-This command installs nothing. To add a machine to a gateway from `server install`, use `tidegate server add node`,
-which also moves the partitions.
-"""
-
-DRAIN_HELP = """\b
-Examples:
-  tidegate node drain 3 --core 127.0.0.1:9092
-
-Move a node's partitions and its quorum vote to other nodes, then remove it from the cluster. The node may be running or
-dead. If you interrupt the command, the moves that have started continue; run it again to finish.
-"""
-
 CLUSTER_HELP = """\b
 Examples:
   tidegate cluster health --core 127.0.0.1:9092 --watch
@@ -82,17 +54,6 @@ Do a rolling restart. The command names a node for you to restart (or runs --com
 and caught up again, and then names the next. The controller is restarted last.
 """
 
-Node = Annotated[int, typer.Argument(help="The node's id.", min=0, show_default=False)]
-Plan = Annotated[bool, typer.Option("--plan", help="Show the planned moves without making them.")]
-
-
-def make_node_app() -> typer.Typer:
-    """Build the `tidegate node` command group."""
-    app = command_group(NODE_HELP)
-    app.command("add", help=ADD_HELP, short_help="Move a share of the partitions to a new node.")(add)
-    app.command("drain", help=DRAIN_HELP, short_help="Move everything off a node and remove it.")(drain)
-    return app
-
 
 def make_cluster_app() -> typer.Typer:
     """Build the `tidegate cluster` command group."""
@@ -106,31 +67,6 @@ def make_cluster_app() -> typer.Typer:
     app.command("move", help=move.MOVE_HELP, short_help="Move the gateway to another cluster.")(move.move)
     app.command("reopen", help=move.REOPEN_HELP, short_help="Reopen a cluster that a move has closed.")(move.reopen)
     return app
-
-
-@with_login
-def add(
-    node: Node,
-    *,
-    core: Core,
-    plan: Plan = False,
-    replicas: Annotated[
-        int, typer.Option(min=1, help="Add a replica on this node to partitions with fewer replicas than this.")
-    ] = 1,
-    login: LoginOptions,
-) -> None:
-    """Move a share of the partitions to a node."""
-    from tidegate_admin.cluster import nodes
-
-    ask_core(core, login, lambda admin: _tell(nodes.add_node(admin, node, replicas=replicas, only_plan=plan)))
-
-
-@with_login
-def drain(node: Node, *, core: Core, plan: Plan = False, login: LoginOptions) -> None:
-    """Move everything off a node and remove it from the cluster."""
-    from tidegate_admin.cluster import nodes
-
-    ask_core(core, login, lambda admin: _tell(nodes.drain_node(admin, node, only_plan=plan)))
 
 
 @with_login
@@ -185,10 +121,11 @@ def restart(
     """Restart the nodes one at a time."""
     from tidegate_admin.cluster import nodes
 
-    ask_core(core, login, lambda admin: _tell(nodes.restart_nodes(admin, command)))
+    ask_core(core, login, lambda admin: print_progress(nodes.restart_nodes(admin, command)))
 
 
-async def _tell(progress: AsyncIterator[str]) -> None:
+async def print_progress(progress: AsyncIterator[str]) -> None:
+    """Print the lines of a long procedure, without those that it repeats while it waits."""
     shown = ""
     async for line in progress:
         if line != shown:

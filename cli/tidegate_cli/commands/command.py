@@ -16,6 +16,11 @@ from tidegate_admin.cluster import commands
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.rollout.outcomes import why_refused
 from tidegate_admin.sites.selection import labels_of_sites, select_sites
+from tidegate_cli.commands.durations import (
+    duration_option,
+    lifetime_option,
+    with_former_flag,
+)
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.selection import LabelsDir, SelectLabels
@@ -75,7 +80,7 @@ _LOOK_UP_AFTER_S = 1.0
 
 Channel = Annotated[str, typer.Option(help="Use the stream tidegate.commands.NAME.", metavar="NAME")]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
-Timeout = Annotated[float, typer.Option(min=1, max=300, help="How long to try to reach the core, in seconds.")]
+Timeout = Annotated[float, duration_option("How long to try to reach the core.", s_min=1, s_max=300)]
 
 
 def make_app() -> typer.Typer:
@@ -88,6 +93,7 @@ def make_app() -> typer.Typer:
 
 
 @with_login
+@with_former_flag("expires_s", "--expires-s")
 def send(  # one parameter per option
     *,
     edges: Annotated[str, typer.Argument(help="Comma-separated edge ids; * for all.", show_default=False)],
@@ -96,7 +102,7 @@ def send(  # one parameter per option
     core: Core,
     labels: SelectLabels = None,
     directory: LabelsDir = None,
-    expires_s: Annotated[float, typer.Option(help="Do not deliver the command after this many seconds.")] = EXPIRES_S,
+    expires_s: Annotated[float, lifetime_option("Do not deliver the command after this time.")] = EXPIRES_S,
     once: Annotated[
         bool, typer.Option("--once", help="Deliver at most once: never retry an uncertain delivery.")
     ] = False,
@@ -111,7 +117,7 @@ def send(  # one parameter per option
         str | None,
         typer.Option("--id", help="An idempotency key: sending the same id again does not repeat the command."),
     ] = None,
-    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the outcome; 0 prints only the id.")] = 30.0,
+    wait: Annotated[float, duration_option("How long to wait for the outcome; 0 prints only the id.")] = 30.0,
     channel: Channel = "",
     as_json: Json = False,
     timeout: Timeout = 10.0,
@@ -183,7 +189,7 @@ def cancel(  # one parameter per option
     edge: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="Cancel it only at this edge; may be repeated.")
     ] = None,
-    wait: Annotated[float, typer.Option(min=0, help="Seconds to wait for the result; 0 does not wait.")] = 30.0,
+    wait: Annotated[float, duration_option("How long to wait for the result; 0 does not wait.")] = 30.0,
     channel: Channel = "",
     as_json: Json = False,
     timeout: Timeout = 10.0,

@@ -26,6 +26,7 @@ from tidegate_admin.extras import extra_required
 from tidegate_admin.settings.component_call import ComponentCall, config_file_from_environment
 from tidegate_admin.settings.loading import flag_for, variable_for
 from tidegate_admin.settings.models import settings_model
+from tidegate_admin.settings.quantities import quantity_of
 from tidegate_admin.settings.shapes import SettingKind, former_names, shape_of
 from tidegate_cli.commands.framework import LOGIN_SECTION
 from tidegate_cli.commands.loading import compiled_on_use
@@ -191,7 +192,7 @@ def _help(component: Component) -> str:
         f"\b\nExamples:\n{examples}\n\n{component.summary}\n\n"
         f"Each setting comes from the first of these that has it: its option, the environment variable"
         f" {variable_for(component.name, 'OPTION')}, the --config file (TOML, with underscores in the names), its"
-        " default."
+        " default. Durations and sizes take units, such as 10m or 2GiB. A bare number has the unit in the name."
     )
 
 
@@ -210,9 +211,8 @@ def _option(
     if shape.kind is SettingKind.SWITCH:
         switch = typer.Option(f"{flag}/--no-{flag[2:]}", help=words, show_default=False, hidden=hidden)
         return keyword(name, Annotated[bool | None, switch], None)
-    option = typer.Option(
-        flag, help=words, show_default=False, metavar=shape.metavar, hidden=hidden, rich_help_panel=section
-    )
+    metavar = quantity.kind.upper() if (quantity := quantity_of(name)) else shape.metavar
+    option = typer.Option(flag, help=words, show_default=False, metavar=metavar, hidden=hidden, rich_help_panel=section)
     if shape.kind is SettingKind.LIST:
         return keyword(name, Annotated[list[str] | None, option], None)
     return keyword(name, Annotated[str | None, option], None)

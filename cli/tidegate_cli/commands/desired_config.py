@@ -13,6 +13,11 @@ import typer
 
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.rollout.outcomes import Status, WaveSent
+from tidegate_cli.commands.durations import (
+    DAY_S,
+    duration_option,
+    with_former_flag,
+)
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.rollouts import WAIT_HELP, Channel, cluster_of, finished, sum_up
 from tidegate_cli.commands.selection import LabelsDir, SelectLabels
@@ -95,6 +100,8 @@ def diff(  # one parameter per option
 
 
 @with_login
+@with_former_flag("hold_s", "--hold-s")
+@with_former_flag("trial_s", "--trial-s")
 def apply(  # one parameter per option
     file: File,
     *,
@@ -105,14 +112,14 @@ def apply(  # one parameter per option
     everyone: Everyone = False,
     directory: LabelsDir = None,
     hold_s: Annotated[
-        float, typer.Option(help="Keep new settings once the site has worked with them for this many seconds.")
+        float, duration_option("Keep new settings once the site has worked with them for this long.", "--hold")
     ] = HOLD_S,
     trial_s: Annotated[
-        float, typer.Option(help="Roll back if that has not happened within this many seconds.")
+        float, duration_option("Roll back if that has not happened within this time.", "--trial")
     ] = TRIAL_S,
     wait: Annotated[
         float | None,
-        typer.Option(min=0, max=86_400, metavar="SECONDS", help=f"{WAIT_HELP}  [default: --trial-s + {ROLLBACK_S:g}]"),
+        duration_option(f"{WAIT_HELP}  [default: --trial + {ROLLBACK_S:g}s]", s_max=DAY_S),
     ] = None,
     no_wait: Annotated[bool, typer.Option("--no-wait", help="The same as --wait 0.")] = False,
     at_once: Annotated[
@@ -152,7 +159,7 @@ def rollback(
     core: Core,
     site: Sites = None,
     directory: LabelsDir = None,
-    wait: Annotated[float | None, typer.Option(min=0, max=86_400, metavar="SECONDS", help=WAIT_HELP)] = None,
+    wait: Annotated[float | None, duration_option(WAIT_HELP, s_max=DAY_S)] = None,
     as_json: AsJson = False,
     login: LoginOptions,
 ) -> None:

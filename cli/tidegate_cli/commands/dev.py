@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import os
 import shlex
 import sys
@@ -14,6 +15,12 @@ import typer
 
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.units import span
+from tidegate_cli.commands.durations import (
+    HOUR_S,
+    YEAR_S,
+    Duration,
+    duration_option,
+)
 from tidegate_cli.commands.failures import EXIT_INTERRUPTED, say, stop_when_reader_leaves
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import table
@@ -243,7 +250,9 @@ def cut_uplink(
     context: typer.Context,
     seconds: Annotated[
         float | None,
-        typer.Argument(min=1, max=3600, help="The length of the outage in seconds: 10, or up to 600 with --during."),
+        typer.Argument(
+            parser=Duration(1, HOUR_S), metavar="[DURATION]", help="The outage lasts 10s, or up to 10m with --during."
+        ),
     ] = None,
     during: Annotated[
         str | None,
@@ -364,7 +373,7 @@ def _end(exit_code: int | None) -> None:
 DEMO_HELP = """\b
 Examples:
   tidegate demo
-  tidegate demo --seconds 60 --devices 500 --outage 20
+  tidegate demo --seconds 60 --devices 500 --outage 20s
   tidegate demo --json
   tidegate demo --via-broker
   tidegate demo --core 127.0.0.1:9092
@@ -383,15 +392,15 @@ def demo(
     *,
     context: typer.Context,
     seconds: Annotated[
-        int | None,
-        typer.Option(
-            min=1,
-            help="For how many seconds the devices publish.  [default: 20; --via-broker adds 10, --apache-kafka 20]",
-            show_default=False,
+        float | None,
+        duration_option(
+            "How long the devices publish.  [default: 20s; --via-broker adds 10s, --apache-kafka 20s]",
+            s_min=1,
+            s_max=YEAR_S,
         ),
     ] = None,
     devices: Annotated[int, typer.Option(min=1, help="How many devices publish.")] = 50,
-    outage: Annotated[int, typer.Option(min=0, help="The length of the uplink outage in seconds; 0 for none.")] = 6,
+    outage: Annotated[float, duration_option("The length of the uplink outage; 0 for none.", s_max=YEAR_S)] = 6,
     via_broker: ViaBrokerOption = False,
     apache_kafka: Annotated[
         Path | None,
@@ -409,9 +418,9 @@ def demo(
 
     stop_when_reader_leaves()
     options = demonstration.DemoOptions(
-        seconds=seconds or 20 + (10 if via_broker else 0) + (20 if apache_kafka else 0),  # their restarts take time
+        seconds=math.ceil(seconds or 20 + (10 if via_broker else 0) + (20 if apache_kafka else 0)),  # for restarts
         devices=devices,
-        outage_s=outage,
+        outage_s=math.ceil(outage),
         json_output=as_json,
         external_core=_external_core(context, core, login, excludes="apache_kafka"),
         kafka_jars=apache_kafka,

@@ -16,6 +16,8 @@ from tidegate_admin.ca.inventory import Inventory
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.rollout.outcomes import Status
 from tidegate_admin.sites.selection import select_with_accounts
+from tidegate_cli.commands import device_certificates as certificates
+from tidegate_cli.commands import passwd, revocation
 from tidegate_cli.commands.csv_options import Encoding
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
@@ -38,8 +40,8 @@ Examples:
   tidegate device list plant-7
   tidegate device remove plant-7/pump
 
-Manage the MQTT accounts and topic ACLs of devices. The accounts are kept in the CA's folder, and reach each edge over
-its uplink, with password hashes only. A site that is offline gets its changes when it reconnects.
+Manage the MQTT accounts, topic ACLs and certificates of devices. The accounts are kept in the CA's folder, and reach
+each edge over its uplink, with password hashes only. A site that is offline gets its changes when it reconnects.
 """
 
 ADD_HELP = """\b
@@ -65,7 +67,7 @@ Examples:
 Give an account a new password, and print it if it was generated. The edge disconnects clients that used the old one.
 
 Use this on the server, for accounts from `tidegate device add`. For an account in an edge's own password file, use
-`tidegate passwd` on that edge.
+`tidegate device password-file` on that edge.
 """
 
 ACL_HELP = """\b
@@ -137,6 +139,13 @@ def make_app() -> typer.Typer:
     app.command("list", help=LIST_HELP, short_help="List the accounts.")(_list)
     app.command("sync", help=SYNC_HELP, short_help="Bring sites in line with the CA's folder.")(_sync)
     app.command("adopt", help=ADOPT_HELP, short_help="Take over a site's newer accounts.")(_adopt)
+    for name, words, summary, command in (
+        ("enrol", certificates.ENROL_HELP, "Print the command that gets a device a certificate.", certificates.enrol),
+        ("issue", certificates.ISSUE_HELP, "Issue certificates for a list of devices.", certificates.issue),
+        ("revoke", revocation.DEVICE_HELP, "Revoke a device's certificates.", revocation.revoke_device),
+        ("password-file", passwd.HELP, "Set a password in an edge's own password file.", passwd.passwd),
+    ):
+        app.command(name, help=words, short_help=summary)(command)
     return app
 
 

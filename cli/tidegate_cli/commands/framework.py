@@ -5,7 +5,7 @@ Typer does not export the types of Click's contexts, formatters and parameters, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from typing import Annotated, Any, Final
@@ -14,6 +14,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 
 from tidegate_admin.extras import extra_required
+from tidegate_admin.units import format_duration
 from tidegate_cli.commands.failures import failures_reported
 from tidegate_cli.commands.kept_changes import changes_kept
 from tidegate_cli.commands.platforms import check_platform
@@ -24,6 +25,8 @@ HELP_FLAGS: Final = ("-h", "--help")
 LOGIN_SECTION: Final = "Login options"
 """The `rich_help_panel` of the options that the help lists after the command's own."""
 MAPPING_SECTION: Final = "Mapping settings"
+DURATION: Final = "DURATION"
+"""The `metavar` of options whose default is in seconds. The help shows it with a unit."""
 
 HEADINGS: Final = {
     "Try it": ("demo", "dev", "sim", "verify"),
@@ -35,20 +38,32 @@ HEADINGS: Final = {
         "config",
         "site",
         "cluster",
-        "node",
-        "quorum",
         "monitoring",
         "manual",
         "version",
         "completion",
     ),
-    "Control access": ("reader", "context", "pki", "device", "passwd", "user", "acl"),
+    "Control access": ("reader", "context", "pki", "device", "user", "acl"),
 }
 """The commands under each heading of `tidegate --help`, in the order in which they are shown."""
+
+FORMER_COMMANDS: Final = {
+    "bridge forget": "server remove",
+    "node": "server",
+    "node add": "server rebalance",
+    "node drain": "server remove",
+    "passwd": "device password-file",
+    "quorum": "server quorum",
+    "site devices": "device issue",
+}
+"""The commands that still work as they were released, and their successors. The help lists only the successors."""
 
 EXTRAS: Final = {
     **dict.fromkeys(("acl", "cluster", "group", "node", "quorum", "stream", "user"), "admin"),
     **dict.fromkeys(("cluster move", "cluster reopen", "reader"), "admin,pki"),
+    **dict.fromkeys(("server quorum", "server rebalance"), "admin"),
+    **dict.fromkeys(("device enrol", "device issue", "device revoke", "server revoke"), "pki"),
+    "server remove": "sdk,pki",
     **dict.fromkeys(("cluster backup", "cluster restore"), "core"),
     **dict.fromkeys(("command", "device", "mapping", "site doctor", "site logs", "status", "tail"), "sdk"),
     **dict.fromkeys(("config apply", "config diff", "config rollback"), "sdk,edge"),
@@ -117,11 +132,22 @@ def _write_parameters(parameters: list[Any], context: Any, formatter: Any) -> No
     for parameter in parameters:
         if row := parameter.get_help_record(context):
             usual = "Arguments" if parameter.param_type_name == "argument" else "Options"
-            sections[getattr(parameter, "rich_help_panel", None) or usual].append((row[0], reworded(row[1])))
+            words, default = reworded(row[1]), getattr(parameter, "default", None)
+            if isinstance(default, int | float) and parameter.metavar == DURATION:
+                words = words.replace(f"default: {default}", f"default: {format_duration(round(default * 1000))}")
+            sections[getattr(parameter, "rich_help_panel", None) or usual].append((row[0], words))
     for heading, rows in sections.items():
         if rows:
             with formatter.section(heading):
                 formatter.write_dl(rows)
+
+
+def successor_of(words: Sequence[str]) -> str | None:
+    """Return today's command for a former one. Return None for any other command."""
+    for length in (2, 1):
+        if today := FORMER_COMMANDS.get(" ".join(words[:length])):
+            return " ".join([today, *words[length:]])
+    return None
 
 
 def _with_reworded_help(keywords: dict[str, Any]) -> dict[str, Any]:
@@ -163,6 +189,10 @@ class Group(TyperGroup):
         """Run the group or its subcommand, and report its errors. They include those of the subcommand's options."""
         with _reported(ctx):
             return super().invoke(ctx)
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Leave out the former names, in the help and in completions."""
+        return [name for name in super().list_commands(ctx) if " ".join([*_words(ctx), name]) not in FORMER_COMMANDS]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
         """Write the subcommands before the options."""

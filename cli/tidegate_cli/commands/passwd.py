@@ -1,4 +1,4 @@
-"""Implements `tidegate passwd`, which sets device passwords without needing mosquitto's tools."""
+"""Implements `tidegate device password-file`, which sets device passwords without needing mosquitto's tools."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tidegate_cli.commands.failures import say
 
 HELP = """\b
 Examples:
-  tidegate passwd ./passwords boiler
-  tidegate passwd /etc/tidegate/passwords boiler --password-stdin
+  tidegate device password-file ./passwords boiler
+  tidegate device password-file /etc/tidegate/passwords boiler --password-stdin
 
 Add a device account, or change its password, in the file that an edge uses as its password_file. The edge reloads the
 file within seconds. The file has mosquitto's format, so mosquitto_passwd works too. To delete an account, delete its

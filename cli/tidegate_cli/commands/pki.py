@@ -5,12 +5,18 @@ from __future__ import annotations
 import json
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from tidegate_admin.ca.folder import CaFolder
-from tidegate_cli.commands import pki_rotate
+from tidegate_cli.commands import pki_rotate, revocation
+from tidegate_cli.commands.durations import (
+    DAY_S,
+    YEAR_S,
+    lifetime_option,
+    with_former_flag,
+)
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import printable
@@ -59,14 +65,15 @@ Examples:
 Print a certificate's name, role, hosts, issuer and validity period.
 """
 
-DAYS: Final = 365
-
 
 def make_app() -> typer.Typer:
     """Build the `tidegate pki` command group."""
     app = command_group(HELP)
     app.command("init", help=INIT_HELP, short_help="Create a certificate authority (CA).")(init)
     app.command("issue", help=ISSUE_HELP, short_help="Issue a certificate.")(issue)
+    app.command("revoke", help=revocation.CERTIFICATE_HELP, short_help="Revoke a name's certificates.")(
+        revocation.revoke
+    )
     app.command("rotate", help=pki_rotate.HELP, short_help="Replace the CA of a running gateway.")(pki_rotate.rotate)
     app.command("show", help=SHOW_HELP, short_help="Print a certificate's details.")(show)
     return app
@@ -83,6 +90,7 @@ def init(
 
 
 @with_ca_dir
+@with_former_flag("expires_s", "--days", DAY_S)
 def issue(
     name: Annotated[str, typer.Argument(help="The certificate's name; for an edge, its id.", show_default=False)],
     *,
@@ -92,7 +100,7 @@ def issue(
         typer.Option(help="A DNS name or IP address that clients connect to; may be repeated."),
     ] = None,
     role: Annotated[str | None, typer.Option(metavar="node|bridge|admin|edge", help="Its role on the core.")] = None,
-    days: Annotated[int, typer.Option(min=1, help="How many days it is valid for.")] = DAYS,
+    expires_s: Annotated[float, lifetime_option("How long it is valid.", s_min=DAY_S)] = YEAR_S,
     renew: Annotated[
         bool, typer.Option("--renew", help="Replace the existing certificate, keeping its hosts and role.")
     ] = False,
@@ -101,7 +109,7 @@ def issue(
     from tidegate_admin.ca.authority import has_node, issue  # noqa: PLC0415 # as in `init`
     from tidegate_runtime.toml_text import settings_lines  # noqa: PLC0415 # as in `init`
 
-    issued = issue(directory, name, hosts=host or (), days=days, renew=renew, role=role)
+    issued = issue(directory, name, hosts=host or (), days=expires_s / DAY_S, renew=renew, role=role)
     typer.echo(settings_lines(issued.tls_settings(CaFolder(directory).ca.certificate)), nl=False)
     if role is None and not has_node(directory):
         say(

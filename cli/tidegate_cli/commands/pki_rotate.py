@@ -42,7 +42,7 @@ _REMEDIES: Final = {
     "site": "offline or too old; it follows once it is online with this version, also after the retirement",
     "device": "it has to call EST's cacerts and simplereenroll before the retirement, or needs a new token afterwards",
     "devices of": "the edge has no cross-signed certificate yet; it fetches one within a day, or when it restarts",
-    "listed device": "run `tidegate site devices FILE --renew`, and install the new files",
+    "listed device": "run `tidegate device issue FILE --renew`, and install the new files",
     "reader": "can't be checked; replace its files with those in {handout}",
     "operator": "can't be checked; on other machines, import `tidegate context export` again",
     "certificate": "can't be checked; copy its new certificate and the CA's from {directory}",

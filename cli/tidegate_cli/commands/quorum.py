@@ -1,4 +1,4 @@
-"""Implements `tidegate quorum`, which shows and changes the voters of the core's metadata quorum."""
+"""Implements `tidegate server quorum`, which shows and changes the voters of the core's metadata quorum."""
 
 # ruff: noqa: PLC0415  # `tidegate --help` must not load a client
 from __future__ import annotations
@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.durations import (
+    duration_option,
+)
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import DEFAULT_TIMEOUT_S, Core, ask_core, with_login
@@ -19,9 +22,9 @@ if TYPE_CHECKING:
 
 HELP = """\b
 Examples:
-  tidegate quorum describe --core 127.0.0.1:9092
-  tidegate quorum add 4 --core 127.0.0.1:9092
-  tidegate quorum remove 1 --core 127.0.0.1:9092
+  tidegate server quorum describe --core 127.0.0.1:9092
+  tidegate server quorum add 4 --core 127.0.0.1:9092
+  tidegate server quorum remove 1 --core 127.0.0.1:9092
 
 Show or change which core nodes vote in the metadata quorum. A majority of the voters must be running. Any node can
 become a voter while the cluster is running. On Apache Kafka, only `describe` works.
@@ -29,34 +32,34 @@ become a voter while the cluster is running. On Apache Kafka, only `describe` wo
 
 DESCRIBE_HELP = """\b
 Examples:
-  tidegate quorum describe --core 127.0.0.1:9092
-  tidegate quorum describe --core 127.0.0.1:9092,127.0.0.1:9093 --json
+  tidegate server quorum describe --core 127.0.0.1:9092
+  tidegate server quorum describe --core 127.0.0.1:9092,127.0.0.1:9093 --json
 
 Show the voters and their leader, how many metadata records each node lags behind, and which nodes do not answer.
 """
 
 ADD_HELP = """\b
 Examples:
-  tidegate quorum add 4 --core 127.0.0.1:9092
+  tidegate server quorum add 4 --core 127.0.0.1:9092
 
 Make a node a voter. The node must already be running in the cluster. The command waits until it has all the metadata.
 """
 
 REMOVE_HELP = """\b
 Examples:
-  tidegate quorum remove 1 --core 127.0.0.1:9092
+  tidegate server quorum remove 1 --core 127.0.0.1:9092
 
 Remove a node from the voters, whether it is running or permanently gone. Its partitions are not moved. The core refuses
 (exit code 4) if too few voters would remain to keep the quorum.
 """
 
 Node = Annotated[int, typer.Argument(help="The node's id.", min=0, show_default=False)]
-Timeout = Annotated[float, typer.Option(min=3, help="How long to wait for the core, in seconds.")]
+Timeout = Annotated[float, duration_option("How long to wait for the core.", s_min=3)]
 Json = Annotated[bool, typer.Option("--json", help="Print the quorum as one JSON object.")]
 
 
 def make_app() -> typer.Typer:
-    """Build the `tidegate quorum` command group."""
+    """Build the `tidegate server quorum` command group."""
     app = command_group(HELP)
     app.command("describe", help=DESCRIBE_HELP, short_help="Show the voters and the other nodes.")(describe)
     app.command("add", help=ADD_HELP, short_help="Make a node a voter.")(add)

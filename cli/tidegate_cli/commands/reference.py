@@ -21,6 +21,7 @@ from tidegate_admin.settings.facts import SettingFacts, setting_facts
 from tidegate_admin.settings.models import settings_model
 from tidegate_admin.settings.shapes import nested_model
 from tidegate_cli.commands import make_app
+from tidegate_cli.commands.framework import successor_of
 from tidegate_runtime.observability.metric import Metric
 
 _CONFIGURATION = """\
@@ -40,6 +41,25 @@ On an edge, the [desired configuration](../sites/configure.md) overrides all fou
 In an option or a variable, separate the items of a list with commas. You can also repeat the option. A setting's name
 ends in its unit, followed by `_min` or `_max` if it is a limit. A setting that was renamed still accepts its old name.
 
+## Durations and sizes
+
+Every duration and size takes a unit, in options, variables and files. In a TOML file, it needs quotes:
+
+    keepalive_s = "2m"
+    backlog_bytes_max = "2GiB"
+    uplink_bytes_per_s_max = "50kB/s"
+
+| kind | units | examples |
+|---|---|---|
+| duration | `ms`, `s`, `m` or `min`, `h`, `d`, `w`, and `y` for 365 days | `90s`, `1.5h`, `1d12h` |
+| size | `B`; `kB`, `MB`, `GB` and `TB` (powers of 1,000); `KiB` or `K`, `MiB` or `M`, and so on (of 1,024) | `2GiB` |
+| rate | a size, which `/s` or `/day` may follow, as in the setting's name | `50kB/s`, `2GB/day` |
+
+A bare number has the unit in the setting's name, and so do the defaults and limits below. There is no unit for months:
+write `180d`. A setting in days refuses `6m`, and a rate refuses `kb/s`, because they might mean months and bits.
+
+## Check your settings
+
 Three commands help with settings:
 
 - `tidegate init COMPONENT` writes a file that lists every setting.
@@ -57,6 +77,9 @@ _COMMANDS = """\
 
 This page lists every `tidegate` command. Run `tidegate COMMAND -h` for its examples and options. The options of a
 component, such as `tidegate edge`, are [its settings](configuration.md).
+
+A duration takes [a unit](configuration.md#durations-and-sizes), as in `--wait 10m`, and a bare number is seconds.
+`--expires 30d` gives the lifetime of any token, certificate or command. Lifetimes and retentions always need a unit.
 
 Data goes to stdout. Messages and progress go to stderr. Progress is a bar on a terminal, and a plain line every few
 seconds elsewhere. Colour is used only on a terminal, and only if `NO_COLOR` is not set. Use `--json` to print data as
@@ -118,7 +141,9 @@ def _row(fact: SettingFacts) -> str:
 def commands_page() -> str:
     """Return the text of docs/reference/cli.md."""
     rows = [
-        f"| `{' '.join(words)}` | {command.get_short_help_str(200)} |" for words, command in commands() if words[1:]
+        f"| `{' '.join(words)}` | {command.get_short_help_str(200)} |"
+        for words, command in commands()
+        if words[1:] and not successor_of(words[1:])
     ]
     return "\n".join([_COMMANDS, "| command | description |", "|---|---|", *rows, ""])
 

@@ -14,6 +14,10 @@ import typer
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.rollout.outcomes import Status
 from tidegate_admin.units import number_of
+from tidegate_cli.commands.durations import (
+    DAY_S,
+    duration_option,
+)
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.rollouts import Channel, Wait, cluster_of, finished, sum_up
 from tidegate_cli.commands.selection import AllSites, LabelsDir, SelectLabels, Sites, selection_of
@@ -44,9 +48,7 @@ RESTORE_WAIT_S: Final = 90.0
 """By default, an edge tries to reconnect at least every 30 s."""
 RestoreWait = Annotated[
     float,
-    typer.Option(
-        min=0, max=86_400, metavar="SECONDS", help="How long to wait for the sites to resend; 0 does not wait."
-    ),
+    duration_option("How long to wait for the sites to resend; 0 does not wait.", s_max=DAY_S),
 ]
 
 _LINES_MAX: Final = 20

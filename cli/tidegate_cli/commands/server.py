@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from tidegate_cli.commands import containers
+from tidegate_cli.commands import containers, quorum, revocation
 from tidegate_cli.commands import server_backup as backup
 from tidegate_cli.commands import server_growth as growth
+from tidegate_cli.commands import server_nodes as nodes
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.machine import SYSTEM, Root, parse_settings, prepare_root
@@ -25,9 +26,10 @@ HELP = """\b
 Examples:
   sudo tidegate server install --host gw.example.com
   sudo tidegate server add node --host core-2.example.com
+  sudo tidegate server remove core-2
   sudo tidegate server backup /mnt/backup --daily
 
-Set up, grow, back up and restore the servers of a secured gateway.
+Set up, add, remove, back up and restore the servers of a secured gateway.
 """
 
 INSTALL_HELP = """\b
@@ -52,7 +54,7 @@ Examples:
 
 Stop and remove this machine's bridge, core node, sinks, alarm service and daily backup. The settings, the CA and the
 data are kept.
-If the gateway has other servers, drain this machine's node first.
+If the gateway has other servers, run `tidegate server remove` for this one first.
 """
 
 
@@ -64,6 +66,10 @@ def make_app() -> typer.Typer:
     app.command("setup", help=containers.SETUP_HELP, short_help=setup)(containers.setup)
     app.command("add", help=growth.ADD_HELP, short_help="Print the command with which a server joins.")(growth.add)
     app.command("join", help=growth.JOIN_HELP, short_help="Make this machine a core node or a bridge.")(growth.join)
+    app.command("remove", help=nodes.REMOVE_HELP, short_help="Take a core node or a bridge out.")(nodes.remove)
+    app.command("revoke", help=revocation.SERVER_HELP, short_help="Lock a server out.")(revocation.revoke_server)
+    app.command("rebalance", help=nodes.REBALANCE_HELP, short_help="Move partitions to a new node.")(nodes.rebalance)
+    app.add_typer(quorum.make_app(), name="quorum", short_help="Show or change the voters of the metadata quorum.")
     app.command("backup", help=backup.BACKUP_HELP, short_help="Back up this server, once or daily.")(backup.back_up)
     changes = "Keep the latest changes with the last backup."
     app.command("backup-changes", help=backup.CHANGES_HELP, short_help=changes)(backup.back_up_changes)

@@ -12,6 +12,12 @@ from typing import Annotated
 import typer
 
 from tidegate_admin.machine.server.progress import CaCreated, NodeGrowing, Progress, RestoreStep, ServiceStarted
+from tidegate_cli.commands.durations import (
+    DAY_S,
+    HOUR_S,
+    lifetime_option,
+    with_former_flag,
+)
 from tidegate_cli.commands.edge_join import TokenFile, read_token
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.machine import SYSTEM, Root, Values, parse_settings, prepare_root
@@ -29,7 +35,7 @@ who has it can use it. Run this where the CA's folder is.
 The new machine makes its own key. A background process on this machine signs its certificate, and then exits. So this
 machine must stay online until the other one has joined.
 
-For a node that you set up by hand and that already runs, use `tidegate node add`, which only moves partitions to it.
+For a node that you set up by hand and that already runs, use `tidegate server rebalance`, which moves partitions to it.
 """
 
 JOIN_HELP = """\b
@@ -54,6 +60,7 @@ class Role(StrEnum):
 
 
 @with_ca_dir
+@with_former_flag("expires_s", "--hours", HOUR_S)
 def add(
     role: Annotated[Role, typer.Argument(metavar="node|bridge", help="What to add.", show_default=False)],
     *,
@@ -66,7 +73,7 @@ def add(
             show_default=False,
         ),
     ],
-    hours: Annotated[float, typer.Option(min=0, max=24 * 7, help="How many hours the token is valid for.")] = 1,
+    expires_s: Annotated[float, lifetime_option("How long the token is valid.", s_max=7 * DAY_S)] = HOUR_S,
     wait: Annotated[
         bool, typer.Option("--wait", help="Sign in this process, and exit when the machine has its certificate.")
     ] = False,
@@ -76,7 +83,7 @@ def add(
     from tidegate_admin.machine.server.invitation import invite
     from tidegate_admin.machine.server.signer import ServerSigner, start_in_background
 
-    token = invite(directory, "node" if role is Role.NODE else "bridge", hosts, hours=hours)
+    token = invite(directory, "node" if role is Role.NODE else "bridge", hosts, hours=expires_s / HOUR_S)
     name, until = token.statement.name, time.strftime("%F %H:%M %Z", time.localtime(token.statement.expires_s))
     signer = ServerSigner(directory, token) if wait else None
     who = "this command" if wait else f"process {start_in_background(directory, token)}"

@@ -1,14 +1,13 @@
-"""Implements `tidegate site`, which adds and revokes sites and their devices. It is run where the CA's folder is."""
+"""Implements `tidegate site`, which adds and revokes sites. It is run where the CA's folder is."""
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -18,7 +17,9 @@ from tidegate_admin.notices import Notice
 from tidegate_admin.sites.labels import format_labels, parse_labels
 from tidegate_cli.commands import (
     device,
+    device_certificates,
     resends,
+    revocation,
     site_desired,
     site_diagnostics,
     site_labels,
@@ -26,10 +27,16 @@ from tidegate_cli.commands import (
     site_upgrade,
 )
 from tidegate_cli.commands.csv_options import Encoding
+from tidegate_cli.commands.durations import (
+    DAY_S,
+    HOUR_S,
+    with_former_flag,
+)
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.framework import command_group
 from tidegate_cli.commands.join_line import explain_join_line, join_line
 from tidegate_cli.commands.notices import show_notices
+from tidegate_cli.commands.registry_options import Bridges, Force, TokenLifetime, site_registry
 from tidegate_cli.commands.rollouts import finished
 from tidegate_cli.commands.selection import SelectLabels
 from tidegate_cli.commands.terminal import table
@@ -37,17 +44,14 @@ from tidegate_cli.commands.tls_options import ask_core, find_cluster, with_ca_di
 from tidegate_runtime.csv_tables import csv_text
 from tidegate_wire.errors import ConfigError
 
-if TYPE_CHECKING:
-    from tidegate_admin.sites.registry import SiteRegistry
-
 HELP = """\b
 Examples:
   tidegate site init --join bridge.example:8884 --uplink mqtts://bridge.example:8883
   tidegate site add plant-7
   tidegate site revoke plant-7
 
-Add sites with a token, label them, issue certificates for their devices, and revoke them. Run these where the CA's
-folder is. `doctor` and `logs` examine a site over its uplink.
+Add sites with a token, label them, and revoke them. Run these where the CA's folder is.
+`doctor` and `logs` examine a site over its uplink.
 """
 
 INIT_HELP = """\b
@@ -62,12 +66,10 @@ ADD_HELP = """\b
 Examples:
   tidegate site add plant-7
   tidegate site add plant-7 --device pump --device boiler
-  tidegate site add plant-7 --host 10.0.1.7 --hours 72 --label region=north
-  tidegate site add --from sites.csv --hours 720 > tokens.csv
-  tidegate site add plant-7/boiler
+  tidegate site add plant-7 --host 10.0.1.7 --expires 3d --label region=north
+  tidegate site add --from sites.csv --expires 30d > tokens.csv
 
-Print a one-time command with which a machine joins as this site. For SITE/DEVICE, the printed command has that device's
-certificate request signed. Keep the command secret: anyone who has it can use it.
+Print a one-time command with which a machine joins as this site. Keep it secret: anyone who has it can use it.
 
 --device creates an account as `tidegate device add` does, and prints its password in a comment after the command. The
 command then opens port 1883 to the site's network, for devices that log in. An account that exists keeps its password.
@@ -77,17 +79,6 @@ only edge online for a minute.
 
 With --from, add every site of a CSV file, and print their commands as CSV. The file has the column `site`, and
 optionally `host`. Every other column is a label. Sites that exist get their labels updated, and no new token.
-"""
-
-REVOKE_HELP = """\b
-Examples:
-  tidegate site revoke plant-7
-  tidegate site revoke plant-7/boiler
-  tidegate site revoke dashboards
-
-Revoke every certificate and token that was issued until now for a site, a site's device, or a name of
-`tidegate pki issue`. Its connections are closed within seconds. Certificates issued for the name afterwards are valid.
-The CA's folder remembers the revocation, and the cluster is synced with the folder.
 """
 
 REMOVE_HELP = """\b
@@ -128,22 +119,9 @@ After a rollback of the server or of the core's data, add --recover. The command
 settings and mappings that the rollback has undone, and restarts the services whose settings change. The events stay.
 """
 
-DEVICES_HELP = """\b
-Examples:
-  tidegate site devices devices.csv
-
-Issue a certificate and a key for each device in a CSV file with the columns `site` and `device`. Devices that already
-have a certificate are skipped. A device's certificate gives access to its own site's edge only.
-"""
-
 _OPEN = "--set listen=0.0.0.0:1883"
 
 Name = Annotated[str, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)]
-Force = Annotated[bool, typer.Option("--force", help="Accept a name that the CA's folder does not know.")]
-Bridges = Annotated[
-    list[str] | None,
-    typer.Option("--bridge", metavar="HOST:PORT", help="Ask this join_listen, not the known ones; may be repeated."),
-]
 
 
 def make_app() -> typer.Typer:
@@ -164,7 +142,7 @@ def make_app() -> typer.Typer:
     app.command("desired", help=site_desired.HELP, short_help="Show what is declared, and which sites differ.")(
         site_desired.desired
     )
-    app.command("devices", help=DEVICES_HELP, short_help="Issue certificates for a list of devices.")(_devices)
+    app.command("devices", help=device_certificates.ISSUE_HELP)(device_certificates.issue)
     app.command("list", help=LIST_HELP, short_help="List the sites and their states.")(_list)
     app.command("label", help=site_labels.HELP, short_help="Show or change the labels of sites.")(site_labels.label)
     app.command("doctor", help=site_diagnostics.DOCTOR_HELP, short_help="Check a site over its uplink.")(
@@ -180,21 +158,10 @@ def make_app() -> typer.Typer:
         site_upgrade.restart
     )
     app.command("resend", help=resends.RESEND_HELP, short_help="Resend events that sites withhold.")(resends.resend)
-    app.command("revoke", help=REVOKE_HELP, short_help="Revoke a site, a device or a client.")(_revoke)
+    app.command("revoke", help=revocation.SITE_HELP, short_help="Lock a site out.")(revocation.revoke)
     app.command("remove", help=REMOVE_HELP, short_help="Remove a site permanently.")(_remove)
     app.command("sync", help=SYNC_HELP, short_help="Restore a cluster's joins and revocations.")(_sync)
     return app
-
-
-@contextmanager
-def _registry(directory: Path, bridges: list[str] | None = None) -> Iterator[SiteRegistry]:
-    from tidegate_admin.sites.registry import SiteRegistry  # noqa: PLC0415 # `tidegate --help` must not load cryptography
-
-    registry = SiteRegistry(directory, bridges=bridges or ())
-    try:
-        yield registry
-    finally:
-        show_notices(registry.notices)
 
 
 @with_ca_dir
@@ -204,12 +171,13 @@ def _init(
     uplink: Annotated[str, typer.Option(metavar="mqtts://HOST:PORT", help="The uplink URL that the sites will use.")],
     directory: Path,
 ) -> None:
-    with _registry(directory) as registry:
+    with site_registry(directory) as registry:
         say(f"copy {registry.open(join=join, uplink=uplink)} to every bridge, as its site_authority, and nowhere else")
 
 
 @with_login
 @with_ca_dir
+@with_former_flag("expires_s", "--hours", HOUR_S)
 def _add(  # one parameter per option
     name: Annotated[
         str | None, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)
@@ -225,7 +193,7 @@ def _add(  # one parameter per option
         list[str] | None,
         typer.Option(help="A DNS name or IP address that devices connect to with TLS; may be repeated."),
     ] = None,
-    hours: Annotated[float, typer.Option(min=0, max=24 * 365, help="How many hours the token is valid for.")] = 24,
+    expires_s: TokenLifetime = DAY_S,
     devices: Annotated[
         list[str] | None, typer.Option("--device", metavar="NAME", help="Give this device a password; may be repeated.")
     ] = None,
@@ -233,10 +201,10 @@ def _add(  # one parameter per option
     directory: Path,
     login: LoginOptions,
 ) -> None:
-    given = parse_labels(labels or ())
+    given, hours = parse_labels(labels or ()), expires_s / HOUR_S
     if devices and (name is None or "/" in name):
         raise ConfigError("--device needs the name of one site", hint="for many, use `tidegate device add --from FILE`")
-    with _registry(directory) as registry:
+    with site_registry(directory) as registry:
         if file is not None and name is None:
             _print_tokens(
                 registry.add_listed(file, hosts=host or (), hours=hours, labels=given, renew=renew, encoding=encoding)
@@ -259,7 +227,7 @@ def _add(  # one parameter per option
             raise ConfigError("--host is only for sites, because nothing connects to a device")
         elif given:
             raise ConfigError("--label is only for sites")
-        else:
+        else:  # the former spelling of `device enrol`
             typer.echo(registry.device_line(name, hours=hours))
 
 
@@ -272,21 +240,6 @@ def _print_tokens(tokens: Mapping[str, str | None]) -> None:
     say(f"{len(rows)} of {len(tokens)} sites got a token{existing}")
     if rows:
         explain_join_line()
-
-
-@with_ca_dir
-def _devices(
-    file: Annotated[Path, typer.Argument(help="The CSV file that lists the devices.", show_default=False)],
-    *,
-    encoding: Encoding = "UTF-8",
-    days: Annotated[int, typer.Option(min=1, max=36_500, help="How many days the certificates are valid for.")] = 3_650,
-    renew: Annotated[bool, typer.Option("--renew", help="Also replace existing certificates.")] = False,
-    directory: Path,
-) -> None:
-    with _registry(directory) as registry:
-        issued = registry.issue_devices(file, days=days, renew=renew, encoding=encoding)
-    typer.echo("\n".join(map(str, issued)))
-    say(f"{sum(issued.values())} of {len(issued)} are new; each .key is in the same folder as its certificate")
 
 
 @with_login
@@ -304,7 +257,7 @@ def _list(
     bridges: Bridges = None,
     login: LoginOptions,
 ) -> None:
-    with _registry(directory, bridges) as registry:
+    with site_registry(directory, bridges) as registry:
         entries = registry.entries(labels or ())
     uplinks: Mapping[str, str] = {}
     if with_uplink:
@@ -340,7 +293,7 @@ def _sync(
 ) -> None:
     if recover:
         _recover(directory)
-    with _registry(directory, bridges) as registry:
+    with site_registry(directory, bridges) as registry:
         say(f"the cluster's site list: {registry.sync().describe_repair()}")
         for site in keep or ():
             registry.keep(site)
@@ -364,19 +317,6 @@ def _recover(directory: Path) -> None:
         show_notices(notices)
 
 
-@with_ca_dir
-def _revoke(
-    name: Annotated[str, typer.Argument(help="SITE, SITE/DEVICE, or another certificate's name.", show_default=False)],
-    *,
-    force: Force = False,
-    directory: Path,
-    bridges: Bridges = None,
-) -> None:
-    with _registry(directory, bridges) as registry:
-        registry.revoke(name, remove=False, force=force)
-    say(f"{name} is revoked")
-
-
 @with_login
 @with_ca_dir
 def _remove(
@@ -393,13 +333,13 @@ def _remove(
     login: LoginOptions,
 ) -> None:
     if not streams:
-        with _registry(directory, bridges) as registry:
+        with site_registry(directory, bridges) as registry:
             registry.revoke(name, remove=True, force=force)
         say(f"{name} is revoked and removed; its events are kept")
         return
     with extra_required("site remove --delete-events", "admin"):
         from tidegate_admin.sites import events, removal  # noqa: PLC0415 # nor a Kafka client
-    with _registry(directory, bridges) as registry:
+    with site_registry(directory, bridges) as registry:
         address, login = find_cluster(core, login)
         core = removal.cluster_to_erase_in(address, login, directory, is_given=bool(core))
         streams = ask_core(core, login, partial(removal.streams_to_erase, streams=streams))

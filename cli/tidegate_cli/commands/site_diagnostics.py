@@ -9,6 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.durations import (
+    DAY_S,
+    duration_option,
+)
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.rollouts import WAIT_HELP, Channel, cluster_of, finished
 from tidegate_cli.commands.selection import AllSites, LabelsDir, SelectLabels, Sites, selection_of
@@ -66,7 +70,7 @@ class Level(StrEnum):
 
 
 Site = Annotated[str, typer.Argument(help="The site's name, which is its edge's id.", show_default=False)]
-Wait = Annotated[float, typer.Option(min=1, max=86_400, metavar="SECONDS", help=WAIT_HELP)]
+Wait = Annotated[float, duration_option(WAIT_HELP, s_min=1, s_max=DAY_S)]
 
 
 @with_login

@@ -15,17 +15,25 @@ import typer
 
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.sites.labels import format_labels, parse_labels
-from tidegate_admin.units import format_duration, parse_duration_ms
+from tidegate_admin.units import format_duration
+from tidegate_cli.commands.durations import (
+    DAY_S,
+    HOUR_S,
+    YEAR_S,
+    lifetime_option,
+)
 from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.join_line import explain_join_line, join_line
 from tidegate_cli.commands.notices import show_notices
 from tidegate_cli.commands.rollouts import Channel, cluster_of, finished
 from tidegate_cli.commands.terminal import table
 from tidegate_cli.commands.tls_options import Core, with_ca_dir, with_login
-from tidegate_wire.errors import ConfigError
 
 if TYPE_CHECKING:
     from tidegate_admin.sites.tokens import ReusableTokens, TokenEntry
+
+_TOKEN_S = 30 * DAY_S
+_REPLACEMENT_S = 14 * DAY_S
 
 TOKEN_HELP = """\b
 Examples:
@@ -96,7 +104,9 @@ def token(  # one parameter per option
     ] = None,
     *,
     uses: Annotated[int, typer.Option(min=1, max=25_000, help="How many machines may join with it.")] = 100,
-    expires: Annotated[str, typer.Option(metavar="DURATION", help="How long it is valid, up to 10y.")] = "30d",
+    valid_s: Annotated[
+        float, lifetime_option("How long it is valid, up to 10y.", s_min=0.001, s_max=10 * YEAR_S)
+    ] = _TOKEN_S,
     labels: Annotated[
         list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="A label for its sites; may be repeated.")
     ] = None,
@@ -112,7 +122,6 @@ def token(  # one parameter per option
 
     if (given is None) == (action is Action.REVOKE):
         raise USAGE_ERROR("`revoke` needs a token's id, and nothing else takes one")
-    valid_s = _validity_s(expires, days_max=3_650)
     with _tokens(directory) as tokens:
         if given is not None:
             revoked = tokens.revoke(given)
@@ -152,7 +161,9 @@ def approve(
 def replace(  # one parameter per option
     name: Annotated[str, typer.Argument(help="The site's name.", show_default=False)],
     *,
-    expires: Annotated[str, typer.Option(metavar="DURATION", help="How long the new edge has to join.")] = "14d",
+    valid_s: Annotated[
+        float, lifetime_option("How long the new edge has to join.", s_min=0.001, s_max=29 * DAY_S)
+    ] = _REPLACEMENT_S,
     host: Annotated[
         list[str] | None, typer.Option(help="As for `site add`; by default, the hosts of the old edge.")
     ] = None,
@@ -166,7 +177,7 @@ def replace(  # one parameter per option
     from tidegate_admin.sites.registry import SiteRegistry
     from tidegate_admin.sites.replacement import replace_site
 
-    hours, registry = _validity_s(expires, days_max=29) / 3_600, SiteRegistry(directory)
+    hours, registry = valid_s / HOUR_S, SiteRegistry(directory)
     try:
         job = replace_site(
             registry,
@@ -187,6 +198,7 @@ def replace(  # one parameter per option
     if done.version:
         say(f"the new edge is upgraded to {done.version}")
     with_image = f"boot a fresh card whose machine takes the name {name}, or " if done.takes_image else ""
+    expires = format_duration(round(valid_s * 1000))
     say(f"within {expires}, {with_image}save this line as tidegate-token on a fresh card's boot partition:")
     typer.echo(join_line(done.token))
     explain_join_line()
@@ -215,13 +227,6 @@ def rename(
         show_notices(registry.notices)
     say(f"within a day, run this line at {old}:")
     typer.echo(join_line(f"--rename-from {old} {signed}"))
-
-
-def _validity_s(text: str, *, days_max: int) -> float:
-    """Parse the value of --expires. Raises `ConfigError` if it is no duration, or too long."""
-    if not 0 < (valid_ms := parse_duration_ms(text, "--expires")) <= (most_ms := days_max * 86_400_000):
-        raise ConfigError(f"--expires can be at most {format_duration(most_ms)}")
-    return valid_ms / 1000
 
 
 @contextmanager

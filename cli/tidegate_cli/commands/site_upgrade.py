@@ -12,6 +12,10 @@ import typer
 
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.rollout.outcomes import SiteOutcome, Status, WaveSent
+from tidegate_cli.commands.durations import (
+    DAY_S,
+    duration_option,
+)
 from tidegate_cli.commands.failures import USAGE_ERROR, say
 from tidegate_cli.commands.rollouts import Channel, cluster_of, finished, sum_up
 from tidegate_cli.commands.selection import AllSites, LabelsDir, SelectLabels, Sites, selection_of
@@ -52,7 +56,7 @@ AT_ONCE: Final = 10
 
 AtOnce = Annotated[int, typer.Option(min=1, metavar="N", help="How many sites are in a wave.")]
 FailuresMax = Annotated[int, typer.Option(min=0, metavar="N", help="Stop when more than N sites have failed.")]
-Wait = Annotated[float, typer.Option(min=1, max=604_800, metavar="SECONDS", help="How long a wave may take.")]
+Wait = Annotated[float, duration_option("How long a wave may take.", s_min=1, s_max=7 * DAY_S)]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON object per site.")]
 
 

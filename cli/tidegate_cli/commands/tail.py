@@ -17,6 +17,9 @@ import typer
 
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.units import parse_time
+from tidegate_cli.commands.durations import (
+    duration_option,
+)
 from tidegate_cli.commands.failures import ReaderLeftError, stop_when_reader_leaves
 from tidegate_cli.commands.terminal import iso_time, printable
 from tidegate_cli.commands.tls_options import with_login
@@ -61,7 +64,7 @@ def tail(
     skip_unreadable: Annotated[
         bool, typer.Option("--skip-unreadable", help="Skip and report record batches that can't be read.")
     ] = False,
-    timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
+    timeout: Annotated[float, duration_option("How long to try to reach the core.", s_min=1)] = 10.0,
     login: LoginOptions,
 ) -> None:
     """Print the events of a stream as they come."""

@@ -16,6 +16,9 @@ import typer
 
 from tidegate_admin.contexts.login import LoginOptions
 from tidegate_admin.extras import extra_required
+from tidegate_cli.commands.durations import (
+    duration_option,
+)
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.tls_options import ask_core, with_login
 from tidegate_runtime.address import Address, AddressError
@@ -72,7 +75,7 @@ def tui(
     screenshot: Annotated[
         Path | None, typer.Option(help="Write a screenshot after --seconds, and exit.", metavar="FILE.svg")
     ] = None,
-    seconds: Annotated[float, typer.Option(min=0.5, help="How long to run before --screenshot.")] = 15.0,
+    seconds: Annotated[float, duration_option("How long to run before --screenshot.", s_min=0.5)] = 15.0,
     login: LoginOptions,
 ) -> None:
     """Open the monitor."""

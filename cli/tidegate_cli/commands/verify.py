@@ -8,6 +8,9 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from tidegate_admin.contexts.login import LoginOptions
+from tidegate_cli.commands.durations import (
+    duration_option,
+)
 from tidegate_cli.commands.failures import say
 from tidegate_cli.commands.terminal import printable, progress_shown
 from tidegate_cli.commands.tls_options import with_login
@@ -55,7 +58,7 @@ def verify(
         bool, typer.Option("--allow-recorded-losses", help="Accept lost events that loss records account for.")
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")] = False,
-    timeout: Annotated[float, typer.Option(min=1, help="How long to try to reach the core, in seconds.")] = 10.0,
+    timeout: Annotated[float, duration_option("How long to try to reach the core.", s_min=1)] = 10.0,
     login: LoginOptions,
 ) -> None:
     """Compare what was acknowledged to devices with what the core has."""

@@ -31,7 +31,7 @@ SILENT_MS: Final = 5_000
 
 _HINTS: Final[Mapping[ErrorCode, str]] = {
     ErrorCode.broker_id_not_registered: "start it with --voters set to the cluster's current nodes, without its own id",
-    ErrorCode.request_timed_out: "`tidegate quorum describe` shows the current voters, and how far each node lags",
+    ErrorCode.request_timed_out: "`tidegate server quorum describe` shows the voters, and how far each node lags",
 }
 
 

@@ -12,7 +12,7 @@ import pytest
 from tests.cli.commands.tidegate import in_process
 from tests.support.homes import clean_environment
 from tidegate_admin.contexts.option_names import LOGIN_OPTIONS
-from tidegate_cli.commands.framework import EXTRAS
+from tidegate_cli.commands.framework import EXTRAS, FORMER_COMMANDS
 from tidegate_cli.commands.reference import commands
 
 COMMANDS = dict(commands())
@@ -43,10 +43,22 @@ def test_the_login_options_come_last_in_a_section_of_their_own(words):
     assert flags == {name.replace("_", "-") for name in LOGIN_OPTIONS}
 
 
-@pytest.mark.parametrize(("one", "other"), [("node add", "server add"), ("passwd", "device passwd")])
+@pytest.mark.parametrize(
+    ("one", "other"), [("server rebalance", "server add"), ("device password-file", "device passwd")]
+)
 def test_commands_that_sound_alike_name_each_other(one, other):
     for words, named in ((one, other), (other, one)):
         assert f"`tidegate {named}" in " ".join(in_process(*words.split(), "-h").stdout.split())
+
+
+@pytest.mark.parametrize(("former", "today"), FORMER_COMMANDS.items())
+def test_the_help_lists_a_former_commands_successor_in_its_place(former, today):
+    def is_listed(command):
+        *group, name = command.split()
+        assert ("tidegate", *group, name) in COMMANDS
+        return bool(re.search(rf"^  {name}  ", in_process(*group, "-h").stdout, re.MULTILINE))
+
+    assert (is_listed(former), is_listed(today)) == (False, True)
 
 
 def test_every_command_that_does_something_takes_debug():

@@ -18,6 +18,7 @@ from tidegate_admin.components import COMPONENTS
 from tidegate_admin.settings.loading import flag_for
 from tidegate_admin.settings.models import settings_model
 from tidegate_cli.commands import make_app
+from tidegate_cli.commands.framework import successor_of
 from tidegate_cli.commands.reference import commands, write_pages
 
 DOCS = Path(__file__).parents[3] / "docs" / "reference"
@@ -51,7 +52,7 @@ def test_a_commands_help_begins_with_examples_of_it(words: tuple[str, ...]) -> N
     lines = [line.strip() for line in HELPS[words].splitlines() if line.strip()]
     assert lines[0].startswith("Usage: " + " ".join(words))
     assert lines[1] == "Examples:"
-    assert " ".join(words) in lines[2]
+    assert f"tidegate {successor_of(words[1:]) or ' '.join(words[1:])}" in lines[2]
 
 
 @pytest.mark.parametrize("call", EXAMPLES, ids=" ".join)

@@ -216,7 +216,7 @@ def judge_core(reach: CoreReach) -> list[Finding]:
             failed(
                 "core nodes",
                 f"{len(missing)} with replicas are offline: {some([f'node {node}' for node in missing])}",
-                "start them, or run `tidegate node drain N` if they are permanently gone",
+                "start them, or run `tidegate server remove N` if they are permanently gone",
                 EXIT_UNREACHABLE,
             )
         )

@@ -255,7 +255,7 @@ def _check_refusals(refusals: list[PeerRefused], *, is_outvoted: bool, has_clust
         elif refusal.error is ErrorCode.voter_not_found:
             error = ConfigError(
                 str(refusal),
-                hint="remove this node from its own --voters; once it runs, `tidegate quorum add` makes it a voter",
+                hint="remove this node from its own --voters; then `tidegate server quorum add` makes it a voter",
             )
         else:
             continue  # it may answer later
