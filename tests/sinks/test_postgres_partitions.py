@@ -90,7 +90,7 @@ def long_query(dsn):
 
 async def assert_space_comes_back(dsn, *, was_plain=False, **settings):
     events = history([age for age in range(100, 0, -1) if age not in (10, 11)], 100)
-    await store(dsn, events, partition_tables=not was_plain)
+    await store(dsn, events, partition_tables=False if was_plain else None)
     query(dsn, AUDIT.format("INSERT"))
     before, kept = size_bytes(dsn), contents(dsn, 10)
     await tend(dsn, **TEN_DAYS, **settings)
@@ -102,7 +102,7 @@ async def assert_space_comes_back(dsn, *, was_plain=False, **settings):
 
 @pytest.mark.parametrize(("was_plain", "kinds"), [(False, "pp"), (True, "pp"), (True, "rr")])
 async def test_retention_gives_space_back_and_no_trigger_sees_the_rows_that_stay(dsn, was_plain, kinds):
-    await assert_space_comes_back(dsn, was_plain=was_plain, partition_tables=kinds == "pp")
+    await assert_space_comes_back(dsn, was_plain=was_plain, partition_tables=kinds == "pp" or None)
     assert query(dsn, KINDS) == [(kinds,)]
 
 
@@ -112,6 +112,12 @@ async def test_retention_gives_space_back_on_timescaledb():
         await assert_space_comes_back(dsn)
         old = "SELECT 1 FROM timescaledb_information.chunks WHERE range_end < now() - interval '11 days'"
         assert query(dsn, old) == []
+        assert row_count(dsn, "timescaledb_information.hypertables") == 2
+        async with opened(dsn, "plain", partition_tables=False):
+            query(dsn, Schema("plain").script(writer=None, readers=(), deletes_events=False))
+        assert (
+            query(dsn, "SELECT FROM timescaledb_information.hypertables WHERE hypertable_name = 'plain_values'") == []
+        )
 
 
 async def test_a_role_without_ddl_drops_partitions_but_keeps_what_was_received_late(dsn):
@@ -193,6 +199,37 @@ async def test_the_index_of_a_past_partition_is_packed_once(dsn):
     assert set(query(dsn, "SELECT relfilenode FROM pg_class WHERE relispartition")) == files
 
 
+async def test_tables_of_0_4_0_stay_plain_through_the_script_a_restore_and_a_reload(postgres, dsn):
+    events, restored = history([2, 1, 0]), postgres.new_database()
+    write_as_released(V0_4_0.python_path(), dsn, events[:2])
+    await store(dsn, events)
+    await tend(dsn)
+
+    def run(program, *words, given=None):
+        return subprocess.check_output([postgres.programs / program, *words], input=given, text=True)
+
+    rows = run("psql", "-Xc", "COPY readings TO STDOUT", dsn)
+    assert rows.count("\n") == 3
+    assert rows in run("pg_dump", "-t", "readings", dsn)
+    run("psql", "-v", "ON_ERROR_STOP=1", restored, given=run("pg_dump", dsn))
+    for loss in ("TRUNCATE readings, readings_values", "DROP TABLE readings CASCADE"):
+        async with opened(restored) as target:
+            query(restored, loss)
+            query(restored, Schema("readings").script(writer=None, readers=(), deletes_events=False))
+            await replay(target, events)
+        await tend(restored)
+        assert (query(restored, KINDS), row_count(restored)) == ([("rr",)], 3)
+
+
+async def test_new_tables_are_partitioned_even_if_a_query_lets_their_first_rows_in_before(dsn):
+    query(dsn, Schema("readings").script(writer=None, readers=(), deletes_events=False))
+    with long_query(dsn):
+        await store(dsn, history([1]))
+    assert query(dsn, KINDS) == [("rr",)]
+    await tend(dsn)
+    assert query(dsn, KINDS) == [("pp",)]
+
+
 async def test_tables_of_0_4_0_are_converted_in_place_with_all_that_their_user_has_added(postgres, dsn):
     owner, tenant = role(dsn, "owner"), role(dsn, "tenant")
     query(dsn, "GRANT CREATE ON SCHEMA public TO owner")
@@ -222,7 +259,7 @@ async def test_tables_of_0_4_0_are_converted_in_place_with_all_that_their_user_h
     file = "SELECT pg_relation_filenode(tableoid), ctid FROM readings WHERE sequence = 9"
     async with opened(owner) as target:
         before = described(), contents(dsn), query(dsn, file)
-        await tend(owner)
+        await tend(owner, partition_tables=True)
         assert query(dsn, KINDS) == [("pp",)]
         assert described() == before[0]
         assert (contents(dsn), query(dsn, file)) == before[1:]
@@ -261,7 +298,7 @@ async def test_a_table_stays_plain_and_whole_if_partitions_would_break_something
     query(dsn, AUDIT.format("INSERT"))
     for statement in [CONVERT] * steps_before + [addition]:
         query(dsn, statement)
-    (logged,) = [one for one in await tend(dsn) if one["event"] == "sink_table_stays_plain"]
+    (logged,) = [one for one in await tend(dsn, partition_tables=True) if one["event"] == "sink_table_stays_plain"]
     assert reason in logged["reason"]
     await store(dsn, [reading(2, 1, NOW_MS + 9 * DAY_MS)])
     assert (query(dsn, KINDS), row_count(dsn, "ONLY readings"), row_count(dsn, "audit")) == ([("rp",)], 3, 1)
@@ -285,7 +322,7 @@ async def test_a_conversion_survives_a_crash_and_its_long_step_blocks_nobody(pos
     for _ in range(2):
         query(dsn, str(waiting.value).partition("run twice: ")[2])
     await store(dsn, events)
-    await tend(dsn)
+    await tend(dsn, partition_tables=True)
     assert (query(dsn, KINDS), row_count(dsn), query(dsn, COUNTED)) == ([("pp",)], 4, [(12,)])
 
 
@@ -301,7 +338,7 @@ async def test_a_sink_that_is_killed_in_its_conversion_finishes_it_at_the_next_s
             process.kill()
     with sink("postgres", core, "converted", tmp_path, "--dsn", dsn, "--until-end") as process:
         assert process.wait(DEADLINE_S) == 0
-    assert (query(dsn, KINDS), row_count(dsn)) == ([("pp",)], 52)
+    assert (query(dsn, KINDS), row_count(dsn)) == ([("pr",)], 52), "without the setting, no other one begins"
 
 
 async def test_a_restored_dump_has_the_same_rows_and_gets_new_partitions(postgres, dsn):
@@ -348,7 +385,7 @@ async def test_a_large_table_with_a_retention_is_converted_only_by_a_role_that_c
     limited = role(dsn, "limited")
     await store(dsn, history([20, 1]), partition_tables=False)
     query(dsn, Schema("readings").script(writer="limited", readers=(), deletes_events=True))
-    await tend(limited, events_retention_days=10)
+    await tend(limited, events_retention_days=10, partition_tables=True)
     assert (query(dsn, KINDS), row_count(dsn)) == ([("rp",)], 1)
 
 

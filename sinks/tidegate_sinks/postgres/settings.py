@@ -55,9 +55,11 @@ class PostgresSettings(StoringSinkSettings):
         examples=[3650],
         description="Delete hourly summaries after this time. Unset: keep them.",
     )
-    partition_tables: bool = Field(
-        default=True,
-        description="Partition plain tables of events and values by time. A table that is partitioned stays so.",
+    partition_tables: bool | None = Field(
+        default=None,
+        examples=[True],
+        description="Partition the tables of events and values by time. Unset: new tables are partitioned, and "
+        "existing plain tables stay plain. With true, those are converted too. A table that is partitioned stays so.",
     )
     database_dir: Path | None = Field(
         default=None,

@@ -9,6 +9,7 @@ from typing import Final, Literal, NamedTuple
 from tidegate_sinks.postgres.database import Connection, fetch
 from tidegate_sinks.postgres.partitions.layout import Partition
 from tidegate_sinks.postgres.tables.conversion_functions import FENCE
+from tidegate_sinks.postgres.tables.definitions import IS_MARKED_FOR_PARTITIONS
 from tidegate_sinks.postgres.tables.partition_functions import PARTITION_NAME
 from tidegate_sinks.postgres.tables.schema import Schema
 
@@ -21,7 +22,7 @@ _SIZE: Final = "coalesce(pg_relation_size(oid), 0) + coalesce(pg_relation_size(n
 _READ_TABLE: Final = f"""
     SELECT oid, relkind, {_SIZE}, date_part('epoch', now()) / {DAY_S},
         EXISTS (SELECT FROM pg_constraint WHERE conrelid = c.oid AND conname = '{FENCE}'),
-        EXISTS (SELECT FROM pg_extension WHERE extname = 'timescaledb')
+        EXISTS (SELECT FROM pg_extension WHERE extname = 'timescaledb'), {IS_MARKED_FOR_PARTITIONS}
     FROM pg_class AS c WHERE oid = $1::text::regclass
 """
 _READ_PARTITIONS: Final = f"""
@@ -56,11 +57,13 @@ class Table(NamedTuple):
     partitions: list[Partition]
     now_day: float
     """The database's time, in days since 1970."""
+    is_new: bool = False
+    """Whether a plain table was created in order to be partitioned."""
 
 
 async def read_table(connection: Connection, schema: Schema, relation: str) -> Table:
     """Describe a relation, such as `events`."""
-    ((oid, relkind, size_bytes, now_day, is_converting, has_timescale),) = await fetch(
+    ((oid, relkind, size_bytes, now_day, is_converting, has_timescale, is_new),) = await fetch(
         connection, schema.statement(_READ_TABLE), schema.quoted(relation)
     )
     if connection.info.server_version < SERVER_VERSION_MIN:
@@ -70,7 +73,7 @@ async def read_table(connection: Connection, schema: Schema, relation: str) -> T
         return Table(oid, "hypertable", [Partition(*row) for row in chunks], now_day)
     if relkind == "r":
         whole = Partition(-math.inf, math.inf, size_bytes, oid)
-        return Table(oid, "converting" if is_converting else "plain", [whole], now_day)
+        return Table(oid, "converting" if is_converting else "plain", [whole], now_day, is_new)
     rows = await fetch(connection, schema.statement(_READ_PARTITIONS), oid)
     if not all(row[0] for row in rows) or not {"start", "end"} & {bound for row in rows for bound in row[0]}:
         return Table(oid, "custom", [], now_day)

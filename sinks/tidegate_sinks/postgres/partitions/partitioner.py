@@ -133,7 +133,8 @@ class Partitioner:
         while True:
             async with transaction(connection, is_long=True):
                 table = await self._lock_and_read(connection, relation)
-                begins = table.kind == "plain" and self._converts and table.oid not in self._staying_plain
+                is_wanted = table.is_new if self._converts is None else self._converts
+                begins = table.kind == "plain" and is_wanted and table.oid not in self._staying_plain
                 if not begins and table.kind != "converting":
                     self.unfinished.discard(relation)
                     return

@@ -171,7 +171,7 @@ class PostgresTarget:
 
     async def _prepare(self, connection: Connection) -> list[str]:
         """Create what is missing. Then run the statements without rows, which reveals a missing privilege now."""
-        created = await self._schema.create(connection)
+        created = await self._schema.create(connection, stays_plain=self._settings.partition_tables is False)
         statement, no_rows = self._schema.statement, as_arrays(())
         self._writer.has_values = await self._schema.is_current(connection)
         if self._writer.has_values:
