@@ -29,7 +29,7 @@ from tidegate_edge.event_log.committer import failure
 from tidegate_edge.event_log.opening import may_exist
 from tidegate_edge.event_log.recovery.read_only import ReadOnlyLog
 from tidegate_edge.event_log.storage.card import is_disk_fault
-from tidegate_edge.former_defaults import kept_defaults
+from tidegate_edge.former_defaults import keeps_long_pauses, kept_defaults
 from tidegate_edge.listener_settings import ListenerSettings
 from tidegate_edge.settings import EdgeSettings
 from tidegate_edge.silence.watch import SilenceWatch
@@ -272,17 +272,18 @@ class Agent:
         settings = self._settings
         assert self._log is not None
         former = {}
+        disk, has_long_pauses = settings.disk(), False
         with suppress(EventLogFailed):  # `wait` handles it
             former = await self._log.query(partial(kept_defaults, settings))
+            has_long_pauses = await self._log.query(partial(keeps_long_pauses, settings, disk))
         if former:
             log.info("edge.former_limits_kept", **former, hint="on a machine with 512 MB, set each to half of this")
         kept = await store.load(self._recovery.unkept)
         self._recovery.unkept = store.failed_pages
         if self._recovery.duplicates.is_rolled_back:  # the core may have them, and they get new sequence numbers
             self._held_duplicates = store.screening.held_events()
-        disk = settings.disk()
-        commits = settings.commit_policy(disk)
-        log.info("edge.commit_policy", policy=settings.describe_commits(disk))
+        commits = settings.commit_policy(disk, keeps_long_pauses=has_long_pauses)
+        log.info("edge.commit_policy", policy=settings.describe_commits(disk, keeps_long_pauses=has_long_pauses))
         self._endpoint = endpoint = MqttEndpoint(
             store,
             limits=replace(settings.model_copy(update=former).endpoint_limits, reserved_topics=(COMMAND_TOPICS,)),

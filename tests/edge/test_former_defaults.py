@@ -4,18 +4,21 @@ import json
 import sqlite3
 import subprocess
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 
 from tests.edge.logs import fill, flip
 from tests.edge.raw_devices import TIDEGATE, connect, publish, running
 from tests.edge.support import EDGE, open_log
-from tests.support.commits import RELEASES, V0_2_0, V0_3_0
+from tests.support.commits import RELEASES, V0_2_0, V0_3_0, V0_4_0
 from tests.support.markdown import manual
 from tests.support.ports import free_port
+from tidegate_broker.listeners.endpoint import MqttEndpoint
+from tidegate_edge.agent import Agent
 from tidegate_edge.event_log.opening import FILE_NAME
 from tidegate_edge.event_log.recovery.backup import back_up, restore
-from tidegate_edge.former_defaults import FORMER_DEFAULTS, read_kept_defaults
+from tidegate_edge.former_defaults import FORMER_DEFAULTS, describe_site_commits, read_kept_defaults
 from tidegate_edge.memory import peak_bytes
 from tidegate_edge.settings import EdgeSettings
 
@@ -24,12 +27,28 @@ def kept(data_dir, **given):
     return read_kept_defaults(EdgeSettings(id=EDGE, data_dir=data_dir, uplink="mqtt://127.0.0.1:1", **given))
 
 
+def on_ssd(data_dir, **given):
+    uplink = f"mqtt://127.0.0.1:{free_port()}"
+    return EdgeSettings(id=EDGE, data_dir=data_dir, listen="127.0.0.1:0", uplink=uplink, sd_card_bytes=0, **given)
+
+
+async def pauses_ms(data_dir, **given):
+    """Start an edge, and return the pauses that its broker gets."""
+    agent = Agent(on_ssd(data_dir, **given))
+    with patch("tidegate_edge.agent.MqttEndpoint", wraps=MqttEndpoint) as endpoint:
+        try:
+            await agent.start()
+        finally:
+            await agent.close()
+    return endpoint.call_args.kwargs["commit_pause_ms"], endpoint.call_args.kwargs["qos0_pause_ms"]
+
+
 async def make_log(data_dir, *, is_old):
     async with open_log(data_dir) as log:
         assert kept(data_dir) == {}
         await fill(log)
     with closing(sqlite3.connect(data_dir / FILE_NAME)) as connection, connection:
-        connection.execute("DELETE FROM meta WHERE key = 'small_defaults' AND ?", (is_old,))
+        connection.execute("DELETE FROM meta WHERE key IN ('small_defaults', 'short_pauses') AND ?", (is_old,))
 
 
 def options(port=0):
@@ -37,8 +56,8 @@ def options(port=0):
 
 
 def run_release(release, directory):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", release.python_path())
+    with pytest.MonkeyPatch.context() as environment:
+        environment.setenv("PYTHONPATH", release.python_path())
         with running(directory, "edge", *options()):
             pass
 
@@ -54,6 +73,7 @@ async def test_the_defaults_survive_a_backup_and_a_salvage(tmp_path, is_old):
     async with open_log(restored) as log:
         assert log.stats.losses["damaged"]
         assert kept(restored) == expected
+        assert ("(900 ms at QoS 0); the site keeps" in describe_site_commits(on_ssd(restored))) == is_old
 
 
 async def test_reading_writes_nothing_and_an_unreadable_log_is_unknown(tmp_path):
@@ -93,6 +113,18 @@ def test_a_released_site_gets_the_larger_limits_and_a_rollback_does_not_make_a_s
         publish(hub, [(f"picture/{number}", bytes(900_000)) for number in range(22)], first_byte=0x33)
     assert ("mqtt_not_retained" in (tmp_path / "edge.log").read_text()) == is_rollback
     assert kept(tmp_path / "data") == ({} if is_rollback else FORMER_DEFAULTS)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_rollback", [False, True])
+async def test_only_a_site_that_began_on_0_4_0_keeps_its_pauses_until_it_sets_a_limit(tmp_path, is_rollback):
+    data = tmp_path / "data"
+    if is_rollback:
+        assert await pauses_ms(data) == (40, 40)
+    run_release(V0_4_0, tmp_path)
+    assert await pauses_ms(data, commit_interval_ms_max=40) == (40, 40)
+    assert await pauses_ms(data) == ((40, 40) if is_rollback else (200, 900))
+    assert kept(data) == {}
 
 
 def test_the_manual_gives_the_memory_of_the_former_defaults():

@@ -67,7 +67,8 @@ class LogSettings(BaseModel):
         le=60_000,
         description="The longest that an event of any QoS waits for its commit, to save disk writes. If unset, it is "
         "200 (900 for QoS 0) on an SD card, with a write budget, or if the site is metered or has a long linger, and "
-        "otherwise 40. A value above 200 implies a budget of 4 GB a day, unless disk_write_budget_gb_day is set",
+        "otherwise 40. An upgrade keeps a site's longer pauses. "
+        "A value above 200 implies a budget of 4 GB a day, unless disk_write_budget_gb_day is set",
     )
     sd_card_bytes: int | None = Field(
         default=None,
@@ -115,15 +116,16 @@ class LogSettings(BaseModel):
         kind = "an SD card or eMMC" if self.sd_card_bytes else "a disk that is no SD card"
         return Disk(f"{kind} (set by sd_card_bytes)", bool(self.sd_card_bytes), self.sd_card_bytes)
 
-    def commit_policy(self, disk: Disk) -> CommitPolicy:
+    def commit_policy(self, disk: Disk, *, keeps_long_pauses: bool = False) -> CommitPolicy:
         """Return the pauses between commits. Short ones would use up a write budget, which then delays devices."""
-        policy = FEW_WRITES if disk.counts_as_card or self.write_budget_gb_day or self.saves_traffic else LOW_LATENCY
+        needs_few = keeps_long_pauses or disk.counts_as_card or self.write_budget_gb_day or self.saves_traffic
+        policy = FEW_WRITES if needs_few else LOW_LATENCY
         limit_ms = 0 if self.disk_write_budget_gb_day == 0 else self.commit_interval_ms_max
         return policy if limit_ms is None else policy.limited_to(limit_ms)
 
-    def describe_commits(self, disk: Disk) -> str:
+    def describe_commits(self, disk: Disk, *, keeps_long_pauses: bool = False) -> str:
         """Return the kind of disk and what follows from it, for the log and for doctor."""
-        policy = self.commit_policy(disk)
+        policy = self.commit_policy(disk, keeps_long_pauses=keeps_long_pauses)
         wait_ms, qos0_ms = (max(one, self.commit_interval_ms) for one in (policy.pause_ms, policy.qos0_pause_ms))
         reason = " at a site that saves traffic" if self.saves_traffic else ""
         text = f"on {disk.description}{' with a write budget' if self.write_budget_gb_day else reason}, events "
@@ -132,6 +134,11 @@ class LogSettings(BaseModel):
             text += f" ({qos0_ms} ms at QoS 0)"
         if disk.counts_as_card and not disk.card_bytes:
             text += "; the disk counts as an SD card, so set sd_card_bytes = 0 if it is an SSD"
+        if keeps_long_pauses:
+            text += (
+                "; the site keeps these pauses from before its upgrade, so set commit_interval_ms_max = "
+                f"{LOW_LATENCY.pause_ms} if latency matters more than traffic"
+            )
         return text
 
     @property

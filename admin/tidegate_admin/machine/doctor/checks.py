@@ -383,6 +383,7 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
         found = [skipped("link", "daily traffic is reported only by a running edge that has metrics_listen")]
     if plan.component == "edge" and plan.data_dir is not None:
         from tidegate_edge.event_log.settings import LogSettings  # noqa: PLC0415 - a server lacks this package
+        from tidegate_edge.former_defaults import describe_site_commits  # noqa: PLC0415
         from tidegate_edge.settings import EdgeSettings  # noqa: PLC0415
 
         with suppress(ValueError):  # another check reports wrong settings
@@ -390,7 +391,7 @@ def _running(plan: Plan, *, uplink_answers: bool) -> list[Finding]:
             found += judge_card(running, budget_gb_day=log.write_budget_gb_day, card_bytes=log.card_bytes())
             own = {name: value for name, value in plan.settings.items() if name in EdgeSettings.model_fields}
             edge = EdgeSettings.model_validate(own)
-            found.append(ok("commits", edge.describe_commits(edge.disk())))
+            found.append(ok("commits", describe_site_commits(edge)))
     return found
 
 

@@ -12,7 +12,7 @@ from tidegate_admin.machine.doctor.running import Running, judge_card, judge_run
 from tidegate_admin.machine.doctor.tls import judge_exposure
 from tidegate_admin.units import size
 from tidegate_edge.diagnostics.doctor import EdgeState
-from tidegate_edge.former_defaults import read_kept_defaults
+from tidegate_edge.former_defaults import describe_site_commits, read_kept_defaults
 from tidegate_runtime.causes import POLICY_UNFIT, SETTINGS_REJECTED, VOLATILE_STORAGE
 from tidegate_runtime.observability.endpoint import render
 from tidegate_wire.errors import TidegateError
@@ -65,5 +65,5 @@ def _running(state: EdgeState) -> Iterator[Finding]:
     kept_events, kept_bytes = (running.total(f"tidegate_edge_kept_{unit}") for unit in ("events", "bytes"))
     yield ok("kept events", f"{kept_events:,.0f} delivered events can be resent, in {size(round(kept_bytes))}")
     yield ok("devices", f"{running.total('tidegate_edge_connections'):,.0f} connected")
-    yield ok("commits", settings.describe_commits(settings.disk()))
+    yield ok("commits", describe_site_commits(settings))
     yield from judge_card(running, budget_gb_day=settings.write_budget_gb_day, card_bytes=settings.card_bytes())

@@ -86,14 +86,23 @@ def create(connection: sqlite3.Connection, edge: str, *, is_new_site: bool = Tru
     connection.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
     connection.execute("INSERT OR IGNORE INTO meta VALUES ('edge', ?), ('lost_events', 0)", (edge,))
     if is_new_site:
-        connection.execute("INSERT INTO meta VALUES ('small_defaults', 1)")
+        connection.execute("INSERT INTO meta VALUES ('small_defaults', 1), ('short_pauses', 1)")
 
 
 def has_small_defaults(connection: sqlite3.Connection) -> bool:
     """Whether the site began with the default limits that fit 512 MB, or has not begun yet."""
+    return _began_with(connection, "small_defaults")
+
+
+def has_short_pauses(connection: sqlite3.Connection) -> bool:
+    """Whether the site began with commit pauses that depend on its disk, or has not begun yet."""
+    return _began_with(connection, "short_pauses")
+
+
+def _began_with(connection: sqlite3.Connection, key: str) -> bool:
     if not has_table(connection, "meta"):
         return True
-    return bool(connection.execute("SELECT 1 FROM meta WHERE key = 'small_defaults'").fetchall())
+    return bool(connection.execute("SELECT 1 FROM meta WHERE key = ?", (key,)).fetchall())
 
 
 def create_queue(connection: sqlite3.Connection, row: tuple[int, str, str, int]) -> None:
